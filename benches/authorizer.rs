@@ -7,7 +7,8 @@ use std::net::Ipv4Addr;
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use tailwater_security::{
-    Acl, Acls, Judge, NamePattern, Operation, Permission, Principal, ResourceType, Rules,
+    Acl, Acls, CachingAuthorizer, NamePattern, Operation, Permission, Principal, ResourceType,
+    Rules,
 };
 
 fn entry(user: &str, topic: &str) -> Acl {
@@ -36,13 +37,13 @@ fn decisions(criterion: &mut Criterion) {
         .for_each(|topic| acls.insert(&entry("alice", topic)));
     let rules = Rules::default();
     let judge = || {
-        Judge::new(
+        CachingAuthorizer::new(
             Principal::user("alice").expect("a valid name"),
             Ipv4Addr::LOCALHOST.into(),
         )
     };
     let mut known = judge();
-    let ask = |judge: &mut Judge, version, topic: &str| {
+    let ask = |judge: &mut CachingAuthorizer, version, topic: &str| {
         judge.may(
             version,
             (&rules, &acls),

@@ -9,8 +9,8 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use tailwater_record::{
-    BatchBuilder, BatchHeader, Codec, Compression, NewRecord, TimestampType, ValidationRules, Walk,
-    Workspace, computed_crc, rewrite, validate,
+    BatchBuilder, BatchHeader, Codec, Compression, NewRecord, TimestampType, ValidationMode,
+    ValidationRules, Workspace, computed_crc, rewrite, validate,
 };
 
 const NOW: i64 = 1_700_000_000_000;
@@ -90,8 +90,8 @@ fn header(c: &mut Criterion) {
 
 fn validation(c: &mut Criterion) {
     for (walk, name) in [
-        (Walk::Records, "validate"),
-        (Walk::HeaderOnly, "validate_header"),
+        (ValidationMode::Records, "validate"),
+        (ValidationMode::HeaderOnly, "validate_header"),
     ] {
         let mut group = c.benchmark_group(name);
         let rules = ValidationRules {

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tailwater_shards::{
-    self as shards, DmaBuf, File, IoClass, Listener, OpenOptions, Pack, Poll, RunConfig, Shutdown,
-    Stage, StageTimes, record_latency,
+    self as shards, Arena, DmaBuf, File, IoClass, Listener, OpenOptions, PollMode, RunConfig,
+    Shutdown, Stage, StageTimes, record_latency,
 };
 
 const WRITES: u64 = 4000;
@@ -44,18 +44,12 @@ fn main() {
         "{:<44} {:>9} {:>9} {:>9} {:>9}",
         "us", "p50", "p99", "p99.9", "max"
     );
-    report(
-        "1000 polls of a self-waking task",
-        polls(cpus[0]),
-    );
-    report(
-        "1000 requests recorded, all stages",
-        recordings(cpus[0]),
-    );
+    report("1000 polls of a self-waking task", polls(cpus[0]));
+    report("1000 requests recorded, all stages", recordings(cpus[0]));
     for (name, kept) in [("buffer retained", false), ("copied to an arena", true)] {
         for len in [100, 4000, 16 << 10] {
             let name = format!("1000 x {len} bytes, {name}");
-            report(&name, kept_commits(cpus[0], len, kept));
+            report(&name, cached_wal_batches(cpus[0], len, kept));
         }
     }
     for &cpu in &cpus {
@@ -64,13 +58,13 @@ fn main() {
             report(&name, durable_writes(&dir, cpu, len));
         }
     }
-    let adaptive = Poll::Adaptive {
+    let adaptive = PollMode::Adaptive {
         spin: Duration::from_micros(50),
     };
     for (name, poll) in [
-        ("parked", Poll::Park),
+        ("parked", PollMode::Park),
         ("adaptive 50 us", adaptive),
-        ("spinning", Poll::Spin),
+        ("spinning", PollMode::Spin),
     ] {
         let name = format!("echo {MESSAGE_BYTES} B, {name}, blocking client");
         report(&name, echo(cpus[0], poll));
@@ -151,14 +145,14 @@ fn recordings(cpu: usize) -> Vec<Duration> {
 
 /// Measures buffer handling for 1,000 WAL batches of `len` record bytes, without the writes: allocating an aligned
 /// buffer and caching the bytes for readers. The cache holds 16 MiB and evicts the oldest entry.
-fn kept_commits(cpu: usize, len: usize, packed: bool) -> Vec<Duration> {
+fn cached_wal_batches(cpu: usize, len: usize, packed: bool) -> Vec<Duration> {
     const KEPT_BYTES: usize = 16 << 20;
     let (sender, receiver) = channel();
     let main = move |_| {
         let sender = sender.clone();
         async move {
             let block = (len + 200).next_multiple_of(4096);
-            let mut pack = Pack::new(64 << 10);
+            let mut pack = Arena::new(64 << 10);
             let mut kept = VecDeque::new();
             let count = KEPT_BYTES / if packed { len } else { block };
             for sample in 0..SAMPLES + count as u64 / 1000 {
@@ -213,9 +207,7 @@ fn durable_writes(dir: &Path, cpu: usize, len: usize) -> Vec<Duration> {
             for index in 0..WRITES {
                 let pos = index * len as u64 % file_bytes;
                 let began = Instant::now();
-                file.write_durable(IoClass::Commit, pos, &buf)
-                    .await
-                    .unwrap();
+                file.write_durable(IoClass::Wal, pos, &buf).await.unwrap();
                 sender.send(began.elapsed()).unwrap();
             }
         }
@@ -226,7 +218,7 @@ fn durable_writes(dir: &Path, cpu: usize, len: usize) -> Vec<Duration> {
 }
 
 /// Measures round trips between an echo shard and a blocking client on an unpinned thread.
-fn echo(cpu: usize, poll: Poll) -> Vec<Duration> {
+fn echo(cpu: usize, poll: PollMode) -> Vec<Duration> {
     let stop = Shutdown::new();
     let (sender, receiver) = channel();
     let mut config = RunConfig::new(vec![cpu]);

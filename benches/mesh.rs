@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use tailwater_shards::{self as shards, Answer, Mesh, MeshStats, Poll, RunConfig, ShardId, mesh};
+use tailwater_shards::{
+    self as shards, Mesh, MeshReply, MeshStats, PollMode, RunConfig, ShardId, mesh,
+};
 
 const CALLS: usize = 200_000;
 const WARM_UP: usize = 10_000;
@@ -37,21 +39,16 @@ fn main() {
         "{:<36} {:>7} {:>7} {:>9} {:>10} {:>10} {:>9} {:>9}",
         "ns", "p50", "p99", "p99.9", "64 at once", "wakes/call", "late p50", "late p99"
     );
-    let adaptive = Poll::Adaptive {
+    let adaptive = PollMode::Adaptive {
         spin: Duration::from_micros(50),
     };
     for (mode, poll) in [
-        ("spinning", Poll::Spin),
+        ("spinning", PollMode::Spin),
         ("adaptive 50 us", adaptive),
-        ("parked", Poll::Park),
+        ("parked", PollMode::Park),
     ] {
-        for (answer, later) in [("inline", false), ("from a task", true)] {
-            measure(
-                &format!("{mode}, reply {answer}"),
-                &cpus[..2],
-                poll,
-                later,
-            );
+        for (label, later) in [("inline", false), ("from a task", true)] {
+            measure(&format!("{mode}, reply {label}"), &cpus[..2], poll, later);
         }
     }
 }
@@ -63,7 +60,7 @@ struct Measured {
     late: Vec<u64>,
 }
 
-fn measure(name: &str, cpus: &[usize], poll: Poll, later: bool) {
+fn measure(name: &str, cpus: &[usize], poll: PollMode, later: bool) {
     let ends = mesh::<Request, u64>(2, 1024).into_iter();
     let ends: Arc<Vec<_>> = Arc::new(ends.map(|end| Mutex::new(Some(end))).collect());
     let (sender, receiver) = channel();
@@ -75,7 +72,7 @@ fn measure(name: &str, cpus: &[usize], poll: Poll, later: bool) {
             let end = ends[usize::from(id.0)].lock().unwrap().take();
             let mesh = end.unwrap().attach();
             if id == ShardId(0) {
-                ask(mesh, sender).await;
+                run_caller(mesh, sender).await;
             } else {
                 serve(mesh, later).await;
             }
@@ -85,7 +82,7 @@ fn measure(name: &str, cpus: &[usize], poll: Poll, later: bool) {
     report(name, receiver.recv().unwrap());
 }
 
-async fn ask(mesh: Mesh<Request, u64>, sender: Sender<Measured>) {
+async fn run_caller(mesh: Mesh<Request, u64>, sender: Sender<Measured>) {
     let to = ShardId(1);
     let mut times = Vec::with_capacity(CALLS);
     for call in 0..WARM_UP + CALLS {
@@ -101,7 +98,7 @@ async fn ask(mesh: Mesh<Request, u64>, sender: Sender<Measured>) {
         join_all((0..AT_ONCE).map(|_| mesh.call(to, [1; 8]))).await;
     }
     let together = (shards::now() - began).as_nanos() as u64 / (ROUNDS * AT_ONCE) as u64;
-    let late = timers_beside(&mesh, to).await;
+    let late = timer_delays(&mesh, to).await;
     sender
         .send(Measured {
             times,
@@ -114,7 +111,7 @@ async fn ask(mesh: Mesh<Request, u64>, sender: Sender<Measured>) {
 }
 
 /// Measures how late timers fire during back-to-back calls, which shows how long the engine's own work is delayed.
-async fn timers_beside(mesh: &Mesh<Request, u64>, to: ShardId) -> Vec<u64> {
+async fn timer_delays(mesh: &Mesh<Request, u64>, to: ShardId) -> Vec<u64> {
     let calling = mesh.clone();
     let calls = shards::spawn("calls", async move {
         loop {
@@ -135,7 +132,7 @@ async fn timers_beside(mesh: &Mesh<Request, u64>, to: ShardId) -> Vec<u64> {
 async fn serve(mesh: Mesh<Request, u64>, later: bool) {
     let end = shards::Shutdown::new();
     let ended = end.clone();
-    mesh.serve_answers(move |_, q| {
+    mesh.serve_replies(move |_, q| {
         let sum: u64 = q.iter().sum();
         if sum == 0 {
             end.trigger();
@@ -145,9 +142,9 @@ async fn serve(mesh: Mesh<Request, u64>, later: bool) {
                 shards::yield_now().await;
                 sum
             };
-            return Answer::Later(yielding.boxed_local());
+            return MeshReply::Later(yielding.boxed_local());
         }
-        Answer::Now(sum)
+        MeshReply::Now(sum)
     });
     ended.triggered().await;
 }

@@ -56,7 +56,8 @@ fn produce(partitions: usize, record_bytes: usize) {
         || {
             let whole = black_box(frame.clone());
             let decoded = RequestFrame::decode(&whole).unwrap();
-            let request = Request::decode(&decoded.header, whole.slice(decoded.body_at..)).unwrap();
+            let request =
+                Request::decode(&decoded.header, whole.slice(decoded.body_offset..)).unwrap();
             let Request::Produce(request) = &request else {
                 panic!("a produce request")
             };
@@ -78,7 +79,7 @@ fn fetch(partitions: i32, record_bytes: usize) {
         || {
             let partitions = (0..partitions).map(|index| FetchPartitionResponse {
                 records: [records.clone()].into(),
-                ..FetchPartitionResponse::refused(index, 0)
+                ..FetchPartitionResponse::with_error(index, 0)
             });
             let topic = FetchTopicResponse {
                 topic: TopicRef::Name(StrBytes::from_static_str("my-topic")),
@@ -103,11 +104,16 @@ fn metadata(names: usize) {
         frame.put_slice(name.as_bytes());
     }
     let frame = frame.freeze();
-    measure(&format!("metadata prevalidate and decode, {names} names"), || {
-        let whole = black_box(frame.clone());
-        let decoded = RequestFrame::decode(&whole).unwrap();
-        black_box(Request::decode(&decoded.header, whole.slice(decoded.body_at..)).unwrap());
-    });
+    measure(
+        &format!("metadata prevalidate and decode, {names} names"),
+        || {
+            let whole = black_box(frame.clone());
+            let decoded = RequestFrame::decode(&whole).unwrap();
+            black_box(
+                Request::decode(&decoded.header, whole.slice(decoded.body_offset..)).unwrap(),
+            );
+        },
+    );
 }
 
 fn main() {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: tailwater_shards::Recycling = tailwater_shards::Recycling;
+static ALLOCATOR: tailwater_shards::CachingAllocator = tailwater_shards::CachingAllocator;
 
 fn main() -> ExitCode {
     tailwater_cli::run()

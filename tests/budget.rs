@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use common::clients::Admin;
 use common::raw::{self, Numbers};
-use common::watch::Watched;
+use common::watch::PeakMemoryMonitor;
 use common::{Broker, Options, eventually, scratch};
 use rustix::process::{Resource, Signal, getrlimit, kill_process, setrlimit};
 
@@ -79,9 +79,9 @@ impl Target {
 
     /// Asserts that a produce on a new connection is acknowledged.
     fn serves(&self, topic: &str) {
-        let asked = raw::produce(topic, 0, -1, &raw::batch(b"a value"));
-        let answer = raw::call(&mut self.broker.connect(), &asked).expect("a response");
-        assert_eq!(raw::produce_error(&answer, topic), 0);
+        let request = raw::produce(topic, 0, -1, &raw::batch(b"a value"));
+        let response = raw::call(&mut self.broker.connect(), &request).expect("a response");
+        assert_eq!(raw::produce_error(&response, topic), 0);
     }
 
     /// Asserts that `peak` exceeds the resident memory at startup by at most `--memory` plus `more`.
@@ -97,10 +97,10 @@ impl Target {
 }
 
 #[test]
-fn producers_faster_than_the_disk_are_pushed_back_and_all_are_acknowledged() {
+fn fast_producers_get_backpressure_and_all_acks() {
     let target = Target::new(|options| options.flag("--wal-size", "32MiB"));
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
-    let watched = Watched::new(&target.broker);
+    let watched = PeakMemoryMonitor::new(&target.broker);
     const PRODUCERS: usize = 24;
     const EACH: usize = 12;
     // Each producer pipelines 12 MB without waiting for responses: 288 MB in total, against 16 MB of request memory.
@@ -109,16 +109,16 @@ fn producers_faster_than_the_disk_are_pushed_back_and_all_are_acknowledged() {
         thread::spawn(move || {
             let value = Numbers(number as u64 + 1).bytes(1_000_000);
             let partition = i32::from(number % 2 == 1);
-            let asked = raw::produce("t", partition, -1, &raw::batch(&value));
+            let request = raw::produce("t", partition, -1, &raw::batch(&value));
             let mut writer = stream.try_clone().expect("a clone");
             let sends = thread::spawn(move || {
                 for _ in 0..EACH {
-                    writer.write_all(&asked).expect("sent");
+                    writer.write_all(&request).expect("sent");
                 }
             });
             for _ in 0..EACH {
-                let answer = raw::read_frame(&mut stream).expect("a response");
-                assert_eq!(raw::produce_error(&answer, "t"), 0);
+                let response = raw::read_frame(&mut stream).expect("a response");
+                assert_eq!(raw::produce_error(&response, "t"), 0);
             }
             sends.join().expect("sent");
         })
@@ -143,16 +143,20 @@ fn producers_faster_than_the_disk_are_pushed_back_and_all_are_acknowledged() {
 
 /// Writes as much of `bytes` as the socket accepts without blocking.
 fn send_some(stream: &mut TcpStream, bytes: &[u8]) {
-    stream.set_nonblocking(true).expect("the blocking mode can be set");
+    stream
+        .set_nonblocking(true)
+        .expect("the blocking mode can be set");
     let _ = stream.write(bytes);
-    stream.set_nonblocking(false).expect("the blocking mode can be set");
+    stream
+        .set_nonblocking(false)
+        .expect("the blocking mode can be set");
 }
 
 #[test]
-fn thousands_that_announce_much_and_send_little_cost_that_much_and_starve_nobody() {
+fn partial_large_frames_stay_within_budget_without_starving_clients() {
     let mut target = Target::new(|options| options);
     Admin::new(&target.broker.bootstrap()).create("t", 1, &[]);
-    let watched = Watched::new(&target.broker);
+    let watched = PeakMemoryMonitor::new(&target.broker);
     const WRITERS: usize = 3_000;
     let writer = |number: usize| {
         let mut stream = target.broker.connect();
@@ -168,9 +172,9 @@ fn thousands_that_announce_much_and_send_little_cost_that_much_and_starve_nobody
         target.serves("t");
     }
     // A large request must also be served, however many connections are queued before it.
-    let asked = raw::produce("t", 0, -1, &raw::batch(&Numbers(1).bytes(900_000)));
-    let answer = raw::call(&mut target.broker.connect(), &asked).expect("a response");
-    assert_eq!(raw::produce_error(&answer, "t"), 0);
+    let request = raw::produce("t", 0, -1, &raw::batch(&Numbers(1).bytes(900_000)));
+    let response = raw::call(&mut target.broker.connect(), &request).expect("a response");
+    assert_eq!(raw::produce_error(&response, "t"), 0);
     target.bounded(
         "partial frames",
         watched.peak(),
@@ -187,17 +191,17 @@ fn thousands_that_announce_much_and_send_little_cost_that_much_and_starve_nobody
 }
 
 #[test]
-fn consumers_slower_than_the_producer_wait_for_memory_and_do_not_hold_it_up() {
+fn slow_consumers_wait_for_memory_without_blocking_producer() {
     let target = Target::new(|options| options);
     Admin::new(&target.broker.bootstrap()).create("t", 1, &[]);
-    let asked = raw::produce("t", 0, -1, &raw::batch(&Numbers(1).bytes(900_000)));
+    let request = raw::produce("t", 0, -1, &raw::batch(&Numbers(1).bytes(900_000)));
     let mut producer = target.broker.connect();
     let mut produce = || {
-        let answer = raw::call(&mut producer, &asked).expect("a response");
-        assert_eq!(raw::produce_error(&answer, "t"), 0);
+        let response = raw::call(&mut producer, &request).expect("a response");
+        assert_eq!(raw::produce_error(&response, "t"), 0);
     };
     (0..20).for_each(|_| produce());
-    let watched = Watched::new(&target.broker);
+    let watched = PeakMemoryMonitor::new(&target.broker);
     const CONSUMERS: usize = 200;
     let asks: Vec<u8> = (0..20)
         .flat_map(|offset| raw::fetch("t", 0, offset, 0))
@@ -205,7 +209,9 @@ fn consumers_slower_than_the_producer_wait_for_memory_and_do_not_hold_it_up() {
     let consumer = |_| {
         let mut stream = target.broker.connect();
         stream.write_all(&asks).expect("sent");
-        stream.set_nonblocking(true).expect("the blocking mode can be set");
+        stream
+            .set_nonblocking(true)
+            .expect("the blocking mode can be set");
         stream
     };
     let mut consumers: Vec<TcpStream> = (0..CONSUMERS).map(consumer).collect();
@@ -227,14 +233,14 @@ fn consumers_slower_than_the_producer_wait_for_memory_and_do_not_hold_it_up() {
 }
 
 #[test]
-fn large_replies_that_are_no_fetches_are_bounded_too() {
+fn large_metadata_responses_stay_within_budget() {
     let target = Target::new(|options| options);
     let admin = Admin::new(&target.broker.bootstrap());
     for number in 0..5 {
         admin.create(&format!("wide-{number}"), 2_000, &[]);
     }
     let before = target.broker.resident_bytes() - target.at_start;
-    let watched = Watched::new(&target.broker);
+    let watched = PeakMemoryMonitor::new(&target.broker);
     // Each response is about 300 kB, so these requests total 30 GB.
     const ASKERS: usize = 1_000;
     let all = raw::request(raw::METADATA, 1, 1, &(-1i32).to_be_bytes()).repeat(100);
@@ -258,15 +264,15 @@ fn large_replies_that_are_no_fetches_are_bounded_too() {
     );
     // A client that does read eventually gets its full response.
     let one = raw::request(raw::METADATA, 1, 1, &(-1i32).to_be_bytes());
-    let answer = raw::call(&mut target.broker.connect(), &one).expect("a response");
-    assert!(answer.len() > 200_000, "{}", answer.len());
+    let response = raw::call(&mut target.broker.connect(), &one).expect("a response");
+    assert!(response.len() > 200_000, "{}", response.len());
     let _ = stuck[0].read(&mut [0; 100]);
     drop(stuck);
     target.broker.stop_cleanly();
 }
 
 #[test]
-fn five_thousand_connections_idle_and_active_cost_what_the_docs_say() {
+fn five_thousand_connections_stay_within_documented_memory() {
     let target = Target::new(|options| options);
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
     const CONNECTIONS: usize = 5_000;
@@ -276,16 +282,16 @@ fn five_thousand_connections_idle_and_active_cost_what_the_docs_say() {
     let idle = target.broker.resident_bytes().saturating_sub(before);
     println!("an idle connection: {} bytes", idle / CONNECTIONS as u64);
     assert!(idle <= CONNECTIONS as u64 * IDLE_CONNECTION_BYTES);
-    let watched = Watched::new(&target.broker);
+    let watched = PeakMemoryMonitor::new(&target.broker);
     for round in 0..2 {
         for (number, stream) in open.iter_mut().enumerate() {
             let partition = i32::from((number + round) % 2 == 1);
-            let asked = raw::produce("t", partition, -1, &raw::batch(&[7; 500]));
-            stream.write_all(&asked).expect("sent");
+            let request = raw::produce("t", partition, -1, &raw::batch(&[7; 500]));
+            stream.write_all(&request).expect("sent");
         }
         for stream in &mut open {
-            let answer = raw::read_frame(stream).expect("a response");
-            assert_eq!(raw::produce_error(&answer, "t"), 0);
+            let response = raw::read_frame(stream).expect("a response");
+            assert_eq!(raw::produce_error(&response, "t"), 0);
         }
     }
     target.bounded(
@@ -298,7 +304,7 @@ fn five_thousand_connections_idle_and_active_cost_what_the_docs_say() {
 }
 
 #[test]
-fn ten_thousand_partitions_with_traffic_cost_what_the_docs_say() {
+fn ten_thousand_partitions_stay_within_documented_memory() {
     let target = Target::new(|options| options);
     let admin = Admin::new(&target.broker.bootstrap());
     const TOPICS: usize = 10;
@@ -306,7 +312,7 @@ fn ten_thousand_partitions_with_traffic_cost_what_the_docs_say() {
     for topic in 0..TOPICS {
         admin.create(&format!("many-{topic}"), EACH, &[]);
     }
-    let watched = Watched::new(&target.broker);
+    let watched = PeakMemoryMonitor::new(&target.broker);
     let batch = raw::batch(&[7; 1_000]);
     let writers: Vec<_> = (0..TOPICS)
         .map(|topic| {
@@ -315,13 +321,13 @@ fn ten_thousand_partitions_with_traffic_cost_what_the_docs_say() {
                 let name = format!("many-{topic}");
                 for _ in 0..2 {
                     for first in (0..EACH).step_by(50) {
-                        let asked: Vec<u8> = (first..first + 50)
+                        let request: Vec<u8> = (first..first + 50)
                             .flat_map(|partition| raw::produce(&name, partition, -1, &batch))
                             .collect();
-                        stream.write_all(&asked).expect("sent");
+                        stream.write_all(&request).expect("sent");
                         for _ in 0..50 {
-                            let answer = raw::read_frame(&mut stream).expect("a response");
-                            assert_eq!(raw::produce_error(&answer, &name), 0);
+                            let response = raw::read_frame(&mut stream).expect("a response");
+                            assert_eq!(raw::produce_error(&response, &name), 0);
                         }
                     }
                 }
@@ -341,12 +347,14 @@ fn ten_thousand_partitions_with_traffic_cost_what_the_docs_say() {
 }
 
 /// Sends requests on all `streams` and discards the responses until `stop` is set.
-fn send_without_end(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
+fn flood(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
     let requests = raw::request(raw::API_VERSIONS, 0, 1, &[]).repeat(100);
     let mut sent = vec![0; streams.len()];
     let mut answers = vec![0; 64 * 1024];
     for stream in &streams {
-        stream.set_nonblocking(true).expect("the blocking mode can be set");
+        stream
+            .set_nonblocking(true)
+            .expect("the blocking mode can be set");
     }
     while !stop.load(Ordering::Relaxed) {
         for (stream, sent) in streams.iter_mut().zip(&mut sent) {
@@ -360,21 +368,21 @@ fn send_without_end(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
 /// Regression test. The executor polls for I/O when its tasks are idle, or else every 100 ms. A connection task that
 /// kept waking itself delayed every I/O step of all other clients by that long.
 #[test]
-fn who_sends_without_end_does_not_keep_the_shard_from_its_sockets_and_files() {
+fn request_flood_does_not_starve_io_polling() {
     let target = Target::new(|options| options);
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
     let stop = Arc::new(AtomicBool::new(false));
     let streams = (0..40).map(|_| target.broker.connect()).collect();
     let sender = {
         let stop = Arc::clone(&stop);
-        thread::spawn(move || send_without_end(streams, &stop))
+        thread::spawn(move || flood(streams, &stop))
     };
     let mut stream = target.broker.connect();
     let times = (0..30).map(|number| {
-        let asked = raw::produce("t", number % 2, -1, &raw::batch(b"a value"));
+        let request = raw::produce("t", number % 2, -1, &raw::batch(b"a value"));
         let began = Instant::now();
-        let answer = raw::call(&mut stream, &asked).expect("a response");
-        assert_eq!(raw::produce_error(&answer, "t"), 0);
+        let response = raw::call(&mut stream, &request).expect("a response");
+        assert_eq!(raw::produce_error(&response, "t"), 0);
         began.elapsed()
     });
     let mut times: Vec<_> = times.collect();
@@ -391,33 +399,37 @@ fn who_sends_without_end_does_not_keep_the_shard_from_its_sockets_and_files() {
 }
 
 #[test]
-fn connections_never_take_the_files_that_logs_need() {
+fn connections_cannot_exhaust_descriptors_reserved_for_logs() {
     let target = Target::new(|mut options| {
         options.runner = &["prlimit", "--nofile=600:600"];
         options
     });
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
-    let asked = raw::request(raw::API_VERSIONS, 0, 1, &[]);
+    let request = raw::request(raw::API_VERSIONS, 0, 1, &[]);
     let mut open = Vec::new();
     let mut refused = 0;
     for _ in 0..300 {
         let mut stream = target.broker.connect();
-        match raw::call(&mut stream, &asked) {
+        match raw::call(&mut stream, &request) {
             Ok(_) => open.push(stream),
             Err(_) => refused += 1,
         }
     }
     // With two shards, the broker reserves 450 file descriptors for itself.
-    assert!((100..=150).contains(&open.len()), "{} connections accepted", open.len());
+    assert!(
+        (100..=150).contains(&open.len()),
+        "{} connections accepted",
+        open.len()
+    );
     assert!(refused >= 150);
     assert!(target.broker.descriptors() < 300);
     // Accepted connections are served while others are rejected, and closing some frees their slots.
     let produce = raw::produce("t", 0, -1, &raw::batch(b"a value"));
-    let answer = raw::call(&mut open[0], &produce).expect("a response");
-    assert_eq!(raw::produce_error(&answer, "t"), 0);
+    let response = raw::call(&mut open[0], &produce).expect("a response");
+    assert_eq!(raw::produce_error(&response, "t"), 0);
     open.truncate(10);
     eventually("a free connection slot", || {
-        raw::call(&mut target.broker.connect(), &asked).ok()
+        raw::call(&mut target.broker.connect(), &request).ok()
     });
     assert!(target.counted("connections_rejected_max_connections") >= 150);
     drop(open);

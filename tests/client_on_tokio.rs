@@ -68,7 +68,7 @@ impl Stream for Socket {
 }
 
 #[test]
-fn records_go_there_and_back() {
+fn produces_and_consumes_on_tokio() {
     let dir = scratch();
     let broker = Options::new(dir.path()).start();
     let bootstrap = Address {

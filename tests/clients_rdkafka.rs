@@ -24,7 +24,7 @@ use rustix::process::Signal;
 const PARTITIONS: i32 = 4;
 
 #[test]
-fn every_codec_and_acks_level_comes_back_byte_for_byte() {
+fn records_round_trip_with_every_codec_and_acks_level() {
     let dir = scratch();
     let broker = Options::new(dir.path()).set("num.partitions", "4").start();
     let bootstrap = broker.bootstrap();
@@ -108,7 +108,7 @@ fn a_partition_is_read_by_offset_and_by_time() {
 }
 
 #[test]
-fn an_offset_that_is_not_there_is_an_error() {
+fn out_of_range_offset_is_an_error() {
     let dir = scratch();
     let broker = Options::new(dir.path()).start();
     produce_one(&broker.bootstrap(), "t", "only");
@@ -149,9 +149,9 @@ fn an_idempotent_producer_keeps_order_and_leaves_no_gap() {
 
 /// A client context whose flag is set once librdkafka has a fetch in flight.
 #[derive(Default)]
-struct FetchIsOut(AtomicBool);
+struct FetchInFlight(AtomicBool);
 
-impl ClientContext for FetchIsOut {
+impl ClientContext for FetchInFlight {
     fn stats(&self, statistics: Statistics) {
         let out = statistics.brokers.values().any(|broker| {
             broker.req.get("Fetch").is_some_and(|sent| *sent > 0) && broker.waitresp_cnt > 0
@@ -161,7 +161,7 @@ impl ClientContext for FetchIsOut {
         }
     }
 }
-impl ConsumerContext for FetchIsOut {}
+impl ConsumerContext for FetchInFlight {}
 
 #[test]
 fn a_parked_fetch_is_woken_by_the_record_it_waits_for() {
@@ -191,8 +191,8 @@ fn a_parked_fetch_is_woken_by_the_record_it_waits_for() {
 
 /// Returns a consumer of one partition of `t` with a fetch in flight. With several partitions, librdkafka's first fetch
 /// might cover only some of them.
-fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchIsOut> {
-    let consumer: BaseConsumer<FetchIsOut> = ClientConfig::new()
+fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchInFlight> {
+    let consumer: BaseConsumer<FetchInFlight> = ClientConfig::new()
         .set("bootstrap.servers", bootstrap)
         .set("group.id", "unused")
         .set("enable.auto.commit", "false")
@@ -200,7 +200,7 @@ fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchIsOut> 
         .set("fetch.wait.max.ms", "250000")
         .set("socket.timeout.ms", "300000")
         .set("statistics.interval.ms", "5")
-        .create_with_context(FetchIsOut::default())
+        .create_with_context(FetchInFlight::default())
         .expect("a consumer");
     let mut from = TopicPartitionList::new();
     from.add_partition_offset("t", partition, Offset::Beginning)
@@ -217,7 +217,7 @@ fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchIsOut> 
 }
 
 #[test]
-fn a_stop_takes_less_than_a_second_and_no_restart_loses_a_record() {
+fn shutdown_is_fast_and_restarts_lose_no_records() {
     let dir = scratch();
     let options = Options::new(dir.path());
     let broker = options.start();
@@ -274,7 +274,7 @@ fn add(
 }
 
 #[test]
-fn a_stop_is_in_time_while_fetches_are_parked_and_records_come_in() {
+fn shutdown_is_fast_with_waiting_fetches_and_active_producers() {
     let dir = scratch();
     let broker = Options::new(dir.path()).start();
     let bootstrap = broker.bootstrap();
@@ -301,7 +301,7 @@ fn a_stop_is_in_time_while_fetches_are_parked_and_records_come_in() {
 }
 
 #[test]
-fn a_topic_made_again_never_shows_old_records() {
+fn recreated_topic_never_returns_old_records() {
     let dir = scratch();
     let options = Options::new(dir.path());
     let broker = options.start();
@@ -368,7 +368,7 @@ fn deleted_records_stay_deleted() {
 }
 
 #[test]
-fn retention_by_time_and_by_size_deletes_and_says_so() {
+fn time_and_size_retention_advance_log_start_offset() {
     let dir = scratch();
     let broker = Options::new(dir.path())
         .set("log.retention.check.interval.ms", "50")
@@ -434,12 +434,12 @@ fn a_write_cached_topic_survives_a_kill() {
 }
 
 #[test]
-fn other_numbers_of_shards_keep_every_record() {
+fn changing_shard_count_keeps_every_record() {
     keeps_every_record(&[("--shards", "1"), ("--shards", "3"), ("--shards", "2")]);
 }
 
 #[test]
-fn another_size_of_the_wal_keeps_every_record() {
+fn changing_wal_size_keeps_every_record() {
     keeps_every_record(&[("--wal-size", "32MiB"), ("--wal-size", "128MiB")]);
 }
 
@@ -481,7 +481,7 @@ fn keeps_every_record(starts: &[(&str, &str)]) {
 }
 
 #[test]
-fn little_memory_is_enough_for_more_records_than_it_holds() {
+fn serves_more_data_than_fits_in_memory() {
     let dir = scratch();
     let options = Options::new(dir.path()).flag("--memory", "32MiB");
     let broker: Broker = options.start();
@@ -507,7 +507,7 @@ fn little_memory_is_enough_for_more_records_than_it_holds() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_kafkas_names() {
+fn rejects_invalid_requests_with_kafka_error_codes() {
     let dir = scratch();
     let broker = Options::new(dir.path())
         .set("auto.create.topics.enable", "false")
@@ -563,7 +563,7 @@ fn what_cannot_be_is_refused_by_kafkas_names() {
 }
 
 #[test]
-fn the_file_that_kafka_comes_with_starts_a_broker_in_kubernetes() {
+fn starts_with_kafka_default_properties_and_kubernetes_env() {
     let dir = scratch();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kafka/server.properties");
     let mut options = Options::new(dir.path()).flag("--config", file);

@@ -78,7 +78,9 @@ fn filter(names: &[&str], matching: &Value, others: &Value) -> BpfProgram {
         let rules: Vec<_> = names.iter().map(|name| json!({"syscall": name})).collect();
         let filter = json!({"match_action": matching, "mismatch_action": others, "filter": rules});
         let text = json!({"all": filter}).to_string();
-        let arch = std::env::consts::ARCH.try_into().expect("a supported architecture");
+        let arch = std::env::consts::ARCH
+            .try_into()
+            .expect("a supported architecture");
         compile_from_json(text.as_bytes(), arch)
     };
     let known = names
@@ -92,7 +94,7 @@ fn filter(names: &[&str], matching: &Value, others: &Value) -> BpfProgram {
 }
 
 /// Starts a broker under `profile`, produces, kills and restarts it, produces again and shuts it down.
-fn lives_through_a_kill(profile: &Profile, change: impl Fn(Options) -> Options) {
+fn assert_survives_kill(profile: &Profile, change: impl Fn(Options) -> Options) {
     let dir = scratch();
     let options = change(Options::new(&dir.path().join("data")));
     let broker = profile.start(&options);
@@ -104,20 +106,20 @@ fn lives_through_a_kill(profile: &Profile, change: impl Fn(Options) -> Options) 
 }
 
 #[test]
-fn our_profile_allows_what_each_engine_calls() {
+fn packaged_seccomp_profile_allows_every_engine() {
     let profile = Profile::read("packaging/seccomp.json");
     for engine in ["uring", "glommio", "epoll"] {
-        lives_through_a_kill(&profile, |options| options.flag("--engine", engine));
+        assert_survives_kill(&profile, |options| options.flag("--engine", engine));
     }
 }
 
 #[test]
-fn our_profile_allows_every_poll_mode_and_a_staging_dir() {
+fn packaged_seccomp_profile_allows_every_poll_mode_and_staging() {
     let profile = Profile::read("packaging/seccomp.json");
     let rings = tempfile::tempdir_in("/dev/shm").expect("a tmpfs");
     let rings = rings.path().to_str().expect("text");
     for poll in ["adaptive", "spin"] {
-        lives_through_a_kill(&profile, |options| {
+        assert_survives_kill(&profile, |options| {
             let options = options.flag("--poll", poll).flag("--shards", "1");
             options.flag("--staging-dir", rings)
         });
@@ -126,9 +128,9 @@ fn our_profile_allows_every_poll_mode_and_a_staging_dir() {
 
 /// The profile is Docker's default, from github.com/moby/profiles, seccomp/v0.3.0 (Apache-2.0). It blocks io_uring.
 #[test]
-fn dockers_own_profile_is_enough() {
+fn runs_under_docker_default_seccomp_profile() {
     let profile = Profile::read("tests/seccomp/docker-default.json");
-    lives_through_a_kill(&profile, |options| options);
+    assert_survives_kill(&profile, |options| options);
 }
 
 /// Returns the only child of `parent` once that child has installed its signal handlers.
@@ -145,7 +147,7 @@ fn child_that_catches_signals(parent: u32) -> Option<Pid> {
 }
 
 #[test]
-fn process_1_hears_a_stop_while_it_starts() {
+fn pid_1_handles_sigterm_during_startup() {
     let dir = scratch();
     let options = Options::new(&dir.path().join("data"));
     options.start().stop_cleanly();
@@ -153,7 +155,10 @@ fn process_1_hears_a_stop_while_it_starts() {
     let lock = fs::File::open(dir.path().join("data/lock")).expect("a lock file");
     lock.lock().expect("locked");
     let mut command = options.wrapped(&["unshare", "--pid", "--fork"], "127.0.0.1:0");
-    let mut runner = command.stdout(Stdio::null()).spawn().expect("the broker starts");
+    let mut runner = command
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("the broker starts");
     let broker = eventually("the broker installs its signal handlers", || {
         child_that_catches_signals(runner.id())
     });
@@ -163,7 +168,7 @@ fn process_1_hears_a_stop_while_it_starts() {
 }
 
 #[test]
-fn who_listens_everywhere_and_is_known_here_only_is_told_so() {
+fn warns_when_wildcard_listener_advertises_localhost() {
     let dir = scratch();
     let options = Options::new(&dir.path().join("data"));
     let told = |listen, advertise| {

@@ -12,7 +12,7 @@ use common::{Options, counted, eventually, scratch};
 use rustix::process::{Signal, kill_process};
 
 #[test]
-fn counters_are_told_at_sigusr1_and_at_the_stop() {
+fn logs_counters_on_sigusr1_and_at_shutdown() {
     let dir = scratch();
     let log = dir.path().join("log");
     let read = || fs::read_to_string(&log).expect("a log");
@@ -29,7 +29,9 @@ fn counters_are_told_at_sigusr1_and_at_the_stop() {
     assert_eq!(mad.read(&mut [0]).expect("closed"), 0);
 
     kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
-    let closed = eventually("the counters", || counted(&read(), "connections_closed_bad_request"));
+    let closed = eventually("the counters", || {
+        counted(&read(), "connections_closed_bad_request")
+    });
     assert_eq!(closed, 1);
     assert_eq!(
         counted(&read(), "connections_rejected_max_connections"),
@@ -55,13 +57,13 @@ fn counters_are_told_at_sigusr1_and_at_the_stop() {
 }
 
 /// Sends a GET request to the admin API, asserts status 200 and returns the body.
-fn told(at: &str, path: &str) -> String {
+fn http_get(at: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(at).expect("the admin API is listening");
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     assert!(head.starts_with("HTTP/1.1 200 "), "{path}: {head}");
     body.to_owned()
 }
@@ -77,7 +79,7 @@ fn sum(metrics: &str, name: &str, with: &str) -> f64 {
 }
 
 #[test]
-fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
+fn admin_api_serves_metrics_and_latency_breakdown() {
     let dir = scratch();
     let options = Options::new(&dir.path().join("data"));
     let broker = options.flag("--admin", "127.0.0.1:0").start();
@@ -85,8 +87,11 @@ fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
         .block
         .lines()
         .find_map(|line| line.split_once("http://"));
-    let at = line.expect("the banner shows the admin address").1.to_owned();
-    assert_eq!(told(&at, "/readyz"), "ready\n");
+    let at = line
+        .expect("the banner shows the admin address")
+        .1
+        .to_owned();
+    assert_eq!(http_get(&at, "/readyz"), "ready\n");
 
     Admin::new(&broker.bootstrap()).create("told", 4, &[]);
     let producer = Producer::new(&broker.bootstrap(), &[]);
@@ -99,13 +104,20 @@ fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
 
     // A request is recorded just after its response is sent, so poll for it.
     let metrics = eventually("the produces", || {
-        let metrics = told(&at, "/metrics");
+        let metrics = http_get(&at, "/metrics");
         let name = "tailwater_request_seconds_count";
         (sum(&metrics, name, "api=\"Produce\"") >= 1.0).then_some(metrics)
     });
     assert!(sum(&metrics, "tailwater_wal_writes_total", "shard") >= 1.0);
     assert!(sum(&metrics, "tailwater_shard_busy_seconds_total", "shard") > 0.0);
-    for stage in ["append", "wal_queue", "wal_write", "wal_fsync", "wakeup", "response_send"] {
+    for stage in [
+        "append",
+        "wal_queue",
+        "wal_write",
+        "wal_fsync",
+        "wakeup",
+        "response_send",
+    ] {
         let name = "tailwater_request_stage_seconds_sum";
         let took = sum(
             &metrics,
@@ -114,17 +126,24 @@ fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
         );
         assert!(took > 0.0, "{stage}:\n{metrics}");
     }
-    let latency = told(&at, "/v1/latency?api=Produce&percentile=100");
-    for word in ["\"wal_fsync\": ", "\"percentile\": 100", "\"api\": \"Produce\""] {
+    let latency = http_get(&at, "/v1/latency?api=Produce&percentile=100");
+    for word in [
+        "\"wal_fsync\": ",
+        "\"percentile\": 100",
+        "\"api\": \"Produce\"",
+    ] {
         assert!(latency.contains(word), "{word}: {latency}");
     }
     drop(producer);
     broker.stop_cleanly();
-    assert!(TcpStream::connect(&at).is_err(), "the admin API should stop with the broker");
+    assert!(
+        TcpStream::connect(&at).is_err(),
+        "the admin API should stop with the broker"
+    );
 }
 
 #[test]
-fn nobody_listens_for_operators_unless_told_to() {
+fn admin_api_is_disabled_by_default() {
     let dir = scratch();
     let broker = Options::new(&dir.path().join("data")).start();
     assert!(!broker.block.contains("http://"), "{}", broker.block);

@@ -14,7 +14,7 @@ fn doctor(arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn the_doctor_looks_at_everything_and_alters_nothing() {
+fn doctor_reports_problems_without_changing_files() {
     let dir = scratch();
     std::fs::write(dir.path().join("something"), "of somebody").expect("written");
     let before = disk::contents(dir.path());
@@ -34,7 +34,7 @@ fn the_doctor_looks_at_everything_and_alters_nothing() {
 }
 
 #[test]
-fn programs_are_told_the_same_as_people() {
+fn json_output_lists_all_checks_and_matches_exit_code() {
     let dir = scratch();
     // A missing directory is not created; the checks apply to the location where it would be.
     let missing = dir.path().join("not/there");

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 
 use common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
 use common::raw::{self, Numbers};
-use common::{Broker, DEADLINE, Options, eventually, said_by_itself, scratch};
+use common::{Broker, DEADLINE, Options, eventually, lines_without_stall_warnings, scratch};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use tailwater_record::{Codec, Compression};
@@ -19,13 +19,13 @@ use tailwater_record::{Codec, Compression};
 const MIB: u64 = 1 << 20;
 
 /// A well-behaved client that keeps its connections open throughout an attack.
-struct Witness {
+struct HealthyClient {
     producer: Producer,
     consumer: BaseConsumer,
     seen: usize,
 }
 
-impl Witness {
+impl HealthyClient {
     fn new(broker: &Broker) -> Self {
         let bootstrap = broker.bootstrap();
         Admin::new(&bootstrap).create("witness", 2, &[]);
@@ -36,13 +36,13 @@ impl Witness {
                 .expect("an offset");
         }
         consumer.assign(&from).expect("assigned");
-        let mut witness = Self {
+        let mut healthy_client = Self {
             producer: Producer::new(&bootstrap, &[]),
             consumer,
             seen: 0,
         };
-        witness.is_served();
-        witness
+        healthy_client.is_served();
+        healthy_client
     }
 
     /// Asserts that a record can be produced and consumed on each shard.
@@ -66,7 +66,7 @@ impl Witness {
 struct Target {
     _dir: tempfile::TempDir,
     broker: Broker,
-    witness: Witness,
+    healthy_client: HealthyClient,
     resident_before: u64,
 }
 
@@ -78,19 +78,19 @@ impl Target {
     fn with(change: impl FnOnce(Options) -> Options) -> Self {
         let dir = scratch();
         let broker = change(Options::new(dir.path())).start();
-        let witness = Witness::new(&broker);
+        let healthy_client = HealthyClient::new(&broker);
         let resident_before = broker.resident_bytes();
         Self {
             _dir: dir,
             broker,
-            witness,
+            healthy_client,
             resident_before,
         }
     }
 
     /// Asserts that the well-behaved client is served and that resident memory has grown by at most `grown_max` bytes.
-    fn stands(&mut self, grown_max: u64) {
-        self.witness.is_served();
+    fn assert_healthy(&mut self, grown_max: u64) {
+        self.healthy_client.is_served();
         let grown = self
             .broker
             .resident_bytes()
@@ -99,15 +99,15 @@ impl Target {
     }
 
     /// Sends `bytes` on a new connection and returns everything received until it closes.
-    fn answer_to(&self, bytes: &[u8]) -> Vec<u8> {
+    fn response_to(&self, bytes: &[u8]) -> Vec<u8> {
         raw::send_and_finish(self.broker.connect(), bytes)
     }
 
     /// Returns the APIs and version ranges that the broker advertises.
     fn apis(&self) -> Vec<(i16, i16, i16)> {
-        let asked = raw::request(raw::API_VERSIONS, 0, 1, &[]);
-        let answer = raw::call(&mut self.broker.connect(), &asked).expect("a response");
-        let (error, apis) = raw::api_versions(&answer);
+        let request = raw::request(raw::API_VERSIONS, 0, 1, &[]);
+        let response = raw::call(&mut self.broker.connect(), &request).expect("a response");
+        let (error, apis) = raw::api_versions(&response);
         assert_eq!(error, 0);
         assert!(apis.len() > 10, "{apis:?}");
         apis
@@ -115,7 +115,7 @@ impl Target {
 }
 
 #[test]
-fn lengths_that_no_request_has_close_the_connection() {
+fn invalid_frame_length_closes_connection() {
     let mut target = Target::new();
     let too_long = 100 * 1024 * 1024 + 1;
     for length in [-1, i32::MIN, i32::MIN + 1, i32::MAX, too_long, 0, 1, 7] {
@@ -125,11 +125,11 @@ fn lengths_that_no_request_has_close_the_connection() {
         stream.write_all(&[0; 7]).expect("sent");
         assert_eq!(raw::read_to_close(&mut stream), b"", "length {length}");
     }
-    target.stands(8 * MIB);
+    target.assert_healthy(8 * MIB);
 }
 
 #[test]
-fn unknown_apis_and_versions_are_told_apart() {
+fn unsupported_request_closes_connection_except_api_versions() {
     let mut target = Target::new();
     for (api, version) in [
         (999, 0),
@@ -138,16 +138,16 @@ fn unknown_apis_and_versions_are_told_apart() {
         (raw::METADATA, 99),
         (raw::METADATA, -1),
     ] {
-        let answer = target.answer_to(&raw::request(api, version, 1, &[0; 20]));
-        assert_eq!(answer, b"", "api {api} version {version}");
+        let response = target.response_to(&raw::request(api, version, 1, &[0; 20]));
+        assert_eq!(response, b"", "api {api} version {version}");
     }
     for version in [99, i16::MAX, -1] {
         let mut stream = target.broker.connect();
-        let asked = raw::request(raw::API_VERSIONS, version, 77, b"\x00anything");
-        let answer = raw::call(&mut stream, &asked).expect("a response");
-        let (error, apis) = raw::api_versions(&answer);
+        let request = raw::request(raw::API_VERSIONS, version, 77, b"\x00anything");
+        let response = raw::call(&mut stream, &request).expect("a response");
+        let (error, apis) = raw::api_versions(&response);
         assert_eq!(
-            (raw::correlation(&answer), error),
+            (raw::correlation(&response), error),
             (77, raw::UNSUPPORTED_VERSION)
         );
         // The response lists the supported versions, and the client can retry on the same connection.
@@ -158,31 +158,31 @@ fn unknown_apis_and_versions_are_told_apart() {
         let again = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 78, &[]));
         assert_eq!(raw::api_versions(&again.expect("a response")).0, 0);
     }
-    target.stands(8 * MIB);
+    target.assert_healthy(8 * MIB);
 }
 
 #[test]
-fn four_bytes_of_metadata_do_not_end_the_process() {
+fn huge_metadata_topic_count_does_not_crash_broker() {
     let mut target = Target::new();
     for version in 0..=8 {
-        let answer = target.answer_to(&raw::request(
+        let response = target.response_to(&raw::request(
             raw::METADATA,
             version,
             1,
             &i32::MAX.to_be_bytes(),
         ));
-        assert_eq!(answer, b"", "version {version}");
+        assert_eq!(response, b"", "version {version}");
     }
     for version in 9..=13 {
         let mut bytes = raw::header(raw::METADATA, version, 1, true);
         bytes.extend([0xff, 0xff, 0xff, 0xff, 0x07]);
         assert_eq!(
-            target.answer_to(&raw::frame(&bytes)),
+            target.response_to(&raw::frame(&bytes)),
             b"",
             "version {version}"
         );
     }
-    target.stands(8 * MIB);
+    target.assert_healthy(8 * MIB);
 }
 
 /// Returns a request header for every API and version, in both flexible and non-flexible form.
@@ -196,7 +196,7 @@ fn each_version(apis: &[(i16, i16, i16)]) -> impl Iterator<Item = (i16, i16, Vec
 }
 
 #[test]
-fn bodies_cut_short_are_answered_or_closed_at_every_version() {
+fn truncated_bodies_are_handled_at_every_version() {
     let mut target = Target::new();
     for (_, _, header) in each_version(&target.apis()) {
         for body in [
@@ -208,19 +208,19 @@ fn bodies_cut_short_are_answered_or_closed_at_every_version() {
         ] {
             let mut bytes = header.clone();
             bytes.extend(body);
-            target.answer_to(&raw::frame(&bytes));
+            target.response_to(&raw::frame(&bytes));
         }
     }
     // Also send truncated headers.
     for end in 0..16 {
         let header = raw::header(raw::METADATA, 9, 1, true);
-        target.answer_to(&raw::frame(&header[..end.min(header.len())]));
+        target.response_to(&raw::frame(&header[..end.min(header.len())]));
     }
-    target.stands(16 * MIB);
+    target.assert_healthy(16 * MIB);
 }
 
 #[test]
-fn counts_larger_than_their_frame_cost_nothing_at_every_version() {
+fn oversized_counts_do_not_allocate_at_any_version() {
     let mut target = Target::new();
     let large = [
         i32::MAX.to_be_bytes().repeat(16),
@@ -233,14 +233,14 @@ fn counts_larger_than_their_frame_cost_nothing_at_every_version() {
         for body in &large {
             let mut bytes = header.clone();
             bytes.extend(body);
-            target.answer_to(&raw::frame(&bytes));
+            target.response_to(&raw::frame(&bytes));
         }
     }
-    target.stands(16 * MIB);
+    target.assert_healthy(16 * MIB);
 }
 
 #[test]
-fn random_bytes_do_no_harm() {
+fn survives_random_bytes() {
     let mut target = Target::new();
     let apis = target.apis();
     let mut numbers = Numbers(0x7a11_3a7e);
@@ -263,13 +263,13 @@ fn random_bytes_do_no_harm() {
         } else {
             raw::frame(&bytes)
         };
-        target.answer_to(&bytes);
+        target.response_to(&bytes);
     }
-    target.stands(32 * MIB);
+    target.assert_healthy(32 * MIB);
 }
 
 #[test]
-fn half_a_frame_costs_what_was_sent_of_it() {
+fn partial_frame_uses_memory_only_for_received_bytes() {
     let mut target = Target::new();
     let half = |broker: &Broker, announced: usize, sent: usize| {
         let mut stream = broker.connect();
@@ -283,42 +283,42 @@ fn half_a_frame_costs_what_was_sent_of_it() {
     let open: Vec<TcpStream> = (0..64)
         .map(|_| half(&target.broker, 100_000_000, 1_000))
         .collect();
-    target.stands(8 * MIB);
+    target.assert_healthy(8 * MIB);
     drop(open);
     for (announced, sent) in [(1_000, 500), (100_000, 99_999), (4, 3), (50_000_000, 0)] {
         drop(half(&target.broker, announced, sent));
     }
-    target.stands(8 * MIB);
+    target.assert_healthy(8 * MIB);
 }
 
 #[test]
-fn a_thousand_connections_leave_nothing_behind() {
+fn closed_connections_release_descriptors_and_memory() {
     let mut target = Target::new();
     let before = target.broker.descriptors();
-    let asked = raw::request(raw::API_VERSIONS, 0, 1, &[]);
+    let request = raw::request(raw::API_VERSIONS, 0, 1, &[]);
     let mut open = Vec::new();
     for number in 0..1_000 {
         let mut stream = target.broker.connect();
         match number % 4 {
             0 => {}
-            1 => drop(raw::call(&mut stream, &asked).expect("a response")),
-            2 => stream.write_all(&asked[..5]).expect("sent"),
+            1 => drop(raw::call(&mut stream, &request).expect("a response")),
+            2 => stream.write_all(&request[..5]).expect("sent"),
             _ => open.push(stream),
         }
     }
     for stream in &mut open {
-        raw::call(stream, &asked).expect("a response");
+        raw::call(stream, &request).expect("a response");
     }
     assert!(target.broker.descriptors() >= before + open.len());
     drop(open);
     eventually("every descriptor is closed", || {
         (target.broker.descriptors() <= before + 2).then_some(())
     });
-    target.stands(24 * MIB);
+    target.assert_healthy(24 * MIB);
 }
 
 #[test]
-fn readers_that_never_read_are_bounded() {
+fn unread_responses_use_bounded_memory() {
     let mut target = Target::with(|options| options.flag("--memory", "64MiB"));
     let bootstrap = target.broker.bootstrap();
     Admin::new(&bootstrap).create("large", 2, &[]);
@@ -344,20 +344,20 @@ fn readers_that_never_read_are_bounded() {
             .write_all(if number % 2 == 0 { &ask } else { &ask_other })
             .expect("sent");
         slow.push(stream);
-        target.stands(200 * MIB);
+        target.assert_healthy(200 * MIB);
     }
     for _ in 0..20 {
-        target.stands(200 * MIB);
+        target.assert_healthy(200 * MIB);
     }
     // A slow client still gets a valid response when it finally reads.
-    let answer = raw::read_frame(&mut slow[0]).expect("a response");
-    assert_eq!(raw::fetch_error(&answer, "large"), 0);
+    let response = raw::read_frame(&mut slow[0]).expect("a response");
+    assert_eq!(raw::fetch_error(&response, "large"), 0);
     drop(slow);
-    target.stands(200 * MIB);
+    target.assert_healthy(200 * MIB);
 }
 
 #[test]
-fn a_compression_bomb_gets_an_error_and_no_memory() {
+fn rejects_compression_bomb_with_bounded_memory() {
     let mut target = Target::new();
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
     // Two payloads: one record with a value of 256 MiB of zeros, and raw zeros that are not records.
@@ -373,11 +373,11 @@ fn a_compression_bomb_gets_an_error_and_no_memory() {
                 batch.len()
             );
             let mut stream = target.broker.connect();
-            let asked = raw::produce("t", 0, -1, &batch);
-            let answer = raw::call(&mut stream, &asked).expect("a response");
-            assert_ne!(raw::produce_error(&answer, "t"), 0, "{}", codec.name());
+            let request = raw::produce("t", 0, -1, &batch);
+            let response = raw::call(&mut stream, &request).expect("a response");
+            assert_ne!(raw::produce_error(&response, "t"), 0, "{}", codec.name());
         }
-        target.stands(24 * MIB);
+        target.assert_healthy(24 * MIB);
     }
 }
 
@@ -404,7 +404,7 @@ fn varint(into: &mut Vec<u8>, number: usize) {
 }
 
 #[test]
-fn batches_that_lie_are_refused_by_kafkas_codes() {
+fn rejects_invalid_batches_with_kafka_error_codes() {
     let mut target = Target::new();
     Admin::new(&target.broker.bootstrap()).create("t", 1, &[]);
     const CORRUPT_MESSAGE: i16 = 2;
@@ -448,27 +448,27 @@ fn batches_that_lie_are_refused_by_kafkas_codes() {
     ]);
     let mut stream = target.broker.connect();
     for (what, (topic, partition, batch, expected)) in cases {
-        let answer = raw::call(&mut stream, &raw::produce(topic, partition, -1, &batch));
-        let answer = answer.unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert_eq!(raw::produce_error(&answer, topic), expected, "{what}");
+        let response = raw::call(&mut stream, &raw::produce(topic, partition, -1, &batch));
+        let response = response.unwrap_or_else(|error| panic!("{what}: {error}"));
+        assert_eq!(raw::produce_error(&response, topic), expected, "{what}");
     }
     const OFFSET_OUT_OF_RANGE: i16 = 1;
     for offset in [-5, 2, i64::MAX] {
-        let answer =
+        let response =
             raw::call(&mut stream, &raw::fetch("t", 0, offset, 60_000)).expect("a response");
         assert_eq!(
-            raw::fetch_error(&answer, "t"),
+            raw::fetch_error(&response, "t"),
             OFFSET_OUT_OF_RANGE,
             "offset {offset}"
         );
     }
-    let answer = raw::call(&mut stream, &raw::fetch("t", 7, 0, 60_000)).expect("a response");
-    assert_eq!(raw::fetch_error(&answer, "t"), UNKNOWN_TOPIC_OR_PARTITION);
-    target.stands(16 * MIB);
+    let response = raw::call(&mut stream, &raw::fetch("t", 7, 0, 60_000)).expect("a response");
+    assert_eq!(raw::fetch_error(&response, "t"), UNKNOWN_TOPIC_OR_PARTITION);
+    target.assert_healthy(16 * MIB);
 }
 
 #[test]
-fn a_failed_request_without_an_answer_closes_the_connection() {
+fn failed_acks_0_produce_closes_connection() {
     let mut target = Target::new();
     Admin::new(&target.broker.bootstrap()).create("t", 1, &[]);
     let mut bad = raw::batch(b"a value");
@@ -484,37 +484,45 @@ fn a_failed_request_without_an_answer_closes_the_connection() {
     stream
         .write_all(&raw::produce("t", 0, 0, &raw::batch(b"a value")))
         .expect("sent");
-    let answer = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 9, &[]));
-    assert_eq!(raw::correlation(&answer.expect("a response")), 9);
-    target.stands(8 * MIB);
+    let response = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 9, &[]));
+    assert_eq!(raw::correlation(&response.expect("a response")), 9);
+    target.assert_healthy(8 * MIB);
 }
 
 /// Opens a connection and returns it if the broker serves it instead of closing it.
-fn is_let_in(broker: &Broker) -> Option<TcpStream> {
+fn try_connect(broker: &Broker) -> Option<TcpStream> {
     let mut stream = broker.connect();
-    let answer = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 1, &[]));
-    answer.is_ok().then_some(stream)
+    let response = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 1, &[]));
+    response.is_ok().then_some(stream)
 }
 
 #[test]
-fn connections_are_limited_in_all_and_for_each_address() {
+fn enforces_total_and_per_ip_connection_limits() {
     for key in ["max.connections", "max.connections.per.ip"] {
         let dir = scratch();
         let broker = Options::new(dir.path()).set(key, "3").start();
         let mut open: Vec<_> = (0..3)
-            .map(|_| is_let_in(&broker).expect("the connection is accepted"))
+            .map(|_| try_connect(&broker).expect("the connection is accepted"))
             .collect();
         for _ in 0..5 {
-            assert!(is_let_in(&broker).is_none(), "{key}: a connection over the limit was accepted");
+            assert!(
+                try_connect(&broker).is_none(),
+                "{key}: a connection over the limit was accepted"
+            );
         }
         open.pop();
-        open.push(eventually("a new connection is accepted", || is_let_in(&broker)));
-        assert!(is_let_in(&broker).is_none(), "{key}: the limit was exceeded after a slot was reused");
+        open.push(eventually("a new connection is accepted", || {
+            try_connect(&broker)
+        }));
+        assert!(
+            try_connect(&broker).is_none(),
+            "{key}: the limit was exceeded after a slot was reused"
+        );
     }
 }
 
 #[test]
-fn an_idle_connection_is_closed_and_a_waiting_fetch_is_not_idle() {
+fn closes_idle_connections_but_not_waiting_fetches() {
     let dir = scratch();
     let broker = Options::new(dir.path())
         .set("connections.max.idle.ms", "300")
@@ -531,14 +539,14 @@ fn an_idle_connection_is_closed_and_a_waiting_fetch_is_not_idle() {
     }
     // The waiting fetch is older than the idle connections that were closed, and must still be open.
     let mut stream = broker.connect();
-    let asked = raw::produce("t", 0, -1, &raw::batch(b"a value"));
-    raw::call(&mut stream, &asked).expect("acknowledged");
-    let answer = raw::read_frame(&mut waiting).expect("a fetch response");
-    assert_eq!(raw::fetch_error(&answer, "t"), 0);
+    let request = raw::produce("t", 0, -1, &raw::batch(b"a value"));
+    raw::call(&mut stream, &request).expect("acknowledged");
+    let response = raw::read_frame(&mut waiting).expect("a fetch response");
+    assert_eq!(raw::fetch_error(&response, "t"), 0);
 }
 
 #[test]
-fn the_largest_request_is_configured() {
+fn enforces_socket_request_max_bytes() {
     let dir = scratch();
     let broker = Options::new(dir.path())
         .set("socket.request.max.bytes", "10000")
@@ -549,15 +557,16 @@ fn the_largest_request_is_configured() {
         raw::request(raw::API_VERSIONS, 99, 1, &vec![0; bytes - header])
     };
     let mut stream = broker.connect();
-    let answer = raw::call(&mut stream, &of(10_000)).expect("a request at the limit gets a response");
-    assert_eq!(raw::api_versions(&answer).0, raw::UNSUPPORTED_VERSION);
+    let response =
+        raw::call(&mut stream, &of(10_000)).expect("a request at the limit gets a response");
+    assert_eq!(raw::api_versions(&response).0, raw::UNSUPPORTED_VERSION);
     let mut stream = broker.connect();
     let _ = stream.write_all(&of(10_001));
     assert_eq!(raw::read_to_close(&mut stream), b"");
 }
 
 #[test]
-fn each_connection_closed_for_what_it_sent_is_one_line_at_debug() {
+fn logs_one_debug_line_per_invalid_connection() {
     let dir = scratch();
     let log = dir.path().join("log");
     let options = Options::new(&dir.path().join("data")).log(&log, "debug");
@@ -578,20 +587,23 @@ fn each_connection_closed_for_what_it_sent_is_one_line_at_debug() {
     let good_ports: Vec<_> = good.iter().cycle().take(10).map(port_of).collect();
     let bad_ports: Vec<_> = bad.iter().cycle().take(20).map(port_of).collect();
     let lines_of = |port: &u16| {
-        let said = fs::read_to_string(&log).expect("a log");
+        let output = fs::read_to_string(&log).expect("a log");
         let of_it = format!("127.0.0.1:{port}");
-        said.lines()
+        output
+            .lines()
             .filter(|line| line.contains(&of_it) && line.contains("DEBUG"))
             .count()
     };
     for port in &bad_ports {
-        eventually("a log line for the connection", || (lines_of(port) > 0).then_some(()));
+        eventually("a log line for the connection", || {
+            (lines_of(port) > 0).then_some(())
+        });
     }
     broker.stop_cleanly();
     assert_eq!(bad_ports.iter().map(lines_of).collect::<Vec<_>>(), [1; 20]);
     assert_eq!(good_ports.iter().map(lines_of).collect::<Vec<_>>(), [0; 10]);
-    let said = fs::read_to_string(&log).expect("a log");
-    for line in said_by_itself(&said) {
+    let output = fs::read_to_string(&log).expect("a log");
+    for line in lines_without_stall_warnings(&output) {
         for loud in [" WARN ", "ERROR", "panicked", "\u{1b}"] {
             assert!(!line.contains(loud), "{loud:?} in {line}");
         }

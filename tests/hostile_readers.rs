@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
 use common::raw::{self, Numbers};
-use common::watch::Watched;
+use common::watch::PeakMemoryMonitor;
 use common::{Broker, DEADLINE, Options, eventually, scratch};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
@@ -93,7 +93,7 @@ fn never_read(broker: &Broker, topic: &str) -> Vec<TcpStream> {
 }
 
 #[test]
-fn a_thousand_readers_that_never_read_hold_no_more_than_the_budget_and_starve_nobody() {
+fn unread_fetches_stay_within_budget_without_starving_consumers() {
     let dir = scratch();
     let broker = Options::new(dir.path()).flag("--memory", "64MiB").start();
     let bootstrap = broker.bootstrap();
@@ -102,7 +102,7 @@ fn a_thousand_readers_that_never_read_hold_no_more_than_the_budget_and_starve_no
     let reader = Reader::new(&bootstrap, "large");
     let alone = reader.read_all();
     let full = broker.resident_bytes();
-    let watched = Watched::new(&broker);
+    let watched = PeakMemoryMonitor::new(&broker);
     let stuck = never_read(&broker, "large");
     let attacked = (0..3).map(|_| reader.read_all()).max().expect("three");
     let peak = watched.peak();
@@ -155,12 +155,12 @@ fn all_topics() -> Vec<u8> {
 }
 
 #[test]
-fn metadata_that_nobody_reads_holds_no_more_than_the_budget_and_starves_nobody() {
+fn unread_metadata_stays_within_budget_without_starving_clients() {
     let dir = scratch();
     let broker = Options::new(dir.path()).flag("--memory", "64MiB").start();
     many_topics(&broker);
     let before = broker.resident_bytes();
-    let watched = Watched::new(&broker);
+    let watched = PeakMemoryMonitor::new(&broker);
     let asks = all_topics().repeat(40);
     let connect = |_| {
         let mut stream = broker.connect();
@@ -170,8 +170,8 @@ fn metadata_that_nobody_reads_holds_no_more_than_the_budget_and_starves_nobody()
     let stuck: Vec<TcpStream> = (0..500).map(connect).collect();
     let mut reader = broker.connect();
     for _ in 0..20 {
-        let answer = raw::call(&mut reader, &all_topics()).expect("a response");
-        assert!(answer.len() > TOPICS * 240, "{} bytes", answer.len());
+        let response = raw::call(&mut reader, &all_topics()).expect("a response");
+        assert!(response.len() > TOPICS * 240, "{} bytes", response.len());
     }
     let peak = watched.peak();
     // Allow a quarter of `--memory`, two in-flight responses per shard, and the per-connection overhead.

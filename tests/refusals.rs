@@ -11,17 +11,17 @@ use std::process::{Command, ExitStatus};
 
 use common::clients::produce_one;
 use common::disk::{self, assert_unaltered, contents, header};
-use common::{Options, eventually, finish, said_by_itself, scratch};
+use common::{Options, eventually, finish, lines_without_stall_warnings, scratch};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use tempfile::TempDir;
 
 /// A scratch directory containing a data directory from a cleanly stopped broker.
-struct LivedIn {
+struct UsedDataDir {
     dir: TempDir,
     data: PathBuf,
 }
 
-impl LivedIn {
+impl UsedDataDir {
     fn new() -> Self {
         Self::with(|options, _| options)
     }
@@ -41,8 +41,8 @@ impl LivedIn {
 
     /// Asserts that startup with `options` fails with a message containing all of `says`, and changes nothing in the
     /// scratch directory.
-    fn refuses(&self, options: &Options, says: &[&str]) {
-        refuses(self.dir.path(), options.command("127.0.0.1:0"), says);
+    fn assert_startup_fails(&self, options: &Options, says: &[&str]) {
+        assert_startup_fails(self.dir.path(), options.command("127.0.0.1:0"), says);
     }
 
     /// Asserts that a normal startup still works after the failed ones.
@@ -53,148 +53,142 @@ impl LivedIn {
     }
 }
 
-fn refuses(dir: &Path, command: Command, says: &[&str]) {
+fn assert_startup_fails(dir: &Path, command: Command, says: &[&str]) {
     let before = contents(dir);
-    is_one_sentence(finish(command), says);
+    assert_single_error_line(finish(command), says);
     assert_unaltered(dir, &before);
 }
 
-fn is_one_sentence((status, said): (ExitStatus, String), says: &[&str]) {
+fn assert_single_error_line((status, output): (ExitStatus, String), says: &[&str]) {
     assert!(
         status.code().is_some_and(|code| code > 0),
-        "{status}: {said}"
+        "{status}: {output}"
     );
-    let own = said_by_itself(&said);
-    assert_eq!(own.len(), 1, "{said}");
-    assert!(own[0].starts_with("tailwater: "), "{said}");
+    let own = lines_without_stall_warnings(&output);
+    assert_eq!(own.len(), 1, "{output}");
+    assert!(own[0].starts_with("tailwater: "), "{output}");
     for word in says {
-        assert!(said.contains(word), "{word:?} is missing in: {said}");
+        assert!(output.contains(word), "{word:?} is missing in: {output}");
     }
 }
 
 #[test]
-fn a_damaged_root_file() {
-    let lived = LivedIn::new();
-    let root = lived.data.join("root");
+fn rejects_corrupt_root_file() {
+    let used = UsedDataDir::new();
+    let root = used.data.join("root");
     let good = fs::read(&root).expect("a root file");
     for position in [0, header::VERSION, 24, 45, 60, 2_000, header::CRC + 3] {
         disk::flip(&root, position);
-        lived.refuses(&lived.options(), &["root", "is corrupt"]);
+        used.assert_startup_fails(&used.options(), &["root", "is corrupt"]);
         disk::flip(&root, position);
     }
     for bytes in [&good[..0], &good[..100], &vec![0; good.len()]] {
         fs::write(&root, bytes).expect("written");
-        lived.refuses(&lived.options(), &["root", "is corrupt"]);
+        used.assert_startup_fails(&used.options(), &["root", "is corrupt"]);
     }
     fs::write(&root, &good).expect("written");
-    lived.still_serves();
+    used.still_serves();
 }
 
 #[test]
-fn a_root_file_of_a_later_format() {
-    let lived = LivedIn::new();
-    let root = lived.data.join("root");
+fn rejects_root_file_with_newer_format() {
+    let used = UsedDataDir::new();
+    let root = used.data.join("root");
     let good = fs::read(&root).expect("a root file");
-    disk::falsify(&root, header::INCOMPATIBLE, 0b1000);
-    lived.refuses(&lived.options(), &["root", "feature bit 3"]);
+    disk::patch_header(&root, header::INCOMPATIBLE, 0b1000);
+    used.assert_startup_fails(&used.options(), &["root", "feature bit 3"]);
     fs::write(&root, &good).expect("written");
-    disk::falsify(&root, header::VERSION, 9);
-    lived.refuses(&lived.options(), &["root", "format 9"]);
+    disk::patch_header(&root, header::VERSION, 9);
+    used.assert_startup_fails(&used.options(), &["root", "format 9"]);
     fs::write(&root, &good).expect("written");
-    lived.still_serves();
+    used.still_serves();
 }
 
 #[test]
-fn a_directory_that_is_not_ours() {
-    let lived = LivedIn::new();
-    let root = lived.data.join("root");
+fn rejects_foreign_directory() {
+    let used = UsedDataDir::new();
+    let root = used.data.join("root");
     let good = fs::read(&root).expect("a root file");
     fs::remove_file(&root).expect("removed");
-    lived.refuses(&lived.options(), &["no root file", "not empty"]);
+    used.assert_startup_fails(&used.options(), &["no root file", "not empty"]);
     fs::write(&root, &good).expect("written");
 
-    let photos = lived.dir.path().join("photos");
+    let photos = used.dir.path().join("photos");
     fs::create_dir(&photos).expect("made");
     fs::write(photos.join("cat.jpg"), b"a cat").expect("written");
-    lived.refuses(&Options::new(&photos), &["photos", "cat.jpg"]);
-    lived.refuses(&Options::new(&photos.join("cat.jpg")), &["cat.jpg"]);
+    used.assert_startup_fails(&Options::new(&photos), &["photos", "cat.jpg"]);
+    used.assert_startup_fails(&Options::new(&photos.join("cat.jpg")), &["cat.jpg"]);
 
-    let kafkas = lived.dir.path().join("kafka-logs");
+    let kafkas = used.dir.path().join("kafka-logs");
     fs::create_dir(&kafkas).expect("made");
     fs::write(kafkas.join(".lock"), b"").expect("written");
     fs::write(kafkas.join("meta.properties"), b"version=1\n").expect("written");
-    lived.refuses(&Options::new(&kafkas), &["kafka-logs", "a Kafka broker"]);
-    lived.still_serves();
+    used.assert_startup_fails(&Options::new(&kafkas), &["kafka-logs", "a Kafka broker"]);
+    used.still_serves();
 }
 
 #[test]
-fn another_node_id() {
-    let lived = LivedIn::new();
-    lived.refuses(&lived.options().flag("--node-id", "7"), &["node", "1", "7"]);
-    lived.still_serves();
+fn rejects_mismatched_node_id() {
+    let used = UsedDataDir::new();
+    used.assert_startup_fails(&used.options().flag("--node-id", "7"), &["node", "1", "7"]);
+    used.still_serves();
 }
 
 #[test]
-fn a_wal_that_is_gone() {
-    let lived = LivedIn::new();
+fn rejects_missing_wal() {
+    let used = UsedDataDir::new();
     // Kill the broker, so that some data exists only in the WAL.
-    let broker = lived.options().start();
+    let broker = used.options().start();
     produce_one(
         &broker.bootstrap(),
         "t",
         "a value that was not checkpointed",
     );
     broker.kill();
-    let (wal, aside) = (lived.data.join("wal"), lived.dir.path().join("aside"));
+    let (wal, aside) = (used.data.join("wal"), used.dir.path().join("aside"));
     fs::rename(&wal, &aside).expect("moved");
-    lived.refuses(&lived.options(), &["wal", "missing"]);
+    used.assert_startup_fails(&used.options(), &["wal", "missing"]);
     fs::create_dir(&wal).expect("made");
-    lived.refuses(&lived.options(), &["wal", "no WAL"]);
+    used.assert_startup_fails(&used.options(), &["wal", "no WAL"]);
     fs::remove_dir(&wal).expect("removed");
     fs::rename(&aside, &wal).expect("moved back");
-    let broker = lived.options().start();
+    let broker = used.options().start();
     assert_eq!(produce_one(&broker.bootstrap(), "t", "another"), (0, 2));
 }
 
 #[test]
-fn another_wal_directory() {
+fn rejects_mismatched_wal_directory() {
     let with_wal = |options: Options, dir: &Path| {
         options.flag("--wal-dir", dir.join("wal").to_str().expect("text"))
     };
-    let lived = LivedIn::with(with_wal);
-    let other = LivedIn::with(with_wal);
+    let used = UsedDataDir::with(with_wal);
+    let other = UsedDataDir::with(with_wal);
     let wal_dir = |path: &Path| {
-        lived
-            .options()
+        used.options()
             .flag("--wal-dir", path.to_str().expect("text"))
     };
-    lived.refuses(&lived.options(), &["wal"]);
-    lived.refuses(
-        &wal_dir(&lived.dir.path().join("elsewhere")),
-        &["elsewhere"],
-    );
-    let empty = lived.dir.path().join("empty");
+    used.assert_startup_fails(&used.options(), &["wal"]);
+    used.assert_startup_fails(&wal_dir(&used.dir.path().join("elsewhere")), &["elsewhere"]);
+    let empty = used.dir.path().join("empty");
     fs::create_dir(&empty).expect("made");
-    lived.refuses(&wal_dir(&empty), &["empty"]);
+    used.assert_startup_fails(&wal_dir(&empty), &["empty"]);
     let others_before = contents(other.dir.path());
-    lived.refuses(&wal_dir(&other.dir.path().join("wal")), &["wal"]);
+    used.assert_startup_fails(&wal_dir(&other.dir.path().join("wal")), &["wal"]);
     assert_unaltered(other.dir.path(), &others_before);
-    wal_dir(&lived.dir.path().join("wal"))
-        .start()
-        .stop_cleanly();
+    wal_dir(&used.dir.path().join("wal")).start().stop_cleanly();
 
     // A data directory with an internal WAL cannot be started with an external one.
-    let inside = LivedIn::new();
+    let inside = UsedDataDir::new();
     let outside = inside.dir.path().join("outside");
     let told = inside
         .options()
         .flag("--wal-dir", outside.to_str().expect("text"));
-    inside.refuses(&told, &["outside"]);
+    inside.assert_startup_fails(&told, &["outside"]);
     inside.still_serves();
 }
 
 #[test]
-fn a_second_process_on_the_same_directory() {
+fn rejects_second_process_on_same_directory() {
     let dir = scratch();
     let data = dir.path().join("data");
     let mut first = Options::new(&data).start();
@@ -211,7 +205,7 @@ fn a_second_process_on_the_same_directory() {
         std::thread::park_timeout(std::time::Duration::from_millis(300));
         (written() == before).then_some(())
     });
-    refuses(
+    assert_startup_fails(
         &data,
         Options::new(&data).command("127.0.0.1:0"),
         &["in use by another process"],
@@ -222,24 +216,24 @@ fn a_second_process_on_the_same_directory() {
 }
 
 #[test]
-fn a_start_that_waits_for_the_process_before_says_so() {
-    let lived = LivedIn::new();
-    let lock = fs::File::open(lived.data.join("lock")).expect("a lock file");
+fn banner_reports_wait_for_directory_lock() {
+    let used = UsedDataDir::new();
+    let lock = fs::File::open(used.data.join("lock")).expect("a lock file");
     lock.lock().expect("locked");
     let holder = std::thread::spawn(move || {
         std::thread::park_timeout(std::time::Duration::from_millis(3_000));
         drop(lock);
     });
-    let broker = lived.options().start();
+    let broker = used.options().start();
     holder.join().expect("the thread finishes");
     assert!(broker.block.contains("; waited "), "{}", broker.block);
     broker.stop_cleanly();
 }
 
 #[test]
-fn without_a_place_for_rings_a_start_says_so_and_acks_1_waits_for_its_write() {
-    let lived = LivedIn::new();
-    let broker = lived.options().flag("--staging-dir", "/proc").start();
+fn unusable_staging_dir_is_reported_and_produce_still_works() {
+    let used = UsedDataDir::new();
+    let broker = used.options().flag("--staging-dir", "/proc").start();
     let says = "staging   none: acks=1 waits for the WAL write";
     assert!(broker.block.contains(says), "{}", broker.block);
     assert_eq!(produce_one(&broker.bootstrap(), "t", "another"), (0, 1));
@@ -247,26 +241,26 @@ fn without_a_place_for_rings_a_start_says_so_and_acks_1_waits_for_its_write() {
 }
 
 #[test]
-fn an_address_in_use() {
+fn rejects_address_in_use() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = taken.local_addr().expect("an address").to_string();
-    let lived = LivedIn::new();
-    refuses(
-        lived.dir.path(),
-        lived.options().command(&address),
+    let used = UsedDataDir::new();
+    assert_startup_fails(
+        used.dir.path(),
+        used.options().command(&address),
         &["cannot listen", &address],
     );
-    lived.still_serves();
-    let new = Options::new(&lived.dir.path().join("new"));
-    refuses(
-        lived.dir.path(),
+    used.still_serves();
+    let new = Options::new(&used.dir.path().join("new"));
+    assert_startup_fails(
+        used.dir.path(),
         new.command(&address),
         &["cannot listen", &address],
     );
 }
 
 #[test]
-fn a_file_system_without_direct_io() {
+fn rejects_file_system_without_direct_io() {
     let dir = scratch();
     let (data, ram) = (dir.path().join("data"), dir.path().join("ram"));
     fs::create_dir(&ram).expect("made");
@@ -276,9 +270,9 @@ fn a_file_system_without_direct_io() {
     let ram_name = ram.to_str().expect("text");
     let in_namespace = ["unshare", "-m", "sh", "-c", script, ram_name];
     let on_ram = Options::new(&ram).wrapped(&in_namespace, "127.0.0.1:0");
-    refuses(dir.path(), on_ram, &[ram_name, "O_DIRECT"]);
+    assert_startup_fails(dir.path(), on_ram, &[ram_name, "O_DIRECT"]);
     let wal_on_ram = Options::new(&data).flag("--wal-dir", ram_name);
-    refuses(
+    assert_startup_fails(
         dir.path(),
         wal_on_ram.wrapped(&in_namespace, "127.0.0.1:0"),
         &[ram_name, "O_DIRECT"],
@@ -286,11 +280,11 @@ fn a_file_system_without_direct_io() {
 }
 
 #[test]
-fn an_engine_that_was_chosen_and_is_refused_its_io_uring() {
-    let lived = LivedIn::new();
+fn explicit_uring_engine_fails_when_io_uring_is_blocked() {
+    let used = UsedDataDir::new();
     for errno in [libc::ENOSYS, libc::EPERM] {
-        let before = contents(lived.dir.path());
-        let options = lived.options().flag("--engine", "uring");
+        let before = contents(used.dir.path());
+        let options = used.options().flag("--engine", "uring");
         let command = options.command("127.0.0.1:0");
         // A seccomp filter applies to the calling thread and the processes that it spawns.
         let ended = std::thread::spawn(move || {
@@ -298,10 +292,10 @@ fn an_engine_that_was_chosen_and_is_refused_its_io_uring() {
             finish(command)
         });
         let says = "a seccomp filter forbids io_uring";
-        is_one_sentence(ended.join().expect("no panic"), &[says]);
-        assert_unaltered(lived.dir.path(), &before);
+        assert_single_error_line(ended.join().expect("no panic"), &[says]);
+        assert_unaltered(used.dir.path(), &before);
     }
-    lived.still_serves();
+    used.still_serves();
 }
 
 fn without_io_uring(errno: i32) -> BpfProgram {
@@ -312,14 +306,16 @@ fn without_io_uring(errno: i32) -> BpfProgram {
     ];
     let rules: BTreeMap<_, _> = calls.map(|call| (call, Vec::new())).into();
     let errno = SeccompAction::Errno(u32::try_from(errno).expect("positive"));
-    let arch = std::env::consts::ARCH.try_into().expect("a supported architecture");
+    let arch = std::env::consts::ARCH
+        .try_into()
+        .expect("a supported architecture");
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, errno, arch).expect("a filter");
     filter.try_into().expect("a program")
 }
 
 #[test]
-fn too_little_locked_memory_for_an_engine_that_was_chosen() {
-    let lived = LivedIn::new();
+fn explicit_engine_fails_with_low_memlock_limit() {
+    let used = UsedDataDir::new();
     let limited = [
         "prlimit",
         "--memlock=65536:65536",
@@ -327,40 +323,40 @@ fn too_little_locked_memory_for_an_engine_that_was_chosen() {
         "--bounding-set=-ipc_lock,-sys_resource",
         "--inh-caps=-ipc_lock,-sys_resource",
     ];
-    let options = lived.options().flag("--engine", "glommio");
+    let options = used.options().flag("--engine", "glommio");
     let command = options.wrapped(&limited, "127.0.0.1:0");
-    refuses(
-        lived.dir.path(),
+    assert_startup_fails(
+        used.dir.path(),
         command,
         &["locked memory", "65536", "RLIMIT_MEMLOCK"],
     );
-    lived.still_serves();
+    used.still_serves();
 }
 
 #[test]
-fn cores_that_are_not_there() {
-    let lived = LivedIn::new();
-    lived.refuses(
-        &lived.options().flag("--cpus", "4000"),
+fn rejects_unavailable_cpus() {
+    let used = UsedDataDir::new();
+    used.assert_startup_fails(
+        &used.options().flag("--cpus", "4000"),
         &["cpus", "CPU 4000"],
     );
-    lived.refuses(
-        &lived.options().flag("--cpus", "0,0"),
+    used.assert_startup_fails(
+        &used.options().flag("--cpus", "0,0"),
         &["cpus", "at most once"],
     );
     let none = ["taskset", "-c", "0"];
-    let command = lived
+    let command = used
         .options()
         .flag("--cpus", "1")
         .wrapped(&none, "127.0.0.1:0");
-    refuses(lived.dir.path(), command, &["CPU 1"]);
+    assert_startup_fails(used.dir.path(), command, &["CPU 1"]);
 }
 
 #[test]
-fn shards_that_spin_on_one_core() {
-    let lived = LivedIn::new();
+fn rejects_spinning_shards_sharing_a_cpu() {
+    let used = UsedDataDir::new();
     let spins = |cpus: Option<&str>, shards: &str| {
-        let options = lived.options().flag("--poll", "spin");
+        let options = used.options().flag("--poll", "spin");
         let options = match cpus {
             Some(cpus) => options.flag("--cpus", cpus),
             None => options,
@@ -368,59 +364,59 @@ fn shards_that_spin_on_one_core() {
         options.flag("--shards", shards)
     };
     let says = ["shards", "poll spin", "its own CPU"];
-    lived.refuses(&spins(None, "256"), &says);
-    lived.refuses(&spins(Some("0"), "2"), &says);
+    used.assert_startup_fails(&spins(None, "256"), &says);
+    used.assert_startup_fails(&spins(Some("0"), "2"), &says);
     // Shards that park when idle may share a CPU.
-    let broker = lived
+    let broker = used
         .options()
         .flag("--cpus", "0")
         .flag("--shards", "2")
         .start();
     broker.stop_cleanly();
-    lived.still_serves();
+    used.still_serves();
 }
 
 #[test]
-fn more_connections_than_open_files() {
-    let lived = LivedIn::new();
+fn rejects_insufficient_open_file_limit() {
+    let used = UsedDataDir::new();
     let limited = |files: &str, options: &Options| {
         let nofile = format!("--nofile={files}:{files}");
         options.wrapped(&["prlimit", &nofile], "127.0.0.1:0")
     };
-    refuses(
-        lived.dir.path(),
-        limited("200", &lived.options()),
+    assert_startup_fails(
+        used.dir.path(),
+        limited("200", &used.options()),
         &["max.connections", "open file limit of 200", "too low"],
     );
-    lived.still_serves();
+    used.still_serves();
 }
 
 #[test]
-fn keys_that_nobody_knows() {
-    let lived = LivedIn::new();
-    lived.refuses(
-        &lived.options().set("num.partition", "3"),
+fn rejects_unknown_keys() {
+    let used = UsedDataDir::new();
+    used.assert_startup_fails(
+        &used.options().set("num.partition", "3"),
         &["num.partition`", "--set", "`num.partitions`"],
     );
-    lived.refuses(
-        &lived.options().set("nonsense", "3"),
+    used.assert_startup_fails(
+        &used.options().set("nonsense", "3"),
         &["unknown key `nonsense`"],
     );
-    lived.refuses(
-        &lived.options().flag("--set", "num.partitions"),
+    used.assert_startup_fails(
+        &used.options().flag("--set", "num.partitions"),
         &["KEY=VALUE"],
     );
-    let mut options = lived.options();
+    let mut options = used.options();
     options
         .environment
         .push(("TAILWATER_DATA_DIRR".to_owned(), "x".to_owned()));
-    lived.refuses(&options, &["TAILWATER_DATA_DIRR", "`data-dir`"]);
+    used.assert_startup_fails(&options, &["TAILWATER_DATA_DIRR", "`data-dir`"]);
 
-    let file = lived.dir.path().join("file.toml");
-    let with_file = lived
+    let file = used.dir.path().join("file.toml");
+    let with_file = used
         .options()
         .flag("--config", file.to_str().expect("text"));
-    lived.refuses(&with_file, &["file.toml"]);
+    used.assert_startup_fails(&with_file, &["file.toml"]);
     for (text, says) in [
         ("node_id = 3", "`node-id`"),
         ("num.partition = 3", "`num.partitions`"),
@@ -428,13 +424,13 @@ fn keys_that_nobody_knows() {
         ("cpus = [0]", "cpus"),
     ] {
         fs::write(&file, text).expect("written");
-        lived.refuses(&with_file, &["file.toml", says]);
+        used.assert_startup_fails(&with_file, &["file.toml", says]);
     }
 }
 
 #[test]
-fn values_that_cannot_be() {
-    let lived = LivedIn::new();
+fn rejects_invalid_values() {
+    let used = UsedDataDir::new();
     for (flag, value, says) in [
         ("--wal-size", "1MiB", "at least 32 MiB"),
         ("--wal-size", "much", "256MiB"),
@@ -452,26 +448,30 @@ fn values_that_cannot_be() {
         ("--advertise", "here", "HOST:PORT"),
         ("--advertise", "SSL://h:9092", "no listener is named SSL"),
         ("--advertise", "0.0.0.0:9092", "no client can connect"),
-        ("--advertise", "broker one:9092", "`broker one` contains ` `"),
+        (
+            "--advertise",
+            "broker one:9092",
+            "`broker one` contains ` `",
+        ),
         ("--advertise", "::1", "`[::1]:9092`"),
         ("--advertise", "h:99999", "from 0 to 65535"),
         ("--admin", "nowhere.invalid:9644", "cannot be resolved"),
         ("--admin", ":9644", "0.0.0.0"),
     ] {
         // Use `--flag=value`, so that the value can start with a dash.
-        let mut options = lived.options().flag(flag, value);
+        let mut options = used.options().flag(flag, value);
         options.flags.truncate(options.flags.len() - 2);
         options.flags.push(format!("{flag}={value}"));
-        lived.refuses(&options, &[&flag[2..], says]);
+        used.assert_startup_fails(&options, &[&flag[2..], says]);
     }
-    refuses(
-        lived.dir.path(),
-        lived.options().command("nowhere"),
+    assert_startup_fails(
+        used.dir.path(),
+        used.options().command("nowhere"),
         &["listen", "HOST:PORT"],
     );
-    refuses(
-        lived.dir.path(),
-        lived.options().command("nowhere.invalid:9092"),
+    assert_startup_fails(
+        used.dir.path(),
+        used.options().command("nowhere.invalid:9092"),
         &["listen", "host `nowhere.invalid` cannot be resolved"],
     );
     for (key, value) in [
@@ -484,26 +484,26 @@ fn values_that_cannot_be() {
         ("socket.request.max.bytes", "0"),
         ("auto.create.topics.enable", "maybe"),
     ] {
-        lived.refuses(&lived.options().set(key, value), &[key]);
+        used.assert_startup_fails(&used.options().set(key, value), &[key]);
     }
-    let mut options = lived.options();
+    let mut options = used.options();
     options
         .environment
         .push(("TAILWATER_LOG".to_owned(), "a=b=c".to_owned()));
-    lived.refuses(&options, &["TAILWATER_LOG", "a=b=c"]);
-    lived.still_serves();
+    used.assert_startup_fails(&options, &["TAILWATER_LOG", "a=b=c"]);
+    used.still_serves();
 }
 
 #[test]
-fn a_new_directory_is_not_made_for_a_start_that_is_refused() {
+fn failed_startup_does_not_create_data_directory() {
     let dir = scratch();
     let new = Options::new(&dir.path().join("a/b/new"));
-    refuses(
+    assert_startup_fails(
         dir.path(),
         new.clone().flag("--poll", "fast").command("127.0.0.1:0"),
         &["poll"],
     );
-    refuses(
+    assert_startup_fails(
         dir.path(),
         new.set("num.partitions", "0").command("127.0.0.1:0"),
         &["num.partitions"],

@@ -9,7 +9,9 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use common::clients::{Admin, Producer, Record, read};
-use common::{Broker, DEADLINE, Options, counted, eventually, said_by_itself, scratch};
+use common::{
+    Broker, DEADLINE, Options, counted, eventually, lines_without_stall_warnings, scratch,
+};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
@@ -103,7 +105,7 @@ fn counted_after_use(options: Options, dir: &Path) -> impl Fn(&str) -> Option<u6
 }
 
 #[test]
-fn no_request_crosses_over_when_clients_know_the_shards_and_some_do_when_not() {
+fn shard_direct_eliminates_cross_shard_requests() {
     let dir = scratch();
     let counted = counted_after_use(direct(dir.path(), "3"), dir.path());
     assert_eq!(counted("cross_shard_requests"), None, "zeros are not shown");
@@ -156,40 +158,43 @@ fn a_client_follows_its_partitions_when_the_number_of_shards_changes() {
 }
 
 #[test]
-fn what_cannot_be_lived_by_is_refused_in_one_sentence() {
+fn rejects_invalid_shard_direct_settings() {
     let dir = scratch();
-    let refuses = |flags: &[(&str, &str)], says: &[&str]| {
+    let assert_startup_fails = |flags: &[(&str, &str)], says: &[&str]| {
         let mut options = Options::new(&dir.path().join("data"));
         for (name, value) in flags {
             options = options.flag(name, value);
         }
-        let (status, said) = options.refused();
+        let (status, output) = options.refused();
         assert!(!status.success());
-        assert_eq!(said_by_itself(&said).len(), 1, "{said}");
+        assert_eq!(lines_without_stall_warnings(&output).len(), 1, "{output}");
         for word in says {
-            assert!(said.contains(word), "{word:?} is missing in: {said}");
+            assert!(output.contains(word), "{word:?} is missing in: {output}");
         }
-        assert!(!dir.path().join("data").exists(), "the data directory must not be created");
+        assert!(
+            !dir.path().join("data").exists(),
+            "the data directory must not be created"
+        );
     };
     let on = ("--shard-direct", "true");
-    refuses(
+    assert_startup_fails(
         &[("--shard-port-base", "9100")],
         &["shard-port-base", "9100", "requires shard-direct"],
     );
-    refuses(
+    assert_startup_fails(
         &[("--advertise-shards", "h:9100")],
         &["advertise-shards", "requires shard-direct"],
     );
-    refuses(&[("--shard-direct", "maybe")], &["shard-direct", "maybe"]);
-    refuses(
+    assert_startup_fails(&[("--shard-direct", "maybe")], &["shard-direct", "maybe"]);
+    assert_startup_fails(
         &[on, ("--shard-port-base", "65535")],
         &["shard-port-base", "65535", "2 shards"],
     );
-    refuses(
+    assert_startup_fails(
         &[on, ("--advertise-shards", "h")],
         &["--advertise-shards", "HOST:PORT"],
     );
-    refuses(
+    assert_startup_fails(
         &[
             on,
             ("--shard-port-base", "0"),
@@ -197,11 +202,11 @@ fn what_cannot_be_lived_by_is_refused_in_one_sentence() {
         ],
         &["advertise-shards", "9100", "shard-port-base=0"],
     );
-    refuses(
+    assert_startup_fails(
         &[on, ("--advertise", "h:9092")],
         &["advertise-shards in place of advertise"],
     );
-    refuses(
+    assert_startup_fails(
         &[on, ("--node-id", "2147484")],
         &["node-id=2147484", "2147483"],
     );

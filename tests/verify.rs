@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use common::clients::{Admin, Producer, Record};
-use common::{Options, disk, scratch, verified, verify};
+use common::{Options, disk, run_verify, scratch, verify};
 
 /// Fills a data directory with segments, indexes, checkpoints and a WAL that holds the most recent records.
 fn filled(data: &Path, killed: bool) {
@@ -34,16 +34,16 @@ fn is_found(data: &Path, file: &Path, position: usize) {
     let good = fs::read(file).expect("readable");
     disk::flip(file, position);
     let before = disk::contents(data);
-    let (status, said) = verified(data);
+    let (status, output) = run_verify(data);
     disk::assert_unaltered(data, &before);
     fs::write(file, good).expect("written");
     let name = file.display().to_string();
     assert!(
         !status.success(),
-        "corruption at byte {position} of {name} was not detected:\n{said}"
+        "corruption at byte {position} of {name} was not detected:\n{output}"
     );
-    let line = said.lines().find(|line| line.contains(&name));
-    let line = line.unwrap_or_else(|| panic!("{name} was not reported:\n{said}"));
+    let line = output.lines().find(|line| line.contains(&name));
+    let line = line.unwrap_or_else(|| panic!("{name} was not reported:\n{output}"));
     let named: Option<usize> = line.split_once("at byte ").and_then(|(_, rest)| {
         rest.split(|c: char| !c.is_ascii_digit())
             .next()?
@@ -56,7 +56,7 @@ fn is_found(data: &Path, file: &Path, position: usize) {
         named <= position,
         "byte {position} was reported at {named}: {line}"
     );
-    assert!(!said.contains("panicked"), "{said}");
+    assert!(!output.contains("panicked"), "{output}");
 }
 
 fn with_end(data: &Path, end: &str) -> Vec<PathBuf> {
@@ -83,7 +83,7 @@ fn a_directory_that_was_stopped_or_killed_is_clean() {
 }
 
 #[test]
-fn a_turned_bit_in_any_file_is_named() {
+fn reports_bit_flips_in_root_segments_and_indexes() {
     let dir = scratch();
     filled(dir.path(), false);
     let data = dir.path();
@@ -103,7 +103,7 @@ fn a_turned_bit_in_any_file_is_named() {
 }
 
 #[test]
-fn a_turned_bit_in_the_log_that_a_kill_left_is_named() {
+fn reports_bit_flips_in_wal_after_kill() {
     let dir = scratch();
     filled(dir.path(), true);
     let data = dir.path();
@@ -118,7 +118,7 @@ fn a_turned_bit_in_the_log_that_a_kill_left_is_named() {
 }
 
 #[test]
-fn a_turned_bit_in_a_checkpoint_that_others_follow_is_named() {
+fn reports_bit_flips_in_non_final_checkpoint() {
     let dir = scratch();
     let data = dir.path();
     let broker = Options::new(data).flag("--wal-size", "32MiB").start();
@@ -152,12 +152,12 @@ fn length(file: &Path) -> usize {
 }
 
 #[test]
-fn what_is_no_data_directory_is_refused() {
+fn rejects_non_data_directory() {
     let dir = scratch();
-    let (status, said) = verified(dir.path());
+    let (status, output) = run_verify(dir.path());
     assert!(!status.success());
-    assert!(said.contains("is not a data directory"), "{said}");
-    let (status, said) = verified(&dir.path().join("nowhere"));
+    assert!(output.contains("is not a data directory"), "{output}");
+    let (status, output) = run_verify(&dir.path().join("nowhere"));
     assert!(!status.success());
-    assert!(said.contains("nowhere"), "{said}");
+    assert!(output.contains("nowhere"), "{output}");
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use io_uring::opcode::{Write, WriteFixed};
 use io_uring::types::{Fd, Fixed};
 
-use crate::{compare as compare_ways, cpu_time, ring};
+use crate::{compare as compare_variants, cpu_time, ring};
 
 const BLOCK: usize = 4096;
 const WRITES: usize = 500;
@@ -35,11 +35,11 @@ pub(crate) fn compare(dir: &Path) {
     ring.submitter()
         .register_files(&[file.as_raw_fd()])
         .unwrap();
-    let ways = [
+    let variants = [
         ("write of 4 KiB, O_DIRECT: CPU time", false),
         ("  the same, file and buffer registered", true),
     ];
-    compare_ways(&ways, |is_registered| {
+    compare_variants(&variants, |is_registered| {
         let began = cpu_time();
         for number in 0..WRITES {
             let at = (number * BLOCK) as u64;

@@ -57,14 +57,14 @@ fn cpu_time() -> Duration {
 }
 
 /// Runs each variant once per round and prints the results. `run` returns the microseconds per operation.
-fn compare<W: Copy>(ways: &[(&str, W)], mut run: impl FnMut(W) -> f64) {
-    let mut seen = vec![Vec::new(); ways.len()];
+fn compare<W: Copy>(variants: &[(&str, W)], mut run: impl FnMut(W) -> f64) {
+    let mut seen = vec![Vec::new(); variants.len()];
     for _ in 0..ROUNDS {
-        for ((_, way), seen) in ways.iter().zip(&mut seen) {
-            seen.push(run(*way));
+        for ((_, variant), seen) in variants.iter().zip(&mut seen) {
+            seen.push(run(*variant));
         }
     }
-    for ((name, _), mut seen) in ways.iter().zip(seen) {
+    for ((name, _), mut seen) in variants.iter().zip(seen) {
         seen.sort_by(f64::total_cmp);
         let range = format!("{:.2}-{:.2}", seen[0], seen[ROUNDS - 1]);
         println!("{name:<58} {:>8.2} {range:>17}", seen[ROUNDS / 2]);

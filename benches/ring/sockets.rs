@@ -11,10 +11,10 @@ use io_uring::types::{BufRingEntry, Fd};
 use io_uring::{IoUring, cqueue, squeue};
 use rustix::net::{RecvFlags, SendFlags, SocketFlags};
 
-use crate::{compare as compare_ways, cpu_time, pin, ring};
+use crate::{compare as compare_variants, cpu_time, pin, ring};
 
 const REQUEST: usize = 1100;
-const ANSWER: [u8; 60] = [7; 60];
+const RESPONSE: [u8; 60] = [7; 60];
 const REQUESTS: usize = 20_000;
 const ACCEPTS: usize = 1000;
 
@@ -27,7 +27,7 @@ const GROUP: u16 = 0;
 const SENT: u64 = 1 << 32;
 
 #[derive(Clone, Copy)]
-struct Way {
+struct Variant {
     receives_by_ring: bool,
     sends_by_ring: bool,
 }
@@ -40,22 +40,22 @@ pub(crate) fn compare_requests(connections: usize) {
         "multishot receive, io_uring send",
     ];
     let names = names.map(|name| format!("1 KiB, {connections} clients: {name}"));
-    let way = |number: usize| Way {
+    let variant = |number: usize| Variant {
         receives_by_ring: number & 1 != 0,
         sends_by_ring: number & 2 != 0,
     };
-    let ways = names.iter().enumerate();
-    let ways: Vec<_> = ways
-        .map(|(number, name)| (name.as_str(), way(number)))
+    let variants = names.iter().enumerate();
+    let variants: Vec<_> = variants
+        .map(|(number, name)| (name.as_str(), variant(number)))
         .collect();
-    compare_ways(&ways, |way| {
+    compare_variants(&variants, |variant| {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
-            scope.spawn(|| ask(address, connections, &is_over));
+            scope.spawn(|| run_clients(address, connections, &is_over));
             let streams = (0..connections).map(|_| listener.accept().unwrap().0);
-            let mut server = Server::new(streams.collect(), way);
+            let mut server = Server::new(streams.collect(), variant);
             server.serve(REQUESTS / 10);
             let began = cpu_time();
             server.serve(REQUESTS);
@@ -67,7 +67,7 @@ pub(crate) fn compare_requests(connections: usize) {
 }
 
 /// Runs clients on a separate core, each with one request in flight.
-fn ask(address: SocketAddr, connections: usize, is_over: &AtomicBool) {
+fn run_clients(address: SocketAddr, connections: usize, is_over: &AtomicBool) {
     pin(1);
     let streams = (0..connections).map(|_| TcpStream::connect(address).unwrap());
     let mut streams: Vec<_> = streams.collect();
@@ -76,11 +76,11 @@ fn ask(address: SocketAddr, connections: usize, is_over: &AtomicBool) {
         stream.set_nonblocking(true).unwrap();
         stream.write_all(&[1; REQUEST]).unwrap();
     }
-    let mut answer = [0; ANSWER.len()];
+    let mut response = [0; RESPONSE.len()];
     while !is_over.load(Ordering::Acquire) {
         for stream in &mut streams {
-            match stream.read(&mut answer) {
-                Ok(len) => assert_eq!(len, ANSWER.len()),
+            match stream.read(&mut response) {
+                Ok(len) => assert_eq!(len, RESPONSE.len()),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(_) => return,
             }
@@ -94,7 +94,7 @@ fn ask(address: SocketAddr, connections: usize, is_over: &AtomicBool) {
 struct Server {
     ring: IoUring,
     streams: Vec<TcpStream>,
-    way: Way,
+    variant: Variant,
     /// Bytes received so far of each stream's next request.
     received: Vec<usize>,
     buffers: Buffers,
@@ -102,14 +102,14 @@ struct Server {
 }
 
 impl Server {
-    fn new(streams: Vec<TcpStream>, way: Way) -> Self {
+    fn new(streams: Vec<TcpStream>, variant: Variant) -> Self {
         let ring = ring();
         let buffers = Buffers::registered(&ring);
         let mut server = Server {
             received: vec![0; streams.len()],
             ring,
             streams,
-            way,
+            variant,
             buffers,
             frame: vec![0; BUFFER_BYTES],
         };
@@ -128,7 +128,7 @@ impl Server {
 
     fn listen_to(&mut self, index: usize) {
         let fd = Fd(self.streams[index].as_raw_fd());
-        let entry = match self.way.receives_by_ring {
+        let entry = match self.variant.receives_by_ring {
             true => RecvMulti::new(fd, GROUP).build(),
             false => PollAdd::new(fd, libc::POLLIN as u32).multi(true).build(),
         };
@@ -157,10 +157,10 @@ impl Server {
             Some(buffer) => {
                 let len = completion.result() as usize;
                 self.frame[..len].copy_from_slice(&self.buffers.bytes(buffer)[..len]);
-                self.buffers.give_back(buffer);
+                self.buffers.recycle(buffer);
                 len
             }
-            None if self.way.receives_by_ring => 0,
+            None if self.variant.receives_by_ring => 0,
             None => {
                 let stream = &self.streams[index];
                 let got = rustix::net::recv(stream, &mut self.frame[..], RecvFlags::DONTWAIT);
@@ -174,19 +174,19 @@ impl Server {
         let is_whole = self.received[index] >= REQUEST;
         if is_whole {
             self.received[index] -= REQUEST;
-            self.answer(index);
+            self.response(index);
         }
         is_whole
     }
 
-    fn answer(&mut self, index: usize) {
-        if self.way.sends_by_ring {
+    fn response(&mut self, index: usize) {
+        if self.variant.sends_by_ring {
             let fd = Fd(self.streams[index].as_raw_fd());
-            let send = Send::new(fd, ANSWER.as_ptr(), ANSWER.len() as u32);
+            let send = Send::new(fd, RESPONSE.as_ptr(), RESPONSE.len() as u32);
             self.push(&send.build().user_data(SENT));
         } else {
-            let sent = rustix::net::send(&self.streams[index], &ANSWER, SendFlags::DONTWAIT);
-            assert_eq!(sent, Ok(ANSWER.len()));
+            let sent = rustix::net::send(&self.streams[index], &RESPONSE, SendFlags::DONTWAIT);
+            assert_eq!(sent, Ok(RESPONSE.len()));
         }
     }
 }
@@ -223,7 +223,7 @@ impl Buffers {
         };
         registered.unwrap();
         for buffer in 0..BUFFERS as u16 {
-            buffers.give_back(buffer);
+            buffers.recycle(buffer);
         }
         buffers
     }
@@ -232,7 +232,7 @@ impl Buffers {
         &self.memory[usize::from(buffer) * BUFFER_BYTES..][..BUFFER_BYTES]
     }
 
-    fn give_back(&mut self, buffer: u16) {
+    fn recycle(&mut self, buffer: u16) {
         let address = self.bytes(buffer).as_ptr() as u64;
         let entries: *mut BufRingEntry = self.page.0.as_mut_ptr().cast();
         let place = usize::from(self.tail) % BUFFERS;
@@ -254,11 +254,11 @@ impl Buffers {
 
 /// Measures accepting connections as fast as another core can open them.
 pub(crate) fn compare_accepts() {
-    let ways = [
+    let variants = [
         ("one connection: poll, then accept", false),
         ("  the same by a multishot accept", true),
     ];
-    compare_ways(&ways, |by_ring| {
+    compare_variants(&variants, |by_ring| {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();

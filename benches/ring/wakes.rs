@@ -10,20 +10,20 @@ use io_uring::opcode::{MsgRingData, PollAdd};
 use io_uring::types::Fd;
 use rustix::event::{EventfdFlags, eventfd};
 
-use crate::{compare as compare_ways, pin, ring};
+use crate::{compare as compare_variants, pin, ring};
 
 const WAKES: usize = 500;
 
 /// State shared by the sleeping and the waking thread.
-struct Bed {
+struct WakeState {
     began: Instant,
     woken_nanos: AtomicU64,
     is_over: AtomicBool,
 }
 
 pub(crate) fn compare() {
-    let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).unwrap();
-    let bed = Bed {
+    let wake_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).unwrap();
+    let state = WakeState {
         began: Instant::now(),
         woken_nanos: AtomicU64::new(0),
         is_over: AtomicBool::new(false),
@@ -34,45 +34,45 @@ pub(crate) fn compare() {
             pin(0);
             let ring = ring();
             tell.send(ring.as_raw_fd()).unwrap();
-            sleep(ring, &bell, &bed);
+            sleep(ring, &wake_fd, &state);
         });
         let sleeper = told.recv().unwrap();
         pin(1);
         let mut own = ring();
-        let ways = [
+        let variants = [
             ("wake by eventfd: until the sleeper runs", (false, false)),
             ("  the same by MSG_RING", (true, false)),
             ("wake by eventfd: the waker's system call", (false, true)),
             ("  the same by MSG_RING", (true, true)),
         ];
-        compare_ways(&ways, |(by_ring, counts_call)| {
+        compare_variants(&variants, |(by_ring, counts_call)| {
             let mut wake = || match by_ring {
                 true => message(&mut own, sleeper),
-                false => assert_eq!(rustix::io::write(&bell, &1u64.to_ne_bytes()), Ok(8)),
+                false => assert_eq!(rustix::io::write(&wake_fd, &1u64.to_ne_bytes()), Ok(8)),
             };
-            let times = (0..WAKES).map(|_| wake_once(&bed, &mut wake, counts_call));
+            let times = (0..WAKES).map(|_| wake_once(&state, &mut wake, counts_call));
             let mut times: Vec<Duration> = times.collect();
             times.sort_unstable();
             times[WAKES / 2].as_secs_f64() * 1e6
         });
-        bed.is_over.store(true, Ordering::Release);
+        state.is_over.store(true, Ordering::Release);
         message(&mut own, sleeper);
     });
     pin(0);
 }
 
-fn wake_once(bed: &Bed, wake: &mut impl FnMut(), counts_call: bool) -> Duration {
-    bed.woken_nanos.store(0, Ordering::Release);
+fn wake_once(state: &WakeState, wake: &mut impl FnMut(), counts_call: bool) -> Duration {
+    state.woken_nanos.store(0, Ordering::Release);
     // Give the other thread time to go back to sleep.
     let quiet = Instant::now();
     while quiet.elapsed() < Duration::from_micros(50) {
         std::hint::spin_loop();
     }
-    let began = bed.began.elapsed();
+    let began = state.began.elapsed();
     wake();
-    let called = bed.began.elapsed();
+    let called = state.began.elapsed();
     let woken = loop {
-        match bed.woken_nanos.load(Ordering::Acquire) {
+        match state.woken_nanos.load(Ordering::Acquire) {
             0 => std::hint::spin_loop(),
             nanos => break Duration::from_nanos(nanos),
         }
@@ -89,16 +89,16 @@ fn message(own: &mut IoUring, sleeper: i32) {
     assert_eq!(own.completion().next().unwrap().result(), 0);
 }
 
-fn sleep(mut ring: IoUring, bell: &OwnedFd, bed: &Bed) {
-    let poll = PollAdd::new(Fd(bell.as_raw_fd()), libc::POLLIN as u32);
+fn sleep(mut ring: IoUring, wake_fd: &OwnedFd, state: &WakeState) {
+    let poll = PollAdd::new(Fd(wake_fd.as_raw_fd()), libc::POLLIN as u32);
     // SAFETY: the entry contains no pointers, and the eventfd outlives the ring.
     unsafe { ring.submission().push(&poll.multi(true).build()) }.unwrap();
-    while !bed.is_over.load(Ordering::Acquire) {
+    while !state.is_over.load(Ordering::Acquire) {
         ring.submit_and_wait(1).unwrap();
-        let woken = bed.began.elapsed().as_nanos() as u64;
+        let woken = state.began.elapsed().as_nanos() as u64;
         for completion in ring.completion() {
             assert!(completion.result() >= 0);
         }
-        bed.woken_nanos.store(woken, Ordering::Release);
+        state.woken_nanos.store(woken, Ordering::Release);
     }
 }

@@ -5,11 +5,11 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use tailwater_fuzz::batch::{LIMITS, WORKSPACE_BYTES_MAX, mend, rules};
+use tailwater_fuzz::batch::{LIMITS, WORKSPACE_BYTES_MAX, repair, rules};
 use tailwater_fuzz::memory::bounded;
 use tailwater_record::{
-    BatchHeader, RecordError, RecordStream, TimestampType, Walk, Workspace, batches, crc_is_valid,
-    rewrite, validate,
+    BatchHeader, RecordError, RecordStream, TimestampType, ValidationMode, Workspace, batches,
+    crc_is_valid, rewrite, validate,
 };
 
 const NOW_MS: i64 = 1_700_000_000_000;
@@ -35,7 +35,7 @@ fuzz_target!(|input: &[u8]| {
     };
     let mut bytes = bytes.to_vec();
     if flags & 1 == 1 {
-        mend(&mut bytes);
+        repair(&mut bytes);
     }
     let _ = batches(&bytes).count();
     let rules = rules(flags);
@@ -59,7 +59,11 @@ fuzz_target!(|input: &[u8]| {
         // The record size limit applies only to reading, because validation does not buffer records.
         Err(RecordError::RecordTooLarge { .. }) => return,
         Err(error) => {
-            assert_eq!(rules.walk, Walk::HeaderOnly, "validated, but {error}");
+            assert_eq!(
+                rules.walk,
+                ValidationMode::HeaderOnly,
+                "validated, but {error}"
+            );
             return;
         }
     };
@@ -74,7 +78,7 @@ fuzz_target!(|input: &[u8]| {
     assert!(crc_is_valid(&rewritten.batch));
     assert_eq!(BatchHeader::parse(&rewritten.batch), Ok(rewritten.header));
     assert_eq!(read(&rewritten.batch, &rewritten.header), Ok(found));
-    if rules.timestamp_type == TimestampType::CreateTime && rules.walk == Walk::Records {
+    if rules.timestamp_type == TimestampType::CreateTime && rules.walk == ValidationMode::Records {
         let again = validate(&rewritten.batch, &rules, NOW_MS, &mut workspace);
         let zstd = matches!(again, Err(RecordError::CodecNotAllowed { .. }));
         assert!(again.is_ok() || zstd, "{again:?}");

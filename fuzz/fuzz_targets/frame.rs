@@ -63,7 +63,7 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(refused.is_none(), ends_between, "{refused:?}");
     for frame in found {
         if let Ok(read) = RequestFrame::decode(&frame) {
-            let _ = Request::decode(&read.header, frame.slice(read.body_at..));
+            let _ = Request::decode(&read.header, frame.slice(read.body_offset..));
         }
     }
 });

@@ -8,7 +8,7 @@ use kafka_protocol::messages;
 use libfuzzer_sys::fuzz_target;
 use tailwater_fuzz::memory::bounded;
 use tailwater_fuzz::request::row;
-use tailwater_wire::skim::{decoded_bytes_max, response};
+use tailwater_wire::prevalidate::{decoded_bytes_max, response};
 use tailwater_wire::{ApiKey, WireError};
 
 fn decode_all(api: ApiKey, version: i16, frame: &Bytes) -> [Result<(), WireError>; 3] {

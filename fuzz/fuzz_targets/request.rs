@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use tailwater_fuzz::memory::bounded;
 use tailwater_fuzz::request::{encoded, row, rows};
-use tailwater_wire::skim::{check, decoded_bytes_max};
+use tailwater_wire::prevalidate::{check, decoded_bytes_max};
 use tailwater_wire::{ApiKey, Request, RequestFrame};
 
 fuzz_target!(init: {
@@ -27,7 +27,7 @@ fuzz_target!(init: {
     let Ok(read) = bounded("the header", 256, || RequestFrame::decode(&frame)) else {
         return;
     };
-    let body = frame.slice(read.body_at..);
+    let body = frame.slice(read.body_offset..);
     let skimmed = check(api, version, body.clone());
     let limit = decoded_bytes_max(body.len());
     let decoded = bounded("a request", limit, || Request::decode(&read.header, body.clone()));

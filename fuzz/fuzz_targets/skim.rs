@@ -6,7 +6,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use tailwater_fuzz::memory::bounded;
 use tailwater_fuzz::request::row;
-use tailwater_wire::skim::{check, decoded_bytes_max};
+use tailwater_wire::prevalidate::{check, decoded_bytes_max};
 
 fuzz_target!(init: {
     // Builds the schema table, so that no input is charged for it.

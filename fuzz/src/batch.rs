@@ -2,7 +2,7 @@
 
 use tailwater_record::{
     BatchHeader, Codec, Compression, HEADER_BYTES, LENGTH_PREFIX_BYTES, Limits, MAGIC,
-    TimestampType, ValidationRules, Walk, computed_crc,
+    TimestampType, ValidationMode, ValidationRules, computed_crc,
 };
 
 /// Decompression limits, small enough for the fuzzer to reach.
@@ -21,9 +21,9 @@ pub fn rules(flags: u8) -> ValidationRules {
     let codec = usize::from(flags >> 4 & 7).checked_sub(1);
     ValidationRules {
         walk: if flags & 0x80 == 0 {
-            Walk::Records
+            ValidationMode::Records
         } else {
-            Walk::HeaderOnly
+            ValidationMode::HeaderOnly
         },
         timestamp_type: if flags & 2 == 0 {
             TimestampType::CreateTime
@@ -41,7 +41,7 @@ pub fn rules(flags: u8) -> ValidationRules {
 }
 
 /// Sets the base offset, length, magic and checksum so that `batch` is framed as one valid batch.
-pub fn mend(batch: &mut [u8]) {
+pub fn repair(batch: &mut [u8]) {
     if batch.len() < HEADER_BYTES {
         return;
     }
@@ -55,7 +55,7 @@ pub fn mend(batch: &mut [u8]) {
 }
 
 /// Recomputes the checksum of each batch in a sequence of batches.
-pub fn mend_run(mut run: &mut [u8]) {
+pub fn repair_all(mut run: &mut [u8]) {
     while let Ok(header) = BatchHeader::parse(run) {
         let Some((batch, rest)) = run.split_at_mut_checked(header.total_bytes()) else {
             break;

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
-use tailwater_shards::sim::{Ending, Simulation};
+use tailwater_shards::sim::{ProcessExit, Simulation};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, ShardId, dir, sleep};
 use tailwater_storage::fuzzing::{Forgery, forge, topics};
 use tailwater_storage::{
-    Log, LogConfig, ShardSeed, Storage, StorageConfig, Sync, TopicEra, TopicPartition, owner,
-    recover, verify,
+    Durability, Log, LogConfig, RecoveredShard, RecoveryTopicInfo, Storage, StorageConfig,
+    TopicPartition, owner, recover, verify,
 };
 use uuid::Uuid;
 
@@ -61,12 +61,12 @@ fn config() -> StorageConfig {
         wal_bytes: 256 << 10,
         wal_first_file_bytes: 32 << 10,
         wal_file_bytes: 32 << 10,
-        commit_bytes_max: 8 << 10,
+        wal_batch_bytes_max: 8 << 10,
         pending_bytes_max: 16 << 10,
         disk_reserve_bytes: 0,
         memory_bytes: 256 << 10,
-        write_behind_bytes: 8 << 10,
-        carry_below_bytes: 4 << 10,
+        segment_flush_bytes: 8 << 10,
+        relocate_below_bytes: 4 << 10,
         lock_wait_ms: 100,
         ..StorageConfig::new(DATA)
     }
@@ -101,7 +101,7 @@ type Logs = BTreeMap<TopicPartition, Option<(i64, i64)>>;
 /// One startup of the storage layer.
 struct Start {
     known: BTreeSet<Uuid>,
-    seeds: RefCell<BTreeMap<u16, ShardSeed>>,
+    seeds: RefCell<BTreeMap<u16, RecoveredShard>>,
     refused: RefCell<bool>,
     /// The number of batches to append to each log.
     batches: usize,
@@ -114,13 +114,13 @@ impl Start {
         let config = config();
         if shard.0 == 0 {
             let eras = self.known.iter();
-            let era = TopicEra {
+            let era = RecoveryTopicInfo {
                 partitions: PARTITIONS,
             };
             let eras = eras.map(|topic| (*topic, era)).collect();
             match Box::pin(recover(&config, NODE, SHARDS, |_| Ok(eras))).await {
                 Ok(recovered) => {
-                    let seeds = (0_u16..).zip(recovered.seeds);
+                    let seeds = (0_u16..).zip(recovered.shard_states);
                     self.seeds.borrow_mut().extend(seeds);
                 }
                 Err(error) => {
@@ -173,21 +173,21 @@ impl Start {
             return;
         }
         read_all(log).await;
-        let mut end = log.written_end().0;
+        let mut end = log.written_offset().0;
         for number in 0..self.batches {
-            storage.room().await;
+            storage.wait_for_capacity().await;
             let body = batch(number);
             let header = BatchHeader::parse(&body).expect("our own");
             let Ok(appended) = log.append(
                 body,
                 &header,
-                Sync::Durable,
+                Durability::Durable,
                 tailwater_shards::wall_clock_ms(),
             ) else {
                 break;
             };
             storage
-                .durable(appended.ticket)
+                .durable(appended.wal_seq)
                 .await
                 .expect("no disk faults set");
             end = appended.last_offset + 1;
@@ -199,7 +199,7 @@ impl Start {
 
 /// Reads a log from start to end, stopping at the first error, and exercises its timestamp and epoch lookups.
 async fn read_all(log: &Log) {
-    let (mut at, end) = (log.log_start(), log.written_end().0);
+    let (mut at, end) = (log.log_start(), log.written_offset().0);
     while at < end {
         let Ok(read) = log.read(at, end, 64 << 10, true).await else {
             break;
@@ -241,7 +241,7 @@ fn boot(simulation: &mut Simulation, start: Rc<Start>, kill: bool) -> Rc<Start> 
         return start;
     }
     let ending = simulation.run_until_ended(process);
-    assert!(matches!(ending, Ending::Returned), "{ending:?}");
+    assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
     simulation.run_until_idle();
     start
 }
@@ -284,7 +284,9 @@ async fn write(files: Files) {
             create_new: true,
             write: true,
         };
-        let file = File::open(&path, options).await.expect("no disk faults set");
+        let file = File::open(&path, options)
+            .await
+            .expect("no disk faults set");
         // Write the zeros too, because unwritten ranges do not read back as data.
         if !bytes.is_empty() {
             let mut buffer = DmaBuf::zeroed(bytes.len().next_multiple_of(BLOCK_BYTES));
@@ -409,7 +411,7 @@ impl Template {
                 };
                 forge(&name, &mut image.bytes, forgery);
                 if name.extension().is_some_and(|e| e == "log") {
-                    crate::batch::mend_run(&mut image.bytes);
+                    crate::batch::repair_all(&mut image.bytes);
                 }
             }
             if kind == Kind::Wal {

@@ -34,7 +34,7 @@ impl Corpora {
         let Ok(read) = RequestFrame::decode(&whole) else {
             return Ok(());
         };
-        let body = whole.slice(read.body_at..);
+        let body = whole.slice(read.body_offset..);
         self.put("skim", name, &[&frame[..4], &body].concat())?;
         if let Ok(Request::Produce(request)) = Request::decode(&read.header, body) {
             let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);

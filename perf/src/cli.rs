@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::bare::Bare;
+use crate::bare::RuntimeBenchmark;
 use crate::clients;
 use crate::clock::SECOND_NS;
 use crate::compare::{self, ComparePlan};
-use crate::control::{Control, NewTopic};
+use crate::control::{ControlClient, NewTopic};
 use crate::driver::{self, RunPlan};
-use crate::entrance::EntranceArgs;
-use crate::frames::Shape;
-use crate::load::{self, Load, Pace};
+use crate::frames::RequestShape;
+use crate::histogram::{LatencyHistogram, QUANTILES};
+use crate::load::{self, Load, LoadMode};
 use crate::machine::{self, Machine};
 use crate::parts::{self, PartsPlan};
 use crate::peers;
-use crate::poller::Wait;
-use crate::reader::{ReaderPlan, Reads};
+use crate::poller::WaitMode;
+use crate::reader::{ReadMode, ReaderPlan};
+use crate::recorder::LoadResult;
 use crate::report;
+use crate::security::SecurityArgs;
 use crate::sink::{Sink, SinkPlan};
-use crate::store::Store;
-use crate::suite::{Extent, Kind};
-use crate::tally::Outcome;
-use crate::times::{QUANTILES, Times};
+use crate::store::ResultStore;
+use crate::suite::{BrokerKind, SuiteSize};
 use crate::tune::{self, TunePlan};
 
 /// Benchmark Kafka-compatible brokers.
@@ -64,11 +64,11 @@ enum Command {
         against: SocketAddr,
         topic: String,
         warm_up_ms: u64,
-        lasting_ms: u64,
+        duration_ms: u64,
     },
     /// Internal: the subprocess that benchmarks the shard runtime without a broker.
     #[command(hide = true)]
-    Bare { asked: String, lasting_ns: u64 },
+    Bare { asked: String, duration_ns: u64 },
 }
 
 #[derive(Args)]
@@ -77,7 +77,7 @@ struct RunArgs {
     /// Suite size: `quick` takes at most 8 minutes, `full` at most an hour. Rerun with the same `--out` to measure the
     /// scenarios that are still missing.
     #[arg(long, value_enum, default_value = "quick")]
-    suite: Extent,
+    suite: SuiteSize,
     /// Address of a running broker. Pin it to `--broker-cpu`, so that the baselines are measured on the same core.
     #[arg(long, value_name = "HOST:PORT")]
     against: Option<SocketAddr>,
@@ -90,7 +90,7 @@ struct RunArgs {
     broker_flags: Vec<String>,
     /// Type of broker under test. Selects the scenarios and the durability that the report states for them.
     #[arg(long, value_enum, default_value = "tailwater")]
-    kind: Kind,
+    kind: BrokerKind,
     /// Output directory for results and the report. Disk benchmarks run on its file system.
     #[arg(long, value_name = "DIR", default_value = "target/perf")]
     out: PathBuf,
@@ -199,7 +199,7 @@ struct LoadArgs {
     #[arg(long, value_name = "HOST:PORT")]
     against: SocketAddr,
     #[command(flatten)]
-    entrance: EntranceArgs,
+    security: SecurityArgs,
     /// Requests per second, sent on schedule regardless of outstanding responses (open loop). Default: closed loop.
     #[arg(long)]
     rate: Option<u64>,
@@ -230,7 +230,7 @@ struct LoadArgs {
     tail_readers: usize,
     /// Wait mode of the client.
     #[arg(long, value_enum, default_value = "spin")]
-    wait: Wait,
+    wait: WaitMode,
     /// CPUs for the client. Default: the last CPU available to this process.
     #[arg(long, value_delimiter = ',')]
     client_cpus: Vec<usize>,
@@ -253,22 +253,22 @@ struct DiscardArgs {
     cpu: Option<usize>,
     /// Wait mode of the server.
     #[arg(long, value_enum, default_value = "park")]
-    wait: Wait,
+    wait: WaitMode,
 }
 
 /// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> anyhow::Result<()> {
     match Cli::parse().command {
         Command::Run(args) => {
-            peers::end_with_us()?;
+            peers::install_cleanup_handlers()?;
             driver::run(run_plan(args)?)
         }
         Command::Compare(args) => {
-            peers::end_with_us()?;
+            peers::install_cleanup_handlers()?;
             compare::run(compare_plan(args)?)
         }
         Command::Tune(args) => {
-            peers::end_with_us()?;
+            peers::install_cleanup_handlers()?;
             tune::run(tune_plan(args)?)
         }
         Command::Parts(args) => {
@@ -282,7 +282,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
             })
         }
         Command::Report { dir } => {
-            let (store, configuration, machine) = Store::read(&dir)?;
+            let (store, configuration, machine) = ResultStore::read(&dir)?;
             report::write(&store, &configuration, &machine)
         }
         Command::Load(args) => one_load(&args),
@@ -290,13 +290,16 @@ pub(crate) fn run() -> anyhow::Result<()> {
             against,
             topic,
             warm_up_ms,
-            lasting_ms,
+            duration_ms,
         } => {
-            let [warm_up, lasting] = [warm_up_ms, lasting_ms].map(Duration::from_millis);
-            clients::librdkafka(against, &topic, warm_up, lasting)
+            let [warm_up, duration] = [warm_up_ms, duration_ms].map(Duration::from_millis);
+            clients::librdkafka(against, &topic, warm_up, duration)
         }
-        Command::Bare { asked, lasting_ns } => {
-            println!("{}", Bare::measure(&asked, lasting_ns)?.encode()?);
+        Command::Bare { asked, duration_ns } => {
+            println!(
+                "{}",
+                RuntimeBenchmark::measure(&asked, duration_ns)?.encode()?
+            );
             Ok(())
         }
         Command::Discard(args) => {
@@ -315,7 +318,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
 fn run_plan(args: RunArgs) -> anyhow::Result<RunPlan> {
     let usable = machine::usable_cpus()?;
     Ok(RunPlan {
-        extent: args.suite,
+        size: args.suite,
         kind: args.kind,
         against: args.against,
         broker: args.broker,
@@ -373,31 +376,31 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
     let reader = ReaderPlan {
         topic: topic.clone(),
         partitions: args.partitions,
-        reads: Reads::Tail,
+        reads: ReadMode::Tail,
     };
     let load = Load {
         addr: args.against,
-        entrance: args.entrance.read()?,
+        security: args.security.read()?,
         topic: topic.clone(),
         partitions: args.partitions,
         acks: args.acks,
-        shape: Shape {
+        shape: RequestShape {
             value_bytes: args.bytes,
             key_bytes: args.key_bytes,
             records: args.records,
             batches: args.batches,
         },
         connections: args.connections,
-        pace: args
+        mode: args
             .rate
-            .map_or(Pace::Closed { depth: args.depth }, |rate| Pace::Open {
-                rate,
+            .map_or(LoadMode::Closed { depth: args.depth }, |rate| {
+                LoadMode::Open { rate }
             }),
         wait: args.wait,
         readers: vec![reader; args.tail_readers],
         cpus,
         warm_up_ns: SECOND_NS / 2,
-        lasting_ns: args.seconds * SECOND_NS,
+        duration_ns: args.seconds * SECOND_NS,
     };
     let reads = args.tail_readers > 0;
     let configs = args.configs.iter().map(|config| {
@@ -406,7 +409,7 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
             .ok_or_else(|| anyhow::anyhow!("invalid --config {config}: expected KEY=VALUE"))
     });
     let configs = configs.collect::<anyhow::Result<Vec<_>>>()?;
-    let mut control = Control::enter(args.against, &load.entrance)?;
+    let mut control = ControlClient::open_with_security(args.against, &load.security)?;
     control.check_versions(reads)?;
     control.create(&NewTopic {
         name: &topic,
@@ -417,7 +420,7 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
     control.delete(&topic)?;
     println!("{}", Machine::describe(std::path::Path::new("."))?.line());
     let outcome = ran?;
-    tell(&outcome);
+    print_outcome(&outcome);
     if let Some(path) = &args.histograms {
         let lines =
             kinds(&outcome).map(|(name, times)| Ok(format!("{name} {}\n", times.encode()?)));
@@ -426,11 +429,11 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn tell(outcome: &Outcome) {
+fn print_outcome(outcome: &LoadResult) {
     println!(
         "{:.0} records/s acknowledged, {} requests without a response, {} records unread",
         outcome.per_second(),
-        outcome.unanswered,
+        outcome.outstanding,
         outcome.unread
     );
     for (name, times) in kinds(outcome) {
@@ -438,17 +441,17 @@ fn tell(outcome: &Outcome) {
             println!("{name:18} {}", line(times));
         }
     }
-    if let Some(stops) = &outcome.stops {
-        println!("{stops}");
+    if let Some(pauses) = &outcome.pauses {
+        println!("{pauses}");
     }
-    let between = outcome.between_stops();
+    let between = outcome.latency_excluding_pauses();
     if between.len() > 0 {
         println!("{:18} {}", "excl. host pauses", line(&between));
     }
 }
 
 /// Returns the histograms of a load with their names. All latencies are measured from the scheduled send time.
-fn kinds(outcome: &Outcome) -> [(&'static str, &Times); 3] {
+fn kinds(outcome: &LoadResult) -> [(&'static str, &LatencyHistogram); 3] {
     [
         ("latency", &outcome.latency),
         ("send-delay", &outcome.send_delay),
@@ -456,7 +459,7 @@ fn kinds(outcome: &Outcome) -> [(&'static str, &Times); 3] {
     ]
 }
 
-fn line(times: &Times) -> String {
+fn line(times: &LatencyHistogram) -> String {
     let cells = QUANTILES.map(|(name, part)| format!("{name} {:.1}", times.us(part)));
     format!(
         "{}  max {:.1}  count {}",

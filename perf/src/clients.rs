@@ -28,18 +28,18 @@ const VALUE_BYTES: usize = 1024;
 const JAVA_WARM_UP: Duration = Duration::from_secs(6);
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Time allowed for a failed client to print its error and exit.
-const COMPLAINT_MAX: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Records sent between two clock reads.
 const STRIDE: usize = 256;
 
 /// The number of records acknowledged to a client, and the time that took.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Reached {
+pub(crate) struct ProducerThroughput {
     pub(crate) records: u64,
     pub(crate) nanos: u64,
 }
 
-impl Reached {
+impl ProducerThroughput {
     pub(crate) fn per_second(&self) -> f64 {
         self.records as f64 * 1e9 / self.nanos.max(1) as f64
     }
@@ -50,10 +50,10 @@ pub(crate) fn run(
     client: Client,
     addr: SocketAddr,
     topic: &str,
-    lasting: Duration,
+    duration: Duration,
     cpu: usize,
     at: impl FnMut(),
-) -> anyhow::Result<Reached> {
+) -> anyhow::Result<ProducerThroughput> {
     let mut command = Command::new("taskset");
     command.args(["-c", &cpu.to_string()]);
     let warm_up = match client {
@@ -67,19 +67,19 @@ pub(crate) fn run(
         }
     };
     command.args([addr.to_string(), topic.to_owned()]);
-    command.args([warm_up, lasting].map(|time| time.as_millis().to_string()));
+    command.args([warm_up, duration].map(|time| time.as_millis().to_string()));
     let child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .context("cannot run taskset")?;
-    peers::is_running(child.id(), true);
+    peers::set_running(child.id(), true);
     let mut process = Process(child);
     let told = process.listen(at);
     match told {
         Ok(reached) => Ok(reached),
-        Err(error) => bail!("{client:?}: {error:#}{}", process.complaint()),
+        Err(error) => bail!("{client:?}: {error:#}{}", process.error_output()),
     }
 }
 
@@ -88,7 +88,7 @@ struct Process(Child);
 
 impl Process {
     /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`.
-    fn listen(&mut self, mut at: impl FnMut()) -> anyhow::Result<Reached> {
+    fn listen(&mut self, mut at: impl FnMut()) -> anyhow::Result<ProducerThroughput> {
         let output = self.0.stdout.take().context("stdout is piped")?;
         let mut lines = BufReader::new(output).lines();
         let mut next = || lines.next().transpose();
@@ -100,14 +100,15 @@ impl Process {
         let mut words = last.strip_prefix("end ").unwrap_or_default().split(' ');
         let mut number = || words.next()?.parse::<u64>().ok();
         let reached = number().zip(number());
-        let (records, nanos) = reached.with_context(|| format!("unexpected client output {last:?}"))?;
-        Ok(Reached { records, nanos })
+        let (records, nanos) =
+            reached.with_context(|| format!("unexpected client output {last:?}"))?;
+        Ok(ProducerThroughput { records, nanos })
     }
 
     /// Returns the last line that a failed client wrote to stderr, after giving it time to exit.
-    fn complaint(&mut self) -> String {
+    fn error_output(&mut self) -> String {
         let began = Instant::now();
-        while began.elapsed() < COMPLAINT_MAX && matches!(self.0.try_wait(), Ok(None)) {
+        while began.elapsed() < EXIT_TIMEOUT && matches!(self.0.try_wait(), Ok(None)) {
             std::thread::sleep(Duration::from_millis(10));
         }
         // Kill the client first: stderr does not reach EOF while it runs.
@@ -120,7 +121,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        peers::is_running(self.0.id(), false);
+        peers::set_running(self.0.id(), false);
         // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -156,19 +157,19 @@ pub(crate) fn librdkafka(
     addr: SocketAddr,
     topic: &str,
     warm_up: Duration,
-    lasting: Duration,
+    duration: Duration,
 ) -> anyhow::Result<()> {
     let deliveries = Deliveries::default();
     let producer: BaseProducer<Deliveries> = ClientConfig::new()
         .set("bootstrap.servers", addr.to_string())
         .create_with_context(deliveries.clone())?;
-    let mut noise = crate::frames::Noise::new(1);
+    let mut noise = crate::frames::SplitMix64::new(1);
     let value: Vec<u8> = (0..VALUE_BYTES).map(|_| noise.next() as u8).collect();
     let began = Instant::now();
     let mut counted: Option<(Instant, u64)> = None;
     loop {
         for _ in 0..STRIDE {
-            give(&producer, topic, &value)?;
+            send_blocking(&producer, topic, &value)?;
         }
         producer.poll(Duration::ZERO);
         let refused = deliveries.0.refused.load(Ordering::Relaxed);
@@ -176,12 +177,12 @@ pub(crate) fn librdkafka(
         let acknowledged = deliveries.0.acknowledged.load(Ordering::Relaxed);
         match counted {
             None if began.elapsed() >= warm_up => {
-                say("begin")?;
+                print_line("begin")?;
                 counted = Some((Instant::now(), acknowledged));
             }
-            Some((since, before)) if since.elapsed() >= lasting => {
+            Some((since, before)) if since.elapsed() >= duration => {
                 let nanos = since.elapsed().as_nanos();
-                say(&format!("end {} {nanos}", acknowledged - before))?;
+                print_line(&format!("end {} {nanos}", acknowledged - before))?;
                 producer.purge(rdkafka::producer::PurgeConfig::default().queue().inflight());
                 return Ok(());
             }
@@ -191,7 +192,11 @@ pub(crate) fn librdkafka(
 }
 
 /// Enqueues one record, polling for delivery reports while the producer's queue is full.
-fn give(producer: &BaseProducer<Deliveries>, topic: &str, value: &[u8]) -> anyhow::Result<()> {
+fn send_blocking(
+    producer: &BaseProducer<Deliveries>,
+    topic: &str,
+    value: &[u8],
+) -> anyhow::Result<()> {
     loop {
         let record = BaseRecord::<(), [u8]>::to(topic).payload(value);
         match producer.send(record) {
@@ -204,7 +209,7 @@ fn give(producer: &BaseProducer<Deliveries>, topic: &str, value: &[u8]) -> anyho
     }
 }
 
-fn say(line: &str) -> anyhow::Result<()> {
+fn print_line(line: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{line}")?;
     Ok(out.flush()?)
@@ -214,7 +219,7 @@ fn say(line: &str) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    fn said(script: &str) -> anyhow::Result<(Reached, usize)> {
+    fn output(script: &str) -> anyhow::Result<(ProducerThroughput, usize)> {
         let child = Command::new("sh")
             .args(["-c", script])
             .stdout(Stdio::piped())
@@ -223,18 +228,19 @@ mod tests {
             .unwrap();
         let (mut process, mut times) = (Process(child), 0);
         let reached = process.listen(|| times += 1);
-        let reached = reached.map_err(|error| anyhow::anyhow!("{error}{}", process.complaint()))?;
+        let reached =
+            reached.map_err(|error| anyhow::anyhow!("{error}{}", process.error_output()))?;
         Ok((reached, times))
     }
 
     #[test]
-    fn a_client_says_what_it_reached_or_why_it_did_not() {
-        let reached = Reached {
+    fn parses_client_throughput_or_reports_its_error() {
+        let reached = ProducerThroughput {
             records: 300,
             nanos: 2_000_000_000,
         };
         assert_eq!(
-            said("echo begin; echo end 300 2000000000").unwrap(),
+            output("echo begin; echo end 300 2000000000").unwrap(),
             (reached, 2)
         );
         assert_eq!(reached.per_second(), 150.0);
@@ -243,7 +249,7 @@ mod tests {
             "echo begin; echo no java >&2",
             "echo begin; echo end 3; echo no java >&2",
         ] {
-            let why = said(script).unwrap_err().to_string();
+            let why = output(script).unwrap_err().to_string();
             assert!(why.ends_with("(no java)"), "{why}");
         }
     }
@@ -253,7 +259,7 @@ mod tests {
         let sink = crate::sink::Sink::start(crate::sink::SinkPlan {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             cpu: None,
-            wait: crate::poller::Wait::Park,
+            wait: crate::poller::WaitMode::Park,
             stall: None,
         })
         .unwrap();

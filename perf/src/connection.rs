@@ -7,12 +7,12 @@ use anyhow::{Context, ensure};
 use rustls::ClientConnection;
 use tailwater_client::{Thread, block_on};
 
-use crate::entrance::Entrance;
+use crate::security::ClientSecurity;
 
 /// Initial size of the receive buffer. It grows for larger responses.
 const INBOX_BYTES: usize = 64 << 10;
 /// Maximum response size. A larger length prefix is treated as a protocol error.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// A socket with optional TLS and a buffer of received bytes.
 pub(crate) struct Connection {
@@ -34,11 +34,14 @@ impl Connection {
     }
 
     /// Connects, performs the TLS handshake and SASL authentication if configured, and switches to non-blocking mode.
-    pub(crate) fn enter(addr: SocketAddr, entrance: &Entrance) -> anyhow::Result<Self> {
-        if entrance.is_open() {
+    pub(crate) fn open_with_security(
+        addr: SocketAddr,
+        security: &ClientSecurity,
+    ) -> anyhow::Result<Self> {
+        if security.is_plaintext() {
             return Self::open(addr);
         }
-        let config = entrance.config(addr);
+        let config = security.config(addr);
         let (thread, broker) = (Thread::default(), &config.bootstrap[0]);
         let opening = tailwater_client::Connection::open(&thread, broker, &config);
         let (stream, tls) = block_on(opening)?.into_parts();
@@ -94,7 +97,7 @@ impl Connection {
 
     /// Reads once from the socket. Returns false if no data was available.
     pub(crate) fn fill(&mut self) -> anyhow::Result<bool> {
-        self.make_room()?;
+        self.reserve_buffer()?;
         let into = &mut self.inbox[self.end..];
         let read = match &mut self.tls {
             None => self.stream.read(into),
@@ -127,12 +130,15 @@ impl Connection {
         Some(u32::from_be_bytes(*prefix) as usize)
     }
 
-    fn make_room(&mut self) -> anyhow::Result<()> {
+    fn reserve_buffer(&mut self) -> anyhow::Result<()> {
         if self.begin == self.end {
             (self.begin, self.end) = (0, 0);
         }
         let wanted = self.length().map_or(4096, |length| 4 + length);
-        ensure!(wanted <= ANSWER_BYTES_MAX, "frame of {wanted} bytes exceeds the size limit");
+        ensure!(
+            wanted <= RESPONSE_BYTES_MAX,
+            "frame of {wanted} bytes exceeds the size limit"
+        );
         // Callers take complete frames before reading more, so free space can always be found: after `end`, by
         // compacting the buffer, or by growing it.
         if self.begin + wanted > self.inbox.len() || self.end == self.inbox.len() {
@@ -198,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_larger_than_any_buffer_goes_through_tls_and_back() {
+    fn frame_larger_than_socket_buffers_round_trips_over_tls() {
         let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
         let text = |text: String| Keystore::Text(Secret(text));
         let server = ServerTls {
@@ -215,7 +221,7 @@ mod tests {
             trust: Some(text(made.cert.pem())),
             ..ClientTls::default()
         };
-        let entrance = Entrance {
+        let security = ClientSecurity {
             tls: Some(client.load().unwrap()),
             login: None,
         };
@@ -226,7 +232,7 @@ mod tests {
             greet(&mut peer)?;
             echo(&mut peer)
         });
-        let mut connection = Connection::enter(addr, &entrance).unwrap();
+        let mut connection = Connection::open_with_security(addr, &security).unwrap();
         let body: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let mut frame = u32::try_from(body.len()).unwrap().to_be_bytes().to_vec();
         frame.extend_from_slice(&body);
@@ -237,13 +243,13 @@ mod tests {
             written += count;
         }
         assert!(was_full, "expected 16 MiB to fill the socket buffer");
-        let answer = loop {
+        let response = loop {
             connection.fill().unwrap();
-            if let Some(answer) = connection.take() {
-                break answer;
+            if let Some(response) = connection.take() {
+                break response;
             }
         };
-        assert!(answer == body);
+        assert!(response == body);
         peer.join().unwrap().unwrap();
     }
 }

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use tailwater_client::{Client, ConfigChange, NewTopic as Topic, Thread, When, block_on};
+use tailwater_client::{Client, ConfigChange, NewTopic as Topic, OffsetQuery, Thread, block_on};
 
-use crate::entrance::Entrance;
 use crate::frames::{FETCH, PRODUCE};
+use crate::security::ClientSecurity;
 
 /// Timeout for a new topic to become available.
 const SERVED_MAX: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// ListOffsets key and version. The request succeeds only once a partition's leader is serving.
 const LIST_OFFSETS: (i16, i16) = (2, 1);
 
 /// A blocking client for admin requests.
-pub(crate) struct Control {
+pub(crate) struct ControlClient {
     client: Client<Thread>,
 }
 
@@ -30,20 +30,23 @@ pub(crate) struct NewTopic<'a> {
     pub(crate) configs: &'a [(&'a str, &'a str)],
 }
 
-impl Control {
+impl ControlClient {
     /// Connects without TLS or authentication.
     pub(crate) fn open(addr: SocketAddr) -> anyhow::Result<Self> {
-        Self::enter(addr, &Entrance::default())
+        Self::open_with_security(addr, &ClientSecurity::default())
     }
 
     /// Connects with the given TLS and SASL settings.
-    pub(crate) fn enter(addr: SocketAddr, entrance: &Entrance) -> anyhow::Result<Self> {
-        let client = block_on(Client::connect(Thread::default(), entrance.config(addr)))?;
+    pub(crate) fn open_with_security(
+        addr: SocketAddr,
+        security: &ClientSecurity,
+    ) -> anyhow::Result<Self> {
+        let client = block_on(Client::connect(Thread::default(), security.config(addr)))?;
         Ok(Self { client })
     }
 
-    fn speaks(&mut self, (key, version): (i16, i16)) -> anyhow::Result<bool> {
-        Ok(block_on(self.client.speaks(key, version))?)
+    fn supports_api(&mut self, (key, version): (i16, i16)) -> anyhow::Result<bool> {
+        Ok(block_on(self.client.supports_api(key, version))?)
     }
 
     /// Fails unless the broker supports the Produce version, and with `reads` the Fetch version, that the load
@@ -53,7 +56,7 @@ impl Control {
             let needed = api == PRODUCE || reads;
             let (key, version) = api;
             ensure!(
-                !needed || self.speaks(api)?,
+                !needed || self.supports_api(api)?,
                 "the broker does not support version {version} of API {key}"
             );
         }
@@ -71,12 +74,15 @@ impl Control {
         };
         block_on(self.client.create_topic(&new, false))?;
         // The `discard` sink does not support ListOffsets, and accepts records immediately.
-        let tells = self.speaks(LIST_OFFSETS)?;
+        let tells = self.supports_api(LIST_OFFSETS)?;
         let began = Instant::now();
         while self.leaders(topic.name)? < topic.partitions || tells && !self.is_served(topic) {
             let name = topic.name;
-            ensure!(began.elapsed() < SERVED_MAX, "timed out waiting for topic {name}");
-            std::thread::sleep(LOOK);
+            ensure!(
+                began.elapsed() < SERVED_MAX,
+                "timed out waiting for topic {name}"
+            );
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -94,15 +100,16 @@ impl Control {
     fn is_served(&mut self, topic: &NewTopic<'_>) -> bool {
         let name: Arc<str> = Arc::from(topic.name);
         let partitions = i32::try_from(topic.partitions).unwrap_or(0);
-        let places = (0..partitions).map(|at| (Arc::clone(&name), at, When::Latest));
+        let places = (0..partitions).map(|at| (Arc::clone(&name), at, OffsetQuery::Latest));
         let places: Vec<_> = places.collect();
         block_on(self.client.offsets(&places)).is_ok()
     }
 
     /// Returns the log start offset of the topic's partition 0.
     pub(crate) fn log_start(&mut self, topic: &str) -> anyhow::Result<i64> {
-        let place = [(Arc::from(topic), 0, When::Earliest)];
-        block_on(self.client.offsets(&place))?[0].context("ListOffsets returned no log start offset")
+        let place = [(Arc::from(topic), 0, OffsetQuery::Earliest)];
+        block_on(self.client.offsets(&place))?[0]
+            .context("ListOffsets returned no log start offset")
     }
 
     /// Sets configuration values of an existing topic.
@@ -121,13 +128,13 @@ impl Control {
 }
 
 /// Retries until the broker responds to ApiVersions and returns the time since `began`.
-pub(crate) fn await_answer(
+pub(crate) fn wait_for_first_response(
     addr: SocketAddr,
     began: Instant,
     at_most: Duration,
 ) -> anyhow::Result<Duration> {
     loop {
-        match Control::open(addr) {
+        match ControlClient::open(addr) {
             Ok(_) => return Ok(began.elapsed()),
             Err(error) if began.elapsed() > at_most => return Err(error),
             Err(_) => std::thread::sleep(Duration::from_micros(200)),

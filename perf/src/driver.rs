@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
-use crate::lab::{Lab, LabPlan, Measured};
-use crate::load::Pace;
+use crate::load::LoadMode;
 use crate::machine::{self, Machine};
 use crate::report;
-use crate::store::{Configuration, Record, Scratch, Store, build_of, own_build};
-use crate::suite::{self, Core, Extent, Kind, Row, Seat};
+use crate::store::{Configuration, ResultStore, ScenarioResult, Scratch, build_of, own_build};
+use crate::suite::{self, BrokerKind, CpuLayout, CpuRole, Scenario, SuiteSize};
+use crate::testbed::{Measured, Testbed, TestbedPlan};
 
 /// Options of a suite run.
 pub(crate) struct RunPlan {
-    pub(crate) extent: Extent,
-    pub(crate) kind: Kind,
+    pub(crate) size: SuiteSize,
+    pub(crate) kind: BrokerKind,
     pub(crate) against: Option<SocketAddr>,
     pub(crate) broker: Option<PathBuf>,
     pub(crate) broker_flags: Vec<String>,
@@ -30,14 +30,14 @@ pub(crate) struct RunPlan {
 
 /// Returns the number of rounds, the duration of each measurement and the time limit after which no scenario is
 /// started.
-fn bounds(extent: Extent) -> (usize, Duration, Duration) {
-    match extent {
-        Extent::Quick => (
+fn bounds(size: SuiteSize) -> (usize, Duration, Duration) {
+    match size {
+        SuiteSize::Quick => (
             2,
             Duration::from_millis(2500),
             Duration::from_secs(7 * 60 + 30),
         ),
-        Extent::Full => (4, Duration::from_secs(8), Duration::from_secs(58 * 60)),
+        SuiteSize::Full => (4, Duration::from_secs(8), Duration::from_secs(58 * 60)),
     }
 }
 
@@ -46,21 +46,22 @@ const SUSTAINED: f64 = 0.95;
 
 /// Runs the scenarios that have no result yet and writes the report.
 pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
-    let (rounds, slice, time) = bounds(plan.extent);
+    let (rounds, slice, time) = bounds(plan.size);
     let began = Instant::now();
     std::fs::create_dir_all(&plan.out)?;
     let machine = Machine::describe(&plan.out)?;
     println!("{}", machine.line());
     let starts_broker = plan.broker.is_some();
     let configuration = configuration(&plan, rounds, slice)?;
-    let (store, machine) = Store::open(&plan.out, &configuration, &machine)?;
-    let seat = |round| Seat::of_round(plan.extent, starts_broker, round);
+    let (store, machine) = ResultStore::open(&plan.out, &configuration, &machine)?;
+    let layout = |round| CpuLayout::of_round(plan.size, starts_broker, round);
     let rows_of = |round| {
-        let rows = suite::rows(plan.extent, plan.kind, starts_broker);
+        let rows = suite::rows(plan.size, plan.kind, starts_broker);
         let rows = rows.into_iter().filter(|row| row.id.contains(&plan.only));
-        rows.map(|row| row.at(seat(round))).collect::<Vec<Row>>()
+        rows.map(|row| row.at(layout(round)))
+            .collect::<Vec<Scenario>>()
     };
-    let todo = |store: &Store| {
+    let todo = |store: &ResultStore| {
         let left = |round| {
             let rows = rows_of(round);
             rows.iter().filter(|row| !store.has(&row.id, round)).count()
@@ -71,24 +72,26 @@ pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
     if all > 0 {
         let scratch = Scratch::new(&plan.out)?;
         // The testbed for the current broker core. It is shut down before one is started on the other core.
-        let mut lab: Option<(Core, Lab)> = None;
+        let mut testbed: Option<(CpuRole, Testbed)> = None;
         for round in 0..rounds {
-            let on = seat(round).on;
+            let on = layout(round).on;
             // Once a rate is not sustained, higher rates are skipped for the rest of the round.
             let mut knee = false;
-            for row in in_turn(&rows_of(round), round, rounds)
+            for row in round_order(&rows_of(round), round, rounds)
                 .into_iter()
                 .filter(|row| !store.has(&row.id, round))
             {
                 if began.elapsed() + row.lasts(slice) > time {
                     break;
                 }
-                if lab.as_ref().is_none_or(|(core, _)| *core != on) {
-                    drop(lab.take());
-                    let lab_plan = lab_plan(&plan, on, scratch.path().to_owned(), slice)?;
-                    lab = Some((on, Lab::open(lab_plan)?));
+                if testbed.as_ref().is_none_or(|(core, _)| *core != on) {
+                    drop(testbed.take());
+                    let testbed_plan = testbed_plan(&plan, on, scratch.path().to_owned(), slice)?;
+                    testbed = Some((on, Testbed::open(testbed_plan)?));
                 }
-                let Some((_, lab)) = &mut lab else { break };
+                let Some((_, testbed)) = &mut testbed else {
+                    break;
+                };
                 done += 1;
                 println!(
                     "[{done}/{all}, round {}/{rounds}, {} s] {}",
@@ -97,7 +100,7 @@ pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
                     row.title
                 );
                 let load_before = machine::load();
-                let measured = measure(lab, row, &mut knee);
+                let measured = measure(testbed, row, &mut knee);
                 let record = record(row, round, measured, load_before)?;
                 println!("    {}", report::line(&record)?);
                 store.put(&record)?;
@@ -113,10 +116,10 @@ pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
 }
 
 /// Measures one scenario. `knee` records whether a rate in this round was not sustained.
-fn measure(lab: &mut Lab, row: &Row, knee: &mut bool) -> anyhow::Result<Measured> {
+fn measure(testbed: &mut Testbed, row: &Scenario, knee: &mut bool) -> anyhow::Result<Measured> {
     let is_rate = row.suite == "rate";
     ensure!(!(is_rate && *knee), "a lower rate was not sustained");
-    let measured = lab.measure(&row.work);
+    let measured = testbed.measure(&row.work);
     let sustained = measured.as_ref().is_ok_and(|it| is_sustained(row, it));
     *knee |= is_rate && !sustained;
     measured
@@ -129,7 +132,7 @@ fn configuration(plan: &RunPlan, rounds: usize, slice: Duration) -> anyhow::Resu
         .map(|path| format!("{} {}", path.display(), plan.broker_flags.join(" ")));
     let against = plan.against.map(|addr| addr.to_string());
     Ok(Configuration {
-        suite: format!("{:?}", plan.extent).to_lowercase(),
+        suite: format!("{:?}", plan.size).to_lowercase(),
         against: against.or(broker).unwrap_or_default().trim().to_owned(),
         build: plan.broker.as_deref().map(build_of).unwrap_or_default(),
         generator: own_build(),
@@ -141,18 +144,18 @@ fn configuration(plan: &RunPlan, rounds: usize, slice: Duration) -> anyhow::Resu
     })
 }
 
-/// Returns the testbed plan. With `Core::Client`, the broker and the client swap cores.
-fn lab_plan(
+/// Returns the testbed plan. With `CpuRole::Client`, the broker and the client swap cores.
+fn testbed_plan(
     plan: &RunPlan,
-    on: Core,
+    on: CpuRole,
     scratch: PathBuf,
     slice: Duration,
-) -> anyhow::Result<LabPlan> {
+) -> anyhow::Result<TestbedPlan> {
     let (broker_cpu, client_cpus) = match on {
-        Core::Broker => (plan.broker_cpu, plan.client_cpus.clone()),
-        Core::Client => (plan.client_cpus[0], vec![plan.broker_cpu]),
+        CpuRole::Broker => (plan.broker_cpu, plan.client_cpus.clone()),
+        CpuRole::Client => (plan.client_cpus[0], vec![plan.broker_cpu]),
     };
-    Ok(LabPlan {
+    Ok(TestbedPlan {
         against: plan.against,
         broker: plan.broker.clone(),
         broker_flags: plan.broker_flags.clone(),
@@ -166,8 +169,8 @@ fn lab_plan(
 
 /// Returns the scenarios of a round, keeping each suite together and in order. Each round starts with a different
 /// suite, to reduce ordering bias.
-fn in_turn(rows: &[Row], round: usize, rounds: usize) -> Vec<&Row> {
-    let suites: Vec<&[Row]> = rows.chunk_by(|a, b| a.suite == b.suite).collect();
+fn round_order(rows: &[Scenario], round: usize, rounds: usize) -> Vec<&Scenario> {
+    let suites: Vec<&[Scenario]> = rows.chunk_by(|a, b| a.suite == b.suite).collect();
     let shift = round * suites.len() / rounds;
     suites
         .iter()
@@ -179,11 +182,11 @@ fn in_turn(rows: &[Row], round: usize, rounds: usize) -> Vec<&Row> {
 }
 
 /// Returns whether an open-loop scenario reached its offered rate. Always true for other scenarios.
-pub(crate) fn is_sustained(row: &Row, measured: &Measured) -> bool {
+pub(crate) fn is_sustained(row: &Scenario, measured: &Measured) -> bool {
     let Some(workload) = row.work.load() else {
         return true;
     };
-    let Pace::Open { rate } = workload.pace else {
+    let LoadMode::Open { rate } = workload.mode else {
         return true;
     };
     let reached = measured.facts.get("records/s").copied().unwrap_or(0.0);
@@ -192,11 +195,11 @@ pub(crate) fn is_sustained(row: &Row, measured: &Measured) -> bool {
 
 /// Converts a measurement, or the error that prevented it, into a result to store.
 pub(crate) fn record(
-    row: &Row,
+    row: &Scenario,
     round: usize,
     measured: anyhow::Result<Measured>,
     load_before: String,
-) -> anyhow::Result<Record> {
+) -> anyhow::Result<ScenarioResult> {
     let absent = measured.as_ref().err().map(|error| format!("{error:#}"));
     let measured = measured.unwrap_or_default();
     let facts = measured
@@ -204,7 +207,7 @@ pub(crate) fn record(
         .iter()
         .map(|(name, value)| ((*name).to_owned(), *value))
         .collect();
-    let encoded = |(name, times): (&&'static str, &crate::times::Times)| {
+    let encoded = |(name, times): (&&'static str, &crate::histogram::LatencyHistogram)| {
         Ok(((*name).to_owned(), times.encode()?))
     };
     let histograms = measured
@@ -212,7 +215,7 @@ pub(crate) fn record(
         .iter()
         .map(encoded)
         .collect::<anyhow::Result<_>>()?;
-    Ok(Record {
+    Ok(ScenarioResult {
         id: row.id.clone(),
         suite: row.suite.to_owned(),
         title: row.title.clone(),
@@ -232,10 +235,10 @@ mod tests {
 
     #[test]
     fn rounds_begin_with_different_suites_and_rates_rise_in_each() {
-        let rows = suite::rows(Extent::Full, Kind::Tailwater, true);
-        let first = in_turn(&rows, 0, 4);
+        let rows = suite::rows(SuiteSize::Full, BrokerKind::Tailwater, true);
+        let first = round_order(&rows, 0, 4);
         for round in 1..4 {
-            let order = in_turn(&rows, round, 4);
+            let order = round_order(&rows, round, 4);
             assert_ne!(order[0].id, first[0].id);
             assert_eq!(order.len(), rows.len());
             let rates: Vec<&str> = order

@@ -23,7 +23,7 @@ const CRC_AT: usize = 17;
 
 /// The sizes and counts that make up a produce request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct RequestShape {
     /// Size of each record value, including the timestamp.
     pub(crate) value_bytes: usize,
     /// Size of each record key; 0 for no keys.
@@ -57,7 +57,12 @@ struct BatchAt {
 
 impl ProduceFrame {
     /// Encodes a request of `shape` for `topic`. Keys and values are incompressible bytes generated from `seed`.
-    pub(crate) fn new(topic: &str, acks: i16, shape: Shape, seed: u64) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        topic: &str,
+        acks: i16,
+        shape: RequestShape,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
         ensure!(
             shape.value_bytes >= STAMP_BYTES,
             "record values must be at least {STAMP_BYTES} bytes to hold the timestamp"
@@ -66,7 +71,7 @@ impl ProduceFrame {
             shape.records > 0 && shape.batches > 0,
             "a request needs at least one batch and one record"
         );
-        let mut noise = Noise::new(seed);
+        let mut noise = SplitMix64::new(seed);
         let frame = request(PRODUCE).i16(-1).i16(acks).i32(30_000);
         let mut frame = frame.count(1).text(topic).count(shape.batches);
         let mut batches = Vec::new();
@@ -127,7 +132,7 @@ impl ProduceFrame {
 }
 
 /// Builds one uncompressed batch.
-fn batch(shape: Shape, noise: &mut Noise) -> Vec<u8> {
+fn batch(shape: RequestShape, noise: &mut SplitMix64) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for _ in 0..shape.records {
         let (key, value) = (noise.bytes(shape.key_bytes), noise.bytes(shape.value_bytes));
@@ -165,7 +170,9 @@ pub(crate) fn read_stamps(
         let payload = &records[batch.range.start + HEADER_BYTES..batch.range.end];
         for record in RecordIter::new(payload, header.record_count) {
             let value = record?.value.unwrap_or_default();
-            let bytes = value.first_chunk().context("record value is too short for a timestamp")?;
+            let bytes = value
+                .first_chunk()
+                .context("record value is too short for a timestamp")?;
             stamp(u64::from_be_bytes(*bytes));
         }
     }
@@ -230,9 +237,9 @@ impl FetchFrame {
 }
 
 /// A seeded SplitMix64 generator, used for reproducible incompressible payloads.
-pub(crate) struct Noise(u64);
+pub(crate) struct SplitMix64(u64);
 
-impl Noise {
+impl SplitMix64 {
     pub(crate) fn new(seed: u64) -> Self {
         Self((seed + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
@@ -260,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    const SHAPE: Shape = Shape {
+    const SHAPE: RequestShape = RequestShape {
         value_bytes: 100,
         key_bytes: 16,
         records: 3,
@@ -268,7 +275,7 @@ mod tests {
     };
 
     #[test]
-    fn a_stamped_request_is_what_a_broker_takes() {
+    fn stamped_produce_request_decodes_with_valid_checksums() {
         let mut frame = ProduceFrame::new("topic", -1, SHAPE, 1).unwrap();
         frame.stamp(1, 0, 5, 11);
         frame.stamp(77, 4, 5, 123_456_789_012);
@@ -276,7 +283,7 @@ mod tests {
         let read = RequestFrame::decode(&whole).unwrap();
         assert_eq!(read.header.correlation_id, 77);
         let Request::Produce(request) =
-            Request::decode(&read.header, whole.slice(read.body_at..)).unwrap()
+            Request::decode(&read.header, whole.slice(read.body_offset..)).unwrap()
         else {
             panic!("not a produce request");
         };
@@ -298,14 +305,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fetch_request_asks_for_the_offsets_that_were_set() {
+    fn fetch_request_carries_configured_offsets() {
         let mut frame = FetchFrame::new("topic", 3, 500, 1 << 20);
         frame.set_offset(2, 42);
         frame.stamp(5);
         let whole = Bytes::copy_from_slice(&frame.bytes()[4..]);
         let read = RequestFrame::decode(&whole).unwrap();
         let Request::Fetch(request) =
-            Request::decode(&read.header, whole.slice(read.body_at..)).unwrap()
+            Request::decode(&read.header, whole.slice(read.body_offset..)).unwrap()
         else {
             panic!("not a fetch request");
         };
@@ -318,8 +325,8 @@ mod tests {
     }
 
     #[test]
-    fn a_record_too_small_for_its_stamp_is_refused() {
-        let small = Shape {
+    fn rejects_value_too_small_for_timestamp() {
+        let small = RequestShape {
             value_bytes: 7,
             ..SHAPE
         };

@@ -8,19 +8,19 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context, ensure};
 
 use crate::clock::{self, SECOND_NS};
-use crate::entrance::Entrance;
-use crate::frames::Shape;
+use crate::frames::RequestShape;
+use crate::host_pauses::HostPauses;
 use crate::machine;
-use crate::poller::{Poller, Wait};
+use crate::poller::{Poller, WaitMode};
 use crate::producer::Producer;
-use crate::reader::{Reader, ReaderPlan, Reads};
+use crate::reader::{ReadMode, Reader, ReaderPlan};
+use crate::recorder::{LoadRecorder, LoadResult, Shared};
 use crate::schedule::{Schedule, Window};
-use crate::stops::Stops;
-use crate::tally::{Outcome, Shared, Tally};
+use crate::security::ClientSecurity;
 
 /// The rule that decides when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum LoadMode {
     /// Closed loop: each connection keeps `depth` requests in flight and sends the next when a response arrives.
     Closed { depth: usize },
     /// Open loop: `rate` requests per second, round-robin over all connections, regardless of outstanding responses.
@@ -31,21 +31,21 @@ pub(crate) enum Pace {
 #[derive(Clone, Debug)]
 pub(crate) struct Load {
     pub(crate) addr: SocketAddr,
-    pub(crate) entrance: Entrance,
+    pub(crate) security: ClientSecurity,
     /// Must be a new topic, because tail consumers start at offset 0.
     pub(crate) topic: String,
     pub(crate) partitions: usize,
     pub(crate) acks: i16,
-    pub(crate) shape: Shape,
+    pub(crate) shape: RequestShape,
     /// Number of producer connections.
     pub(crate) connections: usize,
-    pub(crate) pace: Pace,
-    pub(crate) wait: Wait,
+    pub(crate) mode: LoadMode,
+    pub(crate) wait: WaitMode,
     pub(crate) readers: Vec<ReaderPlan>,
     /// CPUs to run on, with one thread per CPU.
     pub(crate) cpus: Vec<usize>,
     pub(crate) warm_up_ns: u64,
-    pub(crate) lasting_ns: u64,
+    pub(crate) duration_ns: u64,
 }
 
 /// Delay between opening the sockets and sending the first request.
@@ -54,19 +54,19 @@ const LEAD_NS: u64 = 20_000_000;
 const DRAIN_NS: u64 = 5 * SECOND_NS;
 
 /// Runs a load and returns its results.
-pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
+pub(crate) fn run(load: &Load) -> anyhow::Result<LoadResult> {
     ensure!(!load.cpus.is_empty(), "a load needs at least one CPU");
     ensure!(
         load.partitions > 0 && load.shape.batches <= load.partitions,
         "a load needs at least one partition, and no more batches per request than partitions"
     );
-    let closed = matches!(load.pace, Pace::Closed { .. });
+    let closed = matches!(load.mode, LoadMode::Closed { .. });
     ensure!(
         load.acks != 0 || !closed,
         "acks=0 requires --rate: a closed loop needs responses"
     );
     ensure!(
-        !matches!(load.pace, Pace::Open { rate: 0 }),
+        !matches!(load.mode, LoadMode::Open { rate: 0 }),
         "the rate must be greater than 0"
     );
     let threads = load.cpus.len().min(load.connections.max(1));
@@ -76,13 +76,13 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
         workers.push(Worker::open(load, thread, threads, Arc::clone(&shared))?);
     }
     let start_ns = clock::now_ns() + LEAD_NS;
-    let mut outcome = Outcome {
-        lasting_ns: load.lasting_ns,
-        ..Outcome::default()
+    let mut outcome = LoadResult {
+        duration_ns: load.duration_ns,
+        ..LoadResult::default()
     };
-    let window = Window::of(start_ns, load.warm_up_ns, load.lasting_ns);
-    let mut stops = Ok(None);
-    let ended: Vec<anyhow::Result<Outcome>> = std::thread::scope(|scope| {
+    let window = Window::of(start_ns, load.warm_up_ns, load.duration_ns);
+    let mut pauses = Ok(None);
+    let ended: Vec<anyhow::Result<LoadResult>> = std::thread::scope(|scope| {
         let running: Vec<_> = workers
             .into_iter()
             .zip(&load.cpus)
@@ -94,7 +94,7 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
             })
             .collect();
         if !closed {
-            stops = Stops::watch(window);
+            pauses = HostPauses::watch(window);
         }
         let joined = running.into_iter().map(|thread| thread.join());
         joined
@@ -106,8 +106,11 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
     for ended in ended {
         outcome.merge(&ended?);
     }
-    outcome.stops = stops?;
-    let tails = load.readers.iter().filter(|plan| plan.reads == Reads::Tail);
+    outcome.pauses = pauses?;
+    let tails = load
+        .readers
+        .iter()
+        .filter(|plan| plan.reads == ReadMode::Tail);
     outcome.give_up_reading(tails.count() as u64, window, clock::now_ns());
     Ok(outcome)
 }
@@ -117,14 +120,14 @@ struct Worker {
     producers: Vec<Producer>,
     readers: Vec<Reader>,
     poller: Poller,
-    pace: Pace,
+    mode: LoadMode,
     thread: usize,
     threads: usize,
     warm_up_ns: u64,
-    lasting_ns: u64,
+    duration_ns: u64,
     /// Whether any thread has a tail consumer.
     reads_tail: bool,
-    expects_answers: bool,
+    expects_responses: bool,
     shared: Arc<Shared>,
 }
 
@@ -156,45 +159,46 @@ impl Worker {
         for (number, reader) in readers.iter().enumerate() {
             poller.add(&reader.connection.stream, producers.len() + number)?;
         }
-        let (warm_up_ns, lasting_ns) = (load.warm_up_ns, load.lasting_ns);
-        let is_tail = |plan: &ReaderPlan| plan.reads == Reads::Tail;
+        let (warm_up_ns, duration_ns) = (load.warm_up_ns, load.duration_ns);
+        let is_tail = |plan: &ReaderPlan| plan.reads == ReadMode::Tail;
         Ok(Self {
             producers,
             readers,
             poller,
-            pace: load.pace,
+            mode: load.mode,
             thread,
             threads,
             warm_up_ns,
-            lasting_ns,
+            duration_ns,
             reads_tail: load.readers.iter().any(is_tail),
-            expects_answers: load.acks != 0,
+            expects_responses: load.acks != 0,
             shared,
         })
     }
 
-    fn run(mut self, start_ns: u64) -> anyhow::Result<Outcome> {
-        let window = Window::of(start_ns, self.warm_up_ns, self.lasting_ns);
+    fn run(mut self, start_ns: u64) -> anyhow::Result<LoadResult> {
+        let window = Window::of(start_ns, self.warm_up_ns, self.duration_ns);
         let shared = Arc::clone(&self.shared);
-        let (reads_tail, expects_answers) = (self.reads_tail, self.expects_answers);
-        let mut tally = Tally::new(window, start_ns, shared, reads_tail, expects_answers);
-        if matches!(self.pace, Pace::Open { .. }) {
-            tally.keep_spans();
+        let (reads_tail, expects_responses) = (self.reads_tail, self.expects_responses);
+        let mut recorder =
+            LoadRecorder::new(window, start_ns, shared, reads_tail, expects_responses);
+        if matches!(self.mode, LoadMode::Open { .. }) {
+            recorder.keep_spans();
         }
         for reader in &mut self.readers {
-            reader.ask()?;
+            reader.send_request()?;
         }
         while clock::now_ns() < start_ns {
             std::hint::spin_loop();
         }
         let mut schedule = self.schedule(start_ns);
-        self.begin_closed_loops(&mut tally)?;
+        self.begin_closed_loops(&mut recorder)?;
         let (mut index, mut silent) = (0, false);
         loop {
             let now_ns = clock::now_ns();
             let mut next_ns = window.end_ns;
             if let Some(schedule) = &mut schedule {
-                next_ns = self.send_due(schedule, &mut index, now_ns, &mut tally)?;
+                next_ns = self.send_due(schedule, &mut index, now_ns, &mut recorder)?;
             }
             if now_ns >= window.end_ns {
                 let idle = self.producers.iter().all(Producer::is_idle);
@@ -204,32 +208,32 @@ impl Worker {
                 if (idle && self.readers_are_done()) || now_ns >= window.end_ns + DRAIN_NS {
                     self.producers
                         .iter()
-                        .for_each(|producer| producer.give_up(&mut tally));
-                    return Ok(tally.outcome());
+                        .for_each(|producer| producer.give_up(&mut recorder));
+                    return Ok(recorder.outcome());
                 }
             }
-            self.look(next_ns, window, &mut tally)?;
+            self.poll_sockets(next_ns, window, &mut recorder)?;
         }
     }
 
     fn schedule(&self, start_ns: u64) -> Option<Schedule> {
         let (first, step) = (self.thread as u64, self.threads as u64);
-        match self.pace {
-            Pace::Open { rate } if !self.producers.is_empty() => Some(Schedule {
+        match self.mode {
+            LoadMode::Open { rate } if !self.producers.is_empty() => Some(Schedule {
                 start_ns,
                 rate,
                 first,
                 step,
             }),
-            Pace::Open { .. } | Pace::Closed { .. } => None,
+            LoadMode::Open { .. } | LoadMode::Closed { .. } => None,
         }
     }
 
-    fn begin_closed_loops(&mut self, tally: &mut Tally) -> anyhow::Result<()> {
-        if let Pace::Closed { depth } = self.pace {
+    fn begin_closed_loops(&mut self, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
+        if let LoadMode::Closed { depth } = self.mode {
             for number in 0..self.producers.len() {
                 (0..depth).for_each(|_| self.producers[number].push(clock::now_ns()));
-                self.pump(number, tally)?;
+                self.pump(number, recorder)?;
             }
         }
         Ok(())
@@ -241,25 +245,26 @@ impl Worker {
         schedule: &Schedule,
         index: &mut u64,
         now_ns: u64,
-        tally: &mut Tally,
+        recorder: &mut LoadRecorder,
     ) -> anyhow::Result<u64> {
         let count = self.producers.len() as u64;
         loop {
             let due_ns = schedule.due_ns(*index);
-            if due_ns >= tally.window.end_ns || due_ns > now_ns {
-                return Ok(due_ns.min(tally.window.end_ns));
+            if due_ns >= recorder.window.end_ns || due_ns > now_ns {
+                return Ok(due_ns.min(recorder.window.end_ns));
             }
-            let number = usize::try_from(*index % count).context("connection index out of range")?;
+            let number =
+                usize::try_from(*index % count).context("connection index out of range")?;
             self.producers[number].push(due_ns);
-            self.pump(number, tally)?;
+            self.pump(number, recorder)?;
             *index += 1;
         }
     }
 
-    fn pump(&mut self, number: usize, tally: &mut Tally) -> anyhow::Result<()> {
+    fn pump(&mut self, number: usize, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
         let producer = &mut self.producers[number];
         let was_blocked = producer.blocked;
-        producer.pump(tally)?;
+        producer.pump(recorder)?;
         if producer.blocked != was_blocked {
             self.poller
                 .blocked(&producer.connection.stream, number, producer.blocked)?;
@@ -268,7 +273,12 @@ impl Worker {
     }
 
     /// Processes received responses and resumes blocked writes.
-    fn look(&mut self, next_ns: u64, window: Window, tally: &mut Tally) -> anyhow::Result<()> {
+    fn poll_sockets(
+        &mut self,
+        next_ns: u64,
+        window: Window,
+        recorder: &mut LoadRecorder,
+    ) -> anyhow::Result<()> {
         let until_ns = if clock::now_ns() < next_ns {
             next_ns
         } else {
@@ -278,11 +288,11 @@ impl Worker {
         for at in 0..count {
             let number = self.poller.nth(at);
             let Some(reader) = number.checked_sub(self.producers.len()) else {
-                let closed = matches!(self.pace, Pace::Closed { .. });
-                self.producers[number].receive(tally, |now_ns| {
+                let closed = matches!(self.mode, LoadMode::Closed { .. });
+                self.producers[number].receive(recorder, |now_ns| {
                     (closed && now_ns < window.end_ns).then_some(now_ns)
                 })?;
-                self.pump(number, tally)?;
+                self.pump(number, recorder)?;
                 continue;
             };
             let reader = &mut self.readers[reader];
@@ -290,7 +300,7 @@ impl Worker {
             if was_blocked {
                 reader.pump()?;
             }
-            reader.receive(tally)?;
+            reader.receive(recorder)?;
             if reader.blocked != was_blocked {
                 self.poller
                     .blocked(&reader.connection.stream, number, reader.blocked)?;

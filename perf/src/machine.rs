@@ -59,17 +59,17 @@ impl Machine {
     /// Describes this machine and the disk that holds `dir`.
     pub(crate) fn describe(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.to_string_lossy();
-        let device = said("findmnt", &["-no", "SOURCE,FSTYPE,OPTIONS", "-T", &path]);
+        let device = command_output("findmnt", &["-no", "SOURCE,FSTYPE,OPTIONS", "-T", &path]);
         Ok(Self {
             cores: usable_cpus()?.len(),
             processor: field("/proc/cpuinfo", "model name"),
             memory: field("/proc/meminfo", "MemTotal"),
-            kernel: said("uname", &["-r"]),
+            kernel: command_output("uname", &["-r"]),
             write_cache: write_cache(&device),
             device,
             disk_interrupt_cores: disk_interrupt_cores(),
             load: load(),
-            commit: said("git", &["describe", "--always", "--dirty"]),
+            commit: command_output("git", &["describe", "--always", "--dirty"]),
         })
     }
 
@@ -101,7 +101,7 @@ pub(crate) fn load() -> String {
 
 /// Returns the name in /sys/block of the device that holds `dir`.
 pub(crate) fn block_device(dir: &Path) -> Option<String> {
-    let source = said("findmnt", &["-no", "SOURCE", "-T", &dir.to_string_lossy()]);
+    let source = command_output("findmnt", &["-no", "SOURCE", "-T", &dir.to_string_lossy()]);
     let name = source.rsplit('/').next()?.to_owned();
     Path::new("/sys/block").join(&name).exists().then_some(name)
 }
@@ -200,7 +200,7 @@ fn field(path: &str, name: &str) -> String {
         .to_owned()
 }
 
-fn said(program: &str, arguments: &[&str]) -> String {
+fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program)
         .args(arguments)
         .output()
@@ -216,14 +216,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_read_behind_whatever_name_a_process_has() {
+    fn parses_cpu_time_when_process_name_contains_parentheses() {
         let line = "7 (a) b (c) S 1 7 7 0 -1 4194304 1 2 3 4 250 50 9 9 20 0 4 0 100";
         assert_eq!(cpu_ticks(line), Some(300));
         assert_eq!(cpu_ticks("7 (cut off"), None);
     }
 
     #[test]
-    fn threads_that_have_ended_keep_their_time() {
+    fn cpu_time_includes_exited_threads() {
         let me = std::process::id();
         let before = cpu_ns(me);
         let work = || {

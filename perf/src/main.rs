@@ -8,7 +8,6 @@
     reason = "benchmarks use real clocks, threads, sockets and files"
 )]
 
-mod answers;
 mod bare;
 mod cli;
 mod clients;
@@ -17,9 +16,9 @@ mod compare;
 mod connection;
 mod control;
 mod driver;
-mod entrance;
 mod frames;
-mod lab;
+mod histogram;
+mod host_pauses;
 mod load;
 mod machine;
 mod parts;
@@ -27,15 +26,16 @@ mod peers;
 mod poller;
 mod producer;
 mod reader;
+mod recorder;
 mod references;
 mod report;
+mod responses;
 mod schedule;
+mod security;
 mod sink;
-mod stops;
 mod store;
 mod suite;
-mod tally;
-mod times;
+mod testbed;
 mod tune;
 
 fn main() -> anyhow::Result<()> {

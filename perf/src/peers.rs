@@ -41,7 +41,7 @@ static RUNNING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// Installs handlers that kill all child processes on SIGINT and SIGTERM, because a paused child cannot exit by itself.
 /// Also kills them on a panic if panics abort and so run no destructors.
-pub(crate) fn end_with_us() -> anyhow::Result<()> {
+pub(crate) fn install_cleanup_handlers() -> anyhow::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {
         if let Some(signal) = signals.forever().next() {
@@ -50,9 +50,9 @@ pub(crate) fn end_with_us() -> anyhow::Result<()> {
         }
     });
     if cfg!(panic = "abort") {
-        let tell = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            tell(panic);
+            previous_hook(panic);
             end_all();
         }));
     }
@@ -74,7 +74,7 @@ fn signalled(pid: u32, signal: Signal) -> anyhow::Result<Pid> {
 }
 
 /// Adds a process to, or removes it from, the set that the cleanup handlers kill.
-pub(crate) fn is_running(pid: u32, runs: bool) {
+pub(crate) fn set_running(pid: u32, runs: bool) {
     let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     let _was = if runs {
         running.insert(pid)
@@ -139,7 +139,7 @@ impl Peer {
             );
         };
         let pid = child.id();
-        is_running(pid, true);
+        set_running(pid, true);
         Ok(Self {
             child,
             addr,
@@ -170,9 +170,11 @@ impl Peer {
         let pid = words.next().and_then(|word| word.parse().ok());
         let Some((addr, pid)) = addr.zip(pid) else {
             child.wait()?;
-            anyhow::bail!("cannot start Kafka, which needs Java, Maven and Python; run {script} for details");
+            anyhow::bail!(
+                "cannot start Kafka, which needs Java, Maven and Python; run {script} for details"
+            );
         };
-        is_running(pid, true);
+        set_running(pid, true);
         Ok(Self {
             child,
             addr,
@@ -215,7 +217,7 @@ impl Peer {
             .stderr(Stdio::null())
             .spawn()?;
         let (pid, addr) = (child.id(), SocketAddr::from(([127, 0, 0, 1], port)));
-        is_running(pid, true);
+        set_running(pid, true);
         let mut peer = Self {
             child,
             addr,
@@ -228,7 +230,10 @@ impl Peer {
                 peer.child.try_wait()?.is_none(),
                 "redis-server exited or is not installed"
             );
-            ensure!(began.elapsed() < START_MAX, "timed out waiting for Redis to start");
+            ensure!(
+                began.elapsed() < START_MAX,
+                "timed out waiting for Redis to start"
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(peer)
@@ -249,7 +254,7 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        is_running(self.pid, false);
+        set_running(self.pid, false);
         drop(self.child.stdin.take());
         if self.stops_with == Stop::Kill {
             // The process may already have exited.

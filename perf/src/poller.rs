@@ -12,7 +12,7 @@ use crate::clock::{self, SECOND_NS};
 /// The way a thread waits for I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Wait {
+pub(crate) enum WaitMode {
     /// Busy-poll on a dedicated core, so that wakeup time is not part of the measurement.
     Spin,
     /// Block in the kernel, so that wakeup time is part of the measurement.
@@ -28,7 +28,7 @@ const SLEEP_NS_MAX: u64 = SECOND_NS / 10;
 /// The sockets of one thread, identified by number.
 pub(crate) struct Poller {
     epoll: Option<OwnedFd>,
-    wait: Wait,
+    wait: WaitMode,
     sockets: usize,
     ready: Vec<usize>,
 }
@@ -39,8 +39,8 @@ fn epoll_failed(error: rustix::io::Errno) -> anyhow::Error {
 
 impl Poller {
     /// Creates an empty poller for an expected number of `sockets`.
-    pub(crate) fn new(wait: Wait, sockets: usize) -> anyhow::Result<Self> {
-        let by_reading = wait == Wait::Spin && sockets <= READ_ALL_MAX;
+    pub(crate) fn new(wait: WaitMode, sockets: usize) -> anyhow::Result<Self> {
+        let by_reading = wait == WaitMode::Spin && sockets <= READ_ALL_MAX;
         let epoll = match by_reading {
             true => None,
             false => Some(epoll::create(epoll::CreateFlags::CLOEXEC).map_err(epoll_failed)?),
@@ -81,7 +81,7 @@ impl Poller {
         epoll::modify(epoll, socket, data, epoll::EventFlags::IN | room).map_err(epoll_failed)
     }
 
-    /// Returns the sockets that may be ready. With `Wait::Park`, blocks until one is ready or until `until_ns`.
+    /// Returns the sockets that may be ready. With `WaitMode::Park`, blocks until one is ready or until `until_ns`.
     pub(crate) fn ready(&mut self, until_ns: u64) -> anyhow::Result<&[usize]> {
         self.ready.clear();
         let Some(epoll) = &self.epoll else {
@@ -89,8 +89,8 @@ impl Poller {
             return Ok(&self.ready);
         };
         let sleep_ns = match self.wait {
-            Wait::Spin => 0,
-            Wait::Park => until_ns.saturating_sub(clock::now_ns()).min(SLEEP_NS_MAX),
+            WaitMode::Spin => 0,
+            WaitMode::Park => until_ns.saturating_sub(clock::now_ns()).min(SLEEP_NS_MAX),
         };
         let timeout = Timespec {
             tv_sec: 0,
@@ -101,7 +101,8 @@ impl Poller {
             Ok((found, _)) => {
                 for event in found {
                     let number = usize::try_from(event.data.u64());
-                    self.ready.push(number.context("socket number out of range")?);
+                    self.ready
+                        .push(number.context("socket number out of range")?);
                 }
             }
             Err(rustix::io::Errno::INTR) => {}

@@ -8,8 +8,8 @@ use crate::clock;
 use crate::connection::Connection;
 use crate::frames::ProduceFrame;
 use crate::load::Load;
-use crate::tally::Tally;
-use crate::{answers, frames};
+use crate::recorder::LoadRecorder;
+use crate::{frames, responses};
 
 /// A producer connection. Requests are sent in schedule order, and responses arrive in the same order.
 ///
@@ -21,13 +21,13 @@ pub(crate) struct Producer {
     /// Bytes of the frame written so far. Equals the frame length when no request is being sent.
     written: usize,
     due: VecDeque<u64>,
-    unanswered: VecDeque<u64>,
+    outstanding: VecDeque<u64>,
     sent: i32,
-    answered: i32,
+    responded: i32,
     partition: usize,
     partitions: usize,
-    shape: frames::Shape,
-    expects_answers: bool,
+    shape: frames::RequestShape,
+    expects_responses: bool,
     pub(crate) blocked: bool,
 }
 
@@ -36,17 +36,17 @@ impl Producer {
     pub(crate) fn open(load: &Load, index: usize) -> anyhow::Result<Self> {
         let frame = ProduceFrame::new(&load.topic, load.acks, load.shape, index as u64)?;
         Ok(Self {
-            connection: Connection::enter(load.addr, &load.entrance)?,
+            connection: Connection::open_with_security(load.addr, &load.security)?,
             written: frame.bytes().len(),
             frame,
             due: VecDeque::new(),
-            unanswered: VecDeque::new(),
+            outstanding: VecDeque::new(),
             sent: 0,
-            answered: 0,
+            responded: 0,
             partition: index * load.shape.batches % load.partitions,
             partitions: load.partitions,
             shape: load.shape,
-            expects_answers: load.acks != 0,
+            expects_responses: load.acks != 0,
             blocked: false,
         })
     }
@@ -57,7 +57,7 @@ impl Producer {
     }
 
     /// Sends queued requests until the socket would block.
-    pub(crate) fn pump(&mut self, tally: &mut Tally) -> anyhow::Result<()> {
+    pub(crate) fn pump(&mut self, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
         self.blocked = false;
         loop {
             if self.written == self.frame.bytes().len() {
@@ -65,7 +65,7 @@ impl Producer {
                     self.blocked = !self.connection.flush()?;
                     return Ok(());
                 };
-                self.begin(intended_ns, tally);
+                self.begin(intended_ns, recorder);
             }
             let count = self.connection.write(&self.frame.bytes()[self.written..])?;
             self.written += count;
@@ -76,41 +76,45 @@ impl Producer {
         }
     }
 
-    fn begin(&mut self, intended_ns: u64, tally: &mut Tally) {
+    fn begin(&mut self, intended_ns: u64, recorder: &mut LoadRecorder) {
         self.sent = self.sent.wrapping_add(1);
         self.frame
             .stamp(self.sent, self.partition, self.partitions, intended_ns);
         self.partition = (self.partition + self.shape.batches) % self.partitions;
         self.written = 0;
         let records = (self.shape.records * self.shape.batches) as u64;
-        tally.sent(intended_ns, clock::now_ns(), records);
-        if self.expects_answers {
-            self.unanswered.push_back(intended_ns);
+        recorder.sent(intended_ns, clock::now_ns(), records);
+        if self.expects_responses {
+            self.outstanding.push_back(intended_ns);
         }
     }
 
-    /// Processes received responses. Calls `answered` with the arrival time of each; if it returns a time, queues
+    /// Processes received responses. Calls `responded` with the arrival time of each; if it returns a time, queues
     /// another request for that time.
     pub(crate) fn receive(
         &mut self,
-        tally: &mut Tally,
-        mut answered: impl FnMut(u64) -> Option<u64>,
+        recorder: &mut LoadRecorder,
+        mut responded: impl FnMut(u64) -> Option<u64>,
     ) -> anyhow::Result<()> {
         while self.connection.fill()? {
             let now_ns = clock::now_ns();
-            while let Some(answer) = self.connection.take() {
-                let intended_ns = self.unanswered.pop_front();
-                self.answered = self.answered.wrapping_add(1);
-                let number = answers::correlation(answer)?;
+            while let Some(response) = self.connection.take() {
+                let intended_ns = self.outstanding.pop_front();
+                self.responded = self.responded.wrapping_add(1);
+                let number = responses::correlation(response)?;
                 ensure!(
-                    number == self.answered,
+                    number == self.responded,
                     "response has correlation id {number}, expected {}",
-                    self.answered
+                    self.responded
                 );
-                answers::produced(answer)?;
+                responses::produced(response)?;
                 let records = (self.shape.records * self.shape.batches) as u64;
-                tally.answered(intended_ns.expect("every response has a matching request"), now_ns, records);
-                if let Some(due_ns) = answered(now_ns) {
+                recorder.responded(
+                    intended_ns.expect("every response has a matching request"),
+                    now_ns,
+                    records,
+                );
+                if let Some(due_ns) = responded(now_ns) {
                     self.due.push_back(due_ns);
                 }
             }
@@ -121,19 +125,19 @@ impl Producer {
     /// Returns whether all queued requests have been sent and have received a response.
     pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty()
-            && self.unanswered.is_empty()
+            && self.outstanding.is_empty()
             && self.written == self.frame.bytes().len()
     }
 
     /// Records every request without a response, sent or not, with its current age as a lower bound on its latency.
-    pub(crate) fn give_up(&self, tally: &mut Tally) {
+    pub(crate) fn give_up(&self, recorder: &mut LoadRecorder) {
         let now_ns = clock::now_ns();
-        for intended_ns in self.due.iter().chain(&self.unanswered) {
-            tally.unanswered(*intended_ns, now_ns);
+        for intended_ns in self.due.iter().chain(&self.outstanding) {
+            recorder.outstanding(*intended_ns, now_ns);
         }
         let records = (self.shape.records * self.shape.batches) as u64;
         for intended_ns in &self.due {
-            tally.unsent(*intended_ns, records);
+            recorder.unsent(*intended_ns, records);
         }
     }
 }

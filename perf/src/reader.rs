@@ -2,20 +2,20 @@
 
 use anyhow::{Context, ensure};
 
-use crate::answers;
 use crate::clock;
 use crate::connection::Connection;
 use crate::frames::{self, FetchFrame};
 use crate::load::Load;
-use crate::tally::Tally;
+use crate::recorder::LoadRecorder;
+use crate::responses;
 
 /// The access pattern of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reads {
+pub(crate) enum ReadMode {
     /// Follows the end of the topic being produced to and reads each record's timestamp.
     Tail,
     /// Reads from start to end repeatedly, as fast as possible.
-    Again,
+    Repeat,
     /// Reads from start to end once, then follows the end.
     Backlog,
 }
@@ -25,7 +25,7 @@ pub(crate) enum Reads {
 pub(crate) struct ReaderPlan {
     pub(crate) topic: String,
     pub(crate) partitions: usize,
-    pub(crate) reads: Reads,
+    pub(crate) reads: ReadMode,
 }
 
 /// The fetch request's `max_wait_ms`.
@@ -39,7 +39,7 @@ pub(crate) struct Reader {
     frame: FetchFrame,
     written: usize,
     sent: i32,
-    reads: Reads,
+    reads: ReadMode,
     /// Records received so far. Counted only by tail consumers.
     pub(crate) records: u64,
     /// For each partition, whether a backlog consumer has reached the high watermark.
@@ -49,14 +49,14 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn open(load: &Load, plan: &ReaderPlan) -> anyhow::Result<Self> {
-        let bytes_max = if plan.reads == Reads::Tail {
+        let bytes_max = if plan.reads == ReadMode::Tail {
             TAIL_BYTES_MAX
         } else {
             BULK_BYTES_MAX
         };
         let frame = FetchFrame::new(&plan.topic, plan.partitions, WAIT_MS, bytes_max);
         Ok(Self {
-            connection: Connection::enter(load.addr, &load.entrance)?,
+            connection: Connection::open_with_security(load.addr, &load.security)?,
             written: frame.bytes().len(),
             frame,
             sent: 0,
@@ -68,7 +68,7 @@ impl Reader {
     }
 
     /// Sends the next fetch.
-    pub(crate) fn ask(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn send_request(&mut self) -> anyhow::Result<()> {
         self.sent = self.sent.wrapping_add(1);
         self.frame.stamp(self.sent);
         self.written = 0;
@@ -91,13 +91,13 @@ impl Reader {
     }
 
     /// Processes a response if one has arrived, and sends the next fetch.
-    pub(crate) fn receive(&mut self, tally: &mut Tally) -> anyhow::Result<()> {
+    pub(crate) fn receive(&mut self, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
         while self.connection.fill()? {
             let now_ns = clock::now_ns();
-            let Some(answer) = self.connection.take() else {
+            let Some(response) = self.connection.take() else {
                 continue;
             };
-            let number = answers::correlation(answer)?;
+            let number = responses::correlation(response)?;
             ensure!(
                 number == self.sent,
                 "fetch response has correlation id {number}, expected {}",
@@ -105,24 +105,24 @@ impl Reader {
             );
             let (frame, reads) = (&mut self.frame, self.reads);
             let (seen_end, records) = (&mut self.seen_end, &mut self.records);
-            answers::fetched(answer, |part| {
+            responses::fetched(response, |part| {
                 let end = seen_end
                     .get_mut(part.partition)
                     .context("unknown partition")?;
                 let next = match reads {
-                    Reads::Tail => frames::read_stamps(part.records, |stamp| {
+                    ReadMode::Tail => frames::read_stamps(part.records, |stamp| {
                         *records += 1;
-                        tally.consumed(stamp, now_ns);
+                        recorder.consumed(stamp, now_ns);
                     })?,
-                    Reads::Again | Reads::Backlog => {
-                        tally.read(now_ns, part.records.len());
+                    ReadMode::Repeat | ReadMode::Backlog => {
+                        recorder.read(now_ns, part.records.len());
                         frames::next_offset(part.records)
                     }
                 };
                 let at_end = next.is_some_and(|next| next >= part.high_watermark);
                 *end |= at_end;
                 match next {
-                    Some(_) if reads == Reads::Again && at_end => {
+                    Some(_) if reads == ReadMode::Repeat && at_end => {
                         frame.set_offset(part.partition, 0)
                     }
                     Some(next) => frame.set_offset(part.partition, next),
@@ -130,16 +130,16 @@ impl Reader {
                 }
                 Ok(())
             })?;
-            if reads == Reads::Backlog && self.seen_end.iter().all(|seen| *seen) {
-                tally.caught_up(now_ns);
+            if reads == ReadMode::Backlog && self.seen_end.iter().all(|seen| *seen) {
+                recorder.caught_up(now_ns);
             }
-            self.ask()?;
+            self.send_request()?;
         }
         Ok(())
     }
 
     /// Returns whether this is a tail consumer.
     pub(crate) fn is_tail(&self) -> bool {
-        self.reads == Reads::Tail
+        self.reads == ReadMode::Tail
     }
 }

@@ -30,11 +30,11 @@ pub(crate) struct Window {
 
 impl Window {
     /// Returns the window of a load that starts at `start_ns`.
-    pub(crate) fn of(start_ns: u64, warm_up_ns: u64, lasting_ns: u64) -> Self {
+    pub(crate) fn of(start_ns: u64, warm_up_ns: u64, duration_ns: u64) -> Self {
         let begin_ns = start_ns + warm_up_ns;
         Self {
             begin_ns,
-            end_ns: begin_ns + lasting_ns,
+            end_ns: begin_ns + duration_ns,
         }
     }
 
@@ -46,13 +46,13 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::times::Times;
+    use crate::histogram::LatencyHistogram;
 
     const MS: u64 = 1_000_000;
 
     /// Returns when a model server responds to a request that arrives at `ns`, given that it is busy until `busy`. The
     /// server handles one request at a time in 0.1 ms and stalls from 1 s to 1.05 s.
-    fn answered(ns: u64, busy: u64) -> u64 {
+    fn responded(ns: u64, busy: u64) -> u64 {
         let begin = ns.max(busy);
         let done = begin + MS / 10;
         if (1000 * MS..1050 * MS).contains(&begin) {
@@ -63,17 +63,17 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_stall_stands_at_its_true_percentile_and_a_closed_loop_would_hide_it() {
+    fn open_loop_schedule_exposes_stall_that_closed_loop_hides() {
         let schedule = Schedule {
             start_ns: 0,
             rate: 1000,
             first: 0,
             step: 1,
         };
-        let (mut open, mut exact, mut busy) = (Times::default(), Vec::new(), 0);
+        let (mut open, mut exact, mut busy) = (LatencyHistogram::default(), Vec::new(), 0);
         for index in 0..2000 {
             let due = schedule.due_ns(index);
-            busy = answered(due, busy);
+            busy = responded(due, busy);
             open.record(busy - due);
             exact.push(busy - due);
         }
@@ -87,9 +87,9 @@ mod tests {
         }
         assert!(open.us(0.99) > 29_000.0 && open.us(0.9) < 1000.0);
 
-        let (mut closed, mut now) = (Times::default(), 0);
+        let (mut closed, mut now) = (LatencyHistogram::default(), 0);
         while now < 2000 * MS {
-            let done = answered(now, now);
+            let done = responded(now, now);
             closed.record(done - now);
             now = done;
         }
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_share_a_schedule_without_gaps_or_doubles() {
+    fn threads_share_schedule_without_gaps_or_duplicates() {
         let of = |first, step| Schedule {
             start_ns: 7,
             rate: 3,

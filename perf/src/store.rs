@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::histogram::LatencyHistogram;
 use crate::machine::Machine;
-use crate::times::Times;
 
 /// The parameters that identify a run. Results of different runs are never mixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(crate) fn own_build() -> String {
 
 /// The result of one scenario in one round.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct ScenarioResult {
     pub(crate) id: String,
     pub(crate) suite: String,
     pub(crate) title: String,
@@ -62,11 +62,11 @@ pub(crate) struct Record {
 }
 
 /// A results directory.
-pub(crate) struct Store {
+pub(crate) struct ResultStore {
     dir: PathBuf,
 }
 
-impl Store {
+impl ResultStore {
     /// Opens or creates a results directory, and fails if it belongs to a different run. Also returns the machine
     /// description from the start of the run.
     pub(crate) fn open(
@@ -125,7 +125,7 @@ impl Store {
     }
 
     /// Saves a result atomically.
-    pub(crate) fn put(&self, record: &Record) -> anyhow::Result<()> {
+    pub(crate) fn put(&self, record: &ScenarioResult) -> anyhow::Result<()> {
         let path = self.path(&record.id, record.round);
         let draft = path.with_extension("draft");
         fs::write(&draft, serde_json::to_string_pretty(record)?)?;
@@ -133,7 +133,7 @@ impl Store {
     }
 
     /// Returns all results, sorted by id and round.
-    pub(crate) fn records(&self) -> anyhow::Result<Vec<Record>> {
+    pub(crate) fn records(&self) -> anyhow::Result<Vec<ScenarioResult>> {
         let mut records = Vec::new();
         for entry in fs::read_dir(self.dir.join("rows"))? {
             let path = entry?.path();
@@ -142,7 +142,7 @@ impl Store {
                 .is_some_and(|extension| extension == "json")
             {
                 let text = fs::read_to_string(&path)?;
-                let record: Record =
+                let record: ScenarioResult =
                     serde_json::from_str(&text).with_context(|| path.display().to_string())?;
                 records.push(record);
             }
@@ -172,7 +172,11 @@ impl Scratch {
             .with_context(|| format!("another run is using {}", out.display()))?;
         if path.exists() {
             let is_ours = path.join(MARK).exists();
-            ensure!(is_ours, "{} was not created by tailwater-perf: remove it", path.display());
+            ensure!(
+                is_ours,
+                "{} was not created by tailwater-perf: remove it",
+                path.display()
+            );
             fs::remove_dir_all(&path)?;
         }
         fs::create_dir_all(&path)?;
@@ -194,24 +198,24 @@ impl Drop for Scratch {
 
 /// The results of one scenario, merged over all rounds.
 #[derive(Clone, Debug)]
-pub(crate) struct Merged {
+pub(crate) struct MergedResult {
     pub(crate) id: String,
     pub(crate) suite: String,
     pub(crate) title: String,
     pub(crate) survives: String,
     pub(crate) rounds: usize,
     pub(crate) absent: Option<String>,
-    pub(crate) histograms: BTreeMap<String, Times>,
+    pub(crate) histograms: BTreeMap<String, LatencyHistogram>,
     /// The values of each scalar metric, one per round.
     pub(crate) facts: BTreeMap<String, Vec<f64>>,
 }
 
 /// Merges the rounds of each scenario by adding histograms. Percentiles are never averaged.
-pub(crate) fn merge(records: &[Record]) -> anyhow::Result<Vec<Merged>> {
-    let mut rows: Vec<Merged> = Vec::new();
+pub(crate) fn merge(records: &[ScenarioResult]) -> anyhow::Result<Vec<MergedResult>> {
+    let mut rows: Vec<MergedResult> = Vec::new();
     for record in records {
         if rows.last().is_none_or(|row| row.id != record.id) {
-            rows.push(Merged {
+            rows.push(MergedResult {
                 id: record.id.clone(),
                 suite: record.suite.clone(),
                 title: record.title.clone(),
@@ -231,7 +235,7 @@ pub(crate) fn merge(records: &[Record]) -> anyhow::Result<Vec<Merged>> {
             row.histograms
                 .entry(name.clone())
                 .or_default()
-                .merge(&Times::decode(text)?);
+                .merge(&LatencyHistogram::decode(text)?);
         }
         for (name, value) in &record.facts {
             row.facts.entry(name.clone()).or_default().push(*value);
@@ -258,10 +262,10 @@ mod tests {
         }
     }
 
-    fn record(round: usize, ns: u64) -> Record {
-        let mut times = Times::default();
+    fn record(round: usize, ns: u64) -> ScenarioResult {
+        let mut times = LatencyHistogram::default();
         times.record(ns);
-        Record {
+        ScenarioResult {
             id: "row".into(),
             suite: "suite".into(),
             title: "title".into(),
@@ -276,26 +280,29 @@ mod tests {
     }
 
     #[test]
-    fn a_run_goes_on_where_it_was_and_another_is_refused() {
+    fn resumes_same_run_and_rejects_different_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let machine = Machine::describe(dir.path()).unwrap();
-        let (store, _) = Store::open(dir.path(), &configuration(), &machine).unwrap();
+        let (store, _) = ResultStore::open(dir.path(), &configuration(), &machine).unwrap();
         store.put(&record(0, 1000)).unwrap();
-        let (again, _) = Store::open(dir.path(), &configuration(), &machine).unwrap();
+        let (again, _) = ResultStore::open(dir.path(), &configuration(), &machine).unwrap();
         assert!(again.has("row", 0) && !again.has("row", 1));
         let other = Configuration {
             against: "there".into(),
             ..configuration()
         };
-        assert!(Store::open(dir.path(), &other, &machine).is_err());
+        assert!(ResultStore::open(dir.path(), &other, &machine).is_err());
     }
 
     #[test]
-    fn what_a_run_that_was_broken_off_has_left_is_removed_and_what_is_not_ours_is_not() {
+    fn removes_stale_scratch_directory_only_if_marked_and_unlocked() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tailwater-perf-scratch");
         fs::create_dir_all(path.join("broker")).unwrap();
-        assert!(Scratch::new(dir.path()).is_err(), "the marker file is missing");
+        assert!(
+            Scratch::new(dir.path()).is_err(),
+            "the marker file is missing"
+        );
         assert!(path.join("broker").exists());
         fs::write(path.join(MARK), "").unwrap();
         let scratch = Scratch::new(dir.path()).unwrap();
@@ -308,15 +315,15 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_of_the_machine_that_they_were_measured_on() {
+    fn resumed_run_keeps_original_machine_description() {
         let dir = tempfile::tempdir().unwrap();
         let now = Machine::describe(dir.path()).unwrap();
         let then = Machine {
             commit: "the one before".into(),
             ..now.clone()
         };
-        Store::open(dir.path(), &configuration(), &then).unwrap();
-        let (_, stored) = Store::open(dir.path(), &configuration(), &now).unwrap();
+        ResultStore::open(dir.path(), &configuration(), &then).unwrap();
+        let (_, stored) = ResultStore::open(dir.path(), &configuration(), &now).unwrap();
         assert_eq!(stored.commit, "the one before");
     }
 
@@ -324,7 +331,7 @@ mod tests {
     fn rounds_are_merged_into_one_histogram() {
         let dir = tempfile::tempdir().unwrap();
         let machine = Machine::describe(dir.path()).unwrap();
-        let (store, _) = Store::open(dir.path(), &configuration(), &machine).unwrap();
+        let (store, _) = ResultStore::open(dir.path(), &configuration(), &machine).unwrap();
         store.put(&record(1, 9000)).unwrap();
         store.put(&record(0, 1000)).unwrap();
         let rows = merge(&store.records().unwrap()).unwrap();

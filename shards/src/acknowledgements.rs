@@ -20,7 +20,7 @@ struct Row {
 
 /// Per-shard counts of durable acknowledgements that met or missed the latency target. Clones share the counts.
 #[derive(Clone)]
-pub struct Acknowledgements {
+pub struct AckLatencyStats {
     /// The latency target in nanoseconds, or 0 if there is none.
     target: Arc<AtomicU64>,
     rows: Arc<[Row]>,
@@ -28,14 +28,14 @@ pub struct Acknowledgements {
 
 /// A snapshot of acknowledgement counts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Acknowledged {
+pub struct AckCounts {
     /// Total number of durable acknowledgements.
     pub all: u64,
     /// Number of acknowledgements that took longer than the target.
     pub late: u64,
 }
 
-impl std::fmt::Debug for Acknowledgements {
+impl std::fmt::Debug for AckLatencyStats {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let target = self.target();
         f.debug_struct("Acknowledgements")
@@ -44,15 +44,15 @@ impl std::fmt::Debug for Acknowledgements {
     }
 }
 
-impl Acknowledgements {
+impl AckLatencyStats {
     /// Creates zeroed counts without a target, for `shards` shards.
-    pub(crate) fn new(shards: u16) -> Acknowledgements {
+    pub(crate) fn new(shards: u16) -> AckLatencyStats {
         let row = |_| Row {
             all: AtomicU64::new(0),
             late: AtomicU64::new(0),
             share: AtomicU32::new(FULL_SHARE),
         };
-        Acknowledgements {
+        AckLatencyStats {
             target: Arc::default(),
             rows: (0..shards).map(row).collect(),
         }
@@ -94,20 +94,20 @@ impl Acknowledgements {
     ///
     /// # Panics
     /// If the process has no such shard.
-    pub fn of_shard(&self, shard: ShardId) -> Acknowledged {
+    pub fn of_shard(&self, shard: ShardId) -> AckCounts {
         let row = self.row(shard);
-        Acknowledged {
+        AckCounts {
             all: row.all.load(Ordering::Relaxed),
             late: row.late.load(Ordering::Relaxed),
         }
     }
 
     /// Returns the counts summed over all shards.
-    pub fn total(&self) -> Acknowledged {
+    pub fn total(&self) -> AckCounts {
         let shards = (0..self.rows.len()).map(|shard| ShardId(shard as u16));
-        shards.fold(Acknowledged::default(), |sum, shard| {
+        shards.fold(AckCounts::default(), |sum, shard| {
             let of_shard = self.of_shard(shard);
-            Acknowledged {
+            AckCounts {
                 all: sum.all + of_shard.all,
                 late: sum.late + of_shard.late,
             }
@@ -131,7 +131,7 @@ impl Acknowledgements {
 /// Records a durable acknowledgement on the current shard that took `nanos`. Does nothing outside a shard or without a
 /// latency target.
 pub fn record_acknowledgement(nanos: u64) {
-    context::with_current(|context| context.figures.acknowledgements.record(context.id, nanos));
+    context::with_current(|context| context.metrics.acknowledgements.record(context.id, nanos));
 }
 
 #[cfg(test)]
@@ -139,18 +139,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_counted_without_a_target_and_the_late_ones_with_it() {
-        let told = Acknowledgements::new(2);
-        told.record(ShardId(0), 5_000);
+    fn counts_late_acks_only_when_target_is_set() {
+        let stats = AckLatencyStats::new(2);
+        stats.record(ShardId(0), 5_000);
         assert_eq!(
-            (told.target(), told.total()),
-            (None, Acknowledged::default())
+            (stats.target(), stats.total()),
+            (None, AckCounts::default())
         );
-        told.set_target(Duration::from_micros(2));
+        stats.set_target(Duration::from_micros(2));
         for (shard, nanos) in [(0, 1_000), (0, 2_000), (0, 2_001), (1, 9_000)] {
-            told.record(ShardId(shard), nanos);
+            stats.record(ShardId(shard), nanos);
         }
-        assert_eq!(told.of_shard(ShardId(0)), Acknowledged { all: 3, late: 1 });
-        assert_eq!(told.total(), Acknowledged { all: 4, late: 2 });
+        assert_eq!(stats.of_shard(ShardId(0)), AckCounts { all: 3, late: 1 });
+        assert_eq!(stats.total(), AckCounts { all: 4, late: 2 });
     }
 }

@@ -6,26 +6,26 @@
 //! which costs up to a fifth of the throughput. Measurements of the values in between are in
 //! docs/decisions/reply-memory.md.
 
-mod recycling;
+mod caching;
 mod small;
 
 use std::ffi::c_int;
 
-pub use recycling::Recycling;
-pub(crate) use recycling::keep_buffers;
+pub use caching::CachingAllocator;
+pub(crate) use caching::enable_thread_cache;
 
 /// glibc's mmap threshold: allocations of at least this size are returned to the kernel when freed.
-const GIVEN_BACK_BYTES: c_int = 128 * 1024;
+const MMAP_THRESHOLD_BYTES: c_int = 128 * 1024;
 
 /// glibc's trim threshold: the most free memory that an arena retains at its top.
-const KEPT_BYTES: c_int = 8 * 1024 * 1024;
+const TRIM_THRESHOLD_BYTES: c_int = 8 * 1024 * 1024;
 
 /// Sets glibc's mmap and trim thresholds, so that freed memory is returned to the kernel.
-pub(crate) fn give_back_large() {
+pub(crate) fn set_malloc_thresholds() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     for (what, bytes) in [
-        (libc::M_MMAP_THRESHOLD, GIVEN_BACK_BYTES),
-        (libc::M_TRIM_THRESHOLD, KEPT_BYTES),
+        (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
+        (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
     ] {
         // SAFETY: `mallopt` takes two integers and may be called at any time.
         let taken = unsafe { libc::mallopt(what, bytes) };

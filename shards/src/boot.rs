@@ -14,7 +14,7 @@ use crate::counters::Counters;
 use crate::engine::glommio::boot::Glommio;
 use crate::engine::native::boot::{Epoll, Uring};
 use crate::engine::threads::{self, Main};
-use crate::figures::Figures;
+use crate::metrics::ShardMetrics;
 
 /// The I/O engine that the shards run on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,7 +59,7 @@ impl Engine {
 
 /// The behaviour of an idle shard: sleep or busy-poll.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Poll {
+pub enum PollMode {
     /// Sleeps immediately. Uses no CPU while idle, but each wakeup takes about 10 to 30 µs.
     #[default]
     Park,
@@ -80,7 +80,7 @@ pub struct RunConfig {
     /// The CPU that each shard is pinned to. The length is the number of shards.
     pub cpus: Vec<usize>,
     /// Whether an idle shard sleeps or busy-polls.
-    pub poll: Poll,
+    pub poll: PollMode,
     /// Existing directories, one on each device that will hold files. Startup fails if any lacks direct I/O. Probing
     /// leaves no files behind.
     pub probe_dirs: Vec<PathBuf>,
@@ -92,7 +92,7 @@ impl RunConfig {
         RunConfig {
             engine: None,
             cpus,
-            poll: Poll::Park,
+            poll: PollMode::Park,
             probe_dirs: Vec::new(),
         }
     }
@@ -120,12 +120,12 @@ pub enum BootError {
         usable: Vec<usize>,
     },
     /// The kernel does not support io_uring (ENOSYS).
-    #[error("this kernel does not support io_uring: Linux 5.8 or newer, built with io_uring, is required")]
+    #[error(
+        "this kernel does not support io_uring: Linux 5.8 or newer, built with io_uring, is required"
+    )]
     NoIoUring,
     /// A seccomp filter blocks io_uring.
-    #[error(
-        "a seccomp filter forbids io_uring (container runtimes do this by default)"
-    )]
+    #[error("a seccomp filter forbids io_uring (container runtimes do this by default)")]
     IoUringForbidden,
     /// io_uring is disabled by a sysctl.
     #[error(
@@ -223,7 +223,7 @@ impl BootError {
     }
 
     /// Returns whether the error is specific to one engine, so that another engine may still start.
-    fn is_of_the_engine(&self) -> bool {
+    fn is_engine_specific(&self) -> bool {
         match self {
             BootError::NoIoUring
             | BootError::IoUringForbidden
@@ -260,7 +260,7 @@ pub struct ShardPanicked {
 pub struct Running {
     inner: threads::Running,
     engine: Engine,
-    passed_over: Option<BootError>,
+    fallback_reason: Option<BootError>,
 }
 
 impl Running {
@@ -270,18 +270,18 @@ impl Running {
     }
 
     /// Returns why the preferred engine could not start, if automatic selection fell back to another.
-    pub fn passed_over(&self) -> Option<&BootError> {
-        self.passed_over.as_ref()
+    pub fn fallback_reason(&self) -> Option<&BootError> {
+        self.fallback_reason.as_ref()
     }
 
     /// Returns the shards' counters, which any thread may read, even after the shards exit.
     pub fn counters(&self) -> Counters {
-        self.inner.figures.counters.clone()
+        self.inner.metrics.counters.clone()
     }
 
     /// Returns all of the shards' metrics, which any thread may read, even after the shards exit.
-    pub fn figures(&self) -> Figures {
-        self.inner.figures.clone()
+    pub fn metrics(&self) -> ShardMetrics {
+        self.inner.metrics.clone()
     }
 
     /// Waits for `main` to finish on every shard. Returns as soon as one shard panics; the others may still be running,
@@ -302,18 +302,18 @@ where
     if cfg.cpus.is_empty() || cfg.cpus.len() > usize::from(u16::MAX) {
         return Err(BootError::ShardCount(cfg.cpus.len()));
     }
-    crate::allocator::give_back_large();
+    crate::allocator::set_malloc_thresholds();
     let main: Main = Arc::new(move |id| Box::pin(main(id)));
     let candidates = match &cfg.engine {
         Some(engine) => std::slice::from_ref(engine),
         None => &Engine::REAL,
     };
-    let mut passed_over = None;
+    let mut fallback_reason = None;
     for &engine in candidates {
         // glommio helps only if the kernel lacks a feature that `uring` needs. Any other io_uring failure affects both
         // engines.
         let is_kept_too = |why: &BootError| !matches!(why, BootError::UringLacks { .. });
-        if engine == Engine::Glommio && passed_over.as_ref().is_some_and(is_kept_too) {
+        if engine == Engine::Glommio && fallback_reason.as_ref().is_some_and(is_kept_too) {
             continue;
         }
         let is_last = Some(&engine) == candidates.last();
@@ -322,11 +322,11 @@ where
                 return Ok(Running {
                     inner,
                     engine,
-                    passed_over,
+                    fallback_reason,
                 });
             }
-            Err(error) if !is_last && error.is_of_the_engine() => {
-                passed_over = passed_over.or(Some(error));
+            Err(error) if !is_last && error.is_engine_specific() => {
+                fallback_reason = fallback_reason.or(Some(error));
             }
             Err(error) => return Err(error),
         }

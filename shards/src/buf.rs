@@ -8,7 +8,7 @@
 //! - The native engines hold a clone of the [`SharedBuf`] while a write from it is in flight.
 //! - glommio tracks in-flight writes with a non-atomic `Rc`. So every clone of that `Rc` must stay on the shard that
 //!   froze the buffer (its owner), and be dropped there. If the last `SharedBuf` is dropped on another thread, the
-//!   memory goes on the owner's remote-free list (see [`Home`](home::Home)).
+//!   memory goes on the owner's remote-free list (see [`RemoteFreeList`](remote_free::RemoteFreeList)).
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -19,22 +19,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use glommio::io::DmaBuffer;
 
-pub(crate) mod home;
-mod pack;
-mod spares;
+mod arena;
+mod pool;
+pub(crate) mod remote_free;
 #[cfg(test)]
 mod tests;
 
-use home::{HomeRef, Payload};
-pub use pack::{Pack, Packed};
-pub use spares::Spares;
+pub use arena::{Arena, ArenaSlice};
+pub use pool::BufferPool;
+use remote_free::{BufferOwner, Payload};
 
 /// The direct I/O block size. File positions and lengths must be multiples of it.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for alignment. Accurate from 128
 /// KiB up. With heavy churn, fragmentation can make a smaller buffer cost twice its size, or three times below 16 KiB;
-/// see [`Pack`].
+/// see [`Arena`].
 #[must_use]
 pub const fn footprint(len: usize) -> usize {
     len + BLOCK_BYTES
@@ -75,7 +75,10 @@ impl DmaBuf {
         assert_eq!(buffer.len(), len);
         let begin = buffer.as_mut_ptr();
         let zero = |from: usize, upto: usize| {
-            assert!(from <= upto && upto <= len, "contents must fit in the buffer");
+            assert!(
+                from <= upto && upto <= len,
+                "contents must fit in the buffer"
+            );
             // SAFETY: the buffer holds `len` bytes from `begin`, and `from <= len`.
             let at = unsafe { begin.add(from) };
             // SAFETY: the range `from..upto` is exclusively ours. No slice of the buffer exists until all of it is
@@ -85,7 +88,10 @@ impl DmaBuf {
         zero(0, head);
         let mut filled = head;
         for piece in pieces {
-            assert!(piece.len() <= len - filled, "contents must fit in the buffer");
+            assert!(
+                piece.len() <= len - filled,
+                "contents must fit in the buffer"
+            );
             // SAFETY: the buffer holds `len` bytes from `begin`, and `filled <= len`.
             let at = unsafe { begin.add(filled) };
             // SAFETY: the piece fits, as just asserted, and cannot overlap the newly allocated buffer.
@@ -105,13 +111,13 @@ impl DmaBuf {
     /// Makes the buffer immutable, so that it can be shared and sent without copying.
     pub fn freeze(self) -> SharedBuf {
         let data = NonNull::from(self.buffer.as_bytes());
-        let home = HomeRef::current();
-        home.lend(self.buffer.as_bytes());
+        let owner = BufferOwner::current();
+        owner.register_buffer(self.buffer.as_bytes());
         SharedBuf {
             inner: Arc::new(Frozen {
                 data,
                 buffer: Some(Rc::new(self.buffer)),
-                home,
+                owner,
             }),
         }
     }
@@ -138,11 +144,11 @@ impl fmt::Debug for DmaBuf {
 }
 
 /// Returns the address and length of the allocation that contains `bytes`, if it belongs to this shard: a buffer frozen
-/// or read here, or a chunk of a [`Pack`]. Any slice keeps the whole allocation alive.
+/// or read here, or a chunk of a [`Arena`]. Any slice keeps the whole allocation alive.
 pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
-    match HomeRef::current() {
-        HomeRef::Shard(home) => home.allocation_of(bytes),
-        HomeRef::Nobody => None,
+    match BufferOwner::current() {
+        BufferOwner::Shard(owner) => owner.allocation_of(bytes),
+        BufferOwner::Unowned => None,
     }
 }
 
@@ -156,9 +162,9 @@ pub struct SharedBuf {
 struct Frozen {
     /// The now immutable contents of `buffer`.
     data: NonNull<[u8]>,
-    /// `Some` until dropped. Accessed only on the owning shard, except to pass it to `home`.
+    /// `Some` until dropped. Accessed only on the owning shard, except to pass it to `owner`.
     buffer: Option<Rc<DmaBuffer>>,
-    home: HomeRef,
+    owner: BufferOwner,
 }
 
 // SAFETY: `data` is immutable heap memory, so any thread may read it. `buffer` is used only by `write_source`, which
@@ -190,7 +196,7 @@ impl SharedBuf {
     /// If not called on the shard that froze the buffer.
     pub(crate) fn write_source(&self) -> Rc<DmaBuffer> {
         assert!(
-            self.inner.home.is_this_shard(),
+            self.inner.owner.is_this_shard(),
             "a buffer must be written by the shard that froze it"
         );
         Rc::clone(self.inner.buffer.as_ref().expect("Some until dropped"))
@@ -216,7 +222,7 @@ impl Deref for SharedBuf {
 impl Drop for Frozen {
     fn drop(&mut self) {
         if let Some(buffer) = self.buffer.take() {
-            self.home.give_back(Payload::Written(buffer));
+            self.owner.release(Payload::Written(buffer));
         }
     }
 }

@@ -9,8 +9,8 @@ use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
 use crate::engine::EngineHandle;
-use crate::figures::Figures;
 use crate::io_class::ClassBudget;
+use crate::metrics::ShardMetrics;
 
 /// The zero-based id of a shard. A shard is one core's executor and the state it owns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct ShardContext {
     /// Number of task panics caught since the shard started.
     pub(crate) caught_panics: Cell<u64>,
     /// The metrics of all shards in the process.
-    pub(crate) figures: Figures,
+    pub(crate) metrics: ShardMetrics,
 }
 
 impl ShardContext {
@@ -41,7 +41,7 @@ impl ShardContext {
         id: ShardId,
         shard_count: u16,
         engine: EngineHandle,
-        figures: Figures,
+        metrics: ShardMetrics,
     ) -> Rc<ShardContext> {
         assert!(id.0 < shard_count, "{id} of {shard_count}");
         Rc::new(ShardContext {
@@ -50,7 +50,7 @@ impl ShardContext {
             engine,
             io: ClassBudget::new(shard_count),
             caught_panics: Cell::new(0),
-            figures,
+            metrics,
         })
     }
 }

@@ -42,42 +42,42 @@ macro_rules! counters {
 
 counters! {
     /// Batches written to the WAL.
-    Commits => "wal_writes",
+    WalWrites => "wal_writes",
     /// Fsyncs of the WAL.
-    Flushes => "wal_fsyncs",
+    WalFsyncs => "wal_fsyncs",
     /// Event loop system calls to submit I/O, poll for it or sleep. Not reported by the glommio engine.
-    KernelEnters => "reactor_syscalls",
+    ReactorSyscalls => "reactor_syscalls",
     /// Task polls that blocked the shard's event loop for more than 10 ms.
-    LoopStalls => "reactor_stalls",
+    ReactorStalls => "reactor_stalls",
     /// Task panics that were caught.
     TaskPanics => "task_panics",
     /// Appends that waited for WAL capacity.
-    WaitsForWalRoom => "backpressure_waits_wal_space",
+    BackpressureWalSpace => "backpressure_waits_wal_space",
     /// WAL writes that waited for a WAL file to be freed or prepared.
-    WaitsForWalFile => "backpressure_waits_wal_file",
+    BackpressureWalFile => "backpressure_waits_wal_file",
     /// Log compaction runs.
     Compactions => "compactions",
     /// Fetch requests that returned without waiting because the memory for delayed fetches was full.
-    FetchesNotParked => "delayed_fetches_skipped",
+    DelayedFetchesSkipped => "delayed_fetches_skipped",
     /// Requests that waited for the shard's request memory.
-    WaitsForRequestMemory => "backpressure_waits_request_memory",
+    BackpressureRequestMemory => "backpressure_waits_request_memory",
     /// Times that a ready connection task waited more than 250 microseconds for the scheduler to run it.
-    WaitsForTurn => "scheduler_delays",
+    SchedulerDelays => "scheduler_delays",
     /// Produce requests that waited because their connection was at its in-flight limit.
-    WaitsForInFlight => "backpressure_waits_in_flight",
+    BackpressureInFlight => "backpressure_waits_in_flight",
     /// Responses that waited for, or were shortened by, the shard's response memory limit.
-    WaitsForReplyMemory => "backpressure_waits_response_memory",
+    BackpressureResponseMemory => "backpressure_waits_response_memory",
     /// Produce requests rejected because the disk is nearly full.
-    RefusedDiskFull => "requests_rejected_disk_full",
+    RejectedDiskFull => "requests_rejected_disk_full",
     /// Groups, members, offsets or transactional ids rejected because the shard's coordinators are at their memory
     /// limit.
-    RefusedCoordinatorMemory => "requests_rejected_coordinator_memory",
+    RejectedCoordinatorMemory => "requests_rejected_coordinator_memory",
     /// Failures to load a coordinator's log. The coordinator is unavailable until a load succeeds.
-    FailedCoordinatorLoads => "coordinator_load_failures",
+    CoordinatorLoadFailures => "coordinator_load_failures",
     /// Connections rejected because the connection limit was reached.
-    RefusedConnections => "connections_rejected_max_connections",
+    RejectedMaxConnections => "connections_rejected_max_connections",
     /// Connections rejected because the limit for their IP address was reached.
-    RefusedConnectionsOfAddress => "connections_rejected_max_connections_per_ip",
+    RejectedMaxConnectionsPerIp => "connections_rejected_max_connections_per_ip",
     /// Connections closed after the idle timeout.
     ClosedIdle => "connections_closed_idle",
     /// Connections closed because the client stopped reading responses.
@@ -87,30 +87,30 @@ counters! {
     /// Stalled connections closed because others were waiting for the request memory that they held.
     ClosedRequestMemory => "connections_closed_request_memory",
     /// Stalled connections closed because others were waiting for the response memory that they held.
-    ClosedReplyMemory => "connections_closed_response_memory",
+    ClosedResponseMemory => "connections_closed_response_memory",
     /// Connections closed because the client did not authenticate in time.
-    ClosedSlowLogin => "connections_closed_authentication_timeout",
+    ClosedAuthenticationTimeout => "connections_closed_authentication_timeout",
     /// Successful TLS handshakes.
-    Handshakes => "tls_handshakes_success",
+    TlsHandshakeSuccesses => "tls_handshakes_success",
     /// Failed TLS handshakes.
-    FailedHandshakes => "tls_handshakes_failure",
+    TlsHandshakeFailures => "tls_handshakes_failure",
     /// Successful authentications.
-    Logins => "authentications_success",
+    AuthenticationSuccesses => "authentications_success",
     /// Failed authentications.
-    FailedLogins => "authentications_failure",
+    AuthenticationFailures => "authentications_failure",
     /// Operations denied by the authorizer.
-    Denials => "authorization_denied",
+    AuthorizationDenied => "authorization_denied",
     /// Responses that throttled the client because it exceeded a quota.
-    Throttled => "throttled_responses",
+    ThrottledResponses => "throttled_responses",
     /// Audit events dropped because their category exceeded its limit or the write failed.
-    AuditDropped => "audit_events_dropped",
+    AuditEventsDropped => "audit_events_dropped",
     /// Connections closed because of a malformed or oversized request.
     ClosedBadRequest => "connections_closed_bad_request",
     /// Responses over the per-response memory limit. Each was shortened, or its connection was closed.
     ResponsesTooLarge => "responses_too_large",
     /// Client requests for records, offsets or groups that were forwarded to another shard. Excludes metadata and
     /// follow-up messages.
-    MeshRequests => "cross_shard_requests",
+    CrossShardRequests => "cross_shard_requests",
     /// Partitions taken offline because of corruption.
     CorruptPartitions => "corrupt_partitions",
 }
@@ -212,12 +212,12 @@ pub fn count(counter: Counter) {
 
 /// Adds `count` to a counter on the current shard. Does nothing outside a shard.
 pub fn count_many(counter: Counter, count: u64) {
-    context::with_current(|context| context.figures.counters.add(context.id, counter, count));
+    context::with_current(|context| context.metrics.counters.add(context.id, counter, count));
 }
 
 /// Returns the counters of the current shard's process. Panics outside a shard.
 pub fn counters() -> Counters {
-    context::with(|context| context.figures.counters.clone())
+    context::with(|context| context.metrics.counters.clone())
 }
 
 #[cfg(test)]
@@ -226,7 +226,7 @@ mod tests {
     use crate::sim::Simulation;
 
     #[test]
-    fn names_are_distinct_and_stand_at_their_places() {
+    fn counter_names_are_unique_and_indexed_in_order() {
         for (place, counter) in Counter::ALL.iter().enumerate() {
             assert_eq!(*counter as usize, place);
             let same = |other: &&Counter| other.name() == counter.name();
@@ -235,26 +235,29 @@ mod tests {
     }
 
     #[test]
-    fn shards_count_apart_and_are_summed_and_zeros_are_not_shown() {
+    fn sums_per_shard_counters_and_omits_zeros() {
         let mut simulation = Simulation::new(1);
         simulation.boot(3, |me| async move {
-            count(Counter::WaitsForWalRoom);
-            count_many(Counter::Commits, u64::from(me.0) * 10);
+            count(Counter::BackpressureWalSpace);
+            count_many(Counter::WalWrites, u64::from(me.0) * 10);
             crate::sleep(std::time::Duration::from_secs(1)).await;
             let counters = counters();
             assert_eq!(
-                counters.of_shard(me, Counter::Commits),
+                counters.of_shard(me, Counter::WalWrites),
                 u64::from(me.0) * 10
             );
-            assert_eq!(counters.total(Counter::WaitsForWalRoom), 3);
-            assert_eq!(counters.to_string(), "wal_writes 30\nbackpressure_waits_wal_space 3");
+            assert_eq!(counters.total(Counter::BackpressureWalSpace), 3);
+            assert_eq!(
+                counters.to_string(),
+                "wal_writes 30\nbackpressure_waits_wal_space 3"
+            );
         });
         simulation.run(crate::sleep(std::time::Duration::from_secs(2)));
         assert_eq!(Counters::new(1).to_string(), "nothing");
     }
 
     #[test]
-    fn a_process_begins_at_zero_and_outside_a_shard_nothing_is_counted() {
+    fn counters_start_at_zero_and_ignore_non_shard_threads() {
         count(Counter::TaskPanics);
         let mut simulation = Simulation::new(2);
         for _ in 0..2 {

@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn this_process_may_use_a_processor_and_defaults_to_no_more_shards_than_it_may_use() {
+    fn default_shards_does_not_exceed_available_cpus() {
         let usable = usable_cpus().unwrap();
         assert!(!usable.is_empty());
         assert!((1..=usable.len()).contains(&usize::from(default_shards().unwrap())));
     }
 
     #[test]
-    fn the_tightest_v2_quota_on_the_way_up_counts_in_whole_processors() {
+    fn uses_lowest_ancestor_v2_quota_in_whole_cpus() {
         let groups = Cgroups::new(
             "0::/a/b\n",
             &[
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn no_quota_is_no_bound_and_a_small_one_is_one_processor() {
+    fn missing_quota_is_unlimited_and_small_quota_is_one_cpu() {
         assert_eq!(
             Cgroups::new("0::/\n", &[("cpu.max", "max 100000\n")]).quota(),
             None
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_v1_quota_is_found_under_its_controllers_also_when_the_path_is_the_hosts() {
+    fn finds_v1_quota_when_cgroup_path_is_the_hosts() {
         let groups = Cgroups::new(
             "12:memory:/docker/x\n4:cpu,cpuacct:/docker/x\n",
             &[

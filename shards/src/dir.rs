@@ -8,7 +8,7 @@ use std::path::Path;
 use futures_util::future::LocalBoxFuture;
 
 use crate::context;
-use crate::engine::{EngineHandle, names};
+use crate::engine::{EngineHandle, fs_ops};
 use crate::sim::engine::dir as sim;
 
 /// A directory entry.
@@ -24,7 +24,7 @@ macro_rules! dispatch {
     ($function:ident($($argument:expr),*)) => {
         match context::current().engine {
             EngineHandle::Glommio(_) | EngineHandle::Native(_) => {
-                names::$function($($argument),*).await
+                fs_ops::$function($($argument),*).await
             }
             EngineHandle::Sim(_) => sim::$function($($argument),*).await,
         }

@@ -9,7 +9,7 @@
 //!   - `spawn<F>(&self, name: &'static str, f: F) -> TaskHandle<F::Output>`, which never polls `f` before returning.
 //!     The facade passes a future that catches its own panics. `TaskHandle<T>` is `Future<Output = T> + Unpin`;
 //!     dropping it cancels the task, and `detach()` lets the task run on.
-//!   - `wake_after_io`, `may_look_on` and `poll`; see `crate::task`.
+//!   - `wake_after_io`, `may_busy_poll` and `poll`; see `crate::task`.
 //! - Clocks, randomness and `fatal`. The real engines use [`host`]. The simulator's `fatal` ends the simulated process
 //!   by unwinding with `crate::fatal::ProcessEnds`, which the facade's spawn does not catch.
 //! - `file::File` (`Clone`): `open(path, create_new, write)`, `write`, `sync`, `write_durable` (which reports when the
@@ -24,21 +24,21 @@
 //! runs, including while futures are dropped. Wakers may be cloned, woken and dropped on any thread.
 
 pub(crate) mod files;
+pub(crate) mod fs_ops;
 pub(crate) mod glommio;
-pub(crate) mod here;
 pub(crate) mod host;
 pub(crate) mod mapped;
 pub(crate) mod memlock;
-pub(crate) mod names;
 pub(crate) mod native;
 pub(crate) mod probe;
 pub(crate) mod sockets;
 pub(crate) mod stall;
+pub(crate) mod thread_id;
 pub(crate) mod threads;
 
 use std::sync::Arc;
 
-use crate::buf::home::Home;
+use crate::buf::remote_free::RemoteFreeList;
 
 /// Permissions of new files. Only the owner and the group may read them, because records may be confidential.
 pub(crate) const FILE_MODE: u32 = 0o640;
@@ -52,10 +52,10 @@ pub(crate) enum EngineHandle {
 }
 
 /// Returns the current shard's remote-free list, or `None` in the simulator or outside a shard.
-pub(crate) fn current_home() -> Option<Arc<Home>> {
+pub(crate) fn current_free_list() -> Option<Arc<RemoteFreeList>> {
     match &crate::context::try_current()?.engine {
-        EngineHandle::Glommio(shard) => Some(Arc::clone(shard.home())),
-        EngineHandle::Native(shard) => Some(Arc::clone(shard.home())),
+        EngineHandle::Glommio(shard) => Some(Arc::clone(shard.free_list())),
+        EngineHandle::Native(shard) => Some(Arc::clone(shard.free_list())),
         EngineHandle::Sim(_) => None,
     }
 }

@@ -140,12 +140,15 @@ impl File {
         pos: u64,
         buf: &'a SharedBuf,
     ) -> LocalBoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { self.write_durable_noting(class, pos, buf, |_| ()).await })
+        Box::pin(async move {
+            self.write_durable_with_callback(class, pos, buf, |_| ())
+                .await
+        })
     }
 
     /// Like [`File::write_durable`], and calls `written` with the time at which the write completed, before the sync.
     /// Some engines make that call only after the sync.
-    pub async fn write_durable_noting(
+    pub async fn write_durable_with_callback(
         &self,
         class: IoClass,
         pos: u64,

@@ -15,68 +15,70 @@
 
 mod acknowledgements;
 mod allocator;
-mod aside;
 mod boot;
 mod buf;
+mod busy_time;
 mod context;
 mod counters;
 mod cpus;
 pub mod dir;
 mod engine;
-mod examine;
 mod fatal;
-mod figures;
 mod file;
 mod io_class;
 mod latency;
 mod mesh;
+mod metrics;
+pub mod mutant;
 mod net;
 mod nice;
 mod open_files;
-pub mod planted;
+mod probe;
 mod shutdown;
 pub mod sim;
-mod slowest;
+mod slow_requests;
 pub mod staging;
 pub mod sync;
 mod task;
 mod time;
-mod work;
+mod worker_pool;
 mod yielding;
 
-pub use acknowledgements::{Acknowledged, Acknowledgements, record_acknowledgement};
-pub use allocator::Recycling;
-pub use aside::{apart, aside, offload};
-pub use boot::{BootError, Engine, Poll, Release, RunConfig, Running, ShardPanicked, run};
-pub use buf::{BLOCK_BYTES, DmaBuf, Pack, Packed, SharedBuf, Spares, allocation_of, footprint};
+pub use acknowledgements::{AckCounts, AckLatencyStats, record_acknowledgement};
+pub use allocator::CachingAllocator;
+pub use boot::{BootError, Engine, PollMode, Release, RunConfig, Running, ShardPanicked, run};
+pub use buf::{
+    Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of, footprint,
+};
+pub use busy_time::BusyTime;
 pub use context::{ShardId, in_shard, shard, shard_count};
 pub use counters::{Counter, Counters, count, count_many, counters};
 pub use cpus::{default_shards, usable_cpus};
-pub use examine::{
-    Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
-};
 pub use fatal::fatal;
-pub use figures::{Figures, figures};
 pub use file::{File, OpenOptions};
 pub use io_class::{ClassStats, FULL_SHARE, IoClass, IoStats, io_stats, set_background_share};
 pub use latency::{
-    AtPercentile, Histogram, KINDS_MAX, Latencies, PackedSnapshot, STAGES, Snapshot, Stage,
+    Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES, Snapshot, Stage,
     StageTimes, record_latency,
 };
 pub use mesh::*;
+pub use metrics::{ShardMetrics, metrics};
 pub use net::{Accepted, Listener, Stream, resolve};
-pub use nice::give_way_to_shards;
+pub use nice::lower_thread_priority;
 pub use open_files::raise_open_files;
+pub use probe::{
+    Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
+};
 pub use shutdown::Shutdown;
-pub use slowest::{Slow, Slowest, is_slow, record_slow};
+pub use slow_requests::{SlowRequest, SlowRequestLog, is_slow, record_slow};
 pub use staging::StagingMemory;
 pub use task::{
-    Task, TaskPanicked, caught_panics, poll_max, spawn, spawn_for, stood_in_line, wake_after_io,
+    Task, TaskPanicked, caught_panics, poll_max, scheduling_delay, spawn, spawn_for, wake_after_io,
     yield_now,
 };
 pub use time::{
     Elapsed, Instant, Sleep, now, poll_began, random_u64, random_uuid, sleep, sleep_until, timeout,
     wall_clock_ms,
 };
-pub use work::Work;
+pub use worker_pool::{offload, spawn_blocking, spawn_blocking_io};
 pub use yielding::{YieldBudget, YieldingIterator};

@@ -31,7 +31,7 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let name = (host.to_owned(), port);
-    crate::apart(move || Ok(name.to_socket_addrs()?.collect())).await
+    crate::spawn_blocking_io(move || Ok(name.to_socket_addrs()?.collect())).await
 }
 
 /// A listening socket of the current shard.
@@ -224,8 +224,8 @@ impl Stream {
 
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
     /// Makes a system call.
-    pub fn peer_has_ended(&self) -> io::Result<bool> {
-        dispatch!(self, stream => stream.descriptor().peer_has_ended())
+    pub fn is_peer_closed(&self) -> io::Result<bool> {
+        dispatch!(self, stream => stream.descriptor().is_peer_closed())
     }
 
     /// Returns the peer's address.

@@ -6,7 +6,7 @@ use std::io;
 const NICE: i32 = 10;
 
 /// Lowers the calling thread's priority, so that it gets little time on a CPU that a shard needs.
-pub fn give_way_to_shards() -> io::Result<()> {
+pub fn lower_thread_priority() -> io::Result<()> {
     // On Linux the nice value is per thread, so this affects only the caller.
     Ok(rustix::process::setpriority_process(None, NICE)?)
 }
@@ -16,11 +16,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_the_calling_thread_that_gives_way_and_no_other() {
+    fn lowers_priority_of_calling_thread_only() {
         let of_process = || rustix::process::getpriority_process(None).unwrap();
         let before = of_process();
         let thread = std::thread::spawn(move || {
-            give_way_to_shards().unwrap();
+            lower_thread_priority().unwrap();
             of_process()
         });
         assert_eq!(thread.join().unwrap(), NICE);

@@ -54,7 +54,12 @@ impl StagingMemory {
         let fits = at
             .checked_add(from.len())
             .is_some_and(|end| end <= self.bytes);
-        assert!(fits, "write of {} bytes at {at} exceeds {} bytes of staging memory", from.len(), self.bytes);
+        assert!(
+            fits,
+            "write of {} bytes at {at} exceeds {} bytes of staging memory",
+            from.len(),
+            self.bytes
+        );
         match &self.inner {
             Inner::Mapped(mapped) => mapped.write(at, from),
             Inner::Sim(staged) => staged.write(at, from),

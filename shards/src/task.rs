@@ -86,18 +86,18 @@ where
 /// Like [`spawn`], for a task that serves the client at the given IP address. On an overloaded shard, each address gets
 /// equal CPU time regardless of its number of tasks, and light clients go first. This applies to the native engines;
 /// glommio runs tasks in FIFO order.
-pub fn spawn_for<F>(user: IpAddr, name: &'static str, future: F) -> Task<F::Output>
+pub fn spawn_for<F>(client_addr: IpAddr, name: &'static str, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
 {
-    spawn_any(name, Some(user), future)
+    spawn_any(name, Some(client_addr), future)
 }
 
 /// Returns how long the current task waited between becoming ready and being polled. Zero unless it was spawned with
 /// [`spawn_for`] on a native engine.
-pub fn stood_in_line() -> Duration {
+pub fn scheduling_delay() -> Duration {
     context::with(|context| match &context.engine {
-        EngineHandle::Native(shard) => Duration::from_nanos(shard.stood_nanos()),
+        EngineHandle::Native(shard) => Duration::from_nanos(shard.scheduling_delay_nanos()),
         EngineHandle::Glommio(_) | EngineHandle::Sim(_) => Duration::ZERO,
     })
 }
@@ -111,14 +111,14 @@ pub fn poll_max() -> Duration {
     })
 }
 
-fn spawn_any<F>(name: &'static str, user: Option<IpAddr>, future: F) -> Task<F::Output>
+fn spawn_any<F>(name: &'static str, client_addr: Option<IpAddr>, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
 {
     let caught = CatchPanic::new(name, future);
     let handle = context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => Handle::Glommio(shard.spawn(name, caught)),
-        EngineHandle::Native(shard) => Handle::Native(shard.spawn(name, user, caught)),
+        EngineHandle::Native(shard) => Handle::Native(shard.spawn(name, client_addr, caught)),
         EngineHandle::Sim(shard) => Handle::Sim(shard.spawn(name, caught)),
     });
     Task { handle }
@@ -153,29 +153,29 @@ pub fn wake_after_io(cx: &mut Context<'_>) {
 
 /// Returns whether a task may continue to busy-poll. It may not while an I/O worker needs this shard's CPU, which the
 /// worker gets only when the shard sleeps.
-pub(crate) fn may_look_on() -> bool {
+pub(crate) fn may_busy_poll() -> bool {
     context::with(|context| match &context.engine {
-        EngineHandle::Glommio(shard) => shard.may_look_on(),
-        EngineHandle::Native(shard) => shard.may_look_on(),
+        EngineHandle::Glommio(shard) => shard.may_busy_poll(),
+        EngineHandle::Native(shard) => shard.may_busy_poll(),
         EngineHandle::Sim(_) => true,
     })
 }
 
 /// Marks the current task poll as idle, so that it does not count as busy time.
-pub(crate) fn looked_on() {
+pub(crate) fn mark_idle_poll() {
     context::with(|context| match &context.engine {
-        EngineHandle::Glommio(shard) => shard.looked_on(),
-        EngineHandle::Native(shard) => shard.looked_on(),
+        EngineHandle::Glommio(shard) => shard.mark_idle_poll(),
+        EngineHandle::Native(shard) => shard.mark_idle_poll(),
         EngineHandle::Sim(_) => {}
     });
 }
 
 /// Returns the current shard's poll mode. Simulated shards always park.
-pub(crate) fn idle_poll() -> crate::boot::Poll {
+pub(crate) fn poll_mode() -> crate::boot::PollMode {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.poll(),
         EngineHandle::Native(shard) => shard.poll(),
-        EngineHandle::Sim(_) => crate::boot::Poll::Park,
+        EngineHandle::Sim(_) => crate::boot::PollMode::Park,
     })
 }
 

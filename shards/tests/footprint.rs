@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::process::Command;
 
 use bytes::Bytes;
-use tailwater_shards::{DmaBuf, Pack, RunConfig, SharedBuf, footprint, run, usable_cpus};
+use tailwater_shards::{Arena, DmaBuf, RunConfig, SharedBuf, footprint, run, usable_cpus};
 
 const TOTAL: usize = 24 << 20;
 /// The tolerance for the process's other pages and for glibc's fragmentation of buffers below 128 KiB (up to a sixth).
@@ -45,7 +45,7 @@ fn kept(len: usize) -> (usize, usize) {
 /// Like `kept`, for arena entries that are each copied from a block-aligned buffer.
 fn packed(len: usize) -> (usize, usize) {
     let before = resident();
-    let mut pack = Pack::new(64 << 10);
+    let mut pack = Arena::new(64 << 10);
     let mut chunks: VecDeque<Vec<(Bytes, Vec<u8>)>> = VecDeque::new();
     let (mut parts, mut kept) = (0, 0);
     while parts * len < 3 * TOTAL {
@@ -97,7 +97,10 @@ fn one_case() {
                 _ => kept(len),
             };
             println!("took {} of {} KiB", took >> 10, counted >> 10);
-            assert!(took > TOTAL / 2, "{took} resident bytes is less than the retained data");
+            assert!(
+                took > TOTAL / 2,
+                "{took} resident bytes is less than the retained data"
+            );
             assert!(took <= counted + NOISE, "{took} of {counted}");
         }
     });
@@ -105,7 +108,7 @@ fn one_case() {
 }
 
 #[test]
-fn what_is_kept_takes_no_more_than_it_is_counted_with() {
+fn resident_memory_stays_within_accounted_size() {
     for case in CASES {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "one_case", "--nocapture"]);

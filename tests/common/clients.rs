@@ -69,13 +69,13 @@ impl Record {
 }
 
 /// Partition and offset of an acknowledged record.
-pub type Place = (i32, i64);
-type Outcome = Result<Place, RDKafkaErrorCode>;
+pub type RecordPosition = (i32, i64);
+type Outcome = Result<RecordPosition, RDKafkaErrorCode>;
 
-pub struct Receipts(Sender<(usize, Outcome)>);
+pub struct DeliveryReports(Sender<(usize, Outcome)>);
 
-impl ClientContext for Receipts {}
-impl ProducerContext for Receipts {
+impl ClientContext for DeliveryReports {}
+impl ProducerContext for DeliveryReports {
     type DeliveryOpaque = Box<usize>;
     fn delivery(&self, result: &DeliveryResult<'_>, number: Self::DeliveryOpaque) {
         let outcome = match result {
@@ -89,7 +89,7 @@ impl ProducerContext for Receipts {
 
 /// A producer that collects a delivery report for each record.
 pub struct Producer {
-    client: ThreadedProducer<Receipts>,
+    client: ThreadedProducer<DeliveryReports>,
     receipts: Receiver<(usize, Outcome)>,
 }
 
@@ -104,7 +104,7 @@ impl Producer {
             config.set(*name, *value);
         }
         let client = config
-            .create_with_context(Receipts(sender))
+            .create_with_context(DeliveryReports(sender))
             .expect("a producer");
         Self { client, receipts }
     }
@@ -138,7 +138,11 @@ impl Producer {
 
     /// Waits for the next `count` delivery reports and returns them by record number.
     pub fn outcomes(&self, count: usize) -> BTreeMap<usize, Outcome> {
-        let next = || self.receipts.recv_timeout(DEADLINE).expect("a delivery report");
+        let next = || {
+            self.receipts
+                .recv_timeout(DEADLINE)
+                .expect("a delivery report")
+        };
         (0..count).map(|_| next()).collect()
     }
 
@@ -149,7 +153,7 @@ impl Producer {
         topic: &str,
         partitions: i32,
         records: &[Record],
-    ) -> BTreeMap<usize, Place> {
+    ) -> BTreeMap<usize, RecordPosition> {
         for (number, record) in records.iter().enumerate() {
             let partition = i32::try_from(number).expect("value fits") % partitions;
             self.send(topic, partition, number, record);
@@ -166,7 +170,7 @@ impl Producer {
 }
 
 /// Produces one record with acks=all and returns its partition and offset.
-pub fn produce_one(bootstrap: &str, topic: &str, value: &str) -> Place {
+pub fn produce_one(bootstrap: &str, topic: &str, value: &str) -> RecordPosition {
     let record = Record {
         value: Some(value.as_bytes().to_vec()),
         timestamp: EPOCH_MS,
@@ -244,14 +248,14 @@ pub fn assert_holds(
     topic: &str,
     partitions: i32,
     records: &[Record],
-    places: &BTreeMap<usize, Place>,
+    places: &BTreeMap<usize, RecordPosition>,
 ) {
     assert_eq!(places.len(), records.len(), "all were acknowledged");
     let from: Vec<_> = (0..partitions)
         .map(|p| (topic, p, Offset::Beginning))
         .collect();
     let found = read(bootstrap, &from, records.len());
-    let mut expected: BTreeMap<Place, &Record> = BTreeMap::new();
+    let mut expected: BTreeMap<RecordPosition, &Record> = BTreeMap::new();
     for (number, place) in places {
         assert!(
             expected.insert(*place, &records[*number]).is_none(),

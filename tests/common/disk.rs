@@ -18,7 +18,10 @@ pub fn contents(dir: &Path) -> Contents {
 fn gather(root: &Path, dir: &Path, into: &mut Contents) {
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let path = entry.expect("an entry").path();
-        let name = path.strip_prefix(root).expect("the path is inside the directory").to_owned();
+        let name = path
+            .strip_prefix(root)
+            .expect("the path is inside the directory")
+            .to_owned();
         if path.is_dir() {
             into.insert(name, None);
             gather(root, &path, into);
@@ -71,7 +74,7 @@ pub mod header {
 }
 
 /// Sets a byte in a file's header block and recomputes the block's checksum.
-pub fn falsify(file: &Path, position: usize, byte: u8) {
+pub fn patch_header(file: &Path, position: usize, byte: u8) {
     let mut bytes = fs::read(file).expect("readable");
     bytes[position] = byte;
     let sum = crc_fast::crc32_iscsi(&bytes[..header::CRC]);

@@ -8,7 +8,7 @@ use tailwater_client::Frame;
 
 use crate::common::clients::Admin;
 use crate::common::{self, Broker, Options, disk, eventually, raw};
-use crate::{Flip, Tally, flip};
+use crate::{Flip, FlipCounts, flip};
 
 const TOPIC: &str = "t";
 const PARTITIONS: i32 = 4;
@@ -50,15 +50,15 @@ pub(crate) fn fill(data: &Path) -> PathBuf {
     let key = Frame::bare().text("group").end();
     eventually("a coordinator", || {
         let find = raw::request(FIND_COORDINATOR, 0, 1, &key);
-        let answer = raw::call(&mut stream, &find).expect("a response");
-        (raw::i16_at(&answer, 4) == 0).then_some(())
+        let response = raw::call(&mut stream, &find).expect("a response");
+        (raw::i16_at(&response, 4) == 0).then_some(())
     });
     for number in 0..COMMITS {
         let request = commit(number);
         // Retry while the coordinator is still loading.
         eventually("a commit", || {
-            let answer = raw::call(&mut stream, &request).expect("a response");
-            let errors = (0..4).map(|it| raw::i16_at(&answer, 4 + 4 + 2 + 1 + 4 + 6 * it + 4));
+            let response = raw::call(&mut stream, &request).expect("a response");
+            let errors = (0..4).map(|it| raw::i16_at(&response, 4 + 4 + 2 + 1 + 4 + 6 * it + 4));
             errors.clone().all(|error| error == 0).then_some(())
         });
     }
@@ -87,14 +87,14 @@ fn fetch(stream: &mut TcpStream, number: usize) -> Option<Vec<i64>> {
     let body = Frame::bare().text(&group(number)).count(1).text(TOPIC);
     let body = (0..PARTITIONS).fold(body.i32(PARTITIONS), Frame::i32).end();
     let request = raw::request(OFFSET_FETCH, 1, 1, &body);
-    let answer = raw::call(stream, &request).expect("a response");
+    let response = raw::call(stream, &request).expect("a response");
     let mut at = 4 + 4 + 2 + TOPIC.len() + 4;
     let mut offsets = Vec::new();
     for _ in 0..PARTITIONS {
-        let offset = i64::from_be_bytes(*answer[at + 4..].first_chunk().expect("an offset"));
-        let length = usize::try_from(raw::i16_at(&answer, at + 12)).expect("metadata");
+        let offset = i64::from_be_bytes(*response[at + 4..].first_chunk().expect("an offset"));
+        let length = usize::try_from(raw::i16_at(&response, at + 12)).expect("metadata");
         at += 4 + 8 + 2 + length;
-        if raw::i16_at(&answer, at) != 0 {
+        if raw::i16_at(&response, at) != 0 {
             return None;
         }
         at += 2;
@@ -135,28 +135,30 @@ pub(crate) fn expect_all(copy: &Path) {
 }
 
 /// Flips one bit of the snapshot. Checks that the corruption is reported and no offset changes.
-pub(crate) fn judge(at: &Flip, copy: &Path, tally: &mut Tally) -> Result<(), String> {
+pub(crate) fn check_flip(at: &Flip, copy: &Path, tally: &mut FlipCounts) -> Result<(), String> {
     let damaged = copy.join(at.relative);
     flip(&damaged, at.position, at.mask);
     tally.flips += 1;
-    let (status, verified) = common::verified(copy);
+    let (status, verified) = common::run_verify(copy);
     let (served, said) = start(copy);
-    let told = format!("verify: {verified}\nstart: {said}");
+    let output = format!("verify: {verified}\nstart: {said}");
     if served != all() {
-        return Err(format!("fetched offsets differ from the committed ones: {told}"));
+        return Err(format!(
+            "fetched offsets differ from the committed ones: {output}"
+        ));
     }
     let left_aside = said.contains("ignoring invalid snapshot");
     if status.success() && !left_aside {
         tally.not_live += 1;
         return match at.aimed {
-            true => Err(format!("the corruption was not detected: {told}")),
+            true => Err(format!("the corruption was not detected: {output}")),
             false => Ok(()),
         };
     }
     tally.detected += 1;
-    let names = |told: &str| at.is_named(told, &damaged, u64::MAX);
+    let names = |output: &str| at.is_reported(output, &damaged, u64::MAX);
     if !names(&verified) || !names(&said) {
-        return Err(format!("the report lacks the file and position: {told}"));
+        return Err(format!("the report lacks the file and position: {output}"));
     }
     tally.named += 1;
     tally.contained += 1;

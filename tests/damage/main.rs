@@ -15,10 +15,10 @@
     clippy::print_stdout
 )]
 
-mod aim;
 #[path = "../common/mod.rs"]
 mod common;
 mod groups;
+mod live_ranges;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -37,14 +37,14 @@ const UNIT_BYTES_MAX: u64 = 40_000 + 4_096;
 
 /// The outcome counts for the flips in one type of file.
 #[derive(Debug, Default)]
-struct Tally {
+struct FlipCounts {
     flips: usize,
     detected: usize,
     named: usize,
     contained: usize,
     not_live: usize,
-    starts_refused: usize,
-    partitions_out_of_service: usize,
+    failed_startups: usize,
+    offline_partitions: usize,
 }
 
 fn main() {
@@ -62,11 +62,11 @@ fn main() {
     let closed = fill(&data);
     common::verify(&data);
     let copy = dir.path().join("copy");
-    replicate(&data, &copy);
+    copy_dir(&data, &copy);
     let (expected, _) = start(&copy);
     let expected = expected.expect("the broker starts on the intact directory");
     assert!(expected.values().all(|(b, e)| *e == 0 && !b.is_empty()));
-    let mut rounds = Rounds {
+    let mut rounds = TestRun {
         flips,
         numbers: Numbers(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
         failures: Vec::new(),
@@ -74,43 +74,43 @@ fn main() {
     println!(
         "seed {seed}: flips, detected, reported, contained, not live; failed startups, offline partitions"
     );
-    for (kind, files) in aim::live(&data, &closed) {
-        rounds.strike(&data, &copy, kind, &files, |flip, tally| {
+    for (kind, files) in live_ranges::live(&data, &closed) {
+        rounds.inject(&data, &copy, kind, &files, |flip, tally| {
             flip.run(&copy, &expected, kind, tally)
         });
     }
     let data = dir.path().join("groups");
     let snapshot = groups::fill(&data);
-    replicate(&data, &copy);
+    copy_dir(&data, &copy);
     groups::expect_all(&copy);
-    let files = vec![aim::snapshot(&snapshot)];
-    rounds.strike(&data, &copy, "snapshot", &files, |flip, tally| {
-        groups::judge(flip, &copy, tally)
+    let files = vec![live_ranges::snapshot(&snapshot)];
+    rounds.inject(&data, &copy, "snapshot", &files, |flip, tally| {
+        groups::check_flip(flip, &copy, tally)
     });
     assert!(rounds.failures.is_empty(), "{:#?}", rounds.failures);
     println!("no corrupt data was served, and every flip in live data was reported");
 }
 
 /// The state of a test run: flips per file type, the random generator and the failures so far.
-struct Rounds {
+struct TestRun {
     flips: u64,
     numbers: Numbers,
     failures: Vec<String>,
 }
 
-impl Rounds {
+impl TestRun {
     /// Flips bits in files of one type, each in a fresh copy of the directory, and prints the outcome counts.
-    fn strike(
+    fn inject(
         &mut self,
         data: &Path,
         copy: &Path,
         kind: &str,
-        files: &aim::Live,
-        judge: impl Fn(&Flip, &mut Tally) -> Result<(), String>,
+        files: &live_ranges::Live,
+        check_flip: impl Fn(&Flip, &mut FlipCounts) -> Result<(), String>,
     ) {
         assert!(!files.is_empty(), "no {kind} file has live data");
         let numbers = &mut self.numbers;
-        let mut tally = Tally::default();
+        let mut tally = FlipCounts::default();
         for number in 0..=self.flips {
             let (file, ranges) = pick(files, numbers);
             let aimed = number < self.flips;
@@ -122,16 +122,18 @@ impl Rounds {
                 false => numbers.below(fs::metadata(file).expect("the file exists").len()),
             };
             let flip = Flip {
-                relative: file.strip_prefix(data).expect("the path is inside the directory"),
+                relative: file
+                    .strip_prefix(data)
+                    .expect("the path is inside the directory"),
                 position,
                 mask: 1u8 << numbers.below(8),
                 aimed,
             };
-            replicate(data, copy);
-            if let Err(what) = judge(&flip, &mut tally) {
-                let told = format!("{kind}: {flip:?}: {what}");
-                println!("{told}");
-                self.failures.push(told);
+            copy_dir(data, copy);
+            if let Err(what) = check_flip(&flip, &mut tally) {
+                let output = format!("{kind}: {flip:?}: {what}");
+                println!("{output}");
+                self.failures.push(output);
             }
         }
         println!(
@@ -141,8 +143,8 @@ impl Rounds {
             tally.named,
             tally.contained,
             tally.not_live,
-            tally.starts_refused,
-            tally.partitions_out_of_service
+            tally.failed_startups,
+            tally.offline_partitions
         );
     }
 }
@@ -174,8 +176,8 @@ fn produce(broker: &common::Broker, batches: i32) {
         let length = 10_000 + numbers.below(30_000);
         let value = numbers.bytes(usize::try_from(length).expect("value fits"));
         let produce = raw::produce(TOPIC, number % PARTITIONS, -1, &raw::batch(&value));
-        let answer = raw::call(&mut stream, &produce).expect("a response");
-        assert_eq!(raw::produce_error(&answer, TOPIC), 0);
+        let response = raw::call(&mut stream, &produce).expect("a response");
+        assert_eq!(raw::produce_error(&response, TOPIC), 0);
     }
 }
 
@@ -194,12 +196,12 @@ fn served(broker: &common::Broker) -> Served {
         let (mut all, mut offset) = (Vec::new(), 0);
         loop {
             let request = raw::fetch(TOPIC, partition, offset, 0);
-            let answer = raw::call(&mut stream, &request).expect("a response");
-            let error = raw::fetch_error(&answer, TOPIC);
+            let response = raw::call(&mut stream, &request).expect("a response");
+            let error = raw::fetch_error(&response, TOPIC);
             // The error code is followed by the high watermark, last stable offset, aborted transactions and records
             // length.
             let at = 4 + 4 + 4 + 2 + TOPIC.len() + 4 + 4 + 2 + 8 + 8 + 4 + 4;
-            let records = answer.get(at..).unwrap_or_default();
+            let records = response.get(at..).unwrap_or_default();
             if error != 0 || records.is_empty() {
                 return (partition, (all, error));
             }
@@ -214,7 +216,7 @@ fn served(broker: &common::Broker) -> Served {
 }
 
 /// Replaces `to` with an independent copy of `from`, keeping sparse files sparse.
-fn replicate(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     let copied = Command::new("cp")
         .args(["-r", "--sparse=always"])
@@ -239,25 +241,27 @@ impl Flip<'_> {
         copy: &Path,
         expected: &Served,
         kind: &str,
-        tally: &mut Tally,
+        tally: &mut FlipCounts,
     ) -> Result<(), String> {
         let damaged = copy.join(self.relative);
         flip(&damaged, self.position, self.mask);
         tally.flips += 1;
-        let (status, said) = common::verified(copy);
+        let (status, said) = common::run_verify(copy);
         let (served, log) = start(copy);
-        let told = format!("verify: {said}\nstart: {log}");
-        if told.contains("panicked") {
-            return Err(format!("the broker or verify panicked: {told}"));
+        let output = format!("verify: {said}\nstart: {log}");
+        if output.contains("panicked") {
+            return Err(format!("the broker or verify panicked: {output}"));
         }
         let mut touched = Vec::new();
         match &served {
-            None => tally.starts_refused += 1,
+            None => tally.failed_startups += 1,
             Some(served) => {
                 for (partition, (bytes, error)) in served {
                     let (whole, _) = &expected[partition];
                     if !whole.starts_with(bytes) {
-                        return Err(format!("partition {partition} served data that was never produced"));
+                        return Err(format!(
+                            "partition {partition} served data that was never produced"
+                        ));
                     }
                     if bytes.len() < whole.len() {
                         touched.push((*partition, *error));
@@ -266,12 +270,12 @@ impl Flip<'_> {
             }
         }
         let out_of_service = touched.iter().filter(|(_, error)| *error != 0);
-        tally.partitions_out_of_service += out_of_service.count();
+        tally.offline_partitions += out_of_service.count();
         let costs = served.is_none() || !touched.is_empty();
         if status.success() && !costs {
             tally.not_live += 1;
             return match self.aimed {
-                true => Err(format!("the corruption was not detected: {told}")),
+                true => Err(format!("the corruption was not detected: {output}")),
                 false => Ok(()),
             };
         }
@@ -280,14 +284,14 @@ impl Flip<'_> {
             "root" | "checkpoint" => u64::MAX,
             _ => UNIT_BYTES_MAX,
         };
-        if !self.is_named(&told, &damaged, reach) {
-            return Err(format!("the report lacks the file and position: {told}"));
+        if !self.is_reported(&output, &damaged, reach) {
+            return Err(format!("the report lacks the file and position: {output}"));
         }
         for (partition, error) in &touched {
             let names = [format!("-{partition} "), format!("/{partition}/")];
-            if *error == 0 || !names.iter().any(|name| told.contains(name)) {
+            if *error == 0 || !names.iter().any(|name| output.contains(name)) {
                 return Err(format!(
-                    "partition {partition} ends early with error {error} but was not reported: {told}"
+                    "partition {partition} ends early with error {error} but was not reported: {output}"
                 ));
             }
         }
@@ -300,7 +304,9 @@ impl Flip<'_> {
             _ => 1,
         };
         if touched.len() > most || (served.is_none() && !matches!(kind, "root" | "checkpoint")) {
-            return Err(format!("the corruption was not contained: {touched:?} {told}"));
+            return Err(format!(
+                "the corruption was not contained: {touched:?} {output}"
+            ));
         }
         tally.contained += 1;
         Ok(())
@@ -308,10 +314,10 @@ impl Flip<'_> {
 
     /// Returns whether the output reports the corrupted file with the position of the enclosing WAL batch, record
     /// batch, entry or checkpoint record: at or before the flip, and less than `reach` bytes away.
-    fn is_named(&self, told: &str, damaged: &Path, reach: u64) -> bool {
+    fn is_reported(&self, output: &str, damaged: &Path, reach: u64) -> bool {
         let name = format!("{} is corrupt at byte ", damaged.display());
-        told.match_indices(&name).any(|(at, name)| {
-            let digits = told[at + name.len()..].split(|c: char| !c.is_ascii_digit());
+        output.match_indices(&name).any(|(at, name)| {
+            let digits = output[at + name.len()..].split(|c: char| !c.is_ascii_digit());
             let named = digits
                 .into_iter()
                 .next()

@@ -4,37 +4,40 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
 
 use anyhow::Context;
-use tailwater_shards::{self as shards, BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, Poll};
+use tailwater_shards::{self as shards, BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, PollMode};
 
 use crate::clock;
-use crate::times::Times;
+use crate::histogram::LatencyHistogram;
 
 const WARM_UP: usize = 100;
 
-/// Writes repeatedly to the zero-filled file at `path` for `lasting_ns` and returns the latencies.
+/// Writes repeatedly to the zero-filled file at `path` for `duration_ns` and returns the latencies.
 pub(super) fn measure(
     path: PathBuf,
     cpu: usize,
-    poll: Poll,
-    lasting_ns: u64,
-) -> anyhow::Result<Times> {
+    poll: PollMode,
+    duration_ns: u64,
+) -> anyhow::Result<LatencyHistogram> {
     let (sender, receiver) = channel();
     let main = move |_| {
         let (path, sender) = (path.clone(), sender.clone());
-        async move { write(&path, lasting_ns, &sender).await }
+        async move { write(&path, duration_ns, &sender).await }
     };
     shards::run(super::config(vec![cpu], poll), main)?.join()?;
-    let times: std::io::Result<Times> =
-        receiver.recv().context("the shard exited without sending a result")?;
+    let times: std::io::Result<LatencyHistogram> = receiver
+        .recv()
+        .context("the shard exited without sending a result")?;
     Ok(times?)
 }
 
-async fn write(path: &Path, lasting_ns: u64, sender: &Sender<std::io::Result<Times>>) {
-    let written = writes(path, lasting_ns).await;
-    sender.send(written).expect("the receiver outlives the shards");
+async fn write(path: &Path, duration_ns: u64, sender: &Sender<std::io::Result<LatencyHistogram>>) {
+    let written = writes(path, duration_ns).await;
+    sender
+        .send(written)
+        .expect("the receiver outlives the shards");
 }
 
-async fn writes(path: &Path, lasting_ns: u64) -> std::io::Result<Times> {
+async fn writes(path: &Path, duration_ns: u64) -> std::io::Result<LatencyHistogram> {
     let options = OpenOptions {
         write: true,
         ..OpenOptions::default()
@@ -42,13 +45,12 @@ async fn writes(path: &Path, lasting_ns: u64) -> std::io::Result<Times> {
     let file = File::open(path, options).await?;
     let file_bytes = file.size().await?;
     let block = DmaBuf::zeroed(BLOCK_BYTES).freeze();
-    let (mut times, mut index) = (Times::default(), 0);
-    let end_ns = clock::now_ns() + lasting_ns;
+    let (mut times, mut index) = (LatencyHistogram::default(), 0);
+    let end_ns = clock::now_ns() + duration_ns;
     while index <= WARM_UP || clock::now_ns() < end_ns {
         let position = (index * BLOCK_BYTES) as u64 % file_bytes;
         let began_ns = clock::now_ns();
-        file.write_durable(IoClass::Commit, position, &block)
-            .await?;
+        file.write_durable(IoClass::Wal, position, &block).await?;
         if index >= WARM_UP {
             times.record(clock::now_ns() - began_ns);
         }

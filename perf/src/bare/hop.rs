@@ -5,23 +5,26 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, ensure};
-use tailwater_shards::{self as shards, Answer, Mesh, Poll, ShardId, mesh};
+use tailwater_shards::{self as shards, Mesh, MeshReply, PollMode, ShardId, mesh};
 
 use crate::clock;
-use crate::times::Times;
+use crate::histogram::LatencyHistogram;
 
 /// A payload about the size of a cross-shard produce or fetch message.
 type Request = [u64; 8];
 
 const WARM_UP: usize = 10_000;
 
-/// Measures the latency between two shards on `cpus` for `lasting_ns`.
-pub(super) fn measure(cpus: [usize; 2], lasting_ns: u64) -> anyhow::Result<Times> {
-    ensure!(cpus[0] != cpus[1], "two busy-polling shards need two different cores");
+/// Measures the latency between two shards on `cpus` for `duration_ns`.
+pub(super) fn measure(cpus: [usize; 2], duration_ns: u64) -> anyhow::Result<LatencyHistogram> {
+    ensure!(
+        cpus[0] != cpus[1],
+        "two busy-polling shards need two different cores"
+    );
     let ends = mesh::<Request, u64>(2, 1024).into_iter();
     let ends: Arc<Vec<_>> = Arc::new(ends.map(|end| Mutex::new(Some(end))).collect());
     let (sender, receiver) = channel();
-    let config = super::config(cpus.to_vec(), Poll::Spin);
+    let config = super::config(cpus.to_vec(), PollMode::Spin);
     let main = move |id: ShardId| {
         let (ends, sender) = (Arc::clone(&ends), sender.clone());
         async move {
@@ -29,34 +32,42 @@ pub(super) fn measure(cpus: [usize; 2], lasting_ns: u64) -> anyhow::Result<Times
             let end = end.lock().unwrap_or_else(PoisonError::into_inner).take();
             let mesh = end.expect("each shard starts once").attach();
             if id == ShardId(0) {
-                ask(&mesh, lasting_ns, &sender).await;
+                send_request(&mesh, duration_ns, &sender).await;
             } else {
                 serve(mesh).await;
             }
         }
     };
     shards::run(config, main)?.join()?;
-    receiver.recv().context("the shards exited without sending a result")
+    receiver
+        .recv()
+        .context("the shards exited without sending a result")
 }
 
-async fn ask(mesh: &Mesh<Request, u64>, lasting_ns: u64, sender: &Sender<Times>) {
+async fn send_request(
+    mesh: &Mesh<Request, u64>,
+    duration_ns: u64,
+    sender: &Sender<LatencyHistogram>,
+) {
     let to = ShardId(1);
-    let (mut times, mut calls, mut end_ns) = (Times::default(), 0_usize, u64::MAX);
+    let (mut times, mut calls, mut end_ns) = (LatencyHistogram::default(), 0_usize, u64::MAX);
     loop {
         let began_ns = clock::now_ns();
         if began_ns >= end_ns {
             break;
         }
-        let answered = mesh.call(to, [1; 8]).await;
-        answered.expect("the other shard serves until the stop request");
+        let responded = mesh.call(to, [1; 8]).await;
+        responded.expect("the other shard serves until the stop request");
         calls += 1;
         if calls == WARM_UP {
-            end_ns = clock::now_ns() + lasting_ns;
+            end_ns = clock::now_ns() + duration_ns;
         } else if calls > WARM_UP {
             times.record((clock::now_ns() - began_ns) / 2);
         }
     }
-    sender.send(times).expect("the receiver outlives the shards");
+    sender
+        .send(times)
+        .expect("the receiver outlives the shards");
     let ended = mesh.call(to, [0; 8]).await;
     ended.expect("the stop request gets a response");
 }
@@ -65,12 +76,12 @@ async fn ask(mesh: &Mesh<Request, u64>, lasting_ns: u64, sender: &Sender<Times>)
 async fn serve(mesh: Mesh<Request, u64>) {
     let end = shards::Shutdown::new();
     let ended = end.clone();
-    mesh.serve_answers(move |_, request| {
+    mesh.serve_replies(move |_, request| {
         let sum: u64 = request.iter().sum();
         if sum == 0 {
             end.trigger();
         }
-        Answer::Now(sum)
+        MeshReply::Now(sum)
     });
     ended.triggered().await;
 }

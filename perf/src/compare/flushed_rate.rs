@@ -1,10 +1,10 @@
 //! Finds the highest request rate that Kafka sustains with `flush.messages=1`. Both brokers are compared at that rate.
 
 use crate::driver;
-use crate::lab::Lab;
 use crate::machine;
-use crate::store::Store;
-use crate::suite::{Row, Work};
+use crate::store::ResultStore;
+use crate::suite::{Scenario, ScenarioKind};
+use crate::testbed::Testbed;
 
 use super::goals;
 
@@ -14,7 +14,7 @@ const ID: &str = "flushed-rate";
 const FACT: &str = "sustained records/s";
 
 /// Returns the rate that this run has already found, if any.
-pub(super) fn found(store: &Store) -> anyhow::Result<Option<u64>> {
+pub(super) fn found(store: &ResultStore) -> anyhow::Result<Option<u64>> {
     let records = store.records()?;
     let kept = records.iter().find(|record| record.id == ID);
     let rate = kept.and_then(|record| record.facts.get(FACT));
@@ -23,18 +23,18 @@ pub(super) fn found(store: &Store) -> anyhow::Result<Option<u64>> {
 
 /// Tries increasing rates and returns the highest one sustained. Returns the lowest rate if Kafka is unavailable; its
 /// scenarios are then skipped.
-pub(super) fn search(store: &Store, lab: &mut Lab) -> anyhow::Result<u64> {
+pub(super) fn search(store: &ResultStore, testbed: &mut Testbed) -> anyhow::Result<u64> {
     let mut best = RATES[0];
     for rate in RATES {
-        let row = Row {
+        let row = Scenario {
             id: ID.to_owned(),
             suite: "compare",
             title: format!("Kafka, flush.messages=1, {rate}/s"),
             survives: "power loss",
-            work: Work::Kafka(goals::flushed_at(rate)),
+            work: ScenarioKind::Kafka(goals::flushed_at(rate)),
         };
         println!("[search] {}", row.title);
-        let measured = lab.measure(&row.work);
+        let measured = testbed.measure(&row.work);
         let keeps_up = measured
             .as_ref()
             .is_ok_and(|measured| driver::is_sustained(&row, measured));

@@ -4,7 +4,7 @@ mod pairs;
 mod sides;
 
 use super::statistics::Goal;
-use crate::suite::Work;
+use crate::suite::ScenarioKind;
 
 pub(crate) use pairs::pairs;
 pub(crate) use sides::{flushed_at, sides};
@@ -14,25 +14,25 @@ pub(crate) struct Side {
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
     pub(crate) survives: &'static str,
-    pub(crate) work: Work,
+    pub(crate) work: ScenarioKind,
 }
 
 /// A metric of a side.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Figure {
+pub(crate) enum Metric {
     /// A percentile of the named histogram, in microseconds.
-    Part(&'static str, f64),
+    Percentile(&'static str, f64),
     /// The named scalar metric.
-    Fact(&'static str),
+    Scalar(&'static str),
 }
 
 /// One row of the goals table: a metric, an optional baseline and the goal.
-pub(crate) struct Pair {
+pub(crate) struct Comparison {
     pub(crate) what: &'static str,
     pub(crate) side: &'static str,
-    pub(crate) figure: Figure,
+    pub(crate) metric: Metric,
     /// The baseline that the metric is divided by. If `None`, the goal applies to the metric itself.
-    pub(crate) over: Option<(&'static str, Figure)>,
+    pub(crate) over: Option<(&'static str, Metric)>,
     pub(crate) goal: Goal,
 }
 
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_goal_is_of_sides_that_are_measured() {
+    fn goals_and_sides_reference_each_other() {
         let sides = sides(1000);
         let has = |name: &str| sides.iter().any(|side| side.name == name);
         for pair in pairs() {
@@ -52,14 +52,10 @@ mod tests {
             );
         }
         for side in &sides {
-            let used = |pair: &Pair| {
+            let used = |pair: &Comparison| {
                 pair.side == side.name || pair.over.is_some_and(|(over, _)| over == side.name)
             };
-            assert!(
-                pairs().iter().any(used),
-                "no goal uses side {}",
-                side.name
-            );
+            assert!(pairs().iter().any(used), "no goal uses side {}", side.name);
         }
     }
 }

@@ -12,13 +12,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::driver;
-use crate::lab::{Lab, LabPlan};
+use crate::histogram::LatencyHistogram;
 use crate::machine::{self, Machine};
 use crate::report::{Page, number};
-use crate::store::{Configuration, Record, Scratch, Store, build_of, own_build};
-use crate::suite::Row;
-use crate::times::Times;
-use goals::{Figure, Pair, Side};
+use crate::store::{Configuration, ResultStore, ScenarioResult, Scratch, build_of, own_build};
+use crate::suite::Scenario;
+use crate::testbed::{Testbed, TestbedPlan};
+use goals::{Comparison, Metric, Side};
 use statistics::{Goal, Ratio, ratio};
 
 /// Options of a `compare` run.
@@ -54,47 +54,57 @@ pub(crate) fn run(plan: ComparePlan) -> anyhow::Result<()> {
         rounds: plan.rounds,
         slice_ms,
     };
-    let (store, machine) = Store::open(&plan.out, &configuration, &machine)?;
+    let (store, machine) = ResultStore::open(&plan.out, &configuration, &machine)?;
     let mut pairs = goals::pairs();
     pairs.retain(|pair| pair.what.contains(&plan.only));
     let needs = |name: &str| {
-        let of = |pair: &Pair| pair.side == name || pair.over.is_some_and(|(over, _)| over == name);
+        let of = |pair: &Comparison| {
+            pair.side == name || pair.over.is_some_and(|(over, _)| over == name)
+        };
         pairs.iter().any(of)
     };
     let scratch = Scratch::new(&plan.out)?;
-    let mut lab = None;
+    let mut testbed = None;
     let rate = match flushed_rate::found(&store)? {
         Some(rate) => rate,
         None if needs("kafka-flush") => {
-            let lab = lab.insert(Lab::open(lab_plan(&plan, scratch.path().to_owned())?)?);
-            flushed_rate::search(&store, lab)?
+            let testbed = testbed.insert(Testbed::open(testbed_plan(
+                &plan,
+                scratch.path().to_owned(),
+            )?)?);
+            flushed_rate::search(&store, testbed)?
         }
         None => 0,
     };
     let mut sides = goals::sides(rate);
     sides.retain(|side| needs(side.name));
     for round in 0..plan.rounds {
-        for (id, side) in in_turn(&sides, &pairs, round) {
+        for (id, side) in round_order(&sides, &pairs, round) {
             if store.has(&id, round) {
                 continue;
             }
-            if lab.is_none() {
-                lab = Some(Lab::open(lab_plan(&plan, scratch.path().to_owned())?)?);
+            if testbed.is_none() {
+                testbed = Some(Testbed::open(testbed_plan(
+                    &plan,
+                    scratch.path().to_owned(),
+                )?)?);
             }
-            let Some(lab) = &mut lab else { continue };
+            let Some(testbed) = &mut testbed else {
+                continue;
+            };
             println!("[round {}/{}] {}", round + 1, plan.rounds, side.title);
             let load_before = machine::load();
-            let measured = lab.measure(&side.work);
+            let measured = testbed.measure(&side.work);
             let record = driver::record(&row(&id, side), round, measured, load_before)?;
             println!("    {}", crate::report::line(&record)?);
             store.put(&record)?;
         }
     }
-    tell(&store, &pairs, &configuration, &machine)
+    write_report(&store, &pairs, &configuration, &machine)
 }
 
-fn lab_plan(plan: &ComparePlan, scratch: PathBuf) -> anyhow::Result<LabPlan> {
-    Ok(LabPlan {
+fn testbed_plan(plan: &ComparePlan, scratch: PathBuf) -> anyhow::Result<TestbedPlan> {
+    Ok(TestbedPlan {
         against: None,
         broker: Some(plan.broker.clone()),
         broker_flags: plan.broker_flags.clone(),
@@ -107,7 +117,11 @@ fn lab_plan(plan: &ComparePlan, scratch: PathBuf) -> anyhow::Result<LabPlan> {
 }
 
 /// Returns the order of one round: all sides, then the sides under test a second time. Odd rounds run in reverse order.
-fn in_turn<'a>(sides: &'a [Side], pairs: &[Pair], round: usize) -> Vec<(String, &'a Side)> {
+fn round_order<'a>(
+    sides: &'a [Side],
+    pairs: &[Comparison],
+    round: usize,
+) -> Vec<(String, &'a Side)> {
     let about = |side: &&Side| pairs.iter().any(|pair| pair.side == side.name);
     let once = sides.iter().map(|side| (side.name.to_owned(), side));
     let again = sides
@@ -126,9 +140,9 @@ fn again(name: &str) -> String {
     format!("{name}-again")
 }
 
-fn row(id: &str, side: &Side) -> Row {
+fn row(id: &str, side: &Side) -> Scenario {
     let (title, work) = (side.title.to_owned(), side.work.clone());
-    Row {
+    Scenario {
         id: id.to_owned(),
         suite: "compare",
         title,
@@ -139,10 +153,10 @@ fn row(id: &str, side: &Side) -> Row {
 
 /// Returns a metric's value in one round, or `None` if it was not measured.
 fn value(
-    records: &[Record],
+    records: &[ScenarioResult],
     id: &str,
     round: usize,
-    figure: Figure,
+    metric: Metric,
 ) -> anyhow::Result<Option<f64>> {
     let Some(record) = records
         .iter()
@@ -150,10 +164,10 @@ fn value(
     else {
         return Ok(None);
     };
-    Ok(match figure {
-        Figure::Fact(name) => record.facts.get(name).copied(),
-        Figure::Part(name, part) => match record.histograms.get(name) {
-            Some(text) => Some(Times::decode(text)?.us(part)),
+    Ok(match metric {
+        Metric::Scalar(name) => record.facts.get(name).copied(),
+        Metric::Percentile(name, part) => match record.histograms.get(name) {
+            Some(text) => Some(LatencyHistogram::decode(text)?.us(part)),
             None => None,
         },
     })
@@ -161,10 +175,10 @@ fn value(
 
 /// Returns the values of both sides for the rounds in which both were measured.
 fn both(
-    records: &[Record],
+    records: &[ScenarioResult],
     rounds: usize,
-    (a, figure_a): (&str, Figure),
-    (b, figure_b): (&str, Figure),
+    (a, figure_a): (&str, Metric),
+    (b, figure_b): (&str, Metric),
 ) -> anyhow::Result<(Vec<f64>, Vec<f64>)> {
     let mut found = (Vec::new(), Vec::new());
     for round in 0..rounds {
@@ -191,9 +205,9 @@ const HEAD: [&str; 9] = [
     "noise (A/A), 95% interval",
 ];
 
-fn tell(
-    store: &Store,
-    pairs: &[Pair],
+fn write_report(
+    store: &ResultStore,
+    pairs: &[Comparison],
     configuration: &Configuration,
     machine: &Machine,
 ) -> anyhow::Result<()> {
@@ -250,10 +264,14 @@ fn tell(
     Ok(())
 }
 
-fn cells(records: &[Record], rounds: usize, pair: &Pair) -> anyhow::Result<Vec<String>> {
-    let a = (pair.side, pair.figure);
+fn cells(
+    records: &[ScenarioResult],
+    rounds: usize,
+    pair: &Comparison,
+) -> anyhow::Result<Vec<String>> {
+    let a = (pair.side, pair.metric);
     let second = again(pair.side);
-    let noise = both(records, rounds, (&second, pair.figure), a)?;
+    let noise = both(records, rounds, (&second, pair.metric), a)?;
     let (values, over) = match pair.over {
         Some(b) => both(records, rounds, a, b)?,
         None => {

@@ -1,6 +1,6 @@
 //! Ratios of medians with bootstrap confidence intervals, and their evaluation against goals.
 
-use crate::frames::Noise;
+use crate::frames::SplitMix64;
 use crate::report::median;
 
 /// Number of bootstrap resamples.
@@ -31,7 +31,7 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     if a.is_empty() {
         return None;
     }
-    let mut noise = Noise::new(a.len() as u64);
+    let mut noise = SplitMix64::new(a.len() as u64);
     let mut resampled: Vec<f64> = (0..RESAMPLES)
         .map(|_| {
             let rounds: Vec<usize> = (0..a.len())
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_interval_holds_the_true_ratio_and_narrows_with_rounds() {
-        let mut noise = Noise::new(9);
+    fn interval_contains_true_ratio_and_narrows_with_rounds() {
+        let mut noise = SplitMix64::new(9);
         let mut some = |centre: f64, count: usize| -> Vec<f64> {
             (0..count)
                 .map(|_| centre * (0.9 + (noise.next() % 2000) as f64 / 10_000.0))
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_twice_is_one_and_nothing_is_none() {
+    fn ratio_is_one_for_equal_samples_and_none_for_empty() {
         let same = ratio(&[3.0, 4.0, 5.0], &[3.0, 4.0, 5.0]).unwrap();
         assert_eq!((same.median, same.low, same.high), (1.0, 1.0, 1.0));
         assert_eq!(ratio(&[], &[]), None);

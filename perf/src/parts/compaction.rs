@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::line::Line;
+use super::blocking_connection::BlockingConnection;
 use super::table::{Table, number, percentiles};
 use super::target::Target;
-use super::{PartsPlan, answers, frames, ns};
+use super::{PartsPlan, frames, ns, responses};
+use crate::histogram::LatencyHistogram;
 use crate::machine;
-use crate::times::Times;
 
 /// Bytes written before compaction starts. Nearly all records are superseded by later ones.
 const LOADED_BYTES: usize = 1 << 30;
@@ -29,7 +29,7 @@ const BEGIN_MAX: Duration = Duration::from_secs(60);
 const BEGUN_READ_BYTES: u64 = 8 << 20;
 const END_MAX: Duration = Duration::from_secs(300);
 /// Interval between scans of the segment files, checked after each request.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Compaction counts as finished when nothing has changed for this long.
 const QUIET: Duration = Duration::from_secs(2);
 
@@ -51,12 +51,7 @@ pub fn measure(plan: &PartsPlan) {
         watch(plan, &mut target)
     });
     println!("\n1 KiB, acks=all, closed loop, one connection, client busy-polls");
-    let table = Table::new(&[
-        "compaction",
-        "requests",
-        "us p50 / p99 / p99.9",
-        "max, us",
-    ]);
+    let table = Table::new(&["compaction", "requests", "us p50 / p99 / p99.9", "max, us"]);
     for (name, times) in ["before", "during", "after"].iter().zip(&phases) {
         table.row(&[
             (*name).to_owned(),
@@ -69,7 +64,8 @@ pub fn measure(plan: &PartsPlan) {
 }
 
 fn load(target: &Target, bytes: usize) {
-    let mut line = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
+    let mut line = BlockingConnection::open(target.broker.addr)
+        .expect("the broker accepts the connection or request");
     let mut batches: Vec<Vec<u8>> = (0..BATCHES)
         .map(|seed| frames::keyed_batch(RECORDS, VALUE_BYTES, KEYS, seed))
         .map(|batch| frames::produce(COMPACTED, &[0], &batch))
@@ -77,9 +73,10 @@ fn load(target: &Target, bytes: usize) {
     let mut sent = 0;
     while sent < bytes {
         for frame in &mut batches {
-            line.send(frame).expect("the broker accepts the connection or request");
+            line.send(frame)
+                .expect("the broker accepts the connection or request");
             sent += frame.len();
-            answers::produced(&line.receive().expect("the broker responds"));
+            responses::produced(&line.receive().expect("the broker responds"));
         }
     }
 }
@@ -109,16 +106,24 @@ fn segments(data: &Path) -> (u64, u64) {
 }
 
 /// Triggers compaction and produces in a closed loop. Returns the latencies before, during and after it, and a summary.
-fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
+fn watch(plan: &PartsPlan, target: &mut Target) -> ([LatencyHistogram; 3], String) {
     let (data, id) = (target.data(), target.id());
-    let line = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
+    let line = BlockingConnection::open(target.broker.addr)
+        .expect("the broker accepts the connection or request");
     let mut line = line.spinning();
     let mut frame = frames::produce(BESIDE, &[0], &frames::batch(BESIDE_BYTES));
     let before = segments(&data).1;
     let now = [("min.cleanable.dirty.ratio", "0.0")];
-    target.control.alter(COMPACTED, &now).expect("the topic configuration is updated");
+    target
+        .control
+        .alter(COMPACTED, &now)
+        .expect("the topic configuration is updated");
     let read = || machine::disk_read_bytes(id);
-    let mut phases = [Times::default(), Times::default(), Times::default()];
+    let mut phases = [
+        LatencyHistogram::default(),
+        LatencyHistogram::default(),
+        LatencyHistogram::default(),
+    ];
     let (start, mut phase, mut looked) = (Instant::now(), 0, Instant::now());
     // The producer causes only writes, so nearly all of the broker's disk reads come from compaction.
     let (mut changed, mut began, mut last) = (start, start, (0, read()));
@@ -126,9 +131,9 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
     loop {
         let at = Instant::now();
         line.send(&mut frame).expect("the request is sent");
-        answers::produced(&line.receive().expect("the broker responds"));
+        responses::produced(&line.receive().expect("the broker responds"));
         phases[phase].record(ns(at.elapsed()));
-        if looked.elapsed() < LOOK {
+        if looked.elapsed() < POLL_INTERVAL {
             continue;
         }
         looked = Instant::now();
@@ -139,7 +144,10 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
                 (phase, began, changed, cpu) = (1, looked, looked, target.cpu_ns());
                 last = now;
             }
-            0 => assert!(start.elapsed() < BEGIN_MAX, "timed out waiting for compaction to start"),
+            0 => assert!(
+                start.elapsed() < BEGIN_MAX,
+                "timed out waiting for compaction to start"
+            ),
             1 => {
                 rss_kib = rss_kib.max(rss);
                 if now != last {
@@ -147,9 +155,12 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
                 } else if changed.elapsed() > QUIET {
                     (phase, changed, cpu) = (2, looked, target.cpu_ns().saturating_sub(cpu));
                 }
-                assert!(began.elapsed() < END_MAX, "timed out waiting for compaction to finish");
+                assert!(
+                    began.elapsed() < END_MAX,
+                    "timed out waiting for compaction to finish"
+                );
             }
-            _ if changed.elapsed() > plan.lasting(5) => break,
+            _ if changed.elapsed() > plan.duration(5) => break,
             _ => {}
         }
     }
@@ -159,8 +170,8 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
         "compacted {} MiB to {} MiB in {:.1} s ({:.0} MiB/s); broker CPU time until {} s after compaction, including produce requests: {:.1} s; peak RSS {} MiB",
         mib(before),
         mib(after.0),
-        took.max(LOOK).as_secs_f64(),
-        mib(before) as f64 / took.max(LOOK).as_secs_f64(),
+        took.max(POLL_INTERVAL).as_secs_f64(),
+        mib(before) as f64 / took.max(POLL_INTERVAL).as_secs_f64(),
         QUIET.as_secs(),
         cpu as f64 / 1e9,
         rss_kib >> 10,

@@ -4,12 +4,12 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use super::line::Line;
+use super::blocking_connection::BlockingConnection;
 use super::table::{Table, number};
 use super::target::Target;
-use super::{PartsPlan, answers, frames, ns};
+use super::{PartsPlan, frames, ns, responses};
+use crate::histogram::LatencyHistogram;
 use crate::machine;
-use crate::times::Times;
 
 const PARTITIONS: [i32; 4] = [1, 10, 100, 1000];
 const ROUNDS: usize = 1200;
@@ -37,13 +37,15 @@ pub fn measure(plan: &PartsPlan) {
         let mut frame = frames::produce(&topic, &indexes, &frames::batch(1024));
         let before = (flushes(), Instant::now());
         let times = plan.as_client(|| {
-            let line = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
+            let line = BlockingConnection::open(target.broker.addr)
+                .expect("the broker accepts the connection or request");
             let mut line = line.spinning();
-            let mut times = Times::default();
+            let mut times = LatencyHistogram::default();
             for _ in 0..rounds {
                 let began = Instant::now();
-                line.send(&mut frame).expect("the broker accepts the connection or request");
-                answers::produced(&line.receive().expect("the broker responds"));
+                line.send(&mut frame)
+                    .expect("the broker accepts the connection or request");
+                responses::produced(&line.receive().expect("the broker responds"));
                 times.record(ns(began.elapsed()));
             }
             times

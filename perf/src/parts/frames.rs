@@ -4,7 +4,7 @@ use tailwater_client::Frame;
 use tailwater_record::{BatchBuilder, NewRecord};
 
 use crate::clock::unix_ms;
-use crate::frames::{FETCH, Noise, PRODUCE};
+use crate::frames::{FETCH, PRODUCE, SplitMix64};
 
 /// Starts a request frame by writing its header.
 pub fn request(api_key: i16, version: i16) -> Frame {
@@ -13,7 +13,7 @@ pub fn request(api_key: i16, version: i16) -> Frame {
 
 /// Builds a batch of random records from `seed`. Each key is `key-` followed by a number below `keys`.
 pub fn keyed_batch(records: usize, value_bytes: usize, keys: u64, seed: u64) -> Vec<u8> {
-    let mut noise = Noise::new(seed);
+    let mut noise = SplitMix64::new(seed);
     let mut builder = BatchBuilder::new();
     for _ in 0..records {
         let key = format!("key-{:07}", noise.next() % keys);
@@ -31,7 +31,7 @@ pub fn keyed_batch(records: usize, value_bytes: usize, keys: u64, seed: u64) -> 
 pub fn batch(value_bytes: usize) -> Vec<u8> {
     let record = NewRecord {
         timestamp: unix_ms(),
-        value: Some(&Noise::new(0).bytes(value_bytes)),
+        value: Some(&SplitMix64::new(0).bytes(value_bytes)),
         ..NewRecord::default()
     };
     BatchBuilder::new().record(record).build().to_vec()

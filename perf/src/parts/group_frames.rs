@@ -3,8 +3,8 @@
 
 use tailwater_client::Frame;
 
-use super::answers::Answer;
 use super::frames::request;
+use super::responses::ResponseReader;
 
 const PROTOCOL: &str = "range";
 
@@ -14,7 +14,7 @@ pub fn find_coordinator(group: &str) -> Vec<u8> {
 
 /// Returns the error code of a FindCoordinator response.
 pub fn found(frame: &[u8]) -> i16 {
-    Answer::new(frame).skip(4).i16()
+    ResponseReader::new(frame).skip(4).i16()
 }
 
 /// Encodes a JoinGroup request for a consumer that subscribes to one topic.
@@ -43,14 +43,14 @@ pub struct Joined {
 }
 
 pub fn joined(frame: &[u8]) -> Joined {
-    let mut answer = Answer::new(frame).skip(4);
-    let (error, generation) = (answer.i16(), answer.i32());
-    let (_protocol, _leader, member) = (answer.text(), answer.text(), answer.text());
-    let members = (0..answer.count())
+    let mut response = ResponseReader::new(frame).skip(4);
+    let (error, generation) = (response.i16(), response.i32());
+    let (_protocol, _leader, member) = (response.text(), response.text(), response.text());
+    let members = (0..response.count())
         .map(|_| {
-            let id = answer.text();
-            answer.text();
-            answer.bytes();
+            let id = response.text();
+            response.text();
+            response.bytes();
             id
         })
         .collect();
@@ -87,13 +87,13 @@ pub fn sync(
 
 /// Returns the error code of a SyncGroup response and the number of assigned partitions.
 pub fn synced(frame: &[u8]) -> (i16, usize) {
-    let mut answer = Answer::new(frame).skip(4);
-    let error = answer.i16();
-    let assignment = answer.bytes();
+    let mut response = ResponseReader::new(frame).skip(4);
+    let error = response.i16();
+    let assignment = response.bytes();
     if error != 0 || assignment.is_empty() {
         return (error, 0);
     }
-    let mut given = Answer::bare(assignment).skip(2);
+    let mut given = ResponseReader::bare(assignment).skip(2);
     let partitions = (0..given.count())
         .map(|_| {
             given.text();
@@ -115,8 +115,8 @@ pub fn heartbeat(group: &str, generation: i32, member: &str) -> Vec<u8> {
 }
 
 /// Returns the error code of a Heartbeat or LeaveGroup response.
-pub fn beaten(frame: &[u8]) -> i16 {
-    Answer::new(frame).skip(4).i16()
+pub fn heartbeat_response(frame: &[u8]) -> i16 {
+    ResponseReader::new(frame).skip(4).i16()
 }
 
 pub fn leave(group: &str, member: &str) -> Vec<u8> {
@@ -170,33 +170,33 @@ pub fn consumer_heartbeat(
 }
 
 /// A parsed ConsumerGroupHeartbeat response.
-pub struct Beaten {
+pub struct ConsumerHeartbeatResult {
     pub error: i16,
     pub epoch: i32,
     /// The assigned partitions and their topic id, or `None` if unchanged.
     pub assigned: Option<(Owned, Option<[u8; 16]>)>,
 }
 
-pub fn consumer_beaten(frame: &[u8]) -> Beaten {
-    let mut answer = Answer::new(frame).skip(1 + 4);
-    let error = answer.i16();
-    let (_said, _member) = (answer.compact(), answer.compact());
-    let epoch = answer.i32();
-    let mut answer = answer.skip(4);
+pub fn consumer_heartbeat_response(frame: &[u8]) -> ConsumerHeartbeatResult {
+    let mut response = ResponseReader::new(frame).skip(1 + 4);
+    let error = response.i16();
+    let (_said, _member) = (response.compact(), response.compact());
+    let epoch = response.i32();
+    let mut response = response.skip(4);
     let mut assigned = None;
-    if error == 0 && answer.take(1)[0] == 1 {
+    if error == 0 && response.take(1)[0] == 1 {
         let (mut owned, mut topic) = (Vec::new(), None);
-        for _ in 1..answer.varint() {
-            topic = answer.take(16).try_into().ok();
-            for _ in 1..answer.varint() {
-                owned.push(answer.i32());
+        for _ in 1..response.varint() {
+            topic = response.take(16).try_into().ok();
+            for _ in 1..response.varint() {
+                owned.push(response.i32());
             }
-            answer.varint();
+            response.varint();
         }
         owned.sort_unstable();
         assigned = Some((owned, topic));
     }
-    Beaten {
+    ConsumerHeartbeatResult {
         error,
         epoch,
         assigned,
@@ -218,12 +218,12 @@ pub fn commit(group: &str, topic: &str, partitions: usize, offset: i64) -> Vec<u
 
 /// Returns the highest error code in an OffsetCommit response.
 pub fn committed(frame: &[u8]) -> i16 {
-    let mut answer = Answer::new(frame).skip(4);
+    let mut response = ResponseReader::new(frame).skip(4);
     let mut worst = 0;
-    for _ in 0..answer.count() {
-        answer.text();
-        for _ in 0..answer.count() {
-            let (_partition, error) = (answer.i32(), answer.i16());
+    for _ in 0..response.count() {
+        response.text();
+        for _ in 0..response.count() {
+            let (_partition, error) = (response.i32(), response.i16());
             worst = worst.max(error);
         }
     }
@@ -238,18 +238,18 @@ pub fn fetch(group: &str, topic: &str, partition: usize) -> Vec<u8> {
 
 /// Returns the error code and the single offset of an OffsetFetch response.
 pub fn fetched(frame: &[u8]) -> (i16, i64) {
-    let mut answer = Answer::new(frame).skip(4);
+    let mut response = ResponseReader::new(frame).skip(4);
     let mut found = (0, -1);
-    for _ in 0..answer.count() {
-        answer.text();
-        for _ in 0..answer.count() {
-            let (_partition, offset) = (answer.i32(), answer.i64());
-            answer.take(4);
-            answer.text();
-            found = (answer.i16(), offset);
+    for _ in 0..response.count() {
+        response.text();
+        for _ in 0..response.count() {
+            let (_partition, offset) = (response.i32(), response.i64());
+            response.take(4);
+            response.text();
+            found = (response.i16(), offset);
         }
     }
-    match answer.i16() {
+    match response.i16() {
         0 => found,
         error => (error, -1),
     }

@@ -4,12 +4,12 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::line::Line;
-use super::swarm::{Protocol, Swarm};
+use super::blocking_connection::BlockingConnection;
+use super::members::{Protocol, SimulatedMembers};
 use super::table::{Table, number};
 use super::target::Target;
 use super::{PartsPlan, group_frames};
-use crate::control::{Control, NewTopic};
+use crate::control::{ControlClient, NewTopic};
 use crate::machine;
 use crate::peers::Peer;
 
@@ -27,7 +27,7 @@ struct Side {
 }
 
 /// The named results of one broker. Both brokers have the same names in the same order.
-type Figures = Vec<(String, Option<f64>)>;
+type Results = Vec<(String, Option<f64>)>;
 
 /// Benchmarks Kafka, then Tailwater, and prints the comparison.
 pub fn measure(plan: &PartsPlan) {
@@ -54,7 +54,10 @@ pub fn measure(plan: &PartsPlan) {
         let (addr, pid) = (target.broker.addr, target.id());
         plan.as_client(|| all(plan, &Side { addr, pid }))
     };
-    println!("\nTailwater (one shard) and Kafka on core {}", plan.broker_cpu);
+    println!(
+        "\nTailwater (one shard) and Kafka on core {}",
+        plan.broker_cpu
+    );
     println!("members send one heartbeat per second, so they notice a rebalance within a second");
     let table = Table::new(&["", "Tailwater", "Kafka", "ratio"]);
     let cell = |value: Option<f64>| value.map_or("timed out".to_owned(), number);
@@ -65,14 +68,17 @@ pub fn measure(plan: &PartsPlan) {
     }
 }
 
-fn all(plan: &PartsPlan, side: &Side) -> Figures {
+fn all(plan: &PartsPlan, side: &Side) -> Results {
     await_coordinator(side.addr);
-    let mut figures = Figures::new();
-    for (name, protocol) in [("classic", Protocol::Classic), ("consumer", Protocol::Consumer)] {
-        many_groups(plan, side, name, protocol, &mut figures);
-        one_group(plan, side, name, protocol, &mut figures);
+    let mut results = Results::new();
+    for (name, protocol) in [
+        ("classic", Protocol::Classic),
+        ("consumer", Protocol::Consumer),
+    ] {
+        many_groups(plan, side, name, protocol, &mut results);
+        one_group(plan, side, name, protocol, &mut results);
     }
-    figures
+    results
 }
 
 /// Benchmarks `MEMBERS` groups with one member each.
@@ -81,29 +87,29 @@ fn many_groups(
     side: &Side,
     name: &str,
     protocol: Protocol,
-    figures: &mut Figures,
+    results: &mut Results,
 ) {
     let count = plan.count(MEMBERS);
     let topic = make_topic(side.addr, &format!("many-{name}"), 1);
     let before = resident(side);
-    let mut swarm = Swarm::new(side.addr, protocol, (topic, 1), INTERVAL);
+    let mut swarm = SimulatedMembers::new(side.addr, protocol, (topic, 1), INTERVAL);
     for index in 0..count {
         swarm.add(&format!("{name}-{index}"));
     }
     let began = Instant::now();
-    let formed = swarm.settle(began, count, false);
+    let formed = swarm.wait_until_stable(began, count, false);
     let label = format!("{name}: {count} groups of one");
-    figures.push((format!("{label}, formed, ms"), formed.map(ms)));
-    beats(plan, side, &mut swarm, &label, figures);
-    figures.push((format!("{label}, RSS growth, MiB"), mib_since(side, before)));
+    results.push((format!("{label}, formed, ms"), formed.map(ms)));
+    heartbeats(plan, side, &mut swarm, &label, results);
+    results.push((format!("{label}, RSS growth, MiB"), mib_since(side, before)));
 }
 
 /// Benchmarks one group with `MEMBERS` members and as many partitions.
-fn one_group(plan: &PartsPlan, side: &Side, name: &str, protocol: Protocol, figures: &mut Figures) {
+fn one_group(plan: &PartsPlan, side: &Side, name: &str, protocol: Protocol, results: &mut Results) {
     let count = plan.count(MEMBERS);
     let topic = make_topic(side.addr, &format!("one-{name}"), count);
     let before = resident(side);
-    let mut swarm = Swarm::new(side.addr, protocol, (topic, count), INTERVAL);
+    let mut swarm = SimulatedMembers::new(side.addr, protocol, (topic, count), INTERVAL);
     let label = format!("{name}: one group of {count}");
     let group = format!("{name}-one");
     for _ in 0..count {
@@ -111,27 +117,39 @@ fn one_group(plan: &PartsPlan, side: &Side, name: &str, protocol: Protocol, figu
     }
     let began = Instant::now();
     let mut rebalance = |what: &str, took: Option<Duration>| {
-        figures.push((format!("{label}, {what}, ms"), took.map(ms)));
+        results.push((format!("{label}, {what}, ms"), took.map(ms)));
     };
-    rebalance("formed", swarm.settle(began, count, true));
+    rebalance("formed", swarm.wait_until_stable(began, count, true));
     let (cpu, began) = (cpu(side), Instant::now());
     swarm.leave();
-    rebalance("rebalance after a leave", swarm.settle(began, count, true));
+    rebalance(
+        "rebalance after a leave",
+        swarm.wait_until_stable(began, count, true),
+    );
     swarm.add(&group);
     let began = Instant::now();
-    rebalance("rebalance after a join", swarm.settle(began, count, true));
+    rebalance(
+        "rebalance after a join",
+        swarm.wait_until_stable(began, count, true),
+    );
     let spent = self::cpu(side) - cpu;
     let name = format!("{label}, CPU of both rebalances, ms");
-    figures.push((name, Some(ms(spent))));
-    beats(plan, side, &mut swarm, &label, figures);
-    figures.push((format!("{label}, RSS growth, MiB"), mib_since(side, before)));
+    results.push((name, Some(ms(spent))));
+    heartbeats(plan, side, &mut swarm, &label, results);
+    results.push((format!("{label}, RSS growth, MiB"), mib_since(side, before)));
 }
 
 /// Measures heartbeat latency and CPU cost while all groups are stable.
-fn beats(plan: &PartsPlan, side: &Side, swarm: &mut Swarm, label: &str, figures: &mut Figures) {
-    swarm.beat(SETTLE);
+fn heartbeats(
+    plan: &PartsPlan,
+    side: &Side,
+    swarm: &mut SimulatedMembers,
+    label: &str,
+    results: &mut Results,
+) {
+    swarm.run_heartbeats(SETTLE);
     let before = cpu(side);
-    let times = swarm.beat(plan.lasting(6).max(INTERVAL * 2));
+    let times = swarm.run_heartbeats(plan.duration(6).max(INTERVAL * 2));
     let spent = cpu(side) - before;
     let each = spent.as_secs_f64() * 1e6 / times.len() as f64;
     for (name, value) in [
@@ -139,7 +157,7 @@ fn beats(plan: &PartsPlan, side: &Side, swarm: &mut Swarm, label: &str, figures:
         ("heartbeat p99, us", times.us(0.99)),
         ("CPU per heartbeat, us", each),
     ] {
-        figures.push((format!("{label}, {name}"), Some(value)));
+        results.push((format!("{label}, {name}"), Some(value)));
     }
 }
 
@@ -166,7 +184,7 @@ pub fn make_topic(addr: SocketAddr, name: &str, partitions: usize) -> String {
         partitions,
         configs: &[],
     };
-    let made = Control::open(addr).and_then(|mut control| control.create(&topic));
+    let made = ControlClient::open(addr).and_then(|mut control| control.create(&topic));
     made.expect("the topic is created");
     name
 }
@@ -174,13 +192,17 @@ pub fn make_topic(addr: SocketAddr, name: &str, partitions: usize) -> String {
 /// Waits until FindCoordinator succeeds. The first such request makes the broker create the offsets topic.
 pub fn await_coordinator(addr: SocketAddr) {
     let began = Instant::now();
-    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
+    let mut line =
+        BlockingConnection::open(addr).expect("the broker accepts the connection or request");
     loop {
         let frame = group_frames::find_coordinator("classic-0");
         if group_frames::found(&line.call(frame).expect("the broker responds")) == 0 {
             return;
         }
-        assert!(began.elapsed() < COORDINATOR_MAX, "timed out waiting for the group coordinator");
+        assert!(
+            began.elapsed() < COORDINATOR_MAX,
+            "timed out waiting for the group coordinator"
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
-use super::line::Line;
+use super::blocking_connection::BlockingConnection;
 use super::table::{Table, number};
 use super::target::Target;
-use super::{PartsPlan, answers, frames, options, start};
+use super::{PartsPlan, frames, options, responses, start};
 use crate::machine;
 
 const FETCHES: usize = 1000;
@@ -18,16 +18,19 @@ const TWO_SHARDS: [(&str, &str); 1] = [("--shards", "2")];
 
 /// Measures CPU use with no connections, with idle connections and with long-polling fetches.
 pub fn measure(plan: &PartsPlan) {
-    let lasting = plan.lasting(10);
+    let duration = plan.duration(10);
     let mut target = Target::start(plan, &TWO_SHARDS);
     target.topic("idle", PARTITIONS, &[]);
-    println!("\ntwo shards, park mode, over {} s each", lasting.as_secs());
+    println!(
+        "\ntwo shards, park mode, over {} s each",
+        duration.as_secs()
+    );
     let table = Table::new(&["", "% of a core", "context switches/s", "goal %"]);
     let row = |name: &str, goal: &str| {
         std::thread::sleep(SETTLE);
         let (cpu, switches) = (target.cpu_ns(), switches(target.id()));
-        std::thread::sleep(lasting);
-        let seconds = lasting.as_secs_f64();
+        std::thread::sleep(duration);
+        let seconds = duration.as_secs_f64();
         let percent = (target.cpu_ns() - cpu) as f64 / 1e9 / seconds * 100.0;
         let switches = (self::switches(target.id()) - switches) as f64 / seconds;
         table.row(&[
@@ -38,21 +41,32 @@ pub fn measure(plan: &PartsPlan) {
         ]);
     };
     row("no connections", "");
-    let open = |_| Line::open(target.broker.addr).expect("the broker accepts the connection or request");
-    let mut connections: Vec<Line> = (0..FETCHES).map(open).collect();
+    let open = |_| {
+        BlockingConnection::open(target.broker.addr)
+            .expect("the broker accepts the connection or request")
+    };
+    let mut connections: Vec<BlockingConnection> = (0..FETCHES).map(open).collect();
     row(&format!("{FETCHES} idle connections"), "");
     for (index, connection) in connections.iter_mut().enumerate() {
         let partition = i32::try_from(index).expect("index fits in i32") % PARTITIONS;
         let mut frame = frames::fetch("idle", partition, 120_000);
-        connection.send(&mut frame).expect("the broker accepts the connection or request");
+        connection
+            .send(&mut frame)
+            .expect("the broker accepts the connection or request");
     }
     row(&format!("{FETCHES} long-polling fetches"), "1");
     // Check that the fetches were really waiting: a new record must complete those on its partition.
-    let mut producer = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
+    let mut producer = BlockingConnection::open(target.broker.addr)
+        .expect("the broker accepts the connection or request");
     let frame = frames::produce("idle", &[0], &frames::batch(RECORD_BYTES));
-    answers::produced(&producer.call(frame).expect("the broker responds"));
-    let woken = connections[0].receive().expect("the waiting fetch completes");
-    assert!(woken.len() > RECORD_BYTES, "the fetch response must contain the record");
+    responses::produced(&producer.call(frame).expect("the broker responds"));
+    let woken = connections[0]
+        .receive()
+        .expect("the waiting fetch completes");
+    assert!(
+        woken.len() > RECORD_BYTES,
+        "the fetch response must contain the record"
+    );
 }
 
 /// Returns the voluntary and involuntary context switches of all threads of a process.

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use tailwater_kit::Broker;
 
-use super::line::Line;
+use super::blocking_connection::BlockingConnection;
 use super::table::{Table, number};
 use super::{PartsPlan, group_frames, groups, ns, options};
+use crate::histogram::LatencyHistogram;
 use crate::machine;
-use crate::times::Times;
 
 const GROUPS: usize = 1000;
 /// Every group commits an offset for each of these partitions.
@@ -59,8 +59,9 @@ pub fn measure(plan: &PartsPlan) {
         let asked: Vec<&String> = asked.into_values().collect();
         let mut running = broker;
         for clean in [true, false] {
-            let (mut listens, mut served) = (Times::default(), Times::default());
-            let mut cpu = Times::default();
+            let (mut listens, mut served) =
+                (LatencyHistogram::default(), LatencyHistogram::default());
+            let mut cpu = LatencyHistogram::default();
             for _ in 0..STARTS {
                 end(running, clean);
                 let began = Instant::now();
@@ -95,8 +96,10 @@ fn end(broker: Broker, clean: bool) {
 
 /// Commits all offsets of every group, `ROUNDS` times.
 fn commit(addr: SocketAddr, names: &[String]) {
-    let mut lines: Vec<Line> = (0..CONNECTIONS)
-        .map(|_| Line::open(addr).expect("the broker accepts the connection or request"))
+    let mut lines: Vec<BlockingConnection> = (0..CONNECTIONS)
+        .map(|_| {
+            BlockingConnection::open(addr).expect("the broker accepts the connection or request")
+        })
         .collect();
     let topic = groups::make_topic(addr, "loads", PARTITIONS);
     groups::await_coordinator(addr);
@@ -106,11 +109,16 @@ fn commit(addr: SocketAddr, names: &[String]) {
         for some in names.chunks(CONNECTIONS) {
             for (name, line) in some.iter().zip(&mut lines) {
                 let mut frame = group_frames::commit(name, &topic, PARTITIONS, round);
-                line.send(&mut frame).expect("the broker accepts the connection or request");
+                line.send(&mut frame)
+                    .expect("the broker accepts the connection or request");
             }
             for line in lines.iter_mut().take(some.len()) {
-                let answer = line.receive().expect("the broker responds");
-                assert_eq!(group_frames::committed(&answer), 0, "offset commit failed");
+                let response = line.receive().expect("the broker responds");
+                assert_eq!(
+                    group_frames::committed(&response),
+                    0,
+                    "offset commit failed"
+                );
             }
         }
     }
@@ -119,15 +127,19 @@ fn commit(addr: SocketAddr, names: &[String]) {
 /// Waits until OffsetFetch succeeds for each of these groups.
 fn await_all(addr: SocketAddr, names: &[&String]) {
     let began = Instant::now();
-    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
+    let mut line =
+        BlockingConnection::open(addr).expect("the broker accepts the connection or request");
     for name in names {
         loop {
             let frame = group_frames::fetch(name, TOPIC, 0);
-            let answer = line.call(frame).expect("the broker responds");
-            if group_frames::fetched(&answer).0 == 0 {
+            let response = line.call(frame).expect("the broker responds");
+            if group_frames::fetched(&response).0 == 0 {
                 break;
             }
-            assert!(began.elapsed() < LOAD_MAX, "timed out waiting for group {name} to load");
+            assert!(
+                began.elapsed() < LOAD_MAX,
+                "timed out waiting for group {name} to load"
+            );
             std::thread::sleep(Duration::from_micros(500));
         }
     }
@@ -135,12 +147,13 @@ fn await_all(addr: SocketAddr, names: &[&String]) {
 
 /// Asserts that the broker returns the last committed offsets.
 fn check(addr: SocketAddr, names: &[String]) {
-    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
+    let mut line =
+        BlockingConnection::open(addr).expect("the broker accepts the connection or request");
     for name in names {
         for partition in [0, PARTITIONS - 1] {
             let frame = group_frames::fetch(name, TOPIC, partition);
-            let answer = line.call(frame).expect("the broker responds");
-            assert_eq!(group_frames::fetched(&answer), (0, ROUNDS), "{name}");
+            let response = line.call(frame).expect("the broker responds");
+            assert_eq!(group_frames::fetched(&response), (0, ROUNDS), "{name}");
         }
     }
 }

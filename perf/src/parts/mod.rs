@@ -7,17 +7,17 @@
     reason = "standalone benchmarks that no other code calls"
 )]
 
-mod answers;
+mod blocking_connection;
 mod compaction;
 mod flushes;
 mod frames;
 mod group_frames;
 mod groups;
 mod idle;
-mod line;
 mod loads;
+mod members;
+mod responses;
 mod start;
-mod swarm;
 mod table;
 mod target;
 mod transaction_frames;
@@ -62,7 +62,10 @@ pub fn run(plan: &PartsPlan) -> anyhow::Result<()> {
     let known = |name: &String| PARTS.iter().any(|(known, _)| known == name);
     if let Some(name) = plan.names.iter().find(|name| !known(name)) {
         let names: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
-        anyhow::bail!("unknown benchmark {name}; expected one of: {}", names.join(", "));
+        anyhow::bail!(
+            "unknown benchmark {name}; expected one of: {}",
+            names.join(", ")
+        );
     }
     let binary = tailwater_kit::binary();
     ensure!(
@@ -95,7 +98,7 @@ impl PartsPlan {
         }
     }
 
-    fn lasting(&self, seconds: u64) -> Duration {
+    fn duration(&self, seconds: u64) -> Duration {
         Duration::from_secs(seconds) / if self.quick { 10 } else { 1 }
     }
 

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::line::Line;
+use super::blocking_connection::BlockingConnection;
 use super::table::{Table, number};
 use super::target::Target;
-use super::{PartsPlan, answers, frames, ns, options};
-use crate::control::Control;
-use crate::times::Times;
+use super::{PartsPlan, frames, ns, options, responses};
+use crate::control::ControlClient;
+use crate::histogram::LatencyHistogram;
 
 const STARTS: usize = 21;
 const RESTARTS: usize = 5;
@@ -27,7 +27,7 @@ const TWO_SHARDS: [(&str, &str); 1] = [("--shards", "2")];
 /// A started broker process, with the times to its first response and to its first topic metadata.
 struct Started {
     child: Child,
-    answered: Duration,
+    responded: Duration,
     described: Duration,
 }
 
@@ -38,22 +38,28 @@ fn start(dir: &Path, addr: SocketAddr, topic: Option<&str>) -> Started {
     let began = Instant::now();
     let mut child = command.spawn().expect("the binary starts");
     loop {
-        let asked = Control::open(addr).and_then(|mut control| {
-            let answered = began.elapsed();
+        let asked = ControlClient::open(addr).and_then(|mut control| {
+            let responded = began.elapsed();
             if let Some(topic) = topic {
                 control.leaders(topic)?;
             }
-            Ok((answered, began.elapsed()))
+            Ok((responded, began.elapsed()))
         });
-        if let Ok((answered, described)) = asked {
+        if let Ok((responded, described)) = asked {
             return Started {
                 child,
-                answered,
+                responded,
                 described,
             };
         }
-        assert!(began.elapsed() < START_MAX, "timed out waiting for the broker");
-        assert!(matches!(child.try_wait(), Ok(None)), "the broker exited during startup");
+        assert!(
+            began.elapsed() < START_MAX,
+            "timed out waiting for the broker"
+        );
+        assert!(
+            matches!(child.try_wait(), Ok(None)),
+            "the broker exited during startup"
+        );
         std::thread::sleep(Duration::from_micros(200));
     }
 }
@@ -73,18 +79,22 @@ fn free_addr() -> SocketAddr {
 
 /// Measures startup on an empty directory, and on an initialized directory with no data.
 pub fn measure(plan: &PartsPlan) {
-    let (addr, mut empty, mut again) = (free_addr(), Times::default(), Times::default());
-    let mut stops = Times::default();
+    let (addr, mut empty, mut again) = (
+        free_addr(),
+        LatencyHistogram::default(),
+        LatencyHistogram::default(),
+    );
+    let mut stops = LatencyHistogram::default();
     for _ in 0..plan.count(STARTS) {
         let scratch = plan.scratch();
         let dir = scratch.path().join("data");
         let started = start(&dir, addr, None);
-        empty.record(ns(started.answered));
+        empty.record(ns(started.responded));
         // Let startup finish first: a broker that is signalled during startup exits immediately.
         std::thread::sleep(STARTED);
         stops.record(ns(end(started.child, Signal::TERM)));
         let started = start(&dir, addr, None);
-        again.record(ns(started.answered));
+        again.record(ns(started.responded));
         end(started.child, Signal::KILL);
     }
     println!(
@@ -92,7 +102,7 @@ pub fn measure(plan: &PartsPlan) {
         empty.len()
     );
     let table = Table::new(&["", "median ms", "max ms", "goal ms"]);
-    let row = |name: &str, times: &Times, goal: &str| {
+    let row = |name: &str, times: &LatencyHistogram, goal: &str| {
         table.row(&[
             name.into(),
             number(times.us(0.5) / 1e3),
@@ -131,18 +141,19 @@ pub fn restart(plan: &PartsPlan) {
         "goal ms",
     ]);
     for (how, signal) in [("SIGTERM", Signal::TERM), ("kill -9", Signal::KILL)] {
-        let (mut answered, mut described) = (Times::default(), Times::default());
+        let (mut responded, mut described) =
+            (LatencyHistogram::default(), LatencyHistogram::default());
         end(start(&dir, addr, Some(name)).child, signal);
         for _ in 0..RESTARTS {
             let started = start(&dir, addr, Some(name));
-            answered.record(ns(started.answered));
+            responded.record(ns(started.responded));
             described.record(ns(started.described));
             produce_one(addr, name);
             end(started.child, signal);
         }
         table.row(&[
             how.into(),
-            number(answered.us(0.5) / 1e3),
+            number(responded.us(0.5) / 1e3),
             number(described.us(0.5) / 1e3),
             number(described.max_us() / 1e3),
             "1,000".into(),
@@ -152,12 +163,13 @@ pub fn restart(plan: &PartsPlan) {
 
 /// Produces one record to every partition, with one request per topic.
 pub fn fill(addr: SocketAddr, topics: &[(String, i32)]) {
-    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
+    let mut line =
+        BlockingConnection::open(addr).expect("the broker accepts the connection or request");
     let batch = frames::batch(100);
     for (name, partitions) in topics {
         let indexes: Vec<i32> = (0..*partitions).collect();
-        let answer = line.call(frames::produce(name, &indexes, &batch));
-        answers::produced(&answer.expect("the broker responds"));
+        let response = line.call(frames::produce(name, &indexes, &batch));
+        responses::produced(&response.expect("the broker responds"));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Prints result tables as Markdown, ready to paste into documentation.
 
-use crate::times::Times;
+use crate::histogram::LatencyHistogram;
 
 pub struct Table {
     columns: usize,
@@ -16,13 +16,17 @@ impl Table {
     }
 
     pub fn row(&self, cells: &[String]) {
-        assert_eq!(cells.len(), self.columns, "a row must have one cell per column");
+        assert_eq!(
+            cells.len(),
+            self.columns,
+            "a row must have one cell per column"
+        );
         println!("| {} |", cells.join(" | "));
     }
 }
 
 /// Formats p50, p99 and p99.9 in microseconds, such as `50.1 / 99.9 / 150`.
-pub fn percentiles(times: &Times) -> String {
+pub fn percentiles(times: &LatencyHistogram) -> String {
     let cell = |part| number(times.us(part));
     format!("{} / {} / {}", cell(0.5), cell(0.99), cell(0.999))
 }

@@ -7,12 +7,12 @@ use tailwater_kit::Broker;
 use tempfile::TempDir;
 
 use super::{PartsPlan, options};
-use crate::control::{Control, NewTopic};
+use crate::control::{ControlClient, NewTopic};
 use crate::machine;
 
 pub struct Target {
     pub broker: Broker,
-    pub control: Control,
+    pub control: ControlClient,
     /// Declared last, so that the directory is removed after the broker is killed.
     pub scratch: TempDir,
 }
@@ -22,7 +22,7 @@ impl Target {
         let scratch = plan.scratch();
         let broker = options(&scratch.path().join("data"), flags).start();
         Self {
-            control: Control::open(broker.addr).expect("the broker responds"),
+            control: ControlClient::open(broker.addr).expect("the broker responds"),
             broker,
             scratch,
         }

@@ -1,8 +1,8 @@
 //! Encoders and parsers for a transactional producer and a `read_committed` consumer: FindCoordinator v1,
 //! InitProducerId v4, Produce v12, EndTxn v5 and Fetch v11.
 
-use super::answers::Answer;
 use super::frames::request;
+use super::responses::ResponseReader;
 
 const TIMEOUT_MS: i32 = 60_000;
 const WAIT_MS: i32 = 10_000;
@@ -15,7 +15,7 @@ pub fn find_coordinator(id: &str) -> Vec<u8> {
 
 /// Returns the error code of a FindCoordinator response.
 pub fn found(frame: &[u8]) -> i16 {
-    Answer::new(frame).skip(4).i16()
+    ResponseReader::new(frame).skip(4).i16()
 }
 
 pub fn init(id: &str) -> Vec<u8> {
@@ -25,8 +25,8 @@ pub fn init(id: &str) -> Vec<u8> {
 
 /// Returns the error code, producer id and epoch of an InitProducerId response.
 pub fn initialised(frame: &[u8]) -> (i16, (i64, i16)) {
-    let mut answer = Answer::new(frame).skip(1 + 4);
-    (answer.i16(), (answer.i64(), answer.i16()))
+    let mut response = ResponseReader::new(frame).skip(1 + 4);
+    (response.i16(), (response.i64(), response.i16()))
 }
 
 /// Encodes a transactional Produce request with one batch.
@@ -39,11 +39,11 @@ pub fn produce(id: &str, topic: &str, partition: i32, batch: &[u8]) -> Vec<u8> {
 
 /// Returns the error code of the only partition in a Produce response.
 pub fn produced(frame: &[u8]) -> i16 {
-    let mut answer = Answer::new(frame).skip(1);
-    answer.varint();
-    answer.compact();
-    answer.varint();
-    answer.skip(4).i16()
+    let mut response = ResponseReader::new(frame).skip(1);
+    response.varint();
+    response.compact();
+    response.varint();
+    response.skip(4).i16()
 }
 
 /// Encodes an EndTxn request that commits.
@@ -74,11 +74,11 @@ pub struct Fetched {
 }
 
 pub fn fetched(frame: &[u8]) -> Fetched {
-    let mut answer = Answer::new(frame).skip(4 + 2 + 4 + 4);
-    answer.text();
-    let mut answer = answer.skip(4 + 4 + 2 + 8 + 8 + 8);
-    let aborted = answer.count();
-    let records = answer.skip(16 * aborted + 4).bytes();
+    let mut response = ResponseReader::new(frame).skip(4 + 2 + 4 + 4);
+    response.text();
+    let mut response = response.skip(4 + 4 + 2 + 8 + 8 + 8);
+    let aborted = response.count();
+    let records = response.skip(16 * aborted + 4).bytes();
     let headers = tailwater_record::batches(records).map_while(Result::ok);
     let headers: Vec<_> = headers.map(|batch| batch.header).collect();
     Fetched {

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use tailwater_record::{BatchBuilder, NewRecord};
 
+use super::blocking_connection::BlockingConnection;
 use super::groups::{await_coordinator, make_topic};
-use super::line::Line;
 use super::table::{Table, number, percentiles};
 use super::target::Target;
 use super::transaction_frames as frames;
 use super::{PartsPlan, ns};
 use crate::clock::{now_ns, unix_ms};
-use crate::frames::Noise;
+use crate::frames::SplitMix64;
+use crate::histogram::LatencyHistogram;
 use crate::peers::Peer;
-use crate::times::Times;
 
 const PRODUCERS: [usize; 2] = [1, 50];
 const RECORDS: [usize; 3] = [1, 10, 100];
@@ -32,9 +32,9 @@ const TOPIC: &str = "parts-transactions";
 /// The partition that the consumer reads.
 const READ: i32 = 0;
 /// COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS.
-const AGAIN: [i16; 4] = [14, 15, 16, 51];
+const RETRIABLE_ERRORS: [i16; 4] = [14, 15, 16, 51];
 const READY_MAX: Duration = Duration::from_secs(60);
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A broker and its name in the result tables.
 struct Side {
@@ -46,7 +46,7 @@ struct Side {
 struct Measured {
     count: u64,
     seconds: f64,
-    ends: Times,
+    ends: LatencyHistogram,
 }
 
 /// Benchmarks all brokers in interleaved rounds.
@@ -69,7 +69,7 @@ pub fn measure(plan: &PartsPlan) {
             await_coordinator(side.addr);
             make_topic(side.addr, "transactions", PARTITIONS);
             // The first transactions create the transaction state topic and warm up the JVM.
-            rate(side, 1, 1, plan.lasting(5));
+            rate(side, 1, 1, plan.duration(5));
         }
         rates(plan, &sides);
         readers(plan, &sides);
@@ -84,14 +84,18 @@ fn rates(plan: &PartsPlan, sides: &[Side]) {
     let names = sides.iter().map(|side| side.name);
     let mut columns = vec!["producers", "records"];
     columns.extend(names.clone());
-    columns.extend(["vs Kafka with fsync", "vs Kafka", "commit, us: p50 / p99 / p99.9"]);
+    columns.extend([
+        "vs Kafka with fsync",
+        "vs Kafka",
+        "commit, us: p50 / p99 / p99.9",
+    ]);
     let table = Table::new(&columns);
     for producers in PRODUCERS {
         for records in RECORDS {
             let mut all: Vec<Measured> = sides.iter().map(|_| Measured::default()).collect();
             for _ in 0..ROUNDS {
                 for (side, sum) in sides.iter().zip(&mut all) {
-                    let round = rate(side, producers, records, plan.lasting(ROUND_S));
+                    let round = rate(side, producers, records, plan.duration(ROUND_S));
                     sum.count += round.count;
                     sum.seconds += round.seconds;
                     sum.ends.merge(&round.ends);
@@ -111,7 +115,7 @@ fn rates(plan: &PartsPlan, sides: &[Side]) {
 }
 
 /// Runs `producers` concurrent producers, each committing transactions back to back.
-fn rate(side: &Side, producers: usize, records: usize, lasting: Duration) -> Measured {
+fn rate(side: &Side, producers: usize, records: usize, duration: Duration) -> Measured {
     let began = Instant::now();
     let mut sum = Measured::default();
     std::thread::scope(|scope| {
@@ -119,9 +123,10 @@ fn rate(side: &Side, producers: usize, records: usize, lasting: Duration) -> Mea
             scope.spawn(move || {
                 let name = format!("perf-{index}");
                 let mut producer = Producer::begin(side.addr, &name, index as u64);
-                let partition = i32::try_from(index % PARTITIONS).expect("the count fits the integer type");
-                let mut ends = Times::default();
-                while began.elapsed() < lasting {
+                let partition =
+                    i32::try_from(index % PARTITIONS).expect("the count fits the integer type");
+                let mut ends = LatencyHistogram::default();
+                while began.elapsed() < duration {
                     producer.produce(partition, records);
                     let asked = Instant::now();
                     producer.commit();
@@ -147,10 +152,11 @@ fn readers(plan: &PartsPlan, sides: &[Side]) {
         "",
         "from send to a read_committed reader, us: p50 / p99 / p99.9",
     ]);
-    let mut all: Vec<Times> = sides.iter().map(|_| Times::default()).collect();
+    let mut all: Vec<LatencyHistogram> =
+        sides.iter().map(|_| LatencyHistogram::default()).collect();
     for _ in 0..ROUNDS {
         for (side, times) in sides.iter().zip(&mut all) {
-            times.merge(&read(side, plan.lasting(ROUND_S)));
+            times.merge(&read(side, plan.duration(ROUND_S)));
         }
     }
     for (side, times) in sides.iter().zip(&all) {
@@ -158,11 +164,12 @@ fn readers(plan: &PartsPlan, sides: &[Side]) {
     }
 }
 
-fn read(side: &Side, lasting: Duration) -> Times {
+fn read(side: &Side, duration: Duration) -> LatencyHistogram {
     let mut producer = Producer::begin(side.addr, "perf-read", 0);
-    let mut reader = Line::open(side.addr).expect("the broker accepts the connection or request");
-    let (began, mut times, mut offset) = (Instant::now(), Times::default(), 0);
-    while began.elapsed() < lasting {
+    let mut reader =
+        BlockingConnection::open(side.addr).expect("the broker accepts the connection or request");
+    let (began, mut times, mut offset) = (Instant::now(), LatencyHistogram::default(), 0);
+    while began.elapsed() < duration {
         let sent = now_ns();
         // Send the fetch first, so that it is already waiting when the record arrives.
         reader
@@ -171,8 +178,8 @@ fn read(side: &Side, lasting: Duration) -> Times {
         producer.produce(READ, 1);
         producer.commit();
         loop {
-            let answer = reader.receive().expect("the broker responds");
-            let fetched = frames::fetched(&answer);
+            let response = reader.receive().expect("the broker responds");
+            let fetched = frames::fetched(&response);
             offset = fetched.next.unwrap_or(offset);
             if fetched.has_records {
                 break;
@@ -189,22 +196,23 @@ fn read(side: &Side, lasting: Duration) -> Times {
 
 /// A transactional producer.
 struct Producer {
-    line: Line,
+    line: BlockingConnection,
     id: String,
     given: (i64, i16),
-    noise: Noise,
+    noise: SplitMix64,
 }
 
 impl Producer {
     fn begin(addr: SocketAddr, id: &str, seed: u64) -> Self {
         let mut producer = Self {
-            line: Line::open(addr).expect("the broker accepts the connection or request"),
+            line: BlockingConnection::open(addr)
+                .expect("the broker accepts the connection or request"),
             id: id.to_owned(),
             given: (-1, -1),
-            noise: Noise::new(seed),
+            noise: SplitMix64::new(seed),
         };
         let find = frames::find_coordinator(id);
-        producer.until_ready(find, |answer| (frames::found(answer), ()));
+        producer.until_ready(find, |response| (frames::found(response), ()));
         producer.given = producer.until_ready(frames::init(id), frames::initialised);
         producer
     }
@@ -213,13 +221,16 @@ impl Producer {
     fn until_ready<T>(&mut self, frame: Vec<u8>, read: impl Fn(&[u8]) -> (i16, T)) -> T {
         let began = Instant::now();
         loop {
-            let answer = self.line.call(frame.clone()).expect("the broker responds");
-            match read(&answer) {
+            let response = self.line.call(frame.clone()).expect("the broker responds");
+            match read(&response) {
                 (0, value) => return value,
-                (error, _) if AGAIN.contains(&error) && began.elapsed() < READY_MAX => {
-                    std::thread::sleep(AGAIN_AFTER);
+                (error, _) if RETRIABLE_ERRORS.contains(&error) && began.elapsed() < READY_MAX => {
+                    std::thread::sleep(RETRY_BACKOFF);
                 }
-                (error, _) => panic!("request for transactional id {} failed with error code {error}", self.id),
+                (error, _) => panic!(
+                    "request for transactional id {} failed with error code {error}",
+                    self.id
+                ),
             }
         }
     }
@@ -237,7 +248,7 @@ impl Producer {
         }
         let batch = batch.producer(id, epoch, 0).transactional(true).build();
         let frame = frames::produce(&self.id, TOPIC, partition, &batch);
-        self.until_ready(frame, |answer| (frames::produced(answer), ()));
+        self.until_ready(frame, |response| (frames::produced(response), ()));
     }
 
     fn commit(&mut self) {

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use super::{WARM_UP, beside_spinning};
+use super::{WARM_UP, with_spinning_client};
 use crate::clock;
+use crate::histogram::LatencyHistogram;
 use crate::machine;
 use crate::schedule::Schedule;
-use crate::times::Times;
 
 const BLOCK: usize = 4096;
 const FILE_BYTES: u64 = 64 << 20;
@@ -45,24 +45,24 @@ impl RawDisk {
         &self.path
     }
 
-    /// Measures 4 KiB writes on core `cpu` for `lasting_ns`. `client_cpu` busy-polls meanwhile if it is a different
+    /// Measures 4 KiB writes on core `cpu` for `duration_ns`. `client_cpu` busy-polls meanwhile if it is a different
     /// core.
     pub(crate) fn run(
         &self,
         cpu: usize,
         client_cpu: usize,
-        lasting_ns: u64,
-    ) -> anyhow::Result<Times> {
-        let writes = || self.write_blocks(lasting_ns);
-        beside_spinning(cpu, client_cpu, || machine::on_cpu(cpu, writes))
+        duration_ns: u64,
+    ) -> anyhow::Result<LatencyHistogram> {
+        let writes = || self.write_blocks(duration_ns);
+        with_spinning_client(cpu, client_cpu, || machine::on_cpu(cpu, writes))
     }
 
-    fn write_blocks(&self, lasting_ns: u64) -> anyhow::Result<Times> {
+    fn write_blocks(&self, duration_ns: u64) -> anyhow::Result<LatencyHistogram> {
         let file = direct(&self.path, true)?;
         let buffer = vec![7; 2 * BLOCK];
         let buffer = aligned(&buffer, BLOCK);
-        let (mut times, mut index) = (Times::default(), 0_usize);
-        let end_ns = clock::now_ns() + lasting_ns;
+        let (mut times, mut index) = (LatencyHistogram::default(), 0_usize);
+        let end_ns = clock::now_ns() + duration_ns;
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let position = (index * BLOCK) as u64 % FILE_BYTES;
             let began_ns = clock::now_ns();
@@ -86,13 +86,13 @@ impl RawDisk {
         rate: u64,
         cpu: usize,
         client_cpu: usize,
-        lasting_ns: u64,
-    ) -> anyhow::Result<Times> {
-        let writes = || self.write_what_is_due(rate, lasting_ns);
-        beside_spinning(cpu, client_cpu, || machine::on_cpu(cpu, writes))
+        duration_ns: u64,
+    ) -> anyhow::Result<LatencyHistogram> {
+        let writes = || self.write_what_is_due(rate, duration_ns);
+        with_spinning_client(cpu, client_cpu, || machine::on_cpu(cpu, writes))
     }
 
-    fn write_what_is_due(&self, rate: u64, lasting_ns: u64) -> anyhow::Result<Times> {
+    fn write_what_is_due(&self, rate: u64, duration_ns: u64) -> anyhow::Result<LatencyHistogram> {
         let file = direct(&self.path, true)?;
         let buffer = vec![7; WRITE_MAX + BLOCK];
         let schedule = Schedule {
@@ -101,8 +101,8 @@ impl RawDisk {
             first: 0,
             step: 1,
         };
-        let end_ns = schedule.due_ns(WARM_UP as u64) + lasting_ns;
-        let (mut times, mut next, mut position) = (Times::default(), 0_u64, 0_u64);
+        let end_ns = schedule.due_ns(WARM_UP as u64) + duration_ns;
+        let (mut times, mut next, mut position) = (LatencyHistogram::default(), 0_u64, 0_u64);
         while schedule.due_ns(next) < end_ns {
             let mut due = 0;
             while due * RECORD < WRITE_MAX && schedule.due_ns(next + due as u64) <= clock::now_ns()
@@ -133,14 +133,14 @@ impl RawDisk {
     }
 
     /// Reads the file repeatedly with 1 MiB O_DIRECT reads and returns bytes per second.
-    pub(crate) fn reads(&self, cpu: usize, lasting_ns: u64) -> anyhow::Result<f64> {
+    pub(crate) fn reads(&self, cpu: usize, duration_ns: u64) -> anyhow::Result<f64> {
         const STEP: usize = 1 << 20;
         machine::on_cpu(cpu, || {
             let file = direct(&self.path, true)?;
             let mut buffer = vec![0; STEP + BLOCK];
             let skip = buffer.as_ptr().align_offset(BLOCK);
             let (mut total, began_ns) = (0_u64, clock::now_ns());
-            while total == 0 || clock::now_ns() < began_ns + lasting_ns {
+            while total == 0 || clock::now_ns() < began_ns + duration_ns {
                 let into = &mut buffer[skip..skip + STEP];
                 file.read_exact_at(into, total % FILE_BYTES)?;
                 total += STEP as u64;
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_disk_by_itself_is_measured_on_a_zero_filled_file_that_does_not_stay() {
+    fn raw_disk_benchmark_uses_preallocated_file_and_removes_it() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let disk = RawDisk::new(dir.path()).unwrap();
         let cpu = machine::usable_cpus().unwrap()[0];

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::ensure;
 
 use crate::clock;
+use crate::histogram::LatencyHistogram;
 use crate::machine;
-use crate::poller::Wait;
-use crate::times::Times;
+use crate::poller::WaitMode;
 
 pub(crate) use disk::RawDisk;
 
@@ -20,11 +20,11 @@ const WARM_UP: usize = 200;
 
 /// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. A sleeping core would
 /// handle interrupts later.
-pub(crate) fn beside_spinning(
+pub(crate) fn with_spinning_client(
     cpu: usize,
     client_cpu: usize,
-    measure: impl FnOnce() -> anyhow::Result<Times>,
-) -> anyhow::Result<Times> {
+    measure: impl FnOnce() -> anyhow::Result<LatencyHistogram>,
+) -> anyhow::Result<LatencyHistogram> {
     if cpu == client_cpu {
         return measure();
     }
@@ -45,19 +45,19 @@ pub(crate) fn beside_spinning(
 
 /// The message sizes and wait mode of a loopback round trip.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Trip {
+pub(crate) struct RoundTripSpec {
     pub(crate) request_bytes: usize,
-    pub(crate) answer_bytes: usize,
+    pub(crate) response_bytes: usize,
     /// Applies to both client and server.
-    pub(crate) wait: Wait,
+    pub(crate) wait: WaitMode,
 }
 
-impl Trip {
+impl RoundTripSpec {
     /// Returns the sizes of a 1 KiB produce request and its response.
-    pub(crate) fn of_a_produce(wait: Wait) -> Self {
+    pub(crate) fn of_a_produce(wait: WaitMode) -> Self {
         Self {
             request_bytes: 1170,
-            answer_bytes: 70,
+            response_bytes: 70,
             wait,
         }
     }
@@ -65,32 +65,35 @@ impl Trip {
 
 /// Measures TCP round trips between two threads on two cores.
 pub(crate) fn round_trips(
-    trip: Trip,
+    trip: RoundTripSpec,
     server_cpu: usize,
     client_cpu: usize,
-    lasting_ns: u64,
-) -> anyhow::Result<Times> {
+    duration_ns: u64,
+) -> anyhow::Result<LatencyHistogram> {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let addr = listener.local_addr()?;
     let server = move || -> anyhow::Result<()> {
         machine::pin(server_cpu)?;
         let mut stream = prepared(listener.accept()?.0, trip.wait)?;
-        let (mut request, answer) = (vec![0; trip.request_bytes], vec![7; trip.answer_bytes]);
+        let (mut request, response) = (vec![0; trip.request_bytes], vec![7; trip.response_bytes]);
         while receive(&mut stream, &mut request)? {
-            send(&mut stream, &answer)?;
+            send(&mut stream, &response)?;
         }
         Ok(())
     };
     let server = std::thread::spawn(server);
     let times = machine::on_cpu(client_cpu, || {
         let mut stream = prepared(TcpStream::connect(addr)?, trip.wait)?;
-        let (request, mut answer) = (vec![7; trip.request_bytes], vec![0; trip.answer_bytes]);
-        let (mut times, mut index) = (Times::default(), 0_usize);
-        let end_ns = clock::now_ns() + lasting_ns;
+        let (request, mut response) = (vec![7; trip.request_bytes], vec![0; trip.response_bytes]);
+        let (mut times, mut index) = (LatencyHistogram::default(), 0_usize);
+        let end_ns = clock::now_ns() + duration_ns;
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let began_ns = clock::now_ns();
             send(&mut stream, &request)?;
-            ensure!(receive(&mut stream, &mut answer)?, "the peer closed the connection");
+            ensure!(
+                receive(&mut stream, &mut response)?,
+                "the peer closed the connection"
+            );
             if index >= WARM_UP {
                 times.record(clock::now_ns() - began_ns);
             }
@@ -107,13 +110,17 @@ pub(crate) fn round_trips(
 }
 
 /// Measures one-way TCP throughput in bytes per second between two busy-polling threads, with 1 MiB per call.
-pub(crate) fn stream(server_cpu: usize, client_cpu: usize, lasting_ns: u64) -> anyhow::Result<f64> {
+pub(crate) fn stream(
+    server_cpu: usize,
+    client_cpu: usize,
+    duration_ns: u64,
+) -> anyhow::Result<f64> {
     const STEP: usize = 1 << 20;
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let addr = listener.local_addr()?;
     let server = move || -> anyhow::Result<()> {
         machine::pin(server_cpu)?;
-        let mut stream = prepared(listener.accept()?.0, Wait::Spin)?;
+        let mut stream = prepared(listener.accept()?.0, WaitMode::Spin)?;
         let bytes = vec![7; STEP];
         loop {
             // The write fails once the reader finishes and closes the connection.
@@ -124,14 +131,20 @@ pub(crate) fn stream(server_cpu: usize, client_cpu: usize, lasting_ns: u64) -> a
     };
     let server = std::thread::spawn(server);
     let rate = machine::on_cpu(client_cpu, || {
-        let mut stream = prepared(TcpStream::connect(addr)?, Wait::Spin)?;
+        let mut stream = prepared(TcpStream::connect(addr)?, WaitMode::Spin)?;
         let mut into = vec![0; STEP];
         for _ in 0..WARM_UP {
-            ensure!(receive(&mut stream, &mut into)?, "the peer closed the connection");
+            ensure!(
+                receive(&mut stream, &mut into)?,
+                "the peer closed the connection"
+            );
         }
         let (mut total, began_ns) = (0_u64, clock::now_ns());
-        while total == 0 || clock::now_ns() < began_ns + lasting_ns {
-            ensure!(receive(&mut stream, &mut into)?, "the peer closed the connection");
+        while total == 0 || clock::now_ns() < began_ns + duration_ns {
+            ensure!(
+                receive(&mut stream, &mut into)?,
+                "the peer closed the connection"
+            );
             total += STEP as u64;
         }
         Ok(total as f64 * 1e9 / (clock::now_ns() - began_ns) as f64)
@@ -144,9 +157,9 @@ pub(crate) fn stream(server_cpu: usize, client_cpu: usize, lasting_ns: u64) -> a
     Ok(rate)
 }
 
-fn prepared(stream: TcpStream, wait: Wait) -> anyhow::Result<TcpStream> {
+fn prepared(stream: TcpStream, wait: WaitMode) -> anyhow::Result<TcpStream> {
     stream.set_nodelay(true)?;
-    stream.set_nonblocking(wait == Wait::Spin)?;
+    stream.set_nonblocking(wait == WaitMode::Spin)?;
     Ok(stream)
 }
 
@@ -179,21 +192,22 @@ pub(crate) fn redis_sets(
     addr: SocketAddr,
     bytes: usize,
     client_cpu: usize,
-    lasting_ns: u64,
-) -> anyhow::Result<Times> {
+    duration_ns: u64,
+) -> anyhow::Result<LatencyHistogram> {
     const OK: &[u8] = b"+OK\r\n";
     let mut request = format!("*3\r\n$3\r\nSET\r\n$4\r\nperf\r\n${bytes}\r\n").into_bytes();
     request.extend(vec![b'x'; bytes]);
     request.extend(b"\r\n");
     machine::on_cpu(client_cpu, || {
-        let mut stream = prepared(TcpStream::connect(addr)?, Wait::Spin)?;
-        let (mut times, mut index, mut answer) = (Times::default(), 0_usize, [0; OK.len()]);
-        let end_ns = clock::now_ns() + lasting_ns;
+        let mut stream = prepared(TcpStream::connect(addr)?, WaitMode::Spin)?;
+        let (mut times, mut index, mut response) =
+            (LatencyHistogram::default(), 0_usize, [0; OK.len()]);
+        let end_ns = clock::now_ns() + duration_ns;
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let began_ns = clock::now_ns();
             send(&mut stream, &request)?;
             ensure!(
-                receive(&mut stream, &mut answer)? && answer == OK,
+                receive(&mut stream, &mut response)? && response == OK,
                 "Redis did not respond to SET with OK"
             );
             if index >= WARM_UP {
@@ -212,17 +226,17 @@ mod tests {
     #[test]
     fn round_trips_are_measured_by_blocking_threads() {
         let cpus = machine::usable_cpus().unwrap();
-        let trip = Trip {
+        let trip = RoundTripSpec {
             request_bytes: 1100,
-            answer_bytes: 60,
-            wait: Wait::Park,
+            response_bytes: 60,
+            wait: WaitMode::Park,
         };
         let times = round_trips(trip, cpus[0], cpus[cpus.len() - 1], 1_000_000).unwrap();
         assert!(times.len() > 0 && times.ns(0.5) > 0);
     }
 
     #[test]
-    fn a_stream_over_the_loopback_has_a_rate() {
+    fn measures_loopback_throughput() {
         let cpus = machine::usable_cpus().unwrap();
         let rate = stream(cpus[0], cpus[cpus.len() - 1], 1_000_000).unwrap();
         assert!(rate > 1e6, "{rate}");

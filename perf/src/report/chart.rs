@@ -204,5 +204,6 @@ fn y_of(us: f64, low: i32, high: i32) -> f64 {
 }
 
 fn put(svg: &mut String, what: std::fmt::Arguments<'_>) {
-    svg.write_fmt(what).expect("writing to a String cannot fail");
+    svg.write_fmt(what)
+        .expect("writing to a String cannot fail");
 }

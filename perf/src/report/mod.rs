@@ -5,20 +5,17 @@ mod page;
 
 use std::fs;
 
+use crate::histogram::{LatencyHistogram, QUANTILES};
 use crate::machine::Machine;
-use crate::store::{self, Configuration, Merged, Record, Store};
-use crate::suite::Row;
-use crate::times::{QUANTILES, Times};
+use crate::store::{self, Configuration, MergedResult, ResultStore, ScenarioResult};
+use crate::suite::Scenario;
 
 pub(crate) use chart::{Axis, Chart, Line};
 pub(crate) use page::{Page, escape};
 
 /// The id and section title of each suite, in report order.
 const SUITES: [(&str, &str); 17] = [
-    (
-        "reference",
-        "Baselines: disk, loopback and client",
-    ),
+    ("reference", "Baselines: disk, loopback and client"),
     ("wait", "One client in a closed loop"),
     ("rate", "Latency against rate"),
     ("acks", "acks 0, 1 and all"),
@@ -31,10 +28,7 @@ const SUITES: [(&str, &str); 17] = [
     ("consume", "One consumer, no producer"),
     ("backfill", "Backfill reads during steady produce load"),
     ("backlog", "Draining a backlog while producing"),
-    (
-        "rolls",
-        "Segment rolls, WAL recycling and retention",
-    ),
+    ("rolls", "Segment rolls, WAL recycling and retention"),
     (
         "placement",
         "CPU placement relative to disk interrupts, with blocking and busy-polling clients",
@@ -49,13 +43,13 @@ const SUITES: [(&str, &str); 17] = [
 const KAFKA: (&str, &str) = ("kafka", "Apache Kafka on the same machine, in the same run");
 
 /// Formats one result as a progress line.
-pub(crate) fn line(record: &Record) -> anyhow::Result<String> {
+pub(crate) fn line(record: &ScenarioResult) -> anyhow::Result<String> {
     if let Some(reason) = &record.absent {
         return Ok(format!("skipped: {reason}"));
     }
     let mut words = Vec::new();
     for (name, text) in &record.histograms {
-        let times = Times::decode(text)?;
+        let times = LatencyHistogram::decode(text)?;
         words.push(format!("{name} us {}", percentiles(&times)));
     }
     words.extend(
@@ -68,7 +62,7 @@ pub(crate) fn line(record: &Record) -> anyhow::Result<String> {
 }
 
 /// Formats p50, p99 and p99.9 in microseconds, such as `50.1 / 99.9 / 150`.
-pub(crate) fn percentiles(times: &Times) -> String {
+pub(crate) fn percentiles(times: &LatencyHistogram) -> String {
     let cell = |part| number(times.us(part));
     format!("{} / {} / {}", cell(0.5), cell(0.99), cell(0.999))
 }
@@ -108,7 +102,7 @@ pub(crate) fn median(values: &[f64]) -> f64 {
 
 /// Writes `report.html` and the charts to the results directory.
 pub(crate) fn write(
-    store: &Store,
+    store: &ResultStore,
     configuration: &Configuration,
     machine: &Machine,
 ) -> anyhow::Result<()> {
@@ -146,7 +140,7 @@ pub(crate) fn write(
          broker.session.timeout.ms to allow that, and otherwise with its defaults.",
     );
     for (suite, title) in SUITES.iter().chain([&KAFKA]) {
-        let of: Vec<&Merged> = rows.iter().filter(|row| row.suite == *suite).collect();
+        let of: Vec<&MergedResult> = rows.iter().filter(|row| row.suite == *suite).collect();
         if of.is_empty() {
             continue;
         }
@@ -180,7 +174,7 @@ pub(crate) const HEAD: [&str; 11] = [
 ];
 
 /// Formats one scenario as a table row.
-pub(crate) fn cells(row: &Merged) -> Vec<String> {
+pub(crate) fn cells(row: &MergedResult) -> Vec<String> {
     let mut cells = vec![row.title.clone(), row.survives.clone()];
     match row.histograms.get("latency") {
         Some(times) => {
@@ -196,7 +190,7 @@ pub(crate) fn cells(row: &Merged) -> Vec<String> {
             .collect::<Vec<_>>()
             .join("; "),
     );
-    let mut figures: Vec<String> = row
+    let mut results: Vec<String> = row
         .facts
         .iter()
         .map(|(name, values)| format!("{name} {}", range(values)))
@@ -207,9 +201,9 @@ pub(crate) fn cells(row: &Merged) -> Vec<String> {
         } else {
             "skipped in some rounds"
         };
-        figures.push(format!("{which}: {reason}"));
+        results.push(format!("{which}: {reason}"));
     }
-    cells.push(figures.join("; "));
+    cells.push(results.join("; "));
     cells
 }
 
@@ -229,11 +223,12 @@ fn range(values: &[f64]) -> String {
 }
 
 /// Charts latency against rate for the `rate` suite, and each scenario's percentiles for the others.
-fn chart_of(suite: &str, title: &str, rows: &[&Merged]) -> Option<Chart> {
+fn chart_of(suite: &str, title: &str, rows: &[&MergedResult]) -> Option<Chart> {
     if suite == "rate" {
         return rates(title, rows);
     }
-    let is_drawn = |row: &&&Merged| suite == "placement" || Row::is_usual(&row.id);
+    let is_drawn =
+        |row: &&&MergedResult| suite == "placement" || Scenario::has_default_layout(&row.id);
     let lines: Vec<Line> = rows
         .iter()
         .filter(is_drawn)
@@ -267,7 +262,7 @@ fn chart_of(suite: &str, title: &str, rows: &[&Merged]) -> Option<Chart> {
     })
 }
 
-fn rates(title: &str, rows: &[&Merged]) -> Option<Chart> {
+fn rates(title: &str, rows: &[&MergedResult]) -> Option<Chart> {
     let line = |(name, part): (&str, f64)| {
         let points = rows.iter().filter_map(|row| {
             let rate: f64 = row.id.rsplit('-').next()?.parse().ok()?;
@@ -298,11 +293,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::suite::{self, Extent, Kind};
+    use crate::suite::{self, BrokerKind, SuiteSize};
 
     #[test]
-    fn every_suite_has_its_place_in_the_report() {
-        for row in suite::rows(Extent::Full, Kind::Tailwater, true) {
+    fn every_suite_has_a_report_section() {
+        for row in suite::rows(SuiteSize::Full, BrokerKind::Tailwater, true) {
             assert!(
                 SUITES
                     .iter()
@@ -315,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_needs_no_network_and_names_what_is_absent() {
+    fn report_is_self_contained_and_lists_skipped_scenarios() {
         let dir = tempfile::tempdir().unwrap();
         let machine = Machine::describe(dir.path()).unwrap();
         let configuration = Configuration {
@@ -329,10 +324,10 @@ mod tests {
             rounds: 1,
             slice_ms: 1,
         };
-        let (store, _) = Store::open(dir.path(), &configuration, &machine).unwrap();
-        let mut times = Times::default();
+        let (store, _) = ResultStore::open(dir.path(), &configuration, &machine).unwrap();
+        let mut times = LatencyHistogram::default();
         (1..=1000).for_each(|ns| times.record(ns * 1000));
-        let record = |id: &str, suite: &str, absent: Option<&str>| Record {
+        let record = |id: &str, suite: &str, absent: Option<&str>| ScenarioResult {
             id: id.into(),
             suite: suite.into(),
             title: id.into(),
@@ -360,7 +355,10 @@ mod tests {
         assert!(page.contains("no redis-server") && page.contains("power loss"));
         assert!(page.contains("&lt;here&gt;") && page.contains("<svg"));
         for outside in ["src=", "href=", "@import", "url("] {
-            assert!(!page.contains(outside), "{outside} would load an external resource");
+            assert!(
+                !page.contains(outside),
+                "{outside} would load an external resource"
+            );
         }
         assert!(dir.path().join("rate.svg").exists());
         assert!(
@@ -370,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_written_as_they_are_read() {
+    fn formats_numbers_and_computes_medians() {
         assert_eq!(
             [0.0, 1.234, 56.78, 999.4, 1_234_567.0].map(number),
             ["0", "1.23", "56.8", "999", "1,234,567"]

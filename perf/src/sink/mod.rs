@@ -3,7 +3,7 @@
 //!
 //! The sink is single-threaded and stores only topic names and each partition's record count.
 
-mod answers;
+mod responses;
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -18,40 +18,40 @@ use bytes::Bytes;
 use crate::clock;
 use crate::connection::Connection;
 use crate::machine;
-use crate::poller::{Poller, Wait};
-use answers::Topics;
+use crate::poller::{Poller, WaitMode};
+use responses::Topics;
 
 /// Configuration of a sink.
 #[derive(Clone, Debug)]
 pub(crate) struct SinkPlan {
     pub(crate) listen: SocketAddr,
     pub(crate) cpu: Option<usize>,
-    pub(crate) wait: Wait,
+    pub(crate) wait: WaitMode,
     /// An injected stall, for testing the load generator.
     pub(crate) stall: Option<Stall>,
 }
 
-/// A single stall of `lasting_ns`, starting `after_ns` after the first produce request.
+/// A single stall of `duration_ns`, starting `after_ns` after the first produce request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stall {
     pub(crate) after_ns: u64,
-    pub(crate) lasting_ns: u64,
+    pub(crate) duration_ns: u64,
 }
 
 /// Timings recorded by a sink with an injected stall.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Witness {
+pub(crate) struct SinkLog {
     /// Start and end time of the stall.
     pub(crate) stalled: Option<(u64, u64)>,
     /// For each record, its timestamp and the time at which the sink handled its request.
-    pub(crate) answered: Vec<(u64, u64)>,
+    pub(crate) responded: Vec<(u64, u64)>,
 }
 
 /// A running sink, stopped on drop.
 pub(crate) struct Sink {
     pub(crate) addr: SocketAddr,
     stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<anyhow::Result<Witness>>>,
+    thread: Option<JoinHandle<anyhow::Result<SinkLog>>>,
 }
 
 impl Sink {
@@ -76,7 +76,7 @@ impl Sink {
 
     /// Stops the sink and returns its recorded timings.
     #[cfg(test)]
-    pub(crate) fn stop(mut self) -> anyhow::Result<Witness> {
+    pub(crate) fn stop(mut self) -> anyhow::Result<SinkLog> {
         self.end()
     }
 
@@ -89,13 +89,13 @@ impl Sink {
             .map(drop)
     }
 
-    fn end(&mut self) -> anyhow::Result<Witness> {
+    fn end(&mut self) -> anyhow::Result<SinkLog> {
         self.stop.store(true, Ordering::Relaxed);
         match self.thread.take() {
             Some(thread) => thread
                 .join()
                 .unwrap_or_else(|_| Err(anyhow::anyhow!("the sink panicked"))),
-            None => Ok(Witness::default()),
+            None => Ok(SinkLog::default()),
         }
     }
 }
@@ -122,13 +122,13 @@ struct Server {
     topics: Topics,
     stall: Option<Stall>,
     first_produce_ns: Option<u64>,
-    witness: Witness,
+    log: SinkLog,
 }
 
 /// The listener's socket number in the poller.
 const LISTENER: usize = 0;
 /// Interval at which an idle sink checks its stop flag.
-const LOOK_NS: u64 = 50_000_000;
+const STOP_POLL_INTERVAL_NS: u64 = 50_000_000;
 /// A socket count high enough that the poller always uses epoll.
 const MANY: usize = 1 << 10;
 
@@ -144,13 +144,16 @@ impl Server {
             topics: Topics::new(addr),
             stall: plan.stall,
             first_produce_ns: None,
-            witness: Witness::default(),
+            log: SinkLog::default(),
         })
     }
 
-    fn run(mut self, stop: &AtomicBool) -> anyhow::Result<Witness> {
+    fn run(mut self, stop: &AtomicBool) -> anyhow::Result<SinkLog> {
         while !stop.load(Ordering::Relaxed) {
-            let count = self.poller.ready(clock::now_ns() + LOOK_NS)?.len();
+            let count = self
+                .poller
+                .ready(clock::now_ns() + STOP_POLL_INTERVAL_NS)?
+                .len();
             for at in 0..count {
                 match self.poller.nth(at) {
                     LISTENER => self.accept()?,
@@ -158,7 +161,7 @@ impl Server {
                 }
             }
         }
-        Ok(self.witness)
+        Ok(self.log)
     }
 
     fn accept(&mut self) -> anyhow::Result<()> {
@@ -181,7 +184,7 @@ impl Server {
         let Some(mut client) = self.clients.remove(&number) else {
             return Ok(());
         };
-        match self.converse(&mut client) {
+        match self.handle_requests(&mut client) {
             Ok(()) => {
                 let blocked = !client.outbox.is_empty();
                 self.poller
@@ -193,13 +196,13 @@ impl Server {
         Ok(())
     }
 
-    fn converse(&mut self, client: &mut Client) -> anyhow::Result<()> {
+    fn handle_requests(&mut self, client: &mut Client) -> anyhow::Result<()> {
         flush(client)?;
         while client.outbox.is_empty() && client.connection.fill()? {
             while let Some(frame) = client.connection.take() {
                 let frame = Bytes::copy_from_slice(frame);
-                let witness = self.stall.map(|_| &mut self.witness.answered);
-                let produced = self.topics.answer(frame, &mut client.outbox, witness)?;
+                let log = self.stall.map(|_| &mut self.log.responded);
+                let produced = self.topics.respond(frame, &mut client.outbox, log)?;
                 if produced {
                     self.stall_when_due();
                 }
@@ -213,11 +216,11 @@ impl Server {
         let Some(stall) = self.stall else { return };
         let now_ns = clock::now_ns();
         let first_ns = *self.first_produce_ns.get_or_insert(now_ns);
-        if self.witness.stalled.is_none() && now_ns >= first_ns + stall.after_ns {
-            while clock::now_ns() < now_ns + stall.lasting_ns {
+        if self.log.stalled.is_none() && now_ns >= first_ns + stall.after_ns {
+            while clock::now_ns() < now_ns + stall.duration_ns {
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
-            self.witness.stalled = Some((now_ns, clock::now_ns()));
+            self.log.stalled = Some((now_ns, clock::now_ns()));
         }
     }
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::frames::Shape;
-use crate::load::Pace;
-use crate::poller::Wait;
+use crate::frames::RequestShape;
+use crate::load::LoadMode;
+use crate::poller::WaitMode;
 
 pub(crate) use rows::rows;
 
 /// The size of a suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Extent {
+pub(crate) enum SuiteSize {
     /// At most 8 minutes: every scenario twice, for a few seconds.
     Quick,
     /// At most an hour: every scenario on both cores, with busy-polling and blocking clients.
@@ -26,7 +26,7 @@ pub(crate) enum Extent {
 /// The type of broker under test, which determines what an acknowledgement guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
+pub(crate) enum BrokerKind {
     /// Tailwater: acks=all writes are durable.
     Tailwater,
     /// Apache Kafka with one replica and default settings: writes are not fsynced.
@@ -37,57 +37,60 @@ pub(crate) enum Kind {
 
 /// One benchmark scenario.
 #[derive(Clone, Debug)]
-pub(crate) struct Row {
+pub(crate) struct Scenario {
     /// Used as a file name: only letters, digits and dashes.
     pub(crate) id: String,
     pub(crate) suite: &'static str,
     pub(crate) title: String,
     pub(crate) survives: &'static str,
-    pub(crate) work: Work,
+    pub(crate) work: ScenarioKind,
 }
 
 /// The broker's core and the clients' wait mode. The `full` suite runs each scenario with every combination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Seat {
-    pub(crate) on: Core,
-    pub(crate) wait: Wait,
+pub(crate) struct CpuLayout {
+    pub(crate) on: CpuRole,
+    pub(crate) wait: WaitMode,
 }
 
-impl Seat {
+impl CpuLayout {
     /// The layout shown in charts.
-    pub(crate) const USUAL: Seat = Seat {
-        on: Core::Broker,
-        wait: Wait::Spin,
+    pub(crate) const DEFAULT: CpuLayout = CpuLayout {
+        on: CpuRole::Broker,
+        wait: WaitMode::Spin,
     };
 
     /// Returns the layout of a round. A broker that the run did not start is never moved to the other core.
-    pub(crate) fn of_round(extent: Extent, starts_broker: bool, round: usize) -> Self {
-        if extent == Extent::Quick {
-            return Self::USUAL;
+    pub(crate) fn of_round(size: SuiteSize, starts_broker: bool, round: usize) -> Self {
+        if size == SuiteSize::Quick {
+            return Self::DEFAULT;
         }
-        Seat {
+        CpuLayout {
             on: match starts_broker && round % 4 >= 2 {
-                true => Core::Client,
-                false => Core::Broker,
+                true => CpuRole::Client,
+                false => CpuRole::Broker,
             },
             wait: match round % 2 == 1 {
-                true => Wait::Park,
-                false => Wait::Spin,
+                true => WaitMode::Park,
+                false => WaitMode::Spin,
             },
         }
     }
 }
 
-impl Row {
+impl Scenario {
     /// Returns this scenario adapted to the given layout.
-    pub(crate) fn at(mut self, seat: Seat) -> Self {
-        if seat.on == Core::Client {
+    pub(crate) fn at(mut self, layout: CpuLayout) -> Self {
+        if layout.on == CpuRole::Client {
             self.id.push_str(Self::OTHER);
-            self.title
-                .push_str("; broker and client cores swapped");
+            self.title.push_str("; broker and client cores swapped");
         }
-        if let Some(load) = self.work.load_mut().filter(|_| seat.wait == Wait::Park) {
-            load.wait = Wait::Park;
+        if let Some(load) = self
+            .work
+            .load_mut()
+            .filter(|_| layout.wait == WaitMode::Park)
+        {
+            load.wait = WaitMode::Park;
             self.id.push_str(Self::PARKED);
             self.title.push_str("; blocking clients");
         }
@@ -98,34 +101,34 @@ impl Row {
     const PARKED: &str = "-parked";
 
     /// Returns whether the scenario with this id uses the default layout.
-    pub(crate) fn is_usual(id: &str) -> bool {
+    pub(crate) fn has_default_layout(id: &str) -> bool {
         !id.ends_with(Self::OTHER) && !id.ends_with(Self::PARKED)
     }
 
     /// Returns the scenario's duration, given the standard duration `slice`.
     pub(crate) fn lasts(&self, slice: Duration) -> Duration {
         let load = self.work.load();
-        slice * load.map_or(1, |load| load.times_as_long)
+        slice * load.map_or(1, |load| load.duration_factor)
     }
 }
 
 /// The action that a scenario performs.
 #[derive(Clone, Debug)]
-pub(crate) enum Work {
+pub(crate) enum ScenarioKind {
     /// A load on the broker under test.
     Load(Workload),
     /// A load on the `discard` sink, to measure the client's upper limit.
     Discard(Workload),
     /// A 4 KiB O_DIRECT write and fdatasync, either on the broker's core while the client's core busy-polls, or on the
     /// client's core.
-    RawDisk { on: Core },
+    RawDisk { on: CpuRole },
     /// A durable 4 KiB write through the broker's I/O engine alone, on the broker's core.
-    EngineDisk { wait: Wait },
+    EngineDisk { wait: WaitMode },
     /// Group commit of `rate` records per second with O_DIRECT writes and fdatasync, while the client's core
     /// busy-polls.
     RawDiskAt { rate: u64 },
     /// A loopback round trip with a 1 KiB request and a short response.
-    RoundTrip { wait: Wait },
+    RoundTrip { wait: WaitMode },
     /// Sequential 1 MiB O_DIRECT reads.
     DirectReads,
     /// A loopback TCP stream with both sides busy-polling.
@@ -133,7 +136,7 @@ pub(crate) enum Work {
     /// A one-way cross-shard message (half of a call's round trip) with both shards busy-polling.
     Hop,
     /// A third-party producer with default settings, at maximum throughput.
-    Client { client: Client, on: On },
+    Client { client: Client, on: ClientTarget },
     /// A load on a warmed-up single-node Kafka on the broker's core.
     Kafka(Workload),
     /// SET commands on Redis with `appendfsync always`.
@@ -145,31 +148,37 @@ pub(crate) enum Work {
     /// A broker restart after a kill under load. Requires `--broker`.
     Restart,
     /// A load on a broker started for this scenario only.
-    Own { start: Own, load: Workload },
+    DedicatedBroker {
+        start: DedicatedBroker,
+        load: Workload,
+    },
     /// A third-party producer on a broker started for this scenario only.
-    OwnClient { start: Own, client: Client },
+    DedicatedBrokerClient {
+        start: DedicatedBroker,
+        client: Client,
+    },
 }
 
-impl Work {
+impl ScenarioKind {
     /// Returns the workload, if the scenario uses the built-in load generator.
     pub(crate) fn load(&self) -> Option<&Workload> {
         match self {
-            Work::Load(load)
-            | Work::Discard(load)
-            | Work::Kafka(load)
-            | Work::Spinning(load)
-            | Work::Own { load, .. } => Some(load),
+            ScenarioKind::Load(load)
+            | ScenarioKind::Discard(load)
+            | ScenarioKind::Kafka(load)
+            | ScenarioKind::Spinning(load)
+            | ScenarioKind::DedicatedBroker { load, .. } => Some(load),
             _ => None,
         }
     }
 
     fn load_mut(&mut self) -> Option<&mut Workload> {
         match self {
-            Work::Load(load)
-            | Work::Discard(load)
-            | Work::Kafka(load)
-            | Work::Spinning(load)
-            | Work::Own { load, .. } => Some(load),
+            ScenarioKind::Load(load)
+            | ScenarioKind::Discard(load)
+            | ScenarioKind::Kafka(load)
+            | ScenarioKind::Spinning(load)
+            | ScenarioKind::DedicatedBroker { load, .. } => Some(load),
             _ => None,
         }
     }
@@ -184,7 +193,7 @@ pub(crate) enum Client {
 
 /// The server that a third-party producer sends to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum On {
+pub(crate) enum ClientTarget {
     Broker,
     Discard,
     Kafka,
@@ -192,7 +201,7 @@ pub(crate) enum On {
 
 /// The broker's core or the client's core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Core {
+pub(crate) enum CpuRole {
     Broker,
     Client,
 }
@@ -209,9 +218,9 @@ pub(crate) const ROLLING: &[(&str, &str)] = &[
 
 /// Options for a broker that is started for a single scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Own {
+pub(crate) struct DedicatedBroker {
     pub(crate) shards: usize,
-    pub(crate) on: Core,
+    pub(crate) on: CpuRole,
     pub(crate) poll: &'static str,
     pub(crate) flags: &'static [&'static str],
 }
@@ -221,20 +230,20 @@ pub(crate) struct Own {
 pub(crate) struct Workload {
     pub(crate) partitions: usize,
     pub(crate) acks: i16,
-    pub(crate) shape: Shape,
+    pub(crate) shape: RequestShape,
     pub(crate) connections: usize,
-    pub(crate) pace: Pace,
-    pub(crate) wait: Wait,
+    pub(crate) mode: LoadMode,
+    pub(crate) wait: WaitMode,
     pub(crate) tail_readers: usize,
     pub(crate) configs: &'static [(&'static str, &'static str)],
-    pub(crate) beside: Beside,
+    pub(crate) background: BackgroundLoad,
     /// Duration as a multiple of the standard scenario duration.
-    pub(crate) times_as_long: u32,
+    pub(crate) duration_factor: u32,
 }
 
 /// Consumer load that runs concurrently with the producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Beside {
+pub(crate) enum BackgroundLoad {
     Nothing,
     /// A consumer repeatedly reads a separate topic of `mib` MiB from the start, as fast as possible.
     Backfill {
@@ -254,19 +263,19 @@ impl Workload {
         Self {
             partitions: 1,
             acks: -1,
-            shape: Shape {
+            shape: RequestShape {
                 value_bytes: 1024,
                 key_bytes: 0,
                 records: 1,
                 batches: 1,
             },
             connections: 1,
-            pace: Pace::Closed { depth: 1 },
-            wait: Wait::Spin,
+            mode: LoadMode::Closed { depth: 1 },
+            wait: WaitMode::Spin,
             tail_readers: 0,
             configs: &[],
-            beside: Beside::Nothing,
-            times_as_long: 1,
+            background: BackgroundLoad::Nothing,
+            duration_factor: 1,
         }
     }
 
@@ -274,33 +283,33 @@ impl Workload {
     pub(crate) fn at(rate: u64) -> Self {
         Self {
             connections: 16,
-            pace: Pace::Open { rate },
+            mode: LoadMode::Open { rate },
             ..Self::plain()
         }
     }
 
     /// Returns whether the workload has a consumer.
     pub(crate) fn reads(&self) -> bool {
-        self.tail_readers > 0 || self.beside != Beside::Nothing
+        self.tail_readers > 0 || self.background != BackgroundLoad::Nothing
     }
 
     /// Returns whether retention should delete segments during the workload.
-    pub(crate) fn is_deleted_from(&self) -> bool {
+    pub(crate) fn expects_retention(&self) -> bool {
         self.configs
             .iter()
             .any(|(key, _)| *key == "retention.bytes")
     }
 
     /// Returns the failures that an acknowledged write survives, as text for the report.
-    pub(crate) fn survives(&self, kind: Kind) -> &'static str {
+    pub(crate) fn survives(&self, kind: BrokerKind) -> &'static str {
         let has = |key: &str| self.configs.iter().any(|(name, _)| *name == key);
         match (kind, self.acks) {
             (_, 0) => "nothing is acknowledged",
-            (Kind::Other, _) => "depends on the broker's configuration",
-            (Kind::Kafka, _) if has("flush.messages") => "power loss",
-            (Kind::Kafka, _) => "kill -9, not power loss",
-            (Kind::Tailwater, -1) if !has("write.caching") => "power loss",
-            (Kind::Tailwater, _) => "kill -9, not power loss",
+            (BrokerKind::Other, _) => "depends on the broker's configuration",
+            (BrokerKind::Kafka, _) if has("flush.messages") => "power loss",
+            (BrokerKind::Kafka, _) => "kill -9, not power loss",
+            (BrokerKind::Tailwater, -1) if !has("write.caching") => "power loss",
+            (BrokerKind::Tailwater, _) => "kill -9, not power loss",
         }
     }
 }

@@ -1,34 +1,37 @@
 //! The list of scenarios.
 
 use super::references;
-use super::{Beside, Core, Extent, Kind, Own, ROLLING, Row, STAGED, Seat, Work, Workload};
-use crate::frames::Shape;
-use crate::load::Pace;
-use crate::poller::Wait;
+use super::{
+    BackgroundLoad, BrokerKind, CpuLayout, CpuRole, DedicatedBroker, ROLLING, STAGED, Scenario,
+    ScenarioKind, SuiteSize, Workload,
+};
+use crate::frames::RequestShape;
+use crate::load::LoadMode;
+use crate::poller::WaitMode;
 
 /// Durability label for writes that are fsynced before they are acknowledged.
 pub(super) const POWER: &str = "power loss";
 pub(super) const NOTHING: &str = "n/a (nothing is stored)";
 
 /// Returns all scenarios in round order. Those that start their own broker are included only if `starts_broker` is set.
-pub(crate) fn rows(extent: Extent, kind: Kind, starts_broker: bool) -> Vec<Row> {
-    let mut rows = references::disk(extent);
+pub(crate) fn rows(size: SuiteSize, kind: BrokerKind, starts_broker: bool) -> Vec<Scenario> {
+    let mut rows = references::disk(size);
     rows.extend(references::others());
     let mut load = |suite: &'static str, id: &str, title: &str, work: Workload| {
         let survives = work.survives(kind);
-        rows.push(Row {
+        rows.push(Scenario {
             id: format!("{suite}-{id}"),
             suite,
             title: title.to_owned(),
             survives,
-            work: Work::Load(work),
+            work: ScenarioKind::Load(work),
         });
     };
-    latency(extent, kind, &mut load);
+    latency(size, kind, &mut load);
     shapes(&mut load);
-    readers(extent, &mut load);
-    rolls(extent, &mut load);
-    for rate in rates(extent) {
+    readers(size, &mut load);
+    rolls(size, &mut load);
+    for rate in rates(size) {
         load(
             "rate",
             &format!("{rate:06}"),
@@ -36,12 +39,12 @@ pub(crate) fn rows(extent: Extent, kind: Kind, starts_broker: bool) -> Vec<Row> 
             Workload::at(*rate),
         );
     }
-    let discarded = |id: &str, title: &str, work: Workload| Row {
+    let discarded = |id: &str, title: &str, work: Workload| Scenario {
         id: format!("reference-{id}"),
         suite: "reference",
         title: title.to_owned(),
         survives: NOTHING,
-        work: Work::Discard(work),
+        work: ScenarioKind::Discard(work),
     };
     rows.push(discarded(
         "discard",
@@ -54,29 +57,29 @@ pub(crate) fn rows(extent: Extent, kind: Kind, starts_broker: bool) -> Vec<Row> 
         batched(),
     ));
     rows.extend(kafka());
-    if starts_broker && kind == Kind::Tailwater {
-        rows.extend(own(extent));
+    if starts_broker && kind == BrokerKind::Tailwater {
+        rows.extend(own(size));
     }
     rows
 }
 
-fn rates(extent: Extent) -> &'static [u64] {
-    match extent {
-        Extent::Quick => &[1000, 5000, 10_000, 20_000, 40_000],
-        Extent::Full => &[
+fn rates(size: SuiteSize) -> &'static [u64] {
+    match size {
+        SuiteSize::Quick => &[1000, 5000, 10_000, 20_000, 40_000],
+        SuiteSize::Full => &[
             1000, 2000, 5000, 10_000, 20_000, 40_000, 60_000, 80_000, 120_000,
         ],
     }
 }
 
 fn batched() -> Workload {
-    let shape = Shape {
+    let shape = RequestShape {
         records: 64,
         ..Workload::plain().shape
     };
     Workload {
         connections: 4,
-        pace: Pace::Closed { depth: 5 },
+        mode: LoadMode::Closed { depth: 5 },
         partitions: 16,
         shape,
         ..Workload::plain()
@@ -84,14 +87,14 @@ fn batched() -> Workload {
 }
 
 /// Returns the Kafka scenarios, with default settings and with `flush.messages=1` for equal durability.
-fn kafka() -> Vec<Row> {
+fn kafka() -> Vec<Scenario> {
     let flushed: &[(&str, &str)] = &[("flush.messages", "1")];
-    let with = |id: &str, title: &str, work: Workload| Row {
+    let with = |id: &str, title: &str, work: Workload| Scenario {
         id: format!("kafka-{id}"),
         suite: "kafka",
         title: format!("Apache Kafka, {title}"),
-        survives: work.survives(Kind::Kafka),
-        work: Work::Kafka(work),
+        survives: work.survives(BrokerKind::Kafka),
+        work: ScenarioKind::Kafka(work),
     };
     vec![
         with("closed", "closed loop", Workload::plain()),
@@ -125,18 +128,23 @@ fn kafka() -> Vec<Row> {
 
 type Add<'a> = &'a mut dyn FnMut(&'static str, &str, &str, Workload);
 
-fn latency(extent: Extent, kind: Kind, load: Add<'_>) {
+fn latency(size: SuiteSize, kind: BrokerKind, load: Add<'_>) {
     let plain = Workload::plain;
     let title = "acks=all, one client, closed loop";
     load("wait", "spin", title, plain());
-    if extent == Extent::Quick {
+    if size == SuiteSize::Quick {
         let sleeping = Workload {
-            wait: Wait::Park,
+            wait: WaitMode::Park,
             ..plain()
         };
-        load("wait", "park", &format!("{title}, blocking client"), sleeping);
+        load(
+            "wait",
+            "park",
+            &format!("{title}, blocking client"),
+            sleeping,
+        );
     }
-    if kind == Kind::Tailwater {
+    if kind == BrokerKind::Tailwater {
         let caching = &[("write.caching", "true")];
         load(
             "wait",
@@ -175,7 +183,7 @@ fn latency(extent: Extent, kind: Kind, load: Add<'_>) {
 fn shapes(load: Add<'_>) {
     let shape = Workload::plain().shape;
     for (id, value_bytes) in [("100B", 100), ("1KiB", 1024), ("16KiB", 16 << 10)] {
-        let shape = Shape {
+        let shape = RequestShape {
             value_bytes,
             ..shape
         };
@@ -222,7 +230,7 @@ fn shapes(load: Add<'_>) {
 /// Adds scenarios that compare 32 keyed records in one batch with the small per-partition batches that key hashing
 /// produces.
 fn keys(load: Add<'_>) {
-    let keyed = |records, batches| Shape {
+    let keyed = |records, batches| RequestShape {
         key_bytes: 16,
         records,
         batches,
@@ -250,8 +258,8 @@ fn keys(load: Add<'_>) {
     );
 }
 
-fn readers(extent: Extent, load: Add<'_>) {
-    let mib = if extent == Extent::Quick { 128 } else { 2048 };
+fn readers(size: SuiteSize, load: Add<'_>) {
+    let mib = if size == SuiteSize::Quick { 128 } else { 2048 };
     for tail_readers in [1, 8] {
         let title = format!("2,000/s, {tail_readers} long-polling consumers");
         load(
@@ -270,13 +278,13 @@ fn readers(extent: Extent, load: Add<'_>) {
         "5,000/s, no consumer",
         Workload::at(5000),
     );
-    let beside = Beside::Backfill {
+    let background = BackgroundLoad::Backfill {
         mib,
         from_disk: false,
     };
     let alone = Workload {
         connections: 0,
-        beside,
+        background,
         ..Workload::plain()
     };
     let title = format!(
@@ -288,29 +296,29 @@ fn readers(extent: Extent, load: Add<'_>) {
         "beside",
         &format!("5,000/s with a consumer reading {mib} MiB of old data"),
         Workload {
-            beside,
+            background,
             ..Workload::at(5000)
         },
     );
-    let beside = Beside::Backlog { mib };
+    let background = BackgroundLoad::Backlog { mib };
     load(
         "backlog",
         "drain",
         &format!("2,000/s while a backlog of {mib} MiB is drained"),
         Workload {
-            beside,
+            background,
             ..Workload::at(2000)
         },
     );
 }
 
 /// Adds 40 MB/s scenarios in which segments roll, the WAL is recycled and retention deletes continuously.
-fn rolls(extent: Extent, load: Add<'_>) {
-    let shape = Shape {
+fn rolls(size: SuiteSize, load: Add<'_>) {
+    let shape = RequestShape {
         records: 20,
         ..Workload::plain().shape
     };
-    let times_as_long = if extent == Extent::Quick { 4 } else { 10 };
+    let duration_factor = if size == SuiteSize::Quick { 4 } else { 10 };
     let quiet = Workload {
         shape,
         partitions: 4,
@@ -329,15 +337,15 @@ fn rolls(extent: Extent, load: Add<'_>) {
         title,
         Workload {
             configs: ROLLING,
-            times_as_long,
+            duration_factor,
             ..quiet
         },
     );
 }
 
 /// Returns the scenarios that start their own broker.
-fn own(extent: Extent) -> Vec<Row> {
-    let row = |id: String, suite, title: String, work| Row {
+fn own(size: SuiteSize) -> Vec<Scenario> {
+    let row = |id: String, suite, title: String, work| Scenario {
         id: format!("{suite}-{id}"),
         suite,
         title,
@@ -345,13 +353,13 @@ fn own(extent: Extent) -> Vec<Row> {
         work,
     };
     let mut rows = Vec::new();
-    if extent == Extent::Quick {
+    if size == SuiteSize::Quick {
         rows.extend(placement());
     }
     for shards in [1, 16] {
-        let start = Own {
+        let start = DedicatedBroker {
             shards,
-            on: Core::Broker,
+            on: CpuRole::Broker,
             poll: "park",
             flags: &["--wal-size", "64MiB"],
         };
@@ -365,20 +373,20 @@ fn own(extent: Extent) -> Vec<Row> {
             format!("{shards:02}"),
             "shards",
             title,
-            Work::Own { start, load },
+            ScenarioKind::DedicatedBroker { start, load },
         ));
     }
     rows.push(row(
         "kill".to_owned(),
         "restart",
         "kill -9 under load to first response, ms".to_owned(),
-        Work::Restart,
+        ScenarioKind::Restart,
     ));
-    rows.extend(from_disk(extent));
-    if extent == Extent::Full {
-        let start = Own {
+    rows.extend(from_disk(size));
+    if size == SuiteSize::Full {
+        let start = DedicatedBroker {
             shards: 1,
-            on: Core::Broker,
+            on: CpuRole::Broker,
             poll: "spin",
             flags: STAGED,
         };
@@ -390,7 +398,7 @@ fn own(extent: Extent) -> Vec<Row> {
             "caching-spin".to_owned(),
             "wait",
             "write.caching, --staging-dir /dev/shm, closed loop, broker busy-polls".to_owned(),
-            Work::Own { start, load },
+            ScenarioKind::DedicatedBroker { start, load },
         );
         spin.survives = "kill -9, not power loss";
         rows.push(spin);
@@ -399,46 +407,46 @@ fn own(extent: Extent) -> Vec<Row> {
 }
 
 /// Returns scenarios with the broker on each core, with a busy-polling and a blocking client.
-fn placement() -> Vec<Row> {
-    let seats = (0..4).map(|round| Seat::of_round(Extent::Full, true, round));
-    let row = |seat: Seat| {
-        let start = Own {
+fn placement() -> Vec<Scenario> {
+    let layouts = (0..4).map(|round| CpuLayout::of_round(SuiteSize::Full, true, round));
+    let row = |layout: CpuLayout| {
+        let start = DedicatedBroker {
             shards: 1,
-            on: seat.on,
+            on: layout.on,
             poll: "park",
             flags: &[],
         };
-        let row = Row {
+        let row = Scenario {
             id: "placement-durable".to_owned(),
             suite: "placement",
             title: "acks=all, closed loop".to_owned(),
             survives: POWER,
-            work: Work::Own {
+            work: ScenarioKind::DedicatedBroker {
                 start,
                 load: Workload::plain(),
             },
         };
-        row.at(seat)
+        row.at(layout)
     };
-    seats.map(row).collect()
+    layouts.map(row).collect()
 }
 
 /// Returns scenarios that read old data from disk, using a broker with little memory.
-fn from_disk(extent: Extent) -> Vec<Row> {
-    let mib = if extent == Extent::Quick { 256 } else { 1024 };
-    let beside = Beside::Backfill {
+fn from_disk(size: SuiteSize) -> Vec<Scenario> {
+    let mib = if size == SuiteSize::Quick { 256 } else { 1024 };
+    let background = BackgroundLoad::Backfill {
         mib,
         from_disk: true,
     };
-    let row = |suite, id: &str, title: String, survives, load| Row {
+    let row = |suite, id: &str, title: String, survives, load| Scenario {
         id: format!("{suite}-{id}"),
         suite,
         title: format!("{title}, --memory 64MiB"),
         survives,
-        work: Work::Own {
-            start: Own {
+        work: ScenarioKind::DedicatedBroker {
+            start: DedicatedBroker {
                 shards: 1,
-                on: Core::Broker,
+                on: CpuRole::Broker,
                 poll: "park",
                 flags: &["--memory", "64MiB"],
             },
@@ -447,11 +455,11 @@ fn from_disk(extent: Extent) -> Vec<Row> {
     };
     let alone = Workload {
         connections: 0,
-        beside,
+        background,
         ..Workload::plain()
     };
     let producing = Workload {
-        beside,
+        background,
         ..Workload::at(5000)
     };
     let title = format!("one consumer reading {mib} MiB from the disk");
@@ -479,13 +487,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_has_a_file_of_its_own_and_says_what_survives() {
-        for (extent, kind) in [
-            (Extent::Quick, Kind::Tailwater),
-            (Extent::Full, Kind::Kafka),
-            (Extent::Full, Kind::Tailwater),
+    fn scenarios_have_unique_ids_and_state_their_durability() {
+        for (size, kind) in [
+            (SuiteSize::Quick, BrokerKind::Tailwater),
+            (SuiteSize::Full, BrokerKind::Kafka),
+            (SuiteSize::Full, BrokerKind::Tailwater),
         ] {
-            let rows = rows(extent, kind, true);
+            let rows = rows(size, kind, true);
             let mut ids: Vec<&str> = rows.iter().map(|row| row.id.as_str()).collect();
             assert!(
                 ids.iter()
@@ -499,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_acknowledgement_survives_follows_from_broker_acks_and_topic() {
+    fn durability_depends_on_broker_acks_and_topic_config() {
         let caching = Workload {
             configs: &[("write.caching", "true")],
             ..Workload::plain()
@@ -508,14 +516,20 @@ mod tests {
             acks: 0,
             ..Workload::plain()
         };
-        assert_eq!(Workload::plain().survives(Kind::Tailwater), "power loss");
-        assert_eq!(caching.survives(Kind::Tailwater), "kill -9, not power loss");
         assert_eq!(
-            Workload::plain().survives(Kind::Kafka),
+            Workload::plain().survives(BrokerKind::Tailwater),
+            "power loss"
+        );
+        assert_eq!(
+            caching.survives(BrokerKind::Tailwater),
             "kill -9, not power loss"
         );
         assert_eq!(
-            unacknowledged.survives(Kind::Tailwater),
+            Workload::plain().survives(BrokerKind::Kafka),
+            "kill -9, not power loss"
+        );
+        assert_eq!(
+            unacknowledged.survives(BrokerKind::Tailwater),
             "nothing is acknowledged"
         );
     }

@@ -2,20 +2,20 @@
 
 use tailwater_shards::Engine;
 
-use crate::frames::Shape;
-use crate::load::Pace;
-use crate::suite::{Beside, Client, Core, Own, Work, Workload};
+use crate::frames::RequestShape;
+use crate::load::LoadMode;
+use crate::suite::{BackgroundLoad, Client, CpuRole, DedicatedBroker, ScenarioKind, Workload};
 
 /// A broker or client setting to sweep.
 pub(crate) struct Knob {
     /// Used in file names: only letters and dashes.
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
-    pub(crate) positions: Vec<Position>,
+    pub(crate) positions: Vec<KnobValue>,
 }
 
 /// One value of a knob.
-pub(crate) struct Position {
+pub(crate) struct KnobValue {
     pub(crate) label: &'static str,
     /// The loads to measure, the same for every value of the knob. Each is a series in the chart.
     pub(crate) loads: Vec<Measured>,
@@ -24,26 +24,26 @@ pub(crate) struct Position {
 /// A load and the metric to chart for it.
 pub(crate) struct Measured {
     pub(crate) load: &'static str,
-    pub(crate) work: Work,
-    pub(crate) draws: Draws,
+    pub(crate) work: ScenarioKind,
+    pub(crate) draws: ChartMetric,
     pub(crate) survives: &'static str,
 }
 
 /// The metric that a chart shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Draws {
+pub(crate) enum ChartMetric {
     /// p50 and p99 latency.
     Latency,
     /// The named scalar metric.
-    Fact(&'static str),
+    Scalar(&'static str),
 }
 
-impl Draws {
+impl ChartMetric {
     /// Returns the unit for the chart's title.
     pub(crate) fn unit(self) -> &'static str {
         match self {
-            Draws::Latency => "us",
-            Draws::Fact(name) => name,
+            ChartMetric::Latency => "us",
+            ChartMetric::Scalar(name) => name,
         }
     }
 }
@@ -52,7 +52,7 @@ const POWER: &str = "power loss";
 const KILL: &str = "kill -9, not power loss";
 const NOTHING: &str = "n/a (nothing is stored)";
 const CACHING: &[(&str, &str)] = &[("write.caching", "true")];
-const RECORDS: Draws = Draws::Fact("records/s");
+const RECORDS: ChartMetric = ChartMetric::Scalar("records/s");
 
 /// Returns all knobs.
 pub(crate) fn knobs() -> Vec<Knob> {
@@ -73,18 +73,18 @@ pub(crate) fn knobs() -> Vec<Knob> {
     ]
 }
 
-const USUAL: Own = Own {
+const DEFAULT: DedicatedBroker = DedicatedBroker {
     shards: 1,
-    on: Core::Broker,
+    on: CpuRole::Broker,
     poll: "park",
     flags: &[],
 };
 
-fn own(flags: &'static [&'static str]) -> Own {
-    Own { flags, ..USUAL }
+fn own(flags: &'static [&'static str]) -> DedicatedBroker {
+    DedicatedBroker { flags, ..DEFAULT }
 }
 
-fn on(start: Own, load: &'static str, workload: Workload) -> Measured {
+fn on(start: DedicatedBroker, load: &'static str, workload: Workload) -> Measured {
     let survives = if workload.configs == CACHING {
         KILL
     } else {
@@ -92,17 +92,17 @@ fn on(start: Own, load: &'static str, workload: Workload) -> Measured {
     };
     Measured {
         load,
-        work: Work::Own {
+        work: ScenarioKind::DedicatedBroker {
             start,
             load: workload,
         },
-        draws: Draws::Latency,
+        draws: ChartMetric::Latency,
         survives,
     }
 }
 
 /// Builds a maximum-throughput load, charted in records per second.
-fn at_full_speed(start: Own, load: &'static str, workload: Workload) -> Measured {
+fn at_full_speed(start: DedicatedBroker, load: &'static str, workload: Workload) -> Measured {
     Measured {
         draws: RECORDS,
         ..on(start, load, workload)
@@ -134,8 +134,8 @@ fn batched(records: usize) -> Workload {
     Workload {
         connections: 4,
         partitions: 16,
-        pace: Pace::Closed { depth: 5 },
-        shape: Shape {
+        mode: LoadMode::Closed { depth: 5 },
+        shape: RequestShape {
             records,
             ..Workload::plain().shape
         },
@@ -144,10 +144,10 @@ fn batched(records: usize) -> Workload {
 }
 
 fn shards() -> Knob {
-    let position = |label, shards| Position {
+    let position = |label, shards| KnobValue {
         label,
         loads: vec![at_full_speed(
-            Own { shards, ..USUAL },
+            DedicatedBroker { shards, ..DEFAULT },
             "64 connections, unbatched",
             many(),
         )],
@@ -160,12 +160,12 @@ fn shards() -> Knob {
 }
 
 fn shard_direct() -> Knob {
-    let position = |label, flags| Position {
+    let position = |label, flags| KnobValue {
         label,
         loads: vec![Measured {
             load: "librdkafka, two shards",
-            work: Work::OwnClient {
-                start: Own {
+            work: ScenarioKind::DedicatedBrokerClient {
+                start: DedicatedBroker {
                     shards: 2,
                     ..own(flags)
                 },
@@ -184,12 +184,12 @@ fn shard_direct() -> Knob {
 }
 
 fn core() -> Knob {
-    let position = |label, on_core| Position {
+    let position = |label, on_core| KnobValue {
         label,
         loads: vec![on(
-            Own {
+            DedicatedBroker {
                 on: on_core,
-                ..USUAL
+                ..DEFAULT
             },
             "durable, closed loop",
             durable(),
@@ -199,15 +199,15 @@ fn core() -> Knob {
         name: "core",
         title: "the broker's core (the page header shows which core handles disk interrupts)",
         positions: vec![
-            position("--broker-cpus", Core::Broker),
-            position("the client's core", Core::Client),
+            position("--broker-cpus", CpuRole::Broker),
+            position("the client's core", CpuRole::Client),
         ],
     }
 }
 
-fn polling(label: &'static str, poll: &'static str) -> Position {
-    let start = Own { poll, ..USUAL };
-    Position {
+fn polling(label: &'static str, poll: &'static str) -> KnobValue {
+    let start = DedicatedBroker { poll, ..DEFAULT };
+    KnobValue {
         label,
         loads: vec![
             on(start.clone(), "durable, closed loop", durable()),
@@ -230,7 +230,7 @@ fn poll() -> Knob {
 
 fn spin_us() -> Knob {
     let position = |label, flags| {
-        let start = Own {
+        let start = DedicatedBroker {
             poll: "adaptive",
             ..own(flags)
         };
@@ -242,7 +242,7 @@ fn spin_us() -> Knob {
             configs: CACHING,
             ..Workload::at(10_000)
         };
-        Position {
+        KnobValue {
             label,
             loads: vec![
                 on(start.clone(), "write.caching, 2,000/s", slow),
@@ -267,7 +267,7 @@ fn engine() -> Knob {
     const GLOMMIO: &str = Engine::Glommio.name();
     const URING: &str = Engine::Uring.name();
     const EPOLL: &str = Engine::Epoll.name();
-    let position = |label, flags| Position {
+    let position = |label, flags| KnobValue {
         label,
         loads: vec![
             on(own(flags), "durable, closed loop", durable()),
@@ -288,9 +288,9 @@ fn engine() -> Knob {
 /// Sweeps the client's batch size. The broker writes whatever has arrived, up to 512 KiB, so the client's batches
 /// determine the size of a WAL batch.
 fn batch() -> Knob {
-    let position = |label, records| Position {
+    let position = |label, records| KnobValue {
         label,
-        loads: vec![at_full_speed(USUAL, BATCHED, batched(records))],
+        loads: vec![at_full_speed(DEFAULT, BATCHED, batched(records))],
     };
     Knob {
         name: "batch",
@@ -307,15 +307,15 @@ fn batch() -> Knob {
 
 /// Sweeps the client's requests in flight, which determine how many requests share a WAL batch.
 fn in_flight() -> Knob {
-    let position = |label, depth| Position {
+    let position = |label, depth| KnobValue {
         label,
         loads: vec![at_full_speed(
-            USUAL,
+            DEFAULT,
             "16 connections, unbatched",
             Workload {
                 connections: 16,
                 partitions: 16,
-                pace: Pace::Closed { depth },
+                mode: LoadMode::Closed { depth },
                 ..Workload::plain()
             },
         )],
@@ -333,7 +333,7 @@ fn in_flight() -> Knob {
 }
 
 fn commit_size() -> Knob {
-    let position = |label, flags| Position {
+    let position = |label, flags| KnobValue {
         label,
         loads: vec![at_full_speed(own(flags), BATCHED, batched(64))],
     };
@@ -349,7 +349,7 @@ fn commit_size() -> Knob {
 }
 
 fn commits_in_flight() -> Knob {
-    let position = |label, flags| Position {
+    let position = |label, flags| KnobValue {
         label,
         loads: vec![
             at_full_speed(own(flags), "64 connections, unbatched", many()),
@@ -368,7 +368,7 @@ fn commits_in_flight() -> Knob {
 }
 
 fn staging() -> Knob {
-    let position = |label, flags| Position {
+    let position = |label, flags| KnobValue {
         label,
         loads: vec![on(own(flags), "write.caching, closed loop", cached())],
     };
@@ -383,22 +383,22 @@ fn staging() -> Knob {
 }
 
 fn memory() -> Knob {
-    let position = |label, flags| Position {
+    let position = |label, flags| KnobValue {
         label,
         loads: vec![Measured {
             load: "one consumer reading 256 MiB, repeatedly",
-            work: Work::Own {
+            work: ScenarioKind::DedicatedBroker {
                 start: own(flags),
                 load: Workload {
                     connections: 0,
-                    beside: Beside::Backfill {
+                    background: BackgroundLoad::Backfill {
                         mib: 256,
                         from_disk: false,
                     },
                     ..Workload::plain()
                 },
             },
-            draws: Draws::Fact("read MB/s"),
+            draws: ChartMetric::Scalar("read MB/s"),
             survives: NOTHING,
         }],
     };
@@ -418,14 +418,14 @@ fn wal_size() -> Knob {
     let position = |label, flags| {
         let workload = Workload {
             partitions: 4,
-            times_as_long: 3,
-            shape: Shape {
+            duration_factor: 3,
+            shape: RequestShape {
                 records: 20,
                 ..Workload::plain().shape
             },
             ..Workload::at(2000)
         };
-        Position {
+        KnobValue {
             label,
             loads: vec![on(own(flags), "40 MB/s", workload)],
         }
@@ -447,7 +447,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_knob_has_positions_and_measures_the_same_at_each() {
+    fn every_knob_runs_the_same_loads_at_each_value() {
         for knob in knobs() {
             let is_plain = |c: char| c.is_ascii_lowercase() || c == '-';
             assert!(knob.name.chars().all(is_plain), "{}", knob.name);
@@ -458,7 +458,10 @@ mod tests {
                 assert_eq!(position.loads.len(), first.len(), "{}", knob.name);
                 for (load, as_first) in pairs {
                     assert_eq!(load.load, as_first.load);
-                    assert_eq!(load.draws, first[0].draws, "all loads of a knob must chart the same metric");
+                    assert_eq!(
+                        load.draws, first[0].draws,
+                        "all loads of a knob must chart the same metric"
+                    );
                 }
             }
         }

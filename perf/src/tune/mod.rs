@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::driver;
-use crate::lab::{Lab, LabPlan};
 use crate::machine::{self, Machine};
 use crate::report::{self, Axis, Chart, Line, Page, median};
-use crate::store::{self, Configuration, Merged, Scratch, Store, build_of, own_build};
-use crate::suite::Row;
-use knobs::{Draws, Knob, knobs};
+use crate::store::{self, Configuration, MergedResult, ResultStore, Scratch, build_of, own_build};
+use crate::suite::Scenario;
+use crate::testbed::{Testbed, TestbedPlan};
+use knobs::{ChartMetric, Knob, knobs};
 
 /// Options of a `tune` run.
 pub(crate) struct TunePlan {
@@ -34,11 +34,11 @@ pub(crate) fn run(plan: TunePlan) -> anyhow::Result<()> {
     let machine = Machine::describe(&plan.out)?;
     println!("{}", machine.line());
     let configuration = configuration(&plan)?;
-    let (store, machine) = Store::open(&plan.out, &configuration, &machine)?;
+    let (store, machine) = ResultStore::open(&plan.out, &configuration, &machine)?;
     let mut knobs = knobs();
     knobs.retain(|knob| knob.name.contains(&plan.only));
     let scratch = Scratch::new(&plan.out)?;
-    let mut lab = Lab::open(lab_plan(&plan, scratch.path().to_owned())?)?;
+    let mut testbed = Testbed::open(testbed_plan(&plan, scratch.path().to_owned())?)?;
     for round in 0..plan.rounds {
         for row in knobs.iter().flat_map(rows) {
             if store.has(&row.id, round) {
@@ -46,7 +46,7 @@ pub(crate) fn run(plan: TunePlan) -> anyhow::Result<()> {
             }
             println!("[round {}/{}] {}", round + 1, plan.rounds, row.title);
             let load_before = machine::load();
-            let measured = lab.measure(&row.work);
+            let measured = testbed.measure(&row.work);
             let record = driver::record(&row, round, measured, load_before)?;
             println!("    {}", report::line(&record)?);
             store.put(&record)?;
@@ -70,8 +70,8 @@ fn configuration(plan: &TunePlan) -> anyhow::Result<Configuration> {
     })
 }
 
-fn lab_plan(plan: &TunePlan, scratch: PathBuf) -> anyhow::Result<LabPlan> {
-    Ok(LabPlan {
+fn testbed_plan(plan: &TunePlan, scratch: PathBuf) -> anyhow::Result<TestbedPlan> {
+    Ok(TestbedPlan {
         against: None,
         broker: Some(plan.broker.clone()),
         broker_flags: plan.broker_flags.clone(),
@@ -88,11 +88,11 @@ fn id(knob: &Knob, position: usize, load: usize) -> String {
     format!("{}-{position}-{load}", knob.name)
 }
 
-fn rows(knob: &Knob) -> impl Iterator<Item = Row> + '_ {
+fn rows(knob: &Knob) -> impl Iterator<Item = Scenario> + '_ {
     let positions = knob.positions.iter().enumerate();
     positions.flat_map(move |(at, position)| {
         let loads = position.loads.iter().enumerate();
-        loads.map(move |(number, measured)| Row {
+        loads.map(move |(number, measured)| Scenario {
             id: id(knob, at, number),
             suite: knob.name,
             title: format!("{} {}: {}", knob.name, position.label, measured.load),
@@ -103,7 +103,7 @@ fn rows(knob: &Knob) -> impl Iterator<Item = Row> + '_ {
 }
 
 fn write(
-    store: &Store,
+    store: &ResultStore,
     knobs: &[Knob],
     configuration: &Configuration,
     machine: &Machine,
@@ -147,15 +147,18 @@ fn write(
     Ok(())
 }
 
-fn chart(knob: &Knob, merged: &[Merged]) -> Chart {
+fn chart(knob: &Knob, merged: &[MergedResult]) -> Chart {
     let labels = knob.positions.iter().map(|position| position.label);
     let Some(first) = knob.positions.first() else {
         unreachable!("a knob has at least one value");
     };
-    let draws = first.loads.first().map_or(Draws::Latency, |it| it.draws);
+    let draws = first
+        .loads
+        .first()
+        .map_or(ChartMetric::Latency, |it| it.draws);
     let mut lines = Vec::new();
     for (number, load) in first.loads.iter().enumerate() {
-        let figure = |name: String, of: &dyn Fn(&Merged) -> Option<f64>| Line {
+        let metric = |name: String, of: &dyn Fn(&MergedResult) -> Option<f64>| Line {
             name,
             points: (0..knob.positions.len())
                 .filter_map(|at| {
@@ -165,15 +168,15 @@ fn chart(knob: &Knob, merged: &[Merged]) -> Chart {
                 .collect(),
         };
         match draws {
-            Draws::Latency => {
+            ChartMetric::Latency => {
                 for (name, part) in [("p50", 0.5), ("p99", 0.99)] {
-                    let of = |row: &Merged| Some(row.histograms.get("latency")?.us(part));
-                    lines.push(figure(format!("{}, {name}", load.load), &of));
+                    let of = |row: &MergedResult| Some(row.histograms.get("latency")?.us(part));
+                    lines.push(metric(format!("{}, {name}", load.load), &of));
                 }
             }
-            Draws::Fact(name) => {
-                let of = |row: &Merged| row.facts.get(name).map(|values| median(values));
-                lines.push(figure(load.load.to_owned(), &of));
+            ChartMetric::Scalar(name) => {
+                let of = |row: &MergedResult| row.facts.get(name).map(|values| median(values));
+                lines.push(metric(load.load.to_owned(), &of));
             }
         }
     }
@@ -192,12 +195,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::times::Times;
+    use crate::histogram::LatencyHistogram;
 
-    fn merged(id: String, us: u64) -> Merged {
-        let mut times = Times::default();
+    fn merged(id: String, us: u64) -> MergedResult {
+        let mut times = LatencyHistogram::default();
         times.record(us * 1000);
-        Merged {
+        MergedResult {
             id,
             suite: String::new(),
             title: String::new(),
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_curve_has_a_point_for_each_position_that_was_measured() {
+    fn curve_has_one_point_per_measured_value() {
         let all = knobs();
         let of = |name: &str| all.iter().find(|knob| knob.name == name).unwrap();
         let poll = of("poll");
@@ -239,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_all_knobs_have_files_of_their_own() {
+    fn knob_scenario_ids_are_unique() {
         let mut ids: Vec<String> = knobs()
             .iter()
             .flat_map(|knob| rows(knob).map(|row| row.id).collect::<Vec<_>>())

@@ -5,8 +5,8 @@ use std::thread;
 
 use glommio::io::DmaBuffer;
 
-use super::{DmaBuf, Pack, SharedBuf, Spares, allocation_of};
-use crate::engine::current_home;
+use super::{Arena, BufferPool, DmaBuf, SharedBuf, allocation_of};
+use crate::engine::current_free_list;
 use crate::{RunConfig, run, usable_cpus};
 
 /// Runs `test` on a shard.
@@ -23,7 +23,7 @@ fn watch(buf: &SharedBuf) -> Weak<DmaBuffer> {
 }
 
 #[test]
-fn what_is_dropped_elsewhere_is_freed_at_home_and_not_before() {
+fn buffer_dropped_remotely_is_freed_by_its_owner() {
     on_a_shard(|| {
         let buf = DmaBuf::zeroed(8192).freeze();
         let watched = watch(&buf);
@@ -31,13 +31,13 @@ fn what_is_dropped_elsewhere_is_freed_at_home_and_not_before() {
         drop(buf);
         thread::spawn(move || drop(bytes)).join().unwrap();
         assert_eq!(watched.strong_count(), 1);
-        current_home().unwrap().free();
+        current_free_list().unwrap().free();
         assert_eq!(watched.strong_count(), 0);
     });
 }
 
 #[test]
-fn what_is_gathered_lies_between_zeros_whatever_the_memory_held() {
+fn gathered_buffer_is_zero_padded() {
     on_a_shard(|| {
         for _ in 0..3 {
             let mut used = DmaBuf::zeroed(8192);
@@ -52,7 +52,7 @@ fn what_is_gathered_lies_between_zeros_whatever_the_memory_held() {
 }
 
 #[test]
-fn what_is_dropped_at_home_is_freed_at_once() {
+fn buffer_dropped_on_owner_is_freed_immediately() {
     on_a_shard(|| {
         let buf = DmaBuf::zeroed(8192).freeze();
         let watched = watch(&buf);
@@ -62,18 +62,18 @@ fn what_is_dropped_at_home_is_freed_at_once() {
 }
 
 #[test]
-fn what_comes_home_after_the_end_is_left_alone() {
+fn buffer_dropped_after_shard_exit_is_leaked() {
     on_a_shard(|| {
         let buf = DmaBuf::zeroed(8192).freeze();
         let watched = watch(&buf);
-        current_home().unwrap().close();
+        current_free_list().unwrap().close();
         thread::spawn(move || drop(buf)).join().unwrap();
         assert_eq!(watched.strong_count(), 1);
     });
 }
 
 #[test]
-fn a_buffer_of_no_shard_is_freed_anywhere_and_never_written() {
+fn unowned_buffer_is_freed_anywhere_and_cannot_be_written() {
     let buf = DmaBuf::zeroed(4096).freeze();
     let other = buf.clone();
     let refused = thread::spawn(move || {
@@ -84,7 +84,7 @@ fn a_buffer_of_no_shard_is_freed_anywhere_and_never_written() {
 }
 
 #[test]
-fn a_slice_tells_the_memory_that_it_keeps_as_long_as_that_lives() {
+fn allocation_of_finds_buffer_while_a_slice_lives() {
     on_a_shard(|| {
         let (first, second) = (DmaBuf::zeroed(8192).freeze(), DmaBuf::zeroed(4096).freeze());
         let of = |buf: &SharedBuf| Some((buf.as_ptr().addr(), buf.len()));
@@ -96,16 +96,16 @@ fn a_slice_tells_the_memory_that_it_keeps_as_long_as_that_lives() {
         drop(first);
         assert!(allocation_of(&kept).is_some(), "a slice is left");
         thread::spawn(move || drop(kept)).join().unwrap();
-        current_home().unwrap().free();
+        current_free_list().unwrap().free();
         // Look it up by address, because the memory has been freed.
-        assert!(!current_home().unwrap().is_lent(address.addr()));
+        assert!(!current_free_list().unwrap().is_registered(address.addr()));
     });
 }
 
 #[test]
-fn parts_of_a_pack_are_copies_that_never_move_and_tell_of_their_chunk_until_the_last_is_gone() {
+fn arena_slices_map_to_their_chunk_until_dropped() {
     on_a_shard(|| {
-        let mut pack = Pack::new(1000);
+        let mut pack = Arena::new(1000);
         let mut parts = Vec::new();
         let mut firsts = 0;
         for number in 0..100u8 {
@@ -135,9 +135,13 @@ fn parts_of_a_pack_are_copies_that_never_move_and_tell_of_their_chunk_until_the_
             .iter()
             .map(|chunk| chunk[0].1.as_ptr().addr())
             .collect();
-        let home = current_home().unwrap();
+        let owner = current_free_list().unwrap();
         thread::spawn(move || drop(parts)).join().unwrap();
-        assert!(addresses.iter().all(|address| !home.is_lent(*address)));
+        assert!(
+            addresses
+                .iter()
+                .all(|address| !owner.is_registered(*address))
+        );
     });
 }
 
@@ -148,9 +152,9 @@ fn used(chunks: &[Vec<(Vec<u8>, bytes::Bytes)>]) -> usize {
 }
 
 #[test]
-fn a_spare_is_filled_again_only_when_nobody_has_it_and_keeps_nothing_of_before() {
+fn pool_reuses_only_unreferenced_buffers_and_clears_them() {
     on_a_shard(|| {
-        let mut spares = Spares::default();
+        let mut spares = BufferPool::default();
         let mut fill = |piece: &[u8]| {
             let (buf, ()) = spares.gathered(4096, 8, [piece].into_iter(), |bytes| bytes[0] += 1);
             let fresh = DmaBuf::gathered(4096, 8, [piece]);

@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, FlockOperation};
 
-use super::names;
+use super::fs_ops;
 use crate::buf::BLOCK_BYTES;
 
 /// A file descriptor, for the calls that are the same in every engine.
@@ -30,12 +30,12 @@ impl Descriptor<'_> {
         // Duplicate the descriptor. If this future and the file are dropped before the blocking thread runs the call,
         // the original number may already refer to another file.
         let fd = self.0.try_clone_to_owned()?;
-        names::off_loop(move || Ok(rustix::fs::ftruncate(fd, len)?)).await
+        fs_ops::run_blocking(move || Ok(rustix::fs::ftruncate(fd, len)?)).await
     }
 
     pub(crate) async fn preallocate(self, len: u64) -> io::Result<()> {
         let (fd, flags) = (self.0.try_clone_to_owned()?, FallocateFlags::KEEP_SIZE);
-        names::off_loop(move || Ok(rustix::fs::fallocate(fd, flags, 0, len)?)).await
+        fs_ops::run_blocking(move || Ok(rustix::fs::fallocate(fd, flags, 0, len)?)).await
     }
 }
 
@@ -45,8 +45,8 @@ pub(super) async fn read_all(
     len: usize,
     once: impl AsyncFn(u64, usize) -> io::Result<Bytes>,
 ) -> io::Result<Bytes> {
-    if let Some(home) = super::current_home() {
-        home.free();
+    if let Some(free_list) = super::current_free_list() {
+        free_list.free();
     }
     let mut whole = once(pos, len).await?;
     // A short read that ends on a block boundary is either the end of the file or a read that the kernel split.
@@ -61,10 +61,13 @@ pub(super) async fn read_all(
 }
 
 /// Checks that the whole buffer was written. A direct write is short if the disk fills up during it.
-pub(super) fn check_whole(written: usize, pos: u64, buf: &[u8]) -> io::Result<()> {
+pub(super) fn check_full_write(written: usize, pos: u64, buf: &[u8]) -> io::Result<()> {
     if written == buf.len() {
         return Ok(());
     }
-    let sentence = format!("short write: {written} of {} bytes written at position {pos}", buf.len());
+    let sentence = format!(
+        "short write: {written} of {} bytes written at position {pos}",
+        buf.len()
+    );
     Err(io::Error::new(io::ErrorKind::StorageFull, sentence))
 }

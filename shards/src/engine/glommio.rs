@@ -10,7 +10,7 @@
 //! - On exit it neither drops its tasks nor waits for in-flight I/O, so [`Shard::end`] does both.
 //! - With a preempt timer of 1 ms or less it parks although it has work, so the timer stays at 100 ms.
 //! - While tasks are ready it polls for I/O only when that timer fires. A task that yields by waking itself would delay
-//!   all I/O by 100 ms; see [`NextPass`].
+//!   all I/O by 100 ms; see [`IoPollWaker`].
 //!
 //! Known limitation: glommio treats a peer's FIN as write readiness. A half-closed peer that does not read keeps the
 //! shard busy until the connection is closed.
@@ -27,7 +27,7 @@ use glommio::TaskQueueHandle;
 use glommio::timer::Timer;
 
 use super::host;
-use crate::buf::home::Home;
+use crate::buf::remote_free::RemoteFreeList;
 
 mod barrier;
 pub(crate) mod boot;
@@ -35,7 +35,7 @@ pub(crate) mod file;
 pub(crate) mod net;
 pub(crate) mod wake;
 
-use wake::{Hub, Tasks, WithWaker};
+use wake::{RemoteWakeQueue, Tasks, WithWaker};
 
 /// The maximum time that shard shutdown waits for abandoned calls on the blocking thread.
 const BLOCKING_END_MAX: Duration = Duration::from_millis(100);
@@ -48,10 +48,10 @@ pub(crate) struct Shard {
 
 struct Inner {
     tasks: Tasks,
-    next_pass: NextPass,
-    home: Arc<Home>,
+    io_poll_waker: IoPollWaker,
+    free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
-    poll: crate::boot::Poll,
+    poll: crate::boot::PollMode,
     /// Number of file operations whose future was dropped before they completed. The executor owns their buffers until
     /// then.
     abandoned: Cell<u64>,
@@ -60,14 +60,17 @@ struct Inner {
 }
 
 impl Shard {
-    /// Creates the shard for the calling thread. If `work` is given, task poll times are added to it.
-    fn here(poll: crate::boot::Poll, work: Option<crate::work::Work>) -> Shard {
+    /// Creates the shard for the calling thread. If `busy_time` is given, task poll times are added to it.
+    fn for_current_thread(
+        poll: crate::boot::PollMode,
+        busy_time: Option<crate::busy_time::BusyTime>,
+    ) -> Shard {
         host::begin();
         Shard {
             inner: Rc::new(Inner {
-                tasks: Tasks::new(Hub::here(), work),
-                next_pass: NextPass::default(),
-                home: Home::here(),
+                tasks: Tasks::new(RemoteWakeQueue::for_current_thread(), busy_time),
+                io_poll_waker: IoPollWaker::default(),
+                free_list: RemoteFreeList::for_current_thread(),
                 poll,
                 abandoned: Cell::new(0),
                 in_flight: Cell::new(0),
@@ -103,17 +106,17 @@ impl Shard {
 
     /// Wakes the task after the executor next polls for I/O.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
-        self.inner.next_pass.wake(cx);
+        self.inner.io_poll_waker.wake(cx);
     }
 
-    pub(crate) fn poll(&self) -> crate::boot::Poll {
+    pub(crate) fn poll(&self) -> crate::boot::PollMode {
         self.inner.poll
     }
 
     /// Yields the CPU if a file operation is in flight, and always returns true. Fsyncs, and sometimes writes, run on
     /// an io_uring worker bound to this CPU. A spinning thread would block that worker for its whole time slice of
     /// several milliseconds.
-    pub(crate) fn may_look_on(&self) -> bool {
+    pub(crate) fn may_busy_poll(&self) -> bool {
         if self.inner.in_flight.get() > 0 {
             rustix::thread::sched_yield();
         }
@@ -121,12 +124,12 @@ impl Shard {
     }
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
-    pub(crate) fn looked_on(&self) {
-        self.inner.tasks.looked_on();
+    pub(crate) fn mark_idle_poll(&self) {
+        self.inner.tasks.mark_idle_poll();
     }
 
-    pub(crate) fn home(&self) -> &Arc<Home> {
-        &self.inner.home
+    pub(crate) fn free_list(&self) -> &Arc<RemoteFreeList> {
+        &self.inner.free_list
     }
 
     /// Starts the shard's internal background tasks.
@@ -135,11 +138,11 @@ impl Shard {
         // threads may use that waker, because the task lives until the table is empty.
         let hub = glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
             .expect("the default queue is always there");
-        let home = Arc::clone(&self.inner.home);
+        let free_list = Arc::clone(&self.inner.free_list);
         self.spawn("home", async move {
             loop {
-                std::future::poll_fn(|cx| home.poll_due(cx)).await;
-                home.free();
+                std::future::poll_fn(|cx| free_list.poll_due(cx)).await;
+                free_list.free();
             }
         })
         .detach();
@@ -156,19 +159,19 @@ impl Shard {
             crate::task::yield_now().await;
         }
         self.end_blocking_calls().await;
-        self.inner.next_pass.end();
+        self.inner.io_poll_waker.end();
         self.inner.tasks.close();
         drop(hub);
         // Cancellations are submitted in the executor's next iteration.
         Timer::new(Duration::from_millis(1)).await;
-        self.inner.home.free();
+        self.inner.free_list.free();
     }
 
     /// Waits for the blocking thread, which panics if the executor is gone when a call finishes. Calls run in order, so
     /// once a final no-op completes, all abandoned calls have too. If a call hangs, the wait times out and the executor
     /// is leaked.
     async fn end_blocking_calls(&self) {
-        let last = super::names::off_loop(|| Ok(()));
+        let last = super::fs_ops::run_blocking(|| Ok(()));
         if crate::time::timeout(BLOCKING_END_MAX, last).await.is_err() {
             self.inner.abandoned.set(self.inner.abandoned.get() + 1);
         }
@@ -186,7 +189,7 @@ impl Shard {
         count.set(count.get() + 1);
         InFlight {
             shard: self.clone(),
-            landed: false,
+            completed: false,
         }
     }
 }
@@ -196,12 +199,12 @@ impl Shard {
 /// glommio has no API for this. But one end of a shared channel retries on every event loop iteration until the other
 /// end connects, so this uses a channel whose other end never connects.
 #[derive(Default)]
-struct NextPass {
+struct IoPollWaker {
     /// Created on first use, because it needs a running executor.
     waits: RefCell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }
 
-impl NextPass {
+impl IoPollWaker {
     fn wake(&self, cx: &mut Context<'_>) {
         let mut waits = self.waits.borrow_mut();
         let waits = waits.get_or_insert_with(|| {
@@ -225,12 +228,12 @@ impl NextPass {
 /// buffers at an unknown later time, so an executor with an abandoned operation is never dropped.
 struct InFlight {
     shard: Shard,
-    landed: bool,
+    completed: bool,
 }
 
 impl InFlight {
-    fn landed(mut self) {
-        self.landed = true;
+    fn completed(mut self) {
+        self.completed = true;
     }
 }
 
@@ -238,7 +241,7 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         let count = &self.shard.inner.in_flight;
         count.set(count.get() - 1);
-        if !self.landed {
+        if !self.completed {
             let abandoned = &self.shard.inner.abandoned;
             abandoned.set(abandoned.get() + 1);
         }

@@ -16,7 +16,7 @@ pub(crate) enum Clock {
     /// Unix time. The kernel does not allow setting it before 1970.
     Wall = libc::CLOCK_REALTIME as isize,
     /// The calling thread's CPU time. Reading it needs a system call.
-    ThreadProcessor = libc::CLOCK_THREAD_CPUTIME_ID as isize,
+    ThreadCpu = libc::CLOCK_THREAD_CPUTIME_ID as isize,
 }
 
 impl Clock {

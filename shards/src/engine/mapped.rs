@@ -11,7 +11,7 @@ use std::sync::atomic::{Ordering, compiler_fence};
 use rustix::fs::{FallocateFlags, fallocate, fstatfs};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-use super::names::off_loop;
+use super::fs_ops::run_blocking;
 
 /// statfs(2) magic numbers of the file systems that overwrite in place: tmpfs, ext4 and XFS. On others, a store to the
 /// mapping may need new space, and kills the process if there is none.
@@ -55,7 +55,7 @@ impl Mapped {
 
 pub(crate) async fn create(path: &Path, bytes: usize) -> io::Result<Mapped> {
     let path = path.to_owned();
-    off_loop(move || {
+    run_blocking(move || {
         let file = fs::OpenOptions::new()
             .read(true)
             .write(true)
@@ -75,10 +75,10 @@ pub(crate) fn probe(dir: &Path) -> io::Result<()> {
     let mut options = fs::OpenOptions::new();
     let options = options.read(true).write(true).mode(MODE);
     let file = options.custom_flags(libc::O_TMPFILE).open(dir)?;
-    require_place(&file)
+    require_in_place_writes(&file)
 }
 
-fn require_place(file: &fs::File) -> io::Result<()> {
+fn require_in_place_writes(file: &fs::File) -> io::Result<()> {
     let magic = u32::try_from(fstatfs(file)?.f_type);
     if magic.is_ok_and(|magic| MAGICS.contains(&magic)) {
         return Ok(());
@@ -88,7 +88,7 @@ fn require_place(file: &fs::File) -> io::Result<()> {
 }
 
 fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
-    require_place(file)?;
+    require_in_place_writes(file)?;
     fallocate(file, FallocateFlags::empty(), 0, bytes as u64)?;
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: this creates a new mapping, at an address chosen by the kernel, of a fully allocated file.
@@ -99,7 +99,7 @@ fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
 
 pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
-    off_loop(move || {
+    run_blocking(move || {
         // Do not follow a symlink or block on a FIFO.
         let mut options = fs::OpenOptions::new();
         let options = options
@@ -124,9 +124,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_system_that_may_have_no_room_for_a_store_is_refused() {
+    fn rejects_file_system_without_in_place_writes() {
         let file = fs::File::open("/proc/self/status").unwrap();
-        let refused = require_place(&file).unwrap_err();
+        let refused = require_in_place_writes(&file).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::Unsupported);
     }
 }

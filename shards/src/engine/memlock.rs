@@ -66,13 +66,13 @@ mod tests {
     }
 
     #[test]
-    fn enough_is_left_alone() {
+    fn sufficient_limit_is_unchanged() {
         let result = ensure_with(2, limit(FLOOR_BYTES, FLOOR_BYTES), |_| panic!("set"));
         assert!(result.is_ok());
     }
 
     #[test]
-    fn the_soft_limit_is_raised_to_the_hard_one() {
+    fn raises_soft_limit_to_hard_limit() {
         let set_to = Cell::new(None);
         let result = ensure_with(1, limit(65536, 8 << 20), |limit| {
             set_to.set(limit.current);
@@ -83,16 +83,19 @@ mod tests {
     }
 
     #[test]
-    fn a_low_hard_limit_is_named_when_it_cannot_be_raised() {
+    fn reports_hard_limit_that_cannot_be_raised() {
         let error = ensure_with(1, limit(65536, 65536), |_| false).unwrap_err();
-        let said = error.to_string();
-        assert!(said.contains("65536") && said.contains("524288"), "{said}");
+        let message = error.to_string();
+        assert!(
+            message.contains("65536") && message.contains("524288"),
+            "{message}"
+        );
     }
 
     #[test]
-    fn many_shards_need_more() {
+    fn required_limit_grows_with_shard_count() {
         let error = ensure_with(64, limit(8 << 20, 8 << 20), |_| false).unwrap_err();
-        let said = error.to_string();
-        assert!(said.contains("16777216"), "{said}");
+        let message = error.to_string();
+        assert!(message.contains("16777216"), "{message}");
     }
 }

@@ -13,7 +13,7 @@
 //! - [`blocking`]: the thread for calls that have no asynchronous form.
 //! - [`file`], [`net`]: the implementations of the public file and socket types.
 //!
-//! Invariant: everything except [`queue::Queue`] and the jobs that [`kernel`] gives to worker threads stays on the
+//! Invariant: everything except [`queue::RunQueue`] and the jobs that [`kernel`] gives to worker threads stays on the
 //! shard's thread.
 
 use std::cell::{Cell, RefCell};
@@ -28,29 +28,29 @@ use std::task::{Context, Poll, Waker};
 use slab::Slab;
 
 use super::host;
-use super::stall::StallWatch;
+use super::stall::StallDetector;
 
-use crate::buf::home::Home;
+use crate::buf::remote_free::RemoteFreeList;
 
 mod blocking;
 pub(crate) mod boot;
+mod event_loop;
+mod fair_queue;
 pub(crate) mod file;
 mod kernel;
-mod line;
 pub(crate) mod net;
+mod op;
 mod operations;
-mod pass;
 mod queue;
+mod scheduler;
 #[cfg(test)]
 mod tests;
 mod timers;
-mod users;
-mod work;
 
 use blocking::Blocking;
-use operations::Operations;
-use pass::Spinning;
-use queue::{Queue, TaskOf};
+use event_loop::AdaptiveSpin;
+use operations::OpTable;
+use queue::{RunQueue, TaskMeta};
 use timers::{Timer, Timers};
 
 /// A time longer than any task poll is expected to take.
@@ -63,24 +63,24 @@ pub(crate) struct Shard {
 }
 
 struct Inner {
-    queue: Arc<Queue>,
+    queue: Arc<RunQueue>,
     /// A waker for each live task, used to cancel them all at shutdown.
     alive: RefCell<Slab<Waker>>,
-    operations: Rc<Operations>,
+    operations: Rc<OpTable>,
     timers: Timers,
     /// Tasks to wake after the next I/O poll.
-    after_look: RefCell<Vec<Waker>>,
+    after_io_poll: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
     /// Set just after a wakeup: the time until which sends and cross-shard wakeups are deferred, to submit them with
     /// the system call for the next sleep.
     defers_until_nanos: Cell<Option<u64>>,
-    home: Arc<Home>,
-    watch: StallWatch,
+    free_list: Arc<RemoteFreeList>,
+    watch: StallDetector,
     /// The scheduling delay of the task being polled, if it is a client task.
-    stood_nanos: Cell<u64>,
+    scheduling_delay_nanos: Cell<u64>,
     /// Whether the shard sleeps or busy-polls when idle.
-    poll: crate::Poll,
-    spinning: Spinning,
+    poll: crate::PollMode,
+    spinning: AdaptiveSpin,
     /// Whether the file I/O workers run on this shard's CPU, so that the shard must sleep to let them run.
     shares_with_workers: bool,
 }
@@ -89,28 +89,33 @@ impl Shard {
     pub(crate) fn spawn<F: Future + 'static>(
         &self,
         name: &'static str,
-        user: Option<IpAddr>,
+        flow: Option<IpAddr>,
         future: F,
     ) -> TaskHandle<F::Output> {
         let inner = &self.inner;
         let id = inner.alive.borrow_mut().insert(Waker::noop().clone());
-        let join = |address| inner.queue.with_local(|local| local.users.join(address));
-        let user = user.map(join);
-        let alive = Alive {
+        let join = |address| {
+            inner
+                .queue
+                .with_local(|local| local.scheduler.join(address))
+        };
+        let flow = flow.map(join);
+        let alive = TaskRegistration {
             inner: Rc::clone(inner),
             id,
-            user,
+            flow,
         };
         let queue = Arc::clone(&inner.queue);
-        let beside = TaskOf {
+        let beside = TaskMeta {
             name,
             queue,
-            user,
+            flow,
             ready_nanos: AtomicU64::new(0),
         };
-        let (runnable, task) = async_task::Builder::new()
-            .metadata(beside)
-            .spawn_local(move |_| Living { future, alive }, Queue::schedule);
+        let (runnable, task) = async_task::Builder::new().metadata(beside).spawn_local(
+            move |_| RegisteredTask { future, alive },
+            RunQueue::schedule,
+        );
         inner.alive.borrow_mut()[id] = runnable.waker();
         runnable.schedule();
         TaskHandle { task }
@@ -126,36 +131,36 @@ impl Shard {
 
     /// Wakes the task after the next I/O poll.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
-        let mut waiting = self.inner.after_look.borrow_mut();
+        let mut waiting = self.inner.after_io_poll.borrow_mut();
         waiting.push(cx.waker().clone());
     }
 
-    pub(crate) fn poll(&self) -> crate::Poll {
+    pub(crate) fn poll(&self) -> crate::PollMode {
         self.inner.poll
     }
 
     /// Returns whether a task may busy-poll. It may not while an I/O worker may need this CPU.
-    pub(crate) fn may_look_on(&self) -> bool {
-        self.may_look_on_at(host::now_nanos())
+    pub(crate) fn may_busy_poll(&self) -> bool {
+        self.may_busy_poll_at(host::now_nanos())
     }
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
-    pub(crate) fn looked_on(&self) {
-        self.inner.watch.looked_on();
+    pub(crate) fn mark_idle_poll(&self) {
+        self.inner.watch.mark_idle_poll();
     }
 
     /// See [`crate::poll_began`].
     pub(crate) fn poll_began_nanos(&self) -> u64 {
-        self.inner.watch.upto_nanos()
+        self.inner.watch.last_poll_end_nanos()
     }
 
-    /// See [`crate::stood_in_line`].
-    pub(crate) fn stood_nanos(&self) -> u64 {
-        self.inner.stood_nanos.get()
+    /// See [`crate::scheduling_delay`].
+    pub(crate) fn scheduling_delay_nanos(&self) -> u64 {
+        self.inner.scheduling_delay_nanos.get()
     }
 
-    pub(crate) fn home(&self) -> &Arc<Home> {
-        &self.inner.home
+    pub(crate) fn free_list(&self) -> &Arc<RemoteFreeList> {
+        &self.inner.free_list
     }
 
     pub(crate) fn blocking(&self) -> &Rc<Blocking> {
@@ -164,14 +169,14 @@ impl Shard {
 }
 
 /// A task's future together with its registration. Wrapping it in an async block instead would store the future twice.
-struct Living<F> {
+struct RegisteredTask<F> {
     /// Declared first, so that it is dropped before the task is unregistered.
     future: F,
     #[expect(dead_code, reason = "held only for its destructor")]
-    alive: Alive,
+    alive: TaskRegistration,
 }
 
-impl<F: Future> Future for Living<F> {
+impl<F: Future> Future for RegisteredTask<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
@@ -182,18 +187,20 @@ impl<F: Future> Future for Living<F> {
 }
 
 /// A guard that removes a task from the list of live tasks when dropped.
-struct Alive {
+struct TaskRegistration {
     inner: Rc<Inner>,
     id: usize,
-    user: Option<usize>,
+    flow: Option<usize>,
 }
 
-impl Drop for Alive {
+impl Drop for TaskRegistration {
     fn drop(&mut self) {
         let waker = self.inner.alive.borrow_mut().remove(self.id);
         drop(waker);
-        if let Some(user) = self.user {
-            self.inner.queue.with_local(|local| local.users.leave(user));
+        if let Some(flow) = self.flow {
+            self.inner
+                .queue
+                .with_local(|local| local.scheduler.leave(flow));
         }
     }
 }
@@ -221,7 +228,7 @@ impl Future for Sleep {
         // Skip reading the clock if the deadline is far in the future.
         let ahead = this
             .at_nanos
-            .saturating_sub(this.shard.inner.watch.upto_nanos());
+            .saturating_sub(this.shard.inner.watch.last_poll_end_nanos());
         if ahead < FAR_NANOS && host::now_nanos() >= this.at_nanos {
             return Poll::Ready(());
         }
@@ -240,7 +247,7 @@ impl Drop for Sleep {
 
 /// A handle to a spawned task. Dropping it cancels the task.
 pub(crate) struct TaskHandle<T> {
-    task: async_task::Task<T, TaskOf>,
+    task: async_task::Task<T, TaskMeta>,
 }
 
 impl<T> TaskHandle<T> {

@@ -27,13 +27,13 @@ pub(crate) fn rings(shards: usize) -> Result<(), BootError> {
     let ring = unsafe { io_uring_setup(8, &mut params) };
     match ring {
         Ok(ring) => drop::<OwnedFd>(ring),
-        Err(errno) => return Err(refusal(errno)),
+        Err(errno) => return Err(startup_error(errno)),
     }
     kernel_release(&release())
 }
 
 /// Determines why `io_uring_setup` failed with `errno`.
-fn refusal(errno: Errno) -> BootError {
+fn startup_error(errno: Errno) -> BootError {
     let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     match (errno, disabled.trim()) {
         (Errno::PERM | Errno::ACCESS, "" | "0") => BootError::IoUringForbidden,
@@ -80,7 +80,7 @@ fn kernel_release(release: &str) -> Result<(), BootError> {
 
 /// Checks that files in `dir` can be opened for direct I/O. Leaves no files behind.
 pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
-    let fails = |source: io::Error| BootError::Directory {
+    let report_failure = |source: io::Error| BootError::Directory {
         dir: dir.to_owned(),
         source,
     };
@@ -93,8 +93,8 @@ pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
         }
         Err(Errno::INVAL) => Err(no_direct_io(dir)),
         // The file system lacks O_TMPFILE (FUSE, NFS), so use a named file.
-        Err(Errno::OPNOTSUPP | Errno::ISDIR) => named_direct_io(dir).map_err(fails)?,
-        Err(errno) => Err(fails(errno.into())),
+        Err(Errno::OPNOTSUPP | Errno::ISDIR) => named_direct_io(dir).map_err(report_failure)?,
+        Err(errno) => Err(report_failure(errno.into())),
     }
 }
 
@@ -152,14 +152,14 @@ pub(crate) struct ProbeFile(OwnedFd);
 impl ProbeFile {
     /// Creates a probe file on the device of `dir`.
     pub(crate) fn make(dir: &Path) -> Result<Self, BootError> {
-        let fails = |source: io::Error| BootError::Directory {
+        let report_failure = |source: io::Error| BootError::Directory {
             dir: dir.to_owned(),
             source,
         };
-        let file = unnamed(dir).map_err(fails)?;
+        let file = unnamed(dir).map_err(report_failure)?;
         let mut file = fs::File::from(file);
         let block = DmaBuf::zeroed(BLOCK_BYTES);
-        io::Write::write_all(&mut file, &block).map_err(fails)?;
+        io::Write::write_all(&mut file, &block).map_err(report_failure)?;
         Ok(Self(file.into()))
     }
 
@@ -189,9 +189,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_kernels_are_refused_by_name_and_new_ones_are_not() {
-        let said = kernel_release("5.4.0-42-generic").unwrap_err().to_string();
-        assert!(said.contains("5.4.0-42-generic"), "{said}");
+    fn rejects_old_kernels_and_accepts_new_ones() {
+        let message = kernel_release("5.4.0-42-generic").unwrap_err().to_string();
+        assert!(message.contains("5.4.0-42-generic"), "{message}");
         assert!(kernel_release("4.19.1").is_err());
         for release in ["5.8.0", "5.10.0-rc1+", "6.1", "10.0.0", "", "weird"] {
             assert!(kernel_release(release).is_ok(), "{release}");

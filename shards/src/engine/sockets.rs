@@ -75,12 +75,12 @@ impl Descriptor<'_> {
     }
 
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
-    pub(crate) fn peer_has_ended(self) -> io::Result<bool> {
+    pub(crate) fn is_peer_closed(self) -> io::Result<bool> {
         let ended = PollFlags::RDHUP | PollFlags::ERR | PollFlags::HUP;
         let mut asked = [PollFd::from_borrowed_fd(self.0, PollFlags::RDHUP)];
         rustix::event::poll(&mut asked, Some(&Timespec::default()))?;
-        let [told] = asked;
-        Ok(told.revents().intersects(ended))
+        let [reported] = asked;
+        Ok(reported.revents().intersects(ended))
     }
 
     /// Sends as many bytes as fit in the socket buffer, without blocking.

@@ -11,9 +11,9 @@ use std::thread::{self, JoinHandle};
 use futures_util::future::LocalBoxFuture;
 
 use super::probe;
-use crate::boot::{BootError, Poll, RunConfig, ShardPanicked};
+use crate::boot::{BootError, PollMode, RunConfig, ShardPanicked};
 use crate::context::ShardId;
-use crate::figures::Figures;
+use crate::metrics::ShardMetrics;
 use crate::task::panic_message;
 
 /// The main function of each shard. Type-erased, so that each engine is compiled only once.
@@ -29,8 +29,11 @@ pub(crate) trait ThreadEngine: 'static {
 
     /// Runs one shard on its thread, inside its context: reports readiness through `thread`, waits for the other
     /// shards, and runs `main`. Returns the panic message if `main` panics.
-    fn live(thread: &ShardThread, prepared: Arc<Self::Prepared>, main: &Main)
-    -> Result<(), String>;
+    fn run_shard(
+        thread: &ShardThread,
+        prepared: Arc<Self::Prepared>,
+        main: &Main,
+    ) -> Result<(), String>;
 }
 
 /// The running threads.
@@ -38,7 +41,7 @@ pub(crate) trait ThreadEngine: 'static {
 pub(crate) struct Running {
     threads: Vec<JoinHandle<()>>,
     ends: Receiver<Result<(), ShardPanicked>>,
-    pub(crate) figures: Figures,
+    pub(crate) metrics: ShardMetrics,
 }
 
 impl Running {
@@ -48,29 +51,29 @@ impl Running {
     ) -> Result<Running, BootError> {
         check(cfg)?;
         let prepared = Arc::new(E::prepare(cfg)?);
-        let gate = Arc::new(Gate::default());
+        let gate = Arc::new(StartBarrier::default());
         let (started_tx, started) = channel();
         let (end_tx, ends) = channel();
         let mut threads = Vec::with_capacity(cfg.cpus.len());
         let mut refused = None;
         let shard_count = u16::try_from(cfg.cpus.len()).expect("checked by `run`");
-        let figures = Figures::new(shard_count, cfg.poll);
+        let metrics = ShardMetrics::new(shard_count, cfg.poll);
         for (index, &cpu) in cfg.cpus.iter().enumerate() {
             let id = ShardId(u16::try_from(index).expect("checked by `run`"));
             let shard = ShardThread {
                 id,
                 shard_count,
-                figures: figures.clone(),
+                metrics: metrics.clone(),
                 cpu,
                 poll: cfg.poll,
-                started: Started::new(id, started_tx.clone()),
+                started: StartReporter::new(id, started_tx.clone()),
                 gate: Arc::clone(&gate),
             };
             let (main, end) = (Arc::clone(main), end_tx.clone());
             let prepared = Arc::clone(&prepared);
             let spawned = thread::Builder::new()
                 .name(format!("shard-{index}"))
-                .spawn(move || shard.live::<E>(prepared, &main, &end));
+                .spawn(move || shard.run_shard::<E>(prepared, &main, &end));
             match spawned {
                 Ok(thread) => threads.push(thread),
                 Err(error) => {
@@ -91,7 +94,7 @@ impl Running {
             return Ok(Running {
                 threads,
                 ends,
-                figures,
+                metrics,
             });
         };
         gate.decide(false);
@@ -103,7 +106,9 @@ impl Running {
 
     pub(crate) fn join(self) -> Result<(), ShardPanicked> {
         for _ in 0..self.threads.len() {
-            self.ends.recv().expect("every shard thread reports its exit")?;
+            self.ends
+                .recv()
+                .expect("every shard thread reports its exit")?;
         }
         for thread in self.threads {
             drop(thread.join());
@@ -128,12 +133,12 @@ fn check(cfg: &RunConfig) -> Result<(), BootError> {
 
 /// A barrier that holds the shards until all are ready or one has failed.
 #[derive(Default)]
-struct Gate {
+struct StartBarrier {
     go: Mutex<Option<bool>>,
     decided: Condvar,
 }
 
-impl Gate {
+impl StartBarrier {
     fn decide(&self, go: bool) {
         *self.go.lock().unwrap_or_else(PoisonError::into_inner) = Some(go);
         self.decided.notify_all();
@@ -151,26 +156,26 @@ impl Gate {
 pub(crate) struct ShardThread {
     pub(crate) id: ShardId,
     pub(crate) shard_count: u16,
-    pub(crate) figures: Figures,
+    pub(crate) metrics: ShardMetrics,
     pub(crate) cpu: usize,
-    pub(crate) poll: Poll,
-    started: Started,
-    gate: Arc<Gate>,
+    pub(crate) poll: PollMode,
+    started: StartReporter,
+    gate: Arc<StartBarrier>,
 }
 
 /// Reports a shard's startup result exactly once. Reports a failure if dropped before that.
-struct Started {
+struct StartReporter {
     shard: ShardId,
     sender: Cell<Option<Sender<Result<(), BootError>>>>,
 }
 
-impl Started {
-    fn new(shard: ShardId, sender: Sender<Result<(), BootError>>) -> Started {
+impl StartReporter {
+    fn new(shard: ShardId, sender: Sender<Result<(), BootError>>) -> StartReporter {
         let sender = Cell::new(Some(sender));
-        Started { shard, sender }
+        StartReporter { shard, sender }
     }
 
-    fn say(&self, how: Result<(), BootError>) {
+    fn report(&self, how: Result<(), BootError>) {
         if let Some(sender) = self.sender.take() {
             // The receiver is gone if startup has already failed.
             drop(sender.send(how));
@@ -178,52 +183,52 @@ impl Started {
     }
 }
 
-impl Drop for Started {
+impl Drop for StartReporter {
     fn drop(&mut self) {
         let (shard, message) = (self.shard, "the thread exited during startup".to_owned());
-        self.say(Err(BootError::Executor { shard, message }));
+        self.report(Err(BootError::Executor { shard, message }));
     }
 }
 
 impl ShardThread {
     /// Reports that the shard is ready, and blocks until all are. Returns false if another shard failed and this one
     /// must exit.
-    pub(crate) fn stands(&self) -> bool {
-        self.started.say(Ok(()));
+    pub(crate) fn wait_until_all_ready(&self) -> bool {
+        self.started.report(Ok(()));
         self.gate.wait()
     }
 
     /// Reports a startup failure. Has no effect once the shard has reported readiness.
-    pub(crate) fn fails(&self, why: BootError) {
-        self.started.say(Err(why));
+    pub(crate) fn report_failure(&self, why: BootError) {
+        self.started.report(Err(why));
     }
 
     /// Builds the error for an executor that failed to start with `message`.
-    pub(crate) fn refusal(&self, message: String) -> BootError {
+    pub(crate) fn startup_error(&self, message: String) -> BootError {
         let shard = self.id;
         BootError::Executor { shard, message }
     }
 
     /// Runs the shard's thread. Reports its startup result once and its exit result once.
-    fn live<E: ThreadEngine>(
+    fn run_shard<E: ThreadEngine>(
         self,
         prepared: Arc<E::Prepared>,
         main: &Main,
         end: &Sender<Result<(), ShardPanicked>>,
     ) {
-        let _keeps = crate::allocator::keep_buffers();
-        let work = self.figures.work.clone();
-        work.begin(self.id);
-        let lived = catch_unwind(AssertUnwindSafe(|| E::live(&self, prepared, main)));
+        let _keeps = crate::allocator::enable_thread_cache();
+        let busy_time = self.metrics.busy_time.clone();
+        busy_time.begin(self.id);
+        let lived = catch_unwind(AssertUnwindSafe(|| E::run_shard(&self, prepared, main)));
         let result = match lived {
             Ok(result) => result,
             Err(payload) => Err(panic_message(&*payload)),
         };
         if let Err(message) = &result {
-            self.fails(self.refusal(message.clone()));
+            self.report_failure(self.startup_error(message.clone()));
         }
         let shard = self.id;
-        work.end(shard);
+        busy_time.end(shard);
         // The receiver is gone if another shard failed first.
         drop(end.send(result.map_err(|message| ShardPanicked { shard, message })));
     }

@@ -4,17 +4,17 @@
 //!
 //! The limits apply to the device, so each shard gets an equal part of each, and at least 1. WAL writes are never
 //! delayed here; the WAL limits its own in-flight writes. While the WAL is active, cold reads run one at a time,
-//! between WAL writes (see gaps.rs).
+//! between WAL writes (see cold_read_gate.rs).
 //!
 //! [`set_background_share`] can further limit the background classes to a fraction of the time (see duty_cycle.rs).
 
-mod gaps;
-mod pace;
+mod cold_read_gate;
+mod duty_cycle;
 
 use std::cell::Cell;
 
-use gaps::{Gaps, UnderWay};
-use pace::{Pace, Paced};
+use cold_read_gate::{ColdReadGate, GateGuard};
+use duty_cycle::{DutyCycle, DutyCycleGuard};
 
 use crate::context;
 use crate::sync::{Permit, Semaphore};
@@ -23,13 +23,13 @@ use crate::sync::{Permit, Semaphore};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum IoClass {
     /// WAL writes, which acknowledgements wait for. Unlimited.
-    Commit,
+    Wal,
     /// Reads near the end of a log, for consumers that are caught up.
     TailRead,
     /// Reads of old data.
     ColdRead,
     /// Flushes of data from the WAL to segment files.
-    WriteBehind,
+    SegmentFlush,
     /// Everything else: checkpoints, recovery, zeroing, deletion.
     Maintenance,
 }
@@ -37,20 +37,20 @@ pub enum IoClass {
 impl IoClass {
     /// All classes, in order.
     pub const ALL: [IoClass; 5] = [
-        IoClass::Commit,
+        IoClass::Wal,
         IoClass::TailRead,
         IoClass::ColdRead,
-        IoClass::WriteBehind,
+        IoClass::SegmentFlush,
         IoClass::Maintenance,
     ];
 
     /// Returns the class's name for metrics.
     pub fn name(self) -> &'static str {
         match self {
-            IoClass::Commit => "wal",
+            IoClass::Wal => "wal",
             IoClass::TailRead => "tail_read",
             IoClass::ColdRead => "cold_read",
-            IoClass::WriteBehind => "segment_flush",
+            IoClass::SegmentFlush => "segment_flush",
             IoClass::Maintenance => "maintenance",
         }
     }
@@ -61,10 +61,10 @@ impl IoClass {
     /// so the limits add up to 64.
     pub const fn device_in_flight_max(self) -> Option<u64> {
         match self {
-            IoClass::Commit => None,
+            IoClass::Wal => None,
             IoClass::TailRead => Some(32),
             IoClass::ColdRead => Some(16),
-            IoClass::WriteBehind => Some(8),
+            IoClass::SegmentFlush => Some(8),
             IoClass::Maintenance => Some(8),
         }
     }
@@ -73,18 +73,18 @@ impl IoClass {
     /// freed, and consumers that are nearly caught up must not fall behind.
     const fn share_min(self) -> u32 {
         match self {
-            IoClass::Commit => FULL_SHARE,
+            IoClass::Wal => FULL_SHARE,
             IoClass::TailRead => 250,
             IoClass::ColdRead => 31,
-            IoClass::WriteBehind | IoClass::Maintenance => 125,
+            IoClass::SegmentFlush | IoClass::Maintenance => 125,
         }
     }
 
     /// Returns whether freeing WAL space depends on this class.
-    const fn frees_the_log(self) -> bool {
+    const fn frees_wal(self) -> bool {
         match self {
-            IoClass::TailRead | IoClass::WriteBehind | IoClass::Maintenance => true,
-            IoClass::Commit | IoClass::ColdRead => false,
+            IoClass::TailRead | IoClass::SegmentFlush | IoClass::Maintenance => true,
+            IoClass::Wal | IoClass::ColdRead => false,
         }
     }
 
@@ -153,16 +153,16 @@ pub fn io_stats() -> IoStats {
 
 /// A guard for an admitted operation. Dropping it marks the operation as complete.
 pub(crate) struct Admitted<'a> {
-    _paced: Option<Paced<'a>>,
-    _under_way: Option<UnderWay<'a>>,
+    _paced: Option<DutyCycleGuard<'a>>,
+    _gate_guard: Option<GateGuard<'a>>,
     _permit: Option<Permit>,
 }
 
 /// A shard's part of the device budget, and its counters.
 pub(crate) struct ClassBudget {
     limits: [Option<Semaphore>; IoClass::ALL.len()],
-    paces: [Pace; IoClass::ALL.len()],
-    gaps: Gaps,
+    duty_cycles: [DutyCycle; IoClass::ALL.len()],
+    gate: ColdReadGate,
     /// The background I/O share, in thousandths.
     share: Cell<u32>,
     is_freeing: Cell<bool>,
@@ -176,8 +176,8 @@ impl ClassBudget {
                 let device = class.device_in_flight_max()?;
                 Some(Semaphore::new((device / u64::from(shard_count)).max(1)))
             }),
-            paces: Default::default(),
-            gaps: Gaps::default(),
+            duty_cycles: Default::default(),
+            gate: ColdReadGate::default(),
             share: Cell::new(FULL_SHARE),
             is_freeing: Cell::new(false),
             stats: std::cell::RefCell::default(),
@@ -188,27 +188,27 @@ impl ClassBudget {
     pub(crate) async fn admit(&self, class: IoClass) -> Admitted<'_> {
         let permit = match &self.limits[class.index()] {
             None => None,
-            Some(limit) if class == IoClass::ColdRead && self.gaps.has_commits() => {
+            Some(limit) if class == IoClass::ColdRead && self.gate.has_recent_wal_writes() => {
                 Some(limit.acquire(limit.total()).await)
             }
             Some(limit) => Some(limit.acquire(1).await),
         };
-        let pace = &self.paces[class.index()];
-        let paced = pace.begin(|| self.share_of(class)).await;
-        let under_way = match class {
-            IoClass::Commit => Some(self.gaps.commit()),
-            IoClass::ColdRead => Some(self.gaps.read().await),
+        let duty_cycle = &self.duty_cycles[class.index()];
+        let paced = duty_cycle.begin(|| self.share_of(class)).await;
+        let gate_guard = match class {
+            IoClass::Wal => Some(self.gate.begin_wal_write()),
+            IoClass::ColdRead => Some(self.gate.read().await),
             _ => None,
         };
         Admitted {
             _paced: paced,
-            _under_way: under_way,
+            _gate_guard: gate_guard,
             _permit: permit,
         }
     }
 
     fn share_of(&self, class: IoClass) -> u32 {
-        if self.is_freeing.get() && class.frees_the_log() {
+        if self.is_freeing.get() && class.frees_wal() {
             return FULL_SHARE;
         }
         self.share.get().max(class.share_min())
@@ -235,7 +235,7 @@ mod tests {
     use crate::{now, sleep};
 
     #[test]
-    fn a_read_of_old_data_waits_for_a_gap_between_commits_as_long_as_the_last_one_took() {
+    fn cold_read_waits_for_wal_gap_up_to_previous_read_time() {
         Simulation::new(1).run(async {
             let (budget, ms) = (ClassBudget::new(1), Duration::from_millis);
             // Runs one operation and returns how long it waited for admission.
@@ -248,7 +248,7 @@ mod tests {
             };
             for (read_takes, commit_takes, waits) in [(4, 2, 2), (4, 50, 4), (30, 50, 10)] {
                 assert_eq!(operation(IoClass::ColdRead, ms(read_takes)).await, 0);
-                let commit = operation(IoClass::Commit, ms(commit_takes));
+                let commit = operation(IoClass::Wal, ms(commit_takes));
                 let read = operation(IoClass::ColdRead, ms(1));
                 assert_eq!(join(commit, read).await, (0, waits));
             }
@@ -256,19 +256,19 @@ mod tests {
     }
 
     #[test]
-    fn reads_of_old_data_go_one_at_a_time_while_there_are_commits() {
+    fn cold_reads_are_serialized_while_wal_is_active() {
         Simulation::new(1).run(async {
             let budget = ClassBudget::new(1);
             let begins = || budget.admit(IoClass::ColdRead).now_or_never();
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());
             drop(both);
-            drop(budget.admit(IoClass::Commit).await);
+            drop(budget.admit(IoClass::Wal).await);
             let first = begins();
             assert!(first.is_some() && begins().is_none());
             drop(first);
             assert!(begins().is_some(), "the next read is admitted");
-            sleep(gaps::QUIET).await;
+            sleep(cold_read_gate::WAL_IDLE_PERIOD).await;
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());
         });

@@ -55,26 +55,26 @@ stages! {
     /// Receiving the request, from its length prefix to its last byte.
     Read => "read",
     /// Waiting for earlier requests on the same connection.
-    Order => "request_queue",
+    RequestQueue => "request_queue",
     /// Decoding the request and, for Produce, validating its record batches.
-    Check => "validate",
+    Validate => "validate",
     /// The round trip to the owning shard.
-    Mesh => "cross_shard",
+    CrossShard => "cross_shard",
     /// Appending in memory, including any wait for WAL capacity.
     Append => "append",
     /// Waiting to be included in a WAL batch.
-    Queue => "wal_queue",
+    WalQueue => "wal_queue",
     /// Writing the WAL batch.
-    Write => "wal_write",
+    WalWrite => "wal_write",
     /// Fsyncing the WAL batch.
-    Sync => "wal_fsync",
+    WalFsync => "wal_fsync",
     /// Waiting for the request's task to resume after the awaited event.
-    Wake => "wakeup",
+    Wakeup => "wakeup",
     /// Handling a request other than Produce, including its waits. Includes a fetch's long poll, but not its wait for
     /// other shards.
     Handle => "handle",
     /// Encoding the response and writing it to the socket, after earlier responses.
-    Reply => "response_send",
+    ResponseSend => "response_send",
 }
 
 /// Number of stages.
@@ -279,7 +279,7 @@ pub struct Snapshot {
 
 /// The histogram bucket that contains a percentile, with its breakdown by stage.
 #[derive(Clone, PartialEq, Debug)]
-pub struct AtPercentile {
+pub struct PercentileBucket {
     /// The bucket's inclusive lower bound, in nanoseconds.
     pub from_ns: u64,
     /// The bucket's exclusive upper bound, in nanoseconds.
@@ -326,7 +326,7 @@ impl Snapshot {
     }
 
     /// Returns the bucket that contains the `percent` percentile, or `None` if there are no requests.
-    pub fn at_percentile(&self, percent: f64) -> Option<AtPercentile> {
+    pub fn at_percentile(&self, percent: f64) -> Option<PercentileBucket> {
         let count = self.count();
         if count == 0 {
             return None;
@@ -344,7 +344,7 @@ impl Snapshot {
                 } else {
                     bucket_ends_at(bucket - 1)
                 };
-                return Some(AtPercentile {
+                return Some(PercentileBucket {
                     from_ns: below,
                     below_ns: bucket_ends_at(bucket),
                     requests: *requests,
@@ -358,5 +358,5 @@ impl Snapshot {
 
 /// Records one request on the current shard. Does nothing outside a shard.
 pub fn record_latency(kind: usize, times: &StageTimes) {
-    context::with_current(|context| context.figures.latencies.record(context.id, kind, times));
+    context::with_current(|context| context.metrics.latencies.record(context.id, kind, times));
 }

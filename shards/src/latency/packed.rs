@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_packed_comes_back_and_what_was_before_is_taken_off() {
+    fn snapshot_delta_round_trips_through_packing() {
         let mut earlier = Snapshot::empty();
         for (at, cell) in earlier.cells_mut().enumerate().step_by(97) {
             *cell = at as u64;

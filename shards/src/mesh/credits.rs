@@ -62,7 +62,7 @@ impl Credits {
     }
 
     /// Releases a credit after its reply has arrived.
-    pub(super) fn give_back(&self) {
+    pub(super) fn release(&self) {
         self.free.set(self.free.get() + 1);
         assert!(self.free.get() <= self.limit, "more replies than requests");
         self.wake_first();

@@ -9,12 +9,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use super::busy_poll::BusyPoll;
 use super::endpoint::Endpoint;
-use super::look_on::LookOn;
 use crate::{now, task};
 
 /// The maximum number of messages handled from one peer before moving to the next.
-const TURN_MESSAGES: usize = 32;
+const MESSAGES_PER_PEER: usize = 32;
 
 /// Number of messages handled before yielding to the shard's other tasks.
 const POLL_MESSAGES: usize = 256;
@@ -26,7 +26,7 @@ const POLL_MAX: Duration = Duration::from_micros(250);
 /// The drain task's future. Completes when this shard's endpoint is closed, and closes the endpoint if dropped earlier.
 pub(super) struct Drain<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
-    look_on: LookOn,
+    busy_poll: BusyPoll,
 }
 
 impl<Q, A> Drain<Q, A> {
@@ -34,18 +34,18 @@ impl<Q, A> Drain<Q, A> {
     pub(super) fn new(endpoint: Rc<Endpoint<Q, A>>) -> Drain<Q, A> {
         Drain {
             endpoint,
-            look_on: LookOn::here(),
+            busy_poll: BusyPoll::for_current_thread(),
         }
     }
 
     /// Handles a limited number of messages from each peer, normally at least one. Returns the number handled.
-    fn turn(&self) -> usize {
+    fn drain_round(&self) -> usize {
         let mut handled = 0;
         let peers = self.endpoint.peers();
         let share = POLL_MAX / u32::try_from(peers.len().max(1)).unwrap_or(u32::MAX);
         for peer in peers {
             let began = now();
-            for _ in 0..TURN_MESSAGES {
+            for _ in 0..MESSAGES_PER_PEER {
                 if now() - began >= share {
                     break;
                 }
@@ -56,7 +56,7 @@ impl<Q, A> Drain<Q, A> {
                 handled += 1;
             }
             if peer.link.is_finished() {
-                self.endpoint.lose(peer);
+                self.endpoint.disconnect(peer);
             }
         }
         handled
@@ -65,16 +65,18 @@ impl<Q, A> Drain<Q, A> {
     /// Returns whether all inbound rings are empty and no peer disconnect is pending.
     fn is_idle(&self) -> bool {
         let mut peers = self.endpoint.peers().iter();
-        peers.all(|peer| peer.link.is_empty() && (peer.is_lost() || !peer.link.is_finished()))
+        peers.all(|peer| {
+            peer.link.is_empty() && (peer.is_disconnected() || !peer.link.is_finished())
+        })
     }
 
     /// Busy-polls or prepares to sleep after finding no messages. Returns false if one has arrived meanwhile.
-    fn rest(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.look_on.again(cx) {
+    fn idle(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.busy_poll.poll_again(cx) {
             return true;
         }
         // SAFETY: this shard's single drain task is the only sleeper on its wake cell.
-        unsafe { self.endpoint.bell().announce(cx.waker()) };
+        unsafe { self.endpoint.wake_cell().prepare_sleep(cx.waker()) };
         self.is_idle()
     }
 }
@@ -90,14 +92,14 @@ impl<Q, A> Future for Drain<Q, A> {
         let began = now();
         while !this.endpoint.is_closed() {
             // SAFETY: this shard's single drain task is the only sleeper on its wake cell.
-            unsafe { this.endpoint.bell().rise() };
-            let count = this.turn();
+            unsafe { this.endpoint.wake_cell().cancel_sleep() };
+            let count = this.drain_round();
             handled += count;
             if count > 0 {
-                this.look_on.had_some();
-            } else if !this.endpoint.is_closed() && this.rest(cx) {
+                this.busy_poll.record_activity();
+            } else if !this.endpoint.is_closed() && this.idle(cx) {
                 if handled == 0 {
-                    task::looked_on();
+                    task::mark_idle_poll();
                 }
                 return Poll::Pending;
             }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use futures_util::future::LocalBoxFuture;
 
 use super::credits::Credits;
-use super::link::{Bell, Link, Links, Message};
+use super::link::{Link, Links, Message, SharedWakeCell};
 use super::reply::{MeshClosed, PendingReply, Replies, ReplySlot};
 use super::wake_cell::WakeCell;
 use crate::{ShardId, spawn, task};
@@ -20,8 +20,8 @@ use crate::{ShardId, spawn, task};
 /// The name of the tasks that finish requests whose handler did not reply immediately.
 const TASK_NAME: &str = "mesh request";
 
-/// The result of a request handler; see [`Mesh::serve_answers`](super::Mesh::serve_answers).
-pub enum Answer<A> {
+/// The result of a request handler; see [`Mesh::serve_replies`](super::Mesh::serve_replies).
+pub enum MeshReply<A> {
     /// An immediate reply, which needs no allocation or task.
     Now(A),
     /// A future that is polled once inline, and spawned as a task if it is still pending.
@@ -39,17 +39,17 @@ pub struct MeshStats {
     pub credit_waits: u64,
 }
 
-type Handler<Q, A> = Rc<dyn Fn(ShardId, Q) -> Answer<A>>;
+type Handler<Q, A> = Rc<dyn Fn(ShardId, Q) -> MeshReply<A>>;
 
 /// One shard's mesh state.
 pub(super) struct Endpoint<Q, A> {
     pub(super) me: ShardId,
     peers: Vec<Peer<Q, A>>,
-    bell: Bell,
+    wake_cell: SharedWakeCell,
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
     /// Requests that arrived before a handler was set. Bounded by the peers' credits.
-    unserved: RefCell<VecDeque<(ShardId, ReplySlot, Q)>>,
+    early_requests: RefCell<VecDeque<(ShardId, ReplySlot, Q)>>,
     messages_sent: Cell<u64>,
     wakes: Cell<u64>,
     closed: Cell<bool>,
@@ -62,7 +62,7 @@ pub(super) struct Peer<Q, A> {
 
 impl<Q, A> Peer<Q, A> {
     /// Returns whether the peer's disconnect has been processed.
-    pub(super) fn is_lost(&self) -> bool {
+    pub(super) fn is_disconnected(&self) -> bool {
         self.credits.is_closed()
     }
 }
@@ -76,10 +76,10 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         Endpoint {
             me,
             peers: links.links.into_iter().map(peer).collect(),
-            bell: links.bell,
+            wake_cell: links.wake_cell,
             replies: Replies::new(),
             handler: RefCell::new(None),
-            unserved: RefCell::new(VecDeque::new()),
+            early_requests: RefCell::new(VecDeque::new()),
             messages_sent: Cell::new(0),
             wakes: Cell::new(0),
             closed: Cell::new(false),
@@ -94,8 +94,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         u16::try_from(self.peers.len() + 1).expect("shards are counted in u16")
     }
 
-    pub(super) fn bell(&self) -> &WakeCell {
-        &self.bell
+    pub(super) fn wake_cell(&self) -> &WakeCell {
+        &self.wake_cell
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -181,7 +181,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         );
         // Install the handler only afterwards, so that new requests queue behind the earlier ones.
         loop {
-            let next = self.unserved.borrow_mut().pop_front();
+            let next = self.early_requests.borrow_mut().pop_front();
             let Some((from, slot, q)) = next else { break };
             self.run_handler(&handler, from, slot, q);
         }
@@ -195,11 +195,11 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         match message {
             Message::Request(slot, q) => self.handle_request(from, slot, q),
             Message::Reply(slot, a) => {
-                peer.credits.give_back();
+                peer.credits.release();
                 self.replies.arrive(from, slot, Ok(a));
             }
             Message::NoReply(slot) => {
-                peer.credits.give_back();
+                peer.credits.release();
                 self.replies.arrive(from, slot, Err(MeshClosed));
             }
         }
@@ -209,20 +209,20 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         let handler = self.handler.borrow().clone();
         match handler {
             Some(handler) => self.run_handler(&handler, from, slot, q),
-            None => self.unserved.borrow_mut().push_back((from, slot, q)),
+            None => self.early_requests.borrow_mut().push_back((from, slot, q)),
         }
     }
 
     fn run_handler(self: &Rc<Self>, handler: &Handler<Q, A>, from: ShardId, slot: ReplySlot, q: Q) {
-        let debt = Debt {
+        let guard = ReplyGuard {
             endpoint: Rc::clone(self),
             from,
             slot,
-            paid: false,
+            replied: false,
         };
-        let answered = catch_unwind(AssertUnwindSafe(|| match handler(from, q) {
-            Answer::Now(reply) => Ok(reply),
-            Answer::Later(mut future) => {
+        let result = catch_unwind(AssertUnwindSafe(|| match handler(from, q) {
+            MeshReply::Now(reply) => Ok(reply),
+            MeshReply::Later(mut future) => {
                 // A no-op waker is enough: a pending future is polled again immediately by its own task.
                 let mut cx = Context::from_waker(Waker::noop());
                 match future.as_mut().poll(&mut cx) {
@@ -231,15 +231,17 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
                 }
             }
         }));
-        match answered {
-            Ok(Ok(reply)) => debt.pay(reply),
-            Ok(Err(future)) => spawn(TASK_NAME, async move { debt.pay(future.await) }).detach(),
+        match result {
+            Ok(Ok(reply)) => guard.send_reply(reply),
+            Ok(Err(future)) => {
+                spawn(TASK_NAME, async move { guard.send_reply(future.await) }).detach()
+            }
             // Log and count the panic. The guard's destructor sends the caller an error.
             Err(payload) => drop(task::caught(TASK_NAME, payload)),
         }
     }
 
-    fn answer(&self, to: ShardId, slot: ReplySlot, reply: Result<A, MeshClosed>) {
+    fn push_reply(&self, to: ShardId, slot: ReplySlot, reply: Result<A, MeshClosed>) {
         let Some(peer) = self.peer(to) else {
             if !self.is_closed() {
                 self.replies.arrive(to, slot, reply);
@@ -256,7 +258,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
     }
 
     /// Handles a peer that has closed its endpoint: fails all waits for its replies and credits.
-    pub(super) fn lose(&self, peer: &Peer<Q, A>) {
+    pub(super) fn disconnect(&self, peer: &Peer<Q, A>) {
         if !peer.credits.is_closed() {
             peer.credits.close();
             self.replies.fail_all(peer.link.peer);
@@ -270,14 +272,14 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         }
         for peer in &self.peers {
             peer.link.close();
-            self.lose(peer);
+            self.disconnect(peer);
         }
         self.replies.fail_all(self.me);
         let handler = self.handler.borrow_mut().take();
-        let unserved = std::mem::take(&mut *self.unserved.borrow_mut());
-        drop((handler, unserved));
+        let early_requests = std::mem::take(&mut *self.early_requests.borrow_mut());
+        drop((handler, early_requests));
         // SAFETY: the endpoint stays on its shard and is the only sleeper on this wake cell.
-        let drain = unsafe { self.bell.retire() };
+        let drain = unsafe { self.wake_cell.take_waker() };
         // Wake the drain task, so that it sees the close.
         if let Some(drain) = drain {
             drain.wake();
@@ -287,24 +289,25 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
 
 /// A guard for a request that still needs a reply. If dropped without one, after a panic or a cancellation, it sends
 /// the caller an error.
-struct Debt<Q: 'static, A: 'static> {
+struct ReplyGuard<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     from: ShardId,
     slot: ReplySlot,
-    paid: bool,
+    replied: bool,
 }
 
-impl<Q, A> Debt<Q, A> {
-    fn pay(mut self, reply: A) {
-        self.paid = true;
-        self.endpoint.answer(self.from, self.slot, Ok(reply));
+impl<Q, A> ReplyGuard<Q, A> {
+    fn send_reply(mut self, reply: A) {
+        self.replied = true;
+        self.endpoint.push_reply(self.from, self.slot, Ok(reply));
     }
 }
 
-impl<Q, A> Drop for Debt<Q, A> {
+impl<Q, A> Drop for ReplyGuard<Q, A> {
     fn drop(&mut self) {
-        if !self.paid {
-            self.endpoint.answer(self.from, self.slot, Err(MeshClosed));
+        if !self.replied {
+            self.endpoint
+                .push_reply(self.from, self.slot, Err(MeshClosed));
         }
     }
 }

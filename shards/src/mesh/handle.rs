@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::endpoint::{Answer, Endpoint, MeshStats};
+use super::endpoint::{Endpoint, MeshReply, MeshStats};
 use super::reply::{MeshClosed, PendingReply};
 use crate::{ShardId, Task};
 
@@ -76,11 +76,11 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
     ///
     /// Requests that arrived earlier are handled now. Panics if called twice.
     pub fn serve(&self, handler: impl Fn(ShardId, Q) -> LocalBoxFuture<'static, A> + 'static) {
-        self.serve_answers(move |from, q| Answer::Later(handler(from, q)));
+        self.serve_replies(move |from, q| MeshReply::Later(handler(from, q)));
     }
 
-    /// Like [`serve`](Self::serve), for handlers that can often reply immediately. [`Answer::Now`] does not allocate.
-    pub fn serve_answers(&self, handler: impl Fn(ShardId, Q) -> Answer<A> + 'static) {
+    /// Like [`serve`](Self::serve), for handlers that can often reply immediately. [`MeshReply::Now`] does not allocate.
+    pub fn serve_replies(&self, handler: impl Fn(ShardId, Q) -> MeshReply<A> + 'static) {
         self.handle.endpoint.serve(Rc::new(handler));
     }
 

@@ -16,7 +16,7 @@ pub(super) enum Message<Q, A> {
 }
 
 /// The wake cell of a shard.
-pub(super) type Bell = Arc<CacheLine<WakeCell>>;
+pub(super) type SharedWakeCell = Arc<CacheLine<WakeCell>>;
 
 /// One shard's side of a link to a peer. Closed when dropped.
 pub(super) struct Link<Q, A> {
@@ -24,7 +24,7 @@ pub(super) struct Link<Q, A> {
     out: Producer<Message<Q, A>>,
     inbox: Consumer<Message<Q, A>>,
     /// The peer's wake cell.
-    bell: Bell,
+    wake_cell: SharedWakeCell,
 }
 
 impl<Q, A> Link<Q, A> {
@@ -32,13 +32,13 @@ impl<Q, A> Link<Q, A> {
         peer: u16,
         out: Producer<Message<Q, A>>,
         inbox: Consumer<Message<Q, A>>,
-        bell: &Bell,
+        wake_cell: &SharedWakeCell,
     ) -> Link<Q, A> {
         Link {
             peer: ShardId(peer),
             out,
             inbox,
-            bell: Arc::clone(bell),
+            wake_cell: Arc::clone(wake_cell),
         }
     }
 
@@ -47,7 +47,7 @@ impl<Q, A> Link<Q, A> {
         if self.out.push(message).is_err() {
             unreachable!("a credit reserves a slot for a request and one for its reply");
         }
-        self.bell.ring()
+        self.wake_cell.notify()
     }
 
     pub(super) fn pop(&self) -> Option<Message<Q, A>> {
@@ -66,7 +66,7 @@ impl<Q, A> Link<Q, A> {
     /// Closes the outbound ring and drops the pending inbound messages. Idempotent.
     pub(super) fn close(&self) {
         self.out.close();
-        self.bell.ring();
+        self.wake_cell.notify();
         while let Some(message) = self.inbox.pop() {
             drop(message);
         }
@@ -82,7 +82,7 @@ impl<Q, A> Drop for Link<Q, A> {
 /// One shard's links and wake cell.
 pub(super) struct Links<Q, A> {
     /// The cell through which peers wake this shard.
-    pub(super) bell: Bell,
+    pub(super) wake_cell: SharedWakeCell,
     /// One link per other shard, in shard order.
     pub(super) links: Vec<Link<Q, A>>,
 }
@@ -90,7 +90,7 @@ pub(super) struct Links<Q, A> {
 /// Links every pair of shards. Each ring holds `requests` requests and as many replies.
 pub(super) fn links<Q, A>(shards: u16, requests: usize) -> Vec<Links<Q, A>> {
     let unlinked = || Links {
-        bell: Arc::new(CacheLine(WakeCell::new())),
+        wake_cell: Arc::new(CacheLine(WakeCell::new())),
         links: Vec::new(),
     };
     let mut all: Vec<Links<Q, A>> = (0..shards).map(|_| unlinked()).collect();
@@ -99,8 +99,8 @@ pub(super) fn links<Q, A>(shards: u16, requests: usize) -> Vec<Links<Q, A>> {
             let (low_out, high_inbox) = ring(requests * 2);
             let (high_out, low_inbox) = ring(requests * 2);
             let (at_low, at_high) = (usize::from(low), usize::from(high));
-            let to_high = Link::new(high, low_out, low_inbox, &all[at_high].bell);
-            let to_low = Link::new(low, high_out, high_inbox, &all[at_low].bell);
+            let to_high = Link::new(high, low_out, low_inbox, &all[at_high].wake_cell);
+            let to_low = Link::new(low, high_out, high_inbox, &all[at_low].wake_cell);
             all[at_low].links.push(to_high);
             all[at_high].links.push(to_low);
         }

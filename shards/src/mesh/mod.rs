@@ -11,20 +11,20 @@
 //!   dropped.
 //! - A shard always drains its inbound rings. A handler's synchronous part runs in the drain task and must be short;
 //!   anything it awaits runs in a separate task.
-//! - A peer is woken only if it is asleep. A spinning shard never sleeps; see look_on.rs.
+//! - A peer is woken only if it is asleep. A spinning shard never sleeps; see busy_poll.rs.
 //!
 //! Because credits limit in-flight requests, a handler may await another shard, but not through a chain that needs a
 //! credit held by its own caller. For example, shard 0 may call shard 1 while handling a request from shard 1, as long
 //! as shard 1 replies without calling shard 0 again.
 
+mod builder;
+mod busy_poll;
 mod cache_line;
 mod credits;
 mod drain;
 mod endpoint;
-mod ends;
 mod handle;
 mod link;
-mod look_on;
 mod ready_set;
 mod reply;
 mod ring;
@@ -33,8 +33,8 @@ mod sync;
 mod tests;
 mod wake_cell;
 
-pub use endpoint::{Answer, MeshStats};
-pub use ends::{MeshEnds, mesh};
+pub use builder::{UnattachedMesh, mesh};
+pub use endpoint::{MeshReply, MeshStats};
 pub use handle::Mesh;
-pub use ready_set::{Marker, ReadySet};
+pub use ready_set::{ReadyMarker, ReadySet};
 pub use reply::{MeshClosed, PendingReply};

@@ -1,6 +1,6 @@
 //! Cross-shard readiness flags: which sources have new data, and how many bytes in total.
 //!
-//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's owner a [`Marker`].
+//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's owner a [`ReadyMarker`].
 //! Marks coalesce: any number of them before the next [`ReadySet::take`] become one bit and one byte total. The waiter
 //! is woken only when the total reaches its threshold.
 //!
@@ -45,7 +45,7 @@ pub struct ReadySet {
 
 /// A handle that marks one slot from any shard. May safely outlive the set.
 #[derive(Clone)]
-pub struct Marker {
+pub struct ReadyMarker {
     shared: Arc<Shared>,
     slot: usize,
 }
@@ -72,9 +72,9 @@ impl ReadySet {
     }
 
     /// Returns the marker for `slot`. Panics if there is no such slot.
-    pub fn marker(&self, slot: usize) -> Marker {
+    pub fn marker(&self, slot: usize) -> ReadyMarker {
         assert!(slot < self.slots, "slot {slot} of {}", self.slots);
-        Marker {
+        ReadyMarker {
             shared: Arc::clone(&self.shared),
             slot,
         }
@@ -112,7 +112,7 @@ impl ReadySet {
 
     /// Sets the byte total at which [`wait`](Self::wait) completes. With zero it completes immediately.
     pub fn set_needed(&self, bytes: u64) {
-        // `announce` issues a fence between this store and the load of the total.
+        // `prepare_sleep` issues a fence between this store and the load of the total.
         self.shared.needed.store(bytes, Ordering::Relaxed);
     }
 
@@ -135,7 +135,7 @@ impl Drop for ReadySet {
     fn drop(&mut self) {
         self.shared.dead.store(true, Ordering::Relaxed);
         // SAFETY: the set is `!Send` and is the cell's only sleeper.
-        drop(unsafe { self.shared.waiter.retire() });
+        drop(unsafe { self.shared.waiter.take_waker() });
     }
 }
 
@@ -149,12 +149,12 @@ impl Future for Wait<'_> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let waiter = &self.set.shared.waiter;
         // SAFETY: the set is `!Send` and is the cell's only sleeper.
-        unsafe { waiter.rise() };
+        unsafe { waiter.cancel_sleep() };
         if self.set.is_ready() {
             return Poll::Ready(());
         }
         // SAFETY: the set is `!Send` and is the cell's only sleeper.
-        unsafe { waiter.announce(cx.waker()) };
+        unsafe { waiter.prepare_sleep(cx.waker()) };
         if self.set.is_ready() {
             Poll::Ready(())
         } else {
@@ -167,11 +167,11 @@ impl Drop for Wait<'_> {
     fn drop(&mut self) {
         self.set.waiting.set(false);
         // SAFETY: the set is `!Send` and is the cell's only sleeper.
-        unsafe { self.set.shared.waiter.rise() };
+        unsafe { self.set.shared.waiter.cancel_sleep() };
     }
 }
 
-impl Marker {
+impl ReadyMarker {
     /// Marks the slot, adds `bytes`, and wakes a sleeping waiter if the threshold is reached. Returns true if this call
     /// woke it. Call this after publishing the data that the waiter will read.
     pub fn mark(&self, bytes: u64) -> bool {
@@ -182,7 +182,8 @@ impl Marker {
             .fetch_add(bytes, Ordering::AcqRel)
             .wrapping_add(bytes);
         fence(Ordering::SeqCst);
-        total >= self.shared.needed.load(Ordering::Relaxed) && self.shared.waiter.ring_after_fence()
+        total >= self.shared.needed.load(Ordering::Relaxed)
+            && self.shared.waiter.notify_after_fence()
     }
 
     /// Marks the slot and wakes the waiter regardless of the threshold. Used for errors and removed sources.
@@ -190,7 +191,7 @@ impl Marker {
         self.set_bit();
         // Swap, as in `take`, so that whichever runs second synchronizes with the first.
         self.shared.urgent.swap(true, Ordering::AcqRel);
-        self.shared.waiter.ring()
+        self.shared.waiter.notify()
     }
 
     /// Returns whether the set has been dropped, in which case the marker can be discarded.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, join_all};
 
-use super::{Answer, Marker, Mesh, MeshClosed, MeshEnds, MeshStats, ReadySet, mesh};
-use crate::sim::{Ending, Process, Simulation};
+use super::{Mesh, MeshClosed, MeshReply, MeshStats, ReadyMarker, ReadySet, UnattachedMesh, mesh};
+use crate::sim::{Process, ProcessExit, Simulation};
 use crate::{ShardId, Shutdown, shard, sleep, spawn, yield_now};
 
 const ZERO: ShardId = ShardId(0);
@@ -37,18 +37,18 @@ where
 fn run_with_ends<F: Future + 'static>(
     shards: u16,
     capacity: usize,
-    main: impl Fn(MeshEnds<u32, u32>) -> F + 'static,
+    main: impl Fn(UnattachedMesh<u32, u32>) -> F + 'static,
 ) {
     let mut sim = Simulation::new(7);
     let process = boot(&mut sim, shards, capacity, main);
-    assert_eq!(sim.run_until_ended(process), Ending::Returned);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
 }
 
 fn boot<F: Future + 'static>(
     sim: &mut Simulation,
     shards: u16,
     capacity: usize,
-    main: impl Fn(MeshEnds<u32, u32>) -> F + 'static,
+    main: impl Fn(UnattachedMesh<u32, u32>) -> F + 'static,
 ) -> Process {
     let ends: Vec<_> = mesh(shards, capacity).into_iter().map(Some).collect();
     let ends = RefCell::new(ends);
@@ -70,7 +70,7 @@ fn boot<F: Future + 'static>(
 
 /// Installs a handler that immediately replies with the request plus 100.
 fn serve_sums(mesh: &Plain) {
-    mesh.serve_answers(|_, q| Answer::Now(q + 100));
+    mesh.serve_replies(|_, q| MeshReply::Now(q + 100));
 }
 
 /// Polls `future` once.
@@ -84,7 +84,7 @@ async fn settle() {
 }
 
 #[test]
-fn each_shard_asks_each_and_itself() {
+fn every_shard_calls_every_shard_including_itself() {
     run(4, 2, |mesh| async move {
         let me = mesh.shard();
         mesh.serve(move |from, q| {
@@ -106,7 +106,7 @@ fn each_shard_asks_each_and_itself() {
 }
 
 #[test]
-fn requests_are_handled_in_the_order_of_their_sends() {
+fn handles_requests_in_send_order() {
     run(2, 3, |mesh| async move {
         if mesh.shard() == ONE {
             let next = Cell::new(0);
@@ -136,7 +136,7 @@ fn requests_are_handled_in_the_order_of_their_sends() {
 }
 
 #[test]
-fn shards_that_fill_each_others_rings_both_go_on() {
+fn mutually_full_rings_do_not_deadlock() {
     run(2, 1, |mesh| async move {
         let (me, peer) = if mesh.shard() == ZERO {
             (0, ONE)
@@ -162,12 +162,12 @@ fn shards_that_fill_each_others_rings_both_go_on() {
 }
 
 #[test]
-fn requests_before_the_handler_are_kept_in_order() {
+fn queues_requests_in_order_until_handler_is_installed() {
     run(2, 4, |mesh| async move {
         if mesh.shard() == ONE {
             sleep(Duration::from_secs(1)).await;
             let handled = Cell::new(0);
-            mesh.serve_answers(move |_, _| Answer::Now(handled.replace(handled.get() + 1)));
+            mesh.serve_replies(move |_, _| MeshReply::Now(handled.replace(handled.get() + 1)));
             return;
         }
         let replies = join_all((0..4).map(|q| mesh.call(ONE, q))).await;
@@ -176,7 +176,7 @@ fn requests_before_the_handler_are_kept_in_order() {
 }
 
 #[test]
-fn a_request_to_the_shard_itself_is_handled_before_the_send_returns() {
+fn local_request_is_handled_before_send_returns() {
     run(1, 1, |mesh| async move {
         let handled = Rc::new(Cell::new(0));
         let count = Rc::clone(&handled);
@@ -200,7 +200,7 @@ fn a_request_to_the_shard_itself_is_handled_before_the_send_returns() {
 }
 
 #[test]
-fn a_slow_handler_holds_up_no_other() {
+fn slow_handler_does_not_block_other_requests() {
     run(2, 4, |mesh| async move {
         if mesh.shard() == ONE {
             mesh.serve(|_, q| {
@@ -220,7 +220,7 @@ fn a_slow_handler_holds_up_no_other() {
 }
 
 #[test]
-fn a_forgotten_reply_gives_its_credit_back() {
+fn dropped_reply_releases_credit() {
     run(2, 1, |mesh| async move {
         if mesh.shard() == ONE {
             return serve_sums(&mesh);
@@ -239,7 +239,7 @@ fn a_forgotten_reply_gives_its_credit_back() {
 }
 
 #[test]
-fn without_a_credit_try_send_gives_back_and_send_waits_its_turn() {
+fn without_credit_try_send_fails_and_send_queues() {
     run(2, 1, |mesh| async move {
         if mesh.shard() == ONE {
             return serve_sums(&mesh);
@@ -254,7 +254,11 @@ fn without_a_credit_try_send_gives_back_and_send_waits_its_turn() {
         assert!(poll_once(&mut fourth).await.is_pending());
         assert_eq!(first.await, Ok(101));
         // The credit is free, but other senders are waiting for it.
-        assert_eq!(mesh.try_send(ONE, 5).expect_err("earlier senders are waiting"), 5);
+        assert_eq!(
+            mesh.try_send(ONE, 5)
+                .expect_err("earlier senders are waiting"),
+            5
+        );
         assert!(poll_once(&mut fourth).await.is_pending());
         drop(given_up);
         assert_eq!(second.await.await, Ok(102));
@@ -264,7 +268,7 @@ fn without_a_credit_try_send_gives_back_and_send_waits_its_turn() {
 }
 
 #[test]
-fn a_sender_that_gives_up_its_turn_wakes_the_next() {
+fn cancelled_sender_wakes_next_waiter() {
     run(2, 1, |mesh| async move {
         if mesh.shard() == ONE {
             return serve_sums(&mesh);
@@ -288,7 +292,7 @@ fn a_sender_that_gives_up_its_turn_wakes_the_next() {
 }
 
 #[test]
-fn a_panic_of_a_handler_reaches_its_caller_alone() {
+fn handler_panic_fails_only_its_request() {
     let mut sim = Simulation::new(7);
     sim.expect_panics();
     let process = boot(&mut sim, 2, 4, |ends| async move {
@@ -312,12 +316,12 @@ fn a_panic_of_a_handler_reaches_its_caller_alone() {
         assert_eq!(mesh.call(ONE, 4).await, Ok(4));
         mesh
     });
-    assert_eq!(sim.run_until_ended(process), Ending::Returned);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
     assert_eq!(sim.panics(), 3, "caught and counted");
 }
 
 #[test]
-fn who_awaits_a_shard_that_leaves_is_told() {
+fn calls_fail_when_peer_leaves() {
     run(3, 1, |mesh| async move {
         if mesh.shard() == ONE {
             mesh.serve(|_, _| pending().boxed_local());
@@ -332,7 +336,9 @@ fn who_awaits_a_shard_that_leaves_is_told() {
         assert_eq!(reply, Err(MeshClosed));
         assert_eq!(refused.await, Err(MeshClosed));
         assert_eq!(mesh.call(ONE, 3).await, Err(MeshClosed));
-        let tried = mesh.try_send(ONE, 4).expect("accepted, with an error as the reply");
+        let tried = mesh
+            .try_send(ONE, 4)
+            .expect("accepted, with an error as the reply");
         assert_eq!(tried.await, Err(MeshClosed));
         // The remaining shards still work.
         let other = if mesh.shard() == ZERO {
@@ -346,7 +352,7 @@ fn who_awaits_a_shard_that_leaves_is_told() {
 }
 
 #[test]
-fn an_end_that_is_never_attached_is_gone() {
+fn calls_to_dropped_unattached_endpoint_fail() {
     run_with_ends(2, 4, |ends| async move {
         if ends.shard() == ONE {
             sleep(Duration::from_secs(1)).await;
@@ -359,7 +365,7 @@ fn an_end_that_is_never_attached_is_gone() {
 }
 
 #[test]
-fn a_shard_that_has_left_gets_nothing_and_drops_its_handler() {
+fn close_fails_calls_and_drops_handler() {
     run(2, 4, |mesh| async move {
         let captured = Rc::new(());
         let (held, in_handler) = (Rc::clone(&captured), mesh.clone());
@@ -387,7 +393,7 @@ fn a_shard_that_has_left_gets_nothing_and_drops_its_handler() {
 }
 
 #[test]
-fn a_killed_process_drops_what_was_under_way() {
+fn killed_process_drops_in_flight_requests() {
     let alive = Rc::new(());
     let mut sim = Simulation::new(7);
     let held = Rc::clone(&alive);
@@ -415,22 +421,25 @@ fn a_killed_process_drops_what_was_under_way() {
 }
 
 #[test]
-fn a_burst_is_one_wake_and_leaves_the_shards_other_tasks_their_turn() {
+fn burst_needs_one_wakeup_and_yields_to_other_tasks() {
     const BURST: u32 = 1000;
     run(2, BURST as usize, |mesh| async move {
         if mesh.shard() == ONE {
             let handled = Rc::new(Cell::new(0));
             let count = Rc::clone(&handled);
-            mesh.serve_answers(move |_, q| {
+            mesh.serve_replies(move |_, q| {
                 count.set(count.get() + 1);
-                Answer::Now(q)
+                MeshReply::Now(q)
             });
             let mut turns = 0;
             while handled.get() < BURST {
                 turns += u32::from(handled.get() > 0);
                 yield_now().await;
             }
-            assert!(turns >= 3, "this task ran only {turns} times during the burst");
+            assert!(
+                turns >= 3,
+                "this task ran only {turns} times during the burst"
+            );
             return;
         }
         settle().await;
@@ -444,8 +453,8 @@ fn a_burst_is_one_wake_and_leaves_the_shards_other_tasks_their_turn() {
 }
 
 #[test]
-fn marks_of_other_shards_coalesce_and_wake_when_there_is_enough() {
-    let markers = Rc::new(RefCell::new(Vec::<Marker>::new()));
+fn remote_marks_coalesce_and_wake_at_threshold() {
+    let markers = Rc::new(RefCell::new(Vec::<ReadyMarker>::new()));
     run(3, 4, move |mesh| {
         let markers = Rc::clone(&markers);
         async move {

@@ -2,7 +2,7 @@
 //!
 //! There is one **sleeper** (a task that stays on one thread) and any number of **notifiers** (on any thread). A
 //! notifier publishes its work (a message in a ring, a bit in a set) and then calls [`WakeCell::notify`], which costs
-//! one fence and one load while the sleeper is awake. A sleeper that finds no work calls [`WakeCell::announce`],
+//! one fence and one load while the sleeper is awake. A sleeper that finds no work calls [`WakeCell::prepare_sleep`],
 //! **checks for work again**, and only then returns `Poll::Pending`.
 //!
 //! No wakeup is lost. The notifier has a `SeqCst` fence between publishing and loading the state, and the sleeper has
@@ -40,13 +40,13 @@ impl WakeCell {
     }
 
     /// Wakes the sleeper if it is asleep. Returns true if this call woke it.
-    pub(crate) fn ring(&self) -> bool {
+    pub(crate) fn notify(&self) -> bool {
         fence(Ordering::SeqCst);
-        self.ring_after_fence()
+        self.notify_after_fence()
     }
 
     /// Like [`notify`](Self::notify), for a caller that has issued a `SeqCst` fence since publishing its work.
-    pub(crate) fn ring_after_fence(&self) -> bool {
+    pub(crate) fn notify_after_fence(&self) -> bool {
         // Load before the compare-exchange, so that the cache line stays shared while the sleeper is awake.
         if self.state.load(Ordering::Relaxed) != ASLEEP
             || self
@@ -73,9 +73,9 @@ impl WakeCell {
     ///
     /// # Safety
     /// Only the single sleeper may call this, from one thread at a time.
-    pub(crate) unsafe fn announce(&self, waker: &Waker) {
+    pub(crate) unsafe fn prepare_sleep(&self, waker: &Waker) {
         // SAFETY: the caller guarantees that it is the only sleeper.
-        unsafe { self.rise() };
+        unsafe { self.cancel_sleep() };
         if self.state.load(Ordering::Acquire) != AWAKE {
             // A notifier is still in `WAKING`, and may be the reason that this task is running. It has one instruction
             // left, unless it was preempted there.
@@ -98,7 +98,7 @@ impl WakeCell {
     ///
     /// # Safety
     /// Only the single sleeper may call this, from one thread at a time.
-    pub(crate) unsafe fn rise(&self) {
+    pub(crate) unsafe fn cancel_sleep(&self) {
         if self.state.load(Ordering::Relaxed) == ASLEEP {
             // A concurrent notifier may cause one spurious wakeup.
             let _ =
@@ -112,10 +112,10 @@ impl WakeCell {
     ///
     /// # Safety
     /// Only the single sleeper may call this, from one thread at a time.
-    pub(crate) unsafe fn retire(&self) -> Option<Waker> {
+    pub(crate) unsafe fn take_waker(&self) -> Option<Waker> {
         loop {
             // SAFETY: the caller guarantees that it is the only sleeper.
-            unsafe { self.rise() };
+            unsafe { self.cancel_sleep() };
             if self.state.load(Ordering::Acquire) == AWAKE {
                 break;
             }

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::client::ClientTask;
+use super::durable_view::DurableView;
 use super::engine::Shard;
 use super::faults::Faults;
 use super::io::{CutKind, CutMoment, CutPlan, IoCounts};
 use super::net::Network;
 use super::simulation::{Process, Simulation};
-use super::sure::SureDisk;
-use super::world::Ending;
+use super::world::ProcessExit;
 use crate::time::Instant;
 
 /// The virtual time after which `run_until` and related methods fail the test.
@@ -53,13 +53,13 @@ impl Simulation {
     pub fn run_until_idle(&mut self) {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
-            let is_busy =
-                self.shared.ready().has_ready() || self.shared.world(|world| world.is_under_way());
+            let is_busy = self.shared.ready().has_ready()
+                || self.shared.world(|world| world.has_pending_io());
             if !is_busy {
                 return;
             }
             if !self.step(end) {
-                self.never("the simulation to become idle");
+                self.fail_waiting_for("the simulation to become idle");
             }
         }
     }
@@ -76,7 +76,7 @@ impl Simulation {
         let end = (self.now() + RUN_MAX).as_nanos();
         while !done() {
             if self.now().as_nanos() >= end || !self.step(end) {
-                self.never("the test's condition");
+                self.fail_waiting_for("the test's condition");
             }
         }
     }
@@ -89,7 +89,7 @@ impl Simulation {
                 return output;
             }
             if self.now().as_nanos() >= end || !self.step(end) {
-                self.never(&format!("client task {} to return", task.name()));
+                self.fail_waiting_for(&format!("client task {} to return", task.name()));
             }
         }
     }
@@ -101,19 +101,19 @@ impl Simulation {
     }
 
     /// Runs until the process exits, and returns the reason.
-    pub fn run_until_ended(&mut self, process: Process) -> Ending {
+    pub fn run_until_ended(&mut self, process: Process) -> ProcessExit {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
             if let Some(ending) = self.ending(process) {
                 return ending;
             }
             if self.now().as_nanos() >= end || !self.step(end) {
-                self.never(&format!("process {} to exit", process.id()));
+                self.fail_waiting_for(&format!("process {} to exit", process.id()));
             }
         }
     }
 
-    fn never(&self, what: &str) -> ! {
+    fn fail_waiting_for(&self, what: &str) -> ! {
         let alive = self.shared.ready().alive();
         self.fail(&format!(
             "gave up waiting for {what}. Tasks: {}",
@@ -122,7 +122,7 @@ impl Simulation {
     }
 
     /// Returns why the process exited, or `None` while it is running.
-    pub fn ending(&self, process: Process) -> Option<Ending> {
+    pub fn ending(&self, process: Process) -> Option<ProcessExit> {
         self.shared.world(|world| {
             world
                 .processes
@@ -139,7 +139,7 @@ impl Simulation {
     /// Simulates `kill -9`. Completed writes remain. In-flight writes complete later (possibly after a restart) or
     /// never, and hold the process's file locks until then. Its sockets are closed.
     pub fn kill(&mut self, process: Process) {
-        self.end(process.id(), Ending::Killed);
+        self.end(process.id(), ProcessExit::Killed);
     }
 
     /// Simulates a power loss. All processes exit, and each unsynced change is lost, torn or kept. Clients keep running
@@ -149,12 +149,12 @@ impl Simulation {
         // Mark all processes as dead before dropping any of their futures.
         self.shared.world(|world| {
             for process in &processes {
-                world.process_ends(*process, Ending::PowerCut);
+                world.process_ends(*process, ProcessExit::PowerCut);
             }
             world.disk_loses_power();
         });
         for process in processes {
-            self.end(process, Ending::PowerCut);
+            self.end(process, ProcessExit::PowerCut);
         }
     }
 
@@ -169,7 +169,7 @@ impl Simulation {
     }
 
     /// Cancels a crash scheduled by [`Self::cut_at_io`] that has not happened yet.
-    pub fn cut_no_more(&mut self) {
+    pub fn cancel_cut(&mut self) {
         self.shared.world(|world| world.ios.plan = None);
     }
 
@@ -179,8 +179,8 @@ impl Simulation {
     }
 
     /// Returns a live view of the data that would survive a power loss.
-    pub fn sure_disk(&self) -> SureDisk {
-        SureDisk::new(self.shared.clone())
+    pub fn durable_view(&self) -> DurableView {
+        DurableView::new(self.shared.clone())
     }
 
     /// Returns a handle for controlling network partitions and delays.

@@ -92,7 +92,9 @@ impl Ready {
             .queues
             .iter_mut()
             .filter(|(_, queue)| !queue.ready.is_empty());
-        let (key, queue) = candidates.nth(nth).expect("the index is below the shard count");
+        let (key, queue) = candidates
+            .nth(nth)
+            .expect("the index is below the shard count");
         let (_, runnable) = queue.ready.pop_first().expect("not empty");
         Some((*key, runnable))
     }

@@ -69,7 +69,7 @@ pub(crate) struct Effect {
 #[derive(Debug, Default)]
 pub(crate) struct FaultRules {
     rules: Vec<Rule>,
-    pub(crate) sync_is_a_lie: bool,
+    pub(crate) fake_syncs: bool,
     pub(crate) durable_write_covers_itself_only: bool,
 }
 
@@ -182,7 +182,10 @@ impl Faults {
             .world(|world| world.disk.inspect(path, |file| file.corrupt(offset, mask)));
         match found {
             Some(true) => Ok(()),
-            Some(false) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "offset is beyond the end of the file")),
+            Some(false) => Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "offset is beyond the end of the file",
+            )),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
@@ -204,14 +207,17 @@ impl Faults {
             .world(|world| world.disk.inspect(path, |file| file.restore(offset, bytes)));
         match found {
             Some(true) => Ok(()),
-            Some(false) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "offset is beyond the end of the file")),
+            Some(false) => Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "offset is beyond the end of the file",
+            )),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     /// Makes syncs succeed without making anything durable. A durability test that still passes is ineffective.
-    pub fn sync_is_a_lie(&self, lie: bool) {
-        self.shared.world(|world| world.faults.sync_is_a_lie = lie);
+    pub fn fake_syncs(&self, lie: bool) {
+        self.shared.world(|world| world.faults.fake_syncs = lie);
     }
 
     /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all earlier writes to the

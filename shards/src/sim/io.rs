@@ -82,7 +82,7 @@ struct InFlight {
 
 /// In-flight operations, and results that have not been taken yet.
 #[derive(Debug, Default)]
-pub(crate) struct Ios {
+pub(crate) struct IoState {
     in_flight: BTreeMap<u64, InFlight>,
     done: BTreeMap<u64, io::Result<Output>>,
     next: u64,
@@ -291,7 +291,7 @@ impl World {
                 Err(error(errno))
             }
             (_, Some(errno)) => Err(error(errno)),
-            (Op::Sync { .. } | Op::SyncDir { .. }, None) if self.faults.sync_is_a_lie => {
+            (Op::Sync { .. } | Op::SyncDir { .. }, None) if self.faults.fake_syncs => {
                 Ok(Output::Done)
             }
             (op, None) => self.disk.perform(op, process),

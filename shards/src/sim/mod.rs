@@ -20,6 +20,7 @@
 mod client;
 mod control;
 mod disk;
+mod durable_view;
 pub(crate) mod engine;
 mod executor;
 mod faults;
@@ -27,7 +28,6 @@ mod io;
 mod net;
 mod rng;
 mod simulation;
-mod sure;
 mod trace;
 mod world;
 
@@ -37,9 +37,9 @@ mod tests;
 pub use self::client::ClientTask;
 pub use self::control::work_for;
 pub use self::disk::IoKind;
+pub use self::durable_view::DurableView;
 pub use self::faults::{EIO, ENOENT, ENOSPC, Faults, Matching};
 pub use self::io::{CutKind, CutMoment, IoCounts};
 pub use self::net::{Network, Party};
 pub use self::simulation::{Process, Simulation, Step, StepKind};
-pub use self::sure::SureDisk;
-pub use self::world::Ending;
+pub use self::world::ProcessExit;

@@ -72,7 +72,7 @@ mod tests {
     use super::Rng;
 
     #[test]
-    fn a_seed_and_stream_always_give_the_same_numbers() {
+    fn same_seed_and_stream_give_same_numbers() {
         let draw = |seed, stream| {
             let mut rng = Rng::new(seed, stream);
             [rng.next_u64(), rng.next_u64(), rng.next_u64()]

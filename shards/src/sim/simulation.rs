@@ -13,17 +13,17 @@ use super::client::ClientTask;
 use super::engine::Shard;
 use super::executor::{self, ShardKey};
 use super::io::CutKind;
-use super::world::{CLIENTS, Ending, ProcessId, ProcessState, Shared};
+use super::world::{CLIENTS, ProcessExit, ProcessId, ProcessState, Shared};
 use crate::context::{self, ShardContext, ShardId};
 use crate::engine::EngineHandle;
 use crate::fatal::ProcessEnds;
-use crate::figures::Figures;
+use crate::metrics::ShardMetrics;
 use crate::task::{CatchPanic, TaskPanicked, panic_message};
 use crate::time::Instant;
 
 /// Number of consecutive polls without an event after which the clock advances by 1 µs. This lets a loop that checks
 /// the clock and yields terminate.
-const POLLS_AN_INSTANT_MAX: u32 = 1000;
+const POLLS_PER_INSTANT_MAX: u32 = 1000;
 
 /// A handle to one run of a simulated process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -102,16 +102,16 @@ impl Simulation {
             panics_expected: false,
             panics: 0,
         };
-        simulation.add_shard(key, 1, Figures::new(1, crate::Poll::Park));
+        simulation.add_shard(key, 1, ShardMetrics::new(1, crate::PollMode::Park));
         simulation
     }
 
-    fn add_shard(&mut self, key: ShardKey, shards: u16, figures: Figures) {
+    fn add_shard(&mut self, key: ShardKey, shards: u16, metrics: ShardMetrics) {
         let engine = EngineHandle::Sim(Shard {
             shared: Arc::clone(&self.shared),
             key,
         });
-        let context = ShardContext::new(ShardId(key.shard), shards, engine, figures);
+        let context = ShardContext::new(ShardId(key.shard), shards, engine, metrics);
         self.contexts.insert(key, context);
     }
 
@@ -134,10 +134,10 @@ impl Simulation {
         self.shared
             .world(|world| world.processes.insert(process, ProcessState::default()));
         self.mains.insert(process, (0..shards).collect());
-        let figures = Figures::new(shards, crate::Poll::Park);
+        let metrics = ShardMetrics::new(shards, crate::PollMode::Park);
         for shard in 0..shards {
             let key = ShardKey { process, shard };
-            self.add_shard(key, shards, figures.clone());
+            self.add_shard(key, shards, metrics.clone());
             let main = Rc::clone(main);
             // Call `main` inside the task, so that it also runs in its shard's context.
             let body = CatchPanic::new("main", async move { main(ShardId(shard)).await });
@@ -210,7 +210,7 @@ impl Simulation {
         } else {
             return false;
         };
-        self.settle();
+        self.finish_step();
         if let Some(check) = &mut self.on_step {
             let at = Instant::from_nanos(self.shared.world(|world| world.now()));
             check(&Step { at, kind });
@@ -229,7 +229,7 @@ impl Simulation {
         let task = *runnable.metadata();
         self.polls_this_instant += 1;
         let whom = (u64::from(key.process) << 48) | (u64::from(key.shard) << 32) | task.id;
-        let moves_on = self.polls_this_instant > POLLS_AN_INSTANT_MAX;
+        let moves_on = self.polls_this_instant > POLLS_PER_INSTANT_MAX;
         self.shared.world(|world| {
             let now = world.now();
             world.trace.step(1, now, whom);
@@ -268,26 +268,26 @@ impl Simulation {
         payload: &(dyn std::any::Any + Send),
     ) {
         let Some(ends) = payload.downcast_ref::<ProcessEnds>() else {
-            self.surface(key, task, &panic_message(payload));
+            self.fail_on_panic(key, task, &panic_message(payload));
         };
         if self.shared.world(|world| world.ios.cut.is_some()) {
             return;
         }
         if key.process == CLIENTS {
-            self.surface(key, task, &format!("fatal: {}", ends.reason));
+            self.fail_on_panic(key, task, &format!("fatal: {}", ends.reason));
         }
-        self.end(key.process, Ending::Fatal(ends.reason.clone()));
+        self.end(key.process, ProcessExit::Fatal(ends.reason.clone()));
     }
 
     fn count_panic(&mut self, key: ShardKey, task: &'static str, message: &str) {
         if key.process == CLIENTS || !self.panics_expected {
-            self.surface(key, task, message);
+            self.fail_on_panic(key, task, message);
         }
         self.panics += 1;
     }
 
     /// Fails the test because of a task's panic.
-    fn surface(&self, key: ShardKey, task: &'static str, message: &str) -> ! {
+    fn fail_on_panic(&self, key: ShardKey, task: &'static str, message: &str) -> ! {
         let ShardKey { process, shard } = key;
         let whose = if process == CLIENTS {
             "client".to_owned()
@@ -305,10 +305,10 @@ impl Simulation {
     }
 
     /// Applies any injected crash and handles finished `main` tasks, after a step.
-    fn settle(&mut self) {
+    fn finish_step(&mut self) {
         if let Some((process, kind)) = self.shared.world(|world| world.ios.cut.take()) {
             match kind {
-                CutKind::Kill => self.end(process, Ending::Killed),
+                CutKind::Kill => self.end(process, ProcessExit::Killed),
                 CutKind::PowerCut => self.power_cut(),
             }
         }
@@ -326,18 +326,18 @@ impl Simulation {
             Ok(()) => {
                 left.remove(&key.shard);
                 if left.is_empty() {
-                    self.end(key.process, Ending::Returned);
+                    self.end(key.process, ProcessExit::Returned);
                 } else {
                     self.drop_tasks(key);
                 }
             }
-            Err(panicked) => self.end(key.process, Ending::Panicked(panicked.message)),
+            Err(panicked) => self.end(key.process, ProcessExit::Panicked(panicked.message)),
         }
     }
 
     /// Terminates a process. It is marked as dead before its tasks are dropped, so that their destructors have no
     /// effect.
-    pub(super) fn end(&mut self, process: ProcessId, ending: Ending) {
+    pub(super) fn end(&mut self, process: ProcessId, ending: ProcessExit) {
         if self.mains.remove(&process).is_none() {
             return;
         }
@@ -394,7 +394,7 @@ impl Drop for Simulation {
             report_seed(self.shared.seed);
         }
         for process in self.live_processes() {
-            self.end(process, Ending::Killed);
+            self.end(process, ProcessExit::Killed);
         }
         self.drop_tasks(ShardKey {
             process: CLIENTS,

@@ -14,7 +14,7 @@ use super::disk::Disk;
 use super::engine::staging::Memory;
 use super::executor::Ready;
 use super::faults::FaultRules;
-use super::io::Ios;
+use super::io::IoState;
 use super::net::Net;
 use super::rng::Rng;
 use super::trace::Trace;
@@ -39,7 +39,7 @@ pub(crate) enum Event {
 
 /// The reason why a simulated process exited.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Ending {
+pub enum ProcessExit {
     /// `main` returned on every shard.
     Returned,
     /// The process was killed by `Simulation::kill` or by an injected crash.
@@ -54,7 +54,7 @@ pub enum Ending {
 
 #[derive(Debug, Default)]
 pub(crate) struct ProcessState {
-    pub(crate) ending: Option<Ending>,
+    pub(crate) ending: Option<ProcessExit>,
 }
 
 pub(crate) struct World {
@@ -67,7 +67,7 @@ pub(crate) struct World {
     to_wake: Vec<Waker>,
     pub(crate) processes: BTreeMap<ProcessId, ProcessState>,
     pub(crate) disk: Disk,
-    pub(crate) ios: Ios,
+    pub(crate) ios: IoState,
     pub(crate) faults: FaultRules,
     pub(crate) net: Net,
     pub(crate) trace: Trace,
@@ -101,7 +101,7 @@ impl World {
             to_wake: Vec::new(),
             processes: BTreeMap::from([(CLIENTS, ProcessState::default())]),
             disk: Disk::new(),
-            ios: Ios::default(),
+            ios: IoState::default(),
             faults: FaultRules::default(),
             net: Net::default(),
             trace: Trace::default(),
@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Returns whether any event other than a timer is pending.
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub(crate) fn has_pending_io(&self) -> bool {
         self.events.len() > self.timers.len()
     }
 
@@ -176,7 +176,7 @@ impl World {
                 }
             }
             Event::Io(id) => self.io_completes(id),
-            Event::Net(event) => self.net_happens(event),
+            Event::Net(event) => self.handle_net_event(event),
         }
         true
     }
@@ -218,8 +218,8 @@ impl World {
 
     /// Marks the process as exited and releases its disk and network resources. The executor drops its tasks
     /// separately.
-    pub(crate) fn process_ends(&mut self, process: ProcessId, ending: Ending) {
-        let power_fails = ending == Ending::PowerCut;
+    pub(crate) fn process_ends(&mut self, process: ProcessId, ending: ProcessExit) {
+        let power_fails = ending == ProcessExit::PowerCut;
         let state = self
             .processes
             .get_mut(&process)

@@ -74,11 +74,11 @@ impl Budget {
     /// Waits until any pool has a waiter.
     pub async fn is_waited_for(&self) {
         loop {
-            let rung = self.inner.waited_for.notified();
+            let notified = self.inner.waited_for.notified();
             if self.inner.pools.iter().any(|pool| pool.waiters() > 0) {
                 return;
             }
-            rung.await;
+            notified.await;
         }
     }
 }

@@ -27,7 +27,7 @@ struct WaitList {
     /// The slab keeps its allocation while there are no waiters.
     waiters: Slab<Waiter>,
     /// The waiters that have not been woken, oldest first.
-    line: VecDeque<usize>,
+    queue: VecDeque<usize>,
 }
 
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl Notify {
         }
         let id = state.waiters.insert(waiter);
         if !has_permit {
-            state.line.push_back(id);
+            state.queue.push_back(id);
         }
         Notified { notify: self, id }
     }
@@ -70,7 +70,7 @@ impl Notify {
     pub fn notify_one(&self) {
         let waker = {
             let mut state = self.state.borrow_mut();
-            match state.line.pop_front() {
+            match state.queue.pop_front() {
                 Some(id) => state.wake(id, Woken::ByOne),
                 None => {
                     state.permit = true;
@@ -89,7 +89,7 @@ impl Notify {
         while left > 0 {
             let waker = {
                 let mut state = self.state.borrow_mut();
-                let Some(id) = state.line.pop_front() else {
+                let Some(id) = state.queue.pop_front() else {
                     break;
                 };
                 state.wake(id, Woken::ByAll)
@@ -103,7 +103,7 @@ impl Notify {
 
     /// Returns the number of current waiters.
     pub fn waiters(&self) -> usize {
-        self.state.borrow().line.len()
+        self.state.borrow().queue.len()
     }
 }
 
@@ -132,7 +132,7 @@ pub struct Notified<'a> {
 }
 
 /// The id of a future that has completed.
-const NOBODY: usize = usize::MAX;
+const DONE: usize = usize::MAX;
 
 impl Future for Notified<'_> {
     type Output = ();
@@ -143,7 +143,7 @@ impl Future for Notified<'_> {
         if waiter.woken != Woken::No {
             state.waiters.remove(self.id);
             drop(state);
-            self.id = NOBODY;
+            self.id = DONE;
             return Poll::Ready(());
         }
         let old = match &waiter.waker {
@@ -158,12 +158,12 @@ impl Future for Notified<'_> {
 
 impl Drop for Notified<'_> {
     fn drop(&mut self) {
-        if self.id == NOBODY {
+        if self.id == DONE {
             return;
         }
         let waiter = {
             let mut state = self.notify.state.borrow_mut();
-            state.line.retain(|id| *id != self.id);
+            state.queue.retain(|id| *id != self.id);
             state.waiters.remove(self.id)
         };
         if waiter.woken == Woken::ByOne {

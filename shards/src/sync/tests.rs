@@ -32,7 +32,7 @@ macro_rules! poll {
 }
 
 #[test]
-fn notify_one_wakes_the_one_who_waited_longest() {
+fn notify_one_wakes_oldest_waiter() {
     let notify = Notify::new();
     let (waker, woken) = waker();
     let mut first = pin!(notify.notified());
@@ -48,7 +48,7 @@ fn notify_one_wakes_the_one_who_waited_longest() {
 }
 
 #[test]
-fn one_permit_is_left_when_nobody_waits_and_further_ones_coalesce() {
+fn notify_one_without_waiters_stores_one_permit() {
     let notify = Notify::new();
     let (waker, _) = waker();
     notify.notify_one();
@@ -58,7 +58,7 @@ fn one_permit_is_left_when_nobody_waits_and_further_ones_coalesce() {
 }
 
 #[test]
-fn notify_all_leaves_nothing_behind() {
+fn notify_all_stores_no_permit() {
     let notify = Notify::new();
     let (waker, _) = waker();
     {
@@ -72,7 +72,7 @@ fn notify_all_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_comes_between_asking_and_polling_counts() {
+fn notification_before_first_poll_is_not_lost() {
     let notify = Notify::new();
     let (waker, _) = waker();
     let mut waits = pin!(notify.notified());
@@ -81,7 +81,7 @@ fn what_comes_between_asking_and_polling_counts() {
 }
 
 #[test]
-fn a_woken_waiter_that_is_dropped_passes_the_word_on() {
+fn dropped_waiter_forwards_notification() {
     let notify = Notify::new();
     let (waker, woken) = waker();
     let mut dropped = Box::pin(notify.notified());
@@ -95,7 +95,7 @@ fn a_woken_waiter_that_is_dropped_passes_the_word_on() {
 }
 
 #[test]
-fn permits_go_out_in_the_order_they_were_asked_for() {
+fn grants_permits_in_fifo_order() {
     let semaphore = Semaphore::new(4);
     let (waker, _) = waker();
     let held = semaphore.try_acquire(3).unwrap();
@@ -116,7 +116,7 @@ fn permits_go_out_in_the_order_they_were_asked_for() {
 }
 
 #[test]
-fn the_smallest_go_first_and_of_about_one_size_the_oldest() {
+fn smallest_first_is_fifo_within_size_class() {
     let semaphore = Semaphore::smallest_first(100);
     let (waker, _) = waker();
     let all = semaphore.try_acquire(100).unwrap();
@@ -143,7 +143,7 @@ fn the_smallest_go_first_and_of_about_one_size_the_oldest() {
 }
 
 #[test]
-fn the_largest_is_passed_by_eight_times_its_size_and_no_more() {
+fn large_request_is_overtaken_by_at_most_eight_times_its_size() {
     let semaphore = Semaphore::smallest_first(100);
     let (waker, _) = waker();
     let held = semaphore.try_acquire(90).unwrap();
@@ -163,7 +163,7 @@ fn the_largest_is_passed_by_eight_times_its_size_and_no_more() {
 }
 
 #[test]
-fn a_waiter_that_gives_up_makes_way_and_gives_back_what_it_was_granted() {
+fn dropped_waiter_unblocks_queue_and_releases_permits() {
     let semaphore = Semaphore::new(2);
     let (waker, _) = waker();
     let mut held = semaphore.try_acquire(2).unwrap();
@@ -182,7 +182,7 @@ fn a_waiter_that_gives_up_makes_way_and_gives_back_what_it_was_granted() {
 }
 
 #[test]
-fn more_than_all_is_all() {
+fn oversized_request_is_capped_at_total() {
     let semaphore = Semaphore::new(3);
     let (waker, _) = waker();
     let Poll::Ready(all) = poll!(pin!(semaphore.acquire(10)), waker) else {
@@ -192,7 +192,7 @@ fn more_than_all_is_all() {
 }
 
 #[test]
-fn a_shutdown_wakes_all_who_wait_once_and_forgets_who_gave_up() {
+fn shutdown_wakes_each_live_waiter_once() {
     let shutdown = Shutdown::new();
     let (waker, woken) = waker();
     let other = shutdown.clone();

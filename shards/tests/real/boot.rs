@@ -8,54 +8,57 @@ use super::support::{
     ALONE, alone, assert_passed, config, is_empty, on_shards_with_files, scratch,
 };
 
-fn refusal(config: RunConfig) -> BootError {
+fn boot_error(config: RunConfig) -> BootError {
     shards::run(config, |_| async {}).unwrap_err()
 }
 
 #[test]
-fn no_shards_and_the_simulated_engine_are_refused() {
+fn rejects_zero_shards_and_sim_engine() {
     assert!(matches!(
-        refusal(RunConfig::new(vec![])),
+        boot_error(RunConfig::new(vec![])),
         BootError::ShardCount(0)
     ));
     let mut simulated = config(1);
     simulated.engine = Some(Engine::Sim);
-    assert!(matches!(refusal(simulated), BootError::SimEngine));
+    assert!(matches!(boot_error(simulated), BootError::SimEngine));
 }
 
 #[test]
-fn a_processor_that_is_not_ours_is_named() {
+fn error_names_unavailable_cpu() {
     let mut elsewhere = config(1);
     elsewhere.cpus = vec![0, 1000];
-    let said = refusal(elsewhere).to_string();
-    assert!(said.contains("CPU 1000"), "{said}");
+    let message = boot_error(elsewhere).to_string();
+    assert!(message.contains("CPU 1000"), "{message}");
 }
 
 #[test]
-fn a_missing_directory_is_named_and_the_others_left_alone() {
+fn error_names_missing_directory_and_leaves_others_untouched() {
     let scratch = scratch();
     let missing = scratch.path().join("missing");
     let mut config = config(1);
     config.probe_dirs = vec![scratch.path().to_owned(), missing.clone()];
-    let said = refusal(config).to_string();
-    assert!(said.contains(missing.to_str().unwrap()), "{said}");
+    let message = boot_error(config).to_string();
+    assert!(message.contains(missing.to_str().unwrap()), "{message}");
     assert!(is_empty(scratch.path()));
 }
 
 #[test]
-fn a_start_leaves_nothing_in_the_directories_it_probes() {
+fn startup_leaves_no_probe_files() {
     let scratch = scratch();
     on_shards_with_files(2, scratch.path(), |_| async {}).unwrap();
     assert!(is_empty(scratch.path()));
 }
 
 #[test]
-fn a_file_system_without_direct_io_is_refused_and_nothing_is_left_on_it() {
+fn rejects_file_system_without_direct_io() {
     if let Ok(dir) = std::env::var(ALONE) {
         let mut config = config(1);
         config.probe_dirs = vec![dir.clone().into()];
-        let said = refusal(config).to_string();
-        assert!(said.contains("O_DIRECT") && said.contains(&dir), "{said}");
+        let message = boot_error(config).to_string();
+        assert!(
+            message.contains("O_DIRECT") && message.contains(&dir),
+            "{message}"
+        );
         assert!(is_empty(Path::new(&dir)));
         return;
     }
@@ -63,7 +66,7 @@ fn a_file_system_without_direct_io_is_refused_and_nothing_is_left_on_it() {
     let dir = scratch.path().to_str().unwrap();
     // Use private user and mount namespaces, so that mounting needs no privileges.
     assert_passed(&alone(
-        "boot::a_file_system_without_direct_io_is_refused_and_nothing_is_left_on_it",
+        "boot::rejects_file_system_without_direct_io",
         dir,
         &format!(
             "unshare --map-root-user --mount sh -c \"mount -t ramfs none '{dir}' && exec $TEST\""
@@ -72,21 +75,21 @@ fn a_file_system_without_direct_io_is_refused_and_nothing_is_left_on_it() {
 }
 
 #[test]
-fn fatal_says_why_and_ends_the_process_with_a_code_of_its_own() {
+fn fatal_prints_reason_and_exits_with_code_74() {
     if std::env::var_os(ALONE).is_some() {
         let main = |_| async { shards::fatal("the log cannot be written") };
         shards::run(config(2), main).unwrap().join().unwrap();
         unreachable!("fatal exits the process");
     }
-    let name = "fatal_says_why_and_ends_the_process_with_a_code_of_its_own";
+    let name = "fatal_prints_reason_and_exits_with_code_74";
     let output = alone(&format!("boot::{name}"), "", "exec $TEST");
     assert_eq!(output.status.code(), Some(74));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("the log cannot be written"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(message.contains("the log cannot be written"), "{message}");
 }
 
 #[test]
-fn two_idle_shards_are_resident_in_less_than_30_mb() {
+fn two_idle_shards_use_less_than_30_mb() {
     if std::env::var_os(ALONE).is_some() {
         let scratch = scratch();
         on_shards_with_files(2, scratch.path(), |_| async {
@@ -102,6 +105,6 @@ fn two_idle_shards_are_resident_in_less_than_30_mb() {
         .unwrap();
         return;
     }
-    let name = "two_idle_shards_are_resident_in_less_than_30_mb";
+    let name = "two_idle_shards_use_less_than_30_mb";
     assert_passed(&alone(&format!("boot::{name}"), "", "exec $TEST"));
 }

@@ -20,7 +20,7 @@ fn pipe<T>() -> (Sender<T>, Arc<Mutex<Receiver<T>>>) {
 }
 
 #[test]
-fn buffers_written_and_read_are_dropped_on_another_shard() {
+fn io_buffers_can_be_dropped_on_another_shard() {
     const ROUNDS: u64 = 200;
     let scratch = scratch();
     let path = scratch.path().join("log");
@@ -41,7 +41,7 @@ fn buffers_written_and_read_are_dropped_on_another_shard() {
             for round in 0..ROUNDS {
                 let buf = filled(32768, round as u8).freeze();
                 let sent = buf.bytes();
-                file.write(IoClass::Commit, 0, &buf).await.unwrap();
+                file.write(IoClass::Wal, 0, &buf).await.unwrap();
                 drop(buf);
                 let read = file.read(IoClass::TailRead, 0, 32768).await.unwrap();
                 assert_eq!(read, sent);
@@ -57,7 +57,7 @@ fn buffers_written_and_read_are_dropped_on_another_shard() {
 }
 
 #[test]
-fn a_write_that_nobody_waits_for_keeps_its_buffer() {
+fn dropped_write_keeps_its_buffer_alive() {
     let scratch = scratch();
     let path = scratch.path().join("log");
     let (sender, receiver) = pipe::<Bytes>();
@@ -74,7 +74,7 @@ fn a_write_that_nobody_waits_for_keeps_its_buffer() {
             for round in 0..100u64 {
                 let buf = filled(65536, round as u8).freeze();
                 let last = buf.bytes();
-                let mut write = Box::pin(file.write(IoClass::Commit, round * 65536, &buf));
+                let mut write = Box::pin(file.write(IoClass::Wal, round * 65536, &buf));
                 // Submit the write and drop its future, so that the other shard holds the last reference.
                 let polled = futures_util::poll!(&mut write);
                 assert!(polled.is_pending());
@@ -84,7 +84,7 @@ fn a_write_that_nobody_waits_for_keeps_its_buffer() {
                 sender.send(last).unwrap();
                 shards::yield_now().await;
             }
-            file.sync(IoClass::Commit).await.unwrap();
+            file.sync(IoClass::Wal).await.unwrap();
         }
     })
     .unwrap();

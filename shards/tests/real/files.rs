@@ -37,18 +37,16 @@ async fn create(dir: &Path, name: &str) -> File {
 }
 
 #[test]
-fn what_was_written_is_read_back_and_counted_by_class() {
+fn reads_back_writes_and_counts_by_class() {
     with_dir(|path| async move {
         let file = create(&path, "log").await;
         let first = filled(64 << 10, 1).freeze();
         let second = filled(4096, 2).freeze();
-        file.write_durable(IoClass::Commit, 0, &first)
+        file.write_durable(IoClass::Wal, 0, &first).await.unwrap();
+        file.write(IoClass::SegmentFlush, 64 << 10, &second)
             .await
             .unwrap();
-        file.write(IoClass::WriteBehind, 64 << 10, &second)
-            .await
-            .unwrap();
-        file.sync(IoClass::WriteBehind).await.unwrap();
+        file.sync(IoClass::SegmentFlush).await.unwrap();
 
         let read = file.read(IoClass::ColdRead, 0, 64 << 10).await.unwrap();
         assert_eq!(read, first.bytes());
@@ -57,12 +55,12 @@ fn what_was_written_is_read_back_and_counted_by_class() {
         assert_eq!(file.size().await.unwrap(), (64 << 10) + 4096);
 
         let stats = shards::io_stats();
-        let commit = stats.class(IoClass::Commit);
+        let commit = stats.class(IoClass::Wal);
         assert_eq!(
             (commit.writes, commit.syncs, commit.bytes_written),
             (1, 1, 65536)
         );
-        let behind = stats.class(IoClass::WriteBehind);
+        let behind = stats.class(IoClass::SegmentFlush);
         assert_eq!(
             (behind.writes, behind.syncs, behind.bytes_written),
             (1, 1, 4096)
@@ -74,11 +72,11 @@ fn what_was_written_is_read_back_and_counted_by_class() {
 }
 
 #[test]
-fn a_read_is_short_only_at_the_end_of_the_file() {
+fn read_is_short_only_at_eof() {
     with_dir(|path| async move {
         let file = create(&path, "log").await;
         let buf = filled(12288, 3).freeze();
-        file.write(IoClass::Commit, 0, &buf).await.unwrap();
+        file.write(IoClass::Wal, 0, &buf).await.unwrap();
         file.truncate(9000).await.unwrap();
         assert_eq!(file.size().await.unwrap(), 9000);
         let read = file.read(IoClass::ColdRead, 4096, 1 << 20).await.unwrap();
@@ -93,7 +91,7 @@ fn a_read_is_short_only_at_the_end_of_the_file() {
 }
 
 #[test]
-fn many_writes_at_once_all_land_and_share_the_limits() {
+fn concurrent_writes_all_complete_within_class_limit() {
     with_dir(|path| async move {
         let file = create(&path, "log").await;
         let tasks: Vec<_> = (0..64u64)
@@ -116,7 +114,7 @@ fn many_writes_at_once_all_land_and_share_the_limits() {
 }
 
 #[test]
-fn opening_says_what_is_there_and_what_is_not() {
+fn open_reports_missing_and_existing_files() {
     with_dir(|path| async move {
         let name = path.join("file");
         let missing = File::open(&name, WRITE).await.unwrap_err();
@@ -126,19 +124,13 @@ fn opening_says_what_is_there_and_what_is_not() {
         assert_eq!(there.kind(), ErrorKind::AlreadyExists);
         let reader = File::open(&name, READ).await.unwrap();
         let buf = DmaBuf::zeroed(4096).freeze();
-        assert!(reader.write(IoClass::Commit, 0, &buf).await.is_err());
-        assert!(
-            reader
-                .read(IoClass::Commit, 0, 4096)
-                .await
-                .unwrap()
-                .is_empty()
-        );
+        assert!(reader.write(IoClass::Wal, 0, &buf).await.is_err());
+        assert!(reader.read(IoClass::Wal, 0, 4096).await.unwrap().is_empty());
     });
 }
 
 #[test]
-fn a_lock_holds_until_its_descriptor_is_closed() {
+fn lock_is_held_until_descriptor_closes() {
     with_dir(|path| async move {
         let first = create(&path, "lock").await;
         assert!(first.try_lock().unwrap());
@@ -155,7 +147,7 @@ fn a_lock_holds_until_its_descriptor_is_closed() {
 }
 
 #[test]
-fn preallocated_space_does_not_change_the_size() {
+fn preallocate_keeps_file_size() {
     with_dir(|path| async move {
         let file = create(&path, "segment").await;
         file.preallocate(1 << 20).await.unwrap();
@@ -166,7 +158,7 @@ fn preallocated_space_does_not_change_the_size() {
 }
 
 #[test]
-fn the_size_follows_the_file_through_a_rename() {
+fn size_follows_open_file_across_rename() {
     with_dir(|path| async move {
         let file = create(&path, "old").await;
         let buf = filled(4096, 1).freeze();
@@ -181,7 +173,7 @@ fn the_size_follows_the_file_through_a_rename() {
 }
 
 #[test]
-fn directories_are_made_listed_and_removed() {
+fn creates_lists_and_removes_directories() {
     with_dir(|path| async move {
         let deep = path.join("a/b");
         dir::create_all(&deep).await.unwrap();
@@ -216,7 +208,7 @@ fn directories_are_made_listed_and_removed() {
 }
 
 #[test]
-fn a_directory_call_that_is_given_up_is_done_when_its_shard_has_ended() {
+fn abandoned_directory_call_finishes_before_shard_exits() {
     let scratch = scratch();
     let doomed = scratch.path().join("doomed");
     std::fs::create_dir(&doomed).unwrap();
@@ -228,7 +220,10 @@ fn a_directory_call_that_is_given_up_is_done_when_its_shard_has_ended() {
         let path = path.clone();
         async move {
             let removed = shards::timeout(std::time::Duration::ZERO, dir::remove_dir_all(&path));
-            assert!(removed.await.is_err(), "the removal outlasts a zero timeout");
+            assert!(
+                removed.await.is_err(),
+                "the removal outlasts a zero timeout"
+            );
         }
     })
     .unwrap();

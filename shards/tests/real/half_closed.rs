@@ -9,7 +9,7 @@ use super::sockets::ANY_PORT;
 use super::support::on_shards;
 
 #[test]
-fn a_write_waits_for_room_though_its_peer_has_sent_its_last_byte() {
+fn write_to_half_closed_peer_waits_without_spinning() {
     on_shards(1, |_| async {
         let listener = Listener::bind(ANY_PORT).unwrap();
         let peer = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use tailwater_shards::{self as shards, Mesh, MeshClosed, MeshEnds, Poll, ShardId, mesh};
+use tailwater_shards::{self as shards, Mesh, MeshClosed, PollMode, ShardId, UnattachedMesh, mesh};
 
 use super::support::on_polling_shards;
 
-type Ends = Arc<Vec<Mutex<Option<MeshEnds<u64, u64>>>>>;
+type Ends = Arc<Vec<Mutex<Option<UnattachedMesh<u64, u64>>>>>;
 
 fn ends(shards: u16, capacity: usize) -> Ends {
     let ends = mesh(shards, capacity).into_iter();
@@ -23,7 +23,7 @@ fn attach(ends: &Ends, id: ShardId) -> Mesh<u64, u64> {
 
 /// Has every shard call every other, with fewer credits than calls and handlers that sometimes yield or sleep. A lost
 /// wakeup or credit would hang the test, and a lost or duplicate reply would fail it.
-fn all_ask_all(shards: u16, poll: Poll) {
+fn all_to_all_calls(shards: u16, poll: PollMode) {
     const ROUNDS: u64 = 40;
     const CALLS: u64 = 50;
     const END: u64 = 1 << 60;
@@ -76,10 +76,10 @@ fn all_ask_all(shards: u16, poll: Poll) {
 }
 
 #[test]
-fn messages_that_take_long_leave_the_other_tasks_of_their_shard_their_turns() {
+fn slow_messages_yield_to_other_tasks() {
     const MESSAGES: u64 = 200;
     let ends = ends(2, 256);
-    on_polling_shards(2, Poll::Park, move |id| {
+    on_polling_shards(2, PollMode::Park, move |id| {
         let ends = Arc::clone(&ends);
         async move {
             let mesh = attach(&ends, id);
@@ -111,24 +111,24 @@ fn messages_that_take_long_leave_the_other_tasks_of_their_shard_their_turns() {
 }
 
 #[test]
-fn parked_shards_ask_each_other() {
-    all_ask_all(2, Poll::Park);
+fn parking_shards_call_each_other() {
+    all_to_all_calls(2, PollMode::Park);
 }
 
 #[test]
-fn spinning_shards_ask_each_other() {
-    all_ask_all(2, Poll::Spin);
+fn spinning_shards_call_each_other() {
+    all_to_all_calls(2, PollMode::Spin);
 }
 
 #[test]
-fn more_shards_than_processors_ask_each_other() {
-    all_ask_all(4, Poll::Park);
+fn mesh_works_with_more_shards_than_cpus() {
+    all_to_all_calls(4, PollMode::Park);
 }
 
 #[test]
-fn a_shard_whose_main_has_ended_is_gone() {
+fn shard_leaves_mesh_when_main_returns() {
     let ends = ends(2, 4);
-    on_polling_shards(2, Poll::Park, move |id| {
+    on_polling_shards(2, PollMode::Park, move |id| {
         let ends = Arc::clone(&ends);
         async move {
             let mesh = attach(&ends, id);

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_shards::{self as shards, Poll, ShardId, Shutdown};
+use tailwater_shards::{self as shards, PollMode, ShardId, Shutdown};
 
 use super::support::on_polling_shards;
 
 /// Has two shards wake each other alternately. A lost wakeup would hang the test.
-fn shards_wake_each_other(poll: Poll) {
+fn shards_wake_each_other(poll: PollMode) {
     const ROUNDS: usize = 300;
     let balls: Arc<Vec<Shutdown>> = Arc::new((0..2 * ROUNDS).map(|_| Shutdown::new()).collect());
     on_polling_shards(2, poll, move |id| {
@@ -30,20 +30,20 @@ fn shards_wake_each_other(poll: Poll) {
 }
 
 #[test]
-fn a_parked_shard_is_woken() {
-    shards_wake_each_other(Poll::Park);
+fn wakes_parked_shard() {
+    shards_wake_each_other(PollMode::Park);
 }
 
 #[test]
-fn an_adaptive_shard_is_woken_spinning_or_parked() {
-    shards_wake_each_other(Poll::Adaptive {
+fn wakes_adaptive_shard_whether_spinning_or_parked() {
+    shards_wake_each_other(PollMode::Adaptive {
         spin: Duration::from_micros(20),
     });
 }
 
 #[test]
-fn a_spinning_shard_sees_wakes() {
-    shards_wake_each_other(Poll::Spin);
+fn wakes_spinning_shard() {
+    shards_wake_each_other(PollMode::Spin);
 }
 
 /// Returns this thread's number of voluntary context switches.
@@ -57,7 +57,7 @@ fn sleeps() -> u64 {
 }
 
 /// Returns how often an idle shard's thread sleeps while waiting for 20 timers.
-fn sleeps_while_idle(poll: Poll) -> u64 {
+fn sleeps_while_idle(poll: PollMode) -> u64 {
     let (told, hear) = std::sync::mpsc::channel();
     on_polling_shards(1, poll, move |_| {
         let told = told.clone();
@@ -74,9 +74,9 @@ fn sleeps_while_idle(poll: Poll) -> u64 {
 }
 
 #[test]
-fn an_idle_shard_sleeps_when_parking_and_not_when_spinning() {
+fn idle_shard_sleeps_only_in_park_mode() {
     // The bounds are loose: on a busy machine some timers expire before the shard sleeps, and a page fault or kernel
     // lock may put any thread to sleep.
-    assert!(sleeps_while_idle(Poll::Park) >= 5);
-    assert!(sleeps_while_idle(Poll::Spin) < 5);
+    assert!(sleeps_while_idle(PollMode::Park) >= 5);
+    assert!(sleeps_while_idle(PollMode::Spin) < 5);
 }

@@ -48,7 +48,7 @@ fn slices(count: usize) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_large_vectored_write_arrives_whole_at_a_slow_reader() {
+fn large_vectored_write_reaches_slow_reader_intact() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         // Use more slices than one `sendmsg` accepts, and more bytes than the socket buffers hold.
@@ -75,7 +75,7 @@ fn a_large_vectored_write_arrives_whole_at_a_slow_reader() {
 }
 
 #[test]
-fn an_end_that_comes_with_the_last_bytes_is_seen() {
+fn detects_eof_arriving_with_last_bytes() {
     on_shards(1, |_| async {
         for _ in 0..20 {
             let (client, server) = pair().await;
@@ -104,7 +104,7 @@ fn an_end_that_comes_with_the_last_bytes_is_seen() {
 }
 
 #[test]
-fn nothing_to_send_is_sent() {
+fn empty_writes_succeed() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         client.write_vectored_all(&[]).await.unwrap();
@@ -124,7 +124,7 @@ fn nothing_to_send_is_sent() {
 }
 
 #[test]
-fn a_read_and_a_write_of_one_stream_are_in_progress_at_once() {
+fn stream_reads_and_writes_concurrently() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         let bytes = Bytes::from(vec![7; 4 << 20]);
@@ -151,7 +151,7 @@ fn a_read_and_a_write_of_one_stream_are_in_progress_at_once() {
 }
 
 #[test]
-fn an_accepted_socket_is_handed_to_another_shard() {
+fn accepted_socket_can_move_to_another_shard() {
     let (sender, receiver) = channel::<Accepted>();
     let receiver = Arc::new(Mutex::new(receiver));
     let done = Shutdown::new();
@@ -191,7 +191,7 @@ fn an_accepted_socket_is_handed_to_another_shard() {
 }
 
 #[test]
-fn an_accepted_socket_that_nobody_takes_is_closed() {
+fn dropping_accepted_socket_closes_it() {
     on_shards(1, |_| async {
         let listener = Listener::bind(ANY_PORT).unwrap();
         let addr = listener.local_addr().unwrap();
@@ -204,7 +204,7 @@ fn an_accepted_socket_that_nobody_takes_is_closed() {
 }
 
 #[test]
-fn a_dropped_stream_is_closed_at_once_although_a_read_waits_in_the_ring() {
+fn dropped_stream_closes_despite_pending_read() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         {
@@ -220,7 +220,7 @@ fn a_dropped_stream_is_closed_at_once_although_a_read_waits_in_the_ring() {
 }
 
 #[test]
-fn writing_to_a_closed_peer_is_an_error_and_not_a_signal() {
+fn write_to_closed_peer_fails_without_sigpipe() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         drop(server);
@@ -237,7 +237,7 @@ fn writing_to_a_closed_peer_is_an_error_and_not_a_signal() {
 }
 
 #[test]
-fn a_port_in_use_is_an_error_and_free_again_after_the_shard_ended() {
+fn port_is_in_use_until_shard_exits() {
     let (sender, receiver) = channel();
     on_shards(1, move |_| {
         let sender = sender.clone();
@@ -261,7 +261,7 @@ fn a_port_in_use_is_an_error_and_free_again_after_the_shard_ended() {
 }
 
 #[test]
-fn connecting_to_nobody_is_refused() {
+fn connect_to_closed_port_is_refused() {
     on_shards(1, |_| async {
         let listener = Listener::bind(ANY_PORT).unwrap();
         let addr = listener.local_addr().unwrap();
@@ -273,7 +273,7 @@ fn connecting_to_nobody_is_refused() {
 }
 
 #[test]
-fn an_accept_that_is_given_up_loses_no_connection() {
+fn cancelled_accept_loses_no_connection() {
     on_shards(1, |_| async {
         let listener = Listener::bind(ANY_PORT).unwrap();
         let addr = listener.local_addr().unwrap();
@@ -303,7 +303,7 @@ async fn write(stream: &Stream, bytes: &[u8]) -> std::io::Result<usize> {
 }
 
 #[test]
-fn small_writes_that_fill_the_socket_arrive_though_the_writer_never_comes_back() {
+fn small_writes_that_fill_socket_are_delivered_without_flush() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         let mut sent = Vec::new();
@@ -325,7 +325,7 @@ fn small_writes_that_fill_the_socket_arrive_though_the_writer_never_comes_back()
 }
 
 #[test]
-fn a_small_write_leaves_before_its_stream_ends_and_its_failure_stays() {
+fn small_write_is_sent_before_close_and_errors_are_sticky() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
         write(&server, b"last").await.unwrap();
@@ -338,7 +338,7 @@ fn a_small_write_leaves_before_its_stream_ends_and_its_failure_stays() {
 }
 
 #[test]
-fn more_arrivals_at_once_than_a_ring_has_buffers_are_all_read() {
+fn reads_more_concurrent_arrivals_than_provided_buffers() {
     on_shards(1, |_| async {
         let mut ends = Vec::new();
         for index in 0..200 {
@@ -366,7 +366,7 @@ fn more_arrivals_at_once_than_a_ring_has_buffers_are_all_read() {
 }
 
 #[test]
-fn a_buffer_that_comes_with_its_bytes_is_half_full_at_least() {
+fn received_buffer_is_at_least_half_full() {
     on_shards(1, |_| async {
         for len in [1, 1023, 1024, 2047] {
             let (client, server) = pair().await;
@@ -386,7 +386,7 @@ fn a_buffer_that_comes_with_its_bytes_is_half_full_at_least() {
 }
 
 #[test]
-fn all_bytes_move_where_the_kernel_refuses_a_ring_its_buffers() {
+fn sockets_work_without_provided_buffers() {
     const IORING_REGISTER_PBUF_RING: u32 = 22;
     let refused = std::thread::spawn(|| {
         forbid(
@@ -403,8 +403,8 @@ fn all_bytes_move_where_the_kernel_refuses_a_ring_its_buffers() {
             assert_eq!(reader.await.unwrap(), None, "the receive bypassed io_uring");
         })
         .unwrap();
-        small_writes_that_fill_the_socket_arrive_though_the_writer_never_comes_back();
-        more_arrivals_at_once_than_a_ring_has_buffers_are_all_read();
+        small_writes_that_fill_socket_are_delivered_without_flush();
+        reads_more_concurrent_arrivals_than_provided_buffers();
     });
     refused.join().unwrap();
 }

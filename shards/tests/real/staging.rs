@@ -11,7 +11,7 @@ use super::support::on_shards;
 const BYTES_MAX: u64 = 1 << 20;
 
 #[test]
-fn what_was_copied_there_is_found_when_nobody_has_it_mapped_any_more() {
+fn staging_data_survives_unmapping() {
     let dir = tempdir_in("/dev/shm").unwrap();
     let path = dir.path().join("ring");
     on_shards(1, move |_| {
@@ -34,7 +34,7 @@ fn what_was_copied_there_is_found_when_nobody_has_it_mapped_any_more() {
 }
 
 #[test]
-fn only_files_of_ours_are_read_and_nothing_is_left_of_one_without_room() {
+fn rejects_foreign_files_and_cleans_up_failed_create() {
     let dir = tempdir_in("/dev/shm").unwrap();
     let (link, large) = (dir.path().join("link"), dir.path().join("large"));
     symlink("/etc/hostname", &link).unwrap();

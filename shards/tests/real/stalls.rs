@@ -10,15 +10,15 @@ use super::support::on_shards;
 
 /// A writer that captures a shard's log output.
 #[derive(Clone, Default)]
-struct Said(Arc<Mutex<Vec<u8>>>);
+struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-impl Said {
+impl LogCapture {
     fn text(&self) -> String {
         String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
     }
 }
 
-impl Write for Said {
+impl Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().write(bytes)
     }
@@ -33,7 +33,7 @@ fn stalls_of<F>(name: &'static str, task: fn() -> F) -> (u64, String)
 where
     F: Future<Output = ()> + 'static,
 {
-    let said = Said::default();
+    let said = LogCapture::default();
     let counted = Arc::new(Mutex::new(0));
     let (log, count) = (said.clone(), Arc::clone(&counted));
     on_shards(1, move |_| {
@@ -45,7 +45,7 @@ where
                 .finish();
             let _heard = tracing::subscriber::set_default(subscriber);
             shards::spawn(name, task()).await.unwrap();
-            *count.lock().unwrap() = shards::counters().total(Counter::LoopStalls);
+            *count.lock().unwrap() = shards::counters().total(Counter::ReactorStalls);
         }
     })
     .unwrap();
@@ -53,7 +53,7 @@ where
     (counted, said.text())
 }
 
-fn hold_the_loop(duration: Duration) {
+fn block_event_loop(duration: Duration) {
     let began = Instant::now();
     while began.elapsed() < duration {
         std::hint::spin_loop();
@@ -61,12 +61,12 @@ fn hold_the_loop(duration: Duration) {
 }
 
 #[test]
-fn a_poll_that_holds_the_loop_is_counted_and_its_task_named_with_the_time() {
+fn stall_is_counted_and_logged_with_task_and_duration() {
     // Retry, because concurrent tests install and remove subscribers, which can drop a log line here.
     let line = (0..20).find_map(|_| {
         let (counted, said) = stalls_of("hog", || async {
             shards::yield_now().await;
-            hold_the_loop(Duration::from_millis(30));
+            block_event_loop(Duration::from_millis(30));
         });
         assert!(counted >= 1);
         let line = said.lines().find(|line| line.contains("task=\"hog\""));
@@ -80,10 +80,10 @@ fn a_poll_that_holds_the_loop_is_counted_and_its_task_named_with_the_time() {
 }
 
 #[test]
-fn of_stalls_without_end_twenty_a_second_are_logged_and_all_counted() {
+fn stall_logs_are_rate_limited_but_all_counted() {
     let (counted, said) = stalls_of("hog", || async {
         for _ in 0..60 {
-            hold_the_loop(Duration::from_millis(11));
+            block_event_loop(Duration::from_millis(11));
             shards::yield_now().await;
         }
     });
@@ -93,7 +93,7 @@ fn of_stalls_without_end_twenty_a_second_are_logged_and_all_counted() {
 }
 
 #[test]
-fn a_task_that_waits_holds_nothing() {
+fn waiting_task_is_not_a_stall() {
     // Preemption by another process during a poll counts as a stall. Retry, because that does not happen every time.
     let quiet = (0..20).any(|_| {
         let (counted, said) = stalls_of("waits", || async {

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use tailwater_shards::{self as shards, DmaBuf, Poll, RunConfig, ShardId, ShardPanicked};
+use tailwater_shards::{self as shards, DmaBuf, PollMode, RunConfig, ShardId, ShardPanicked};
 use tempfile::TempDir;
 
 /// Returns a configuration with `count` shards, spread over the available CPUs.
@@ -42,7 +42,7 @@ where
 /// Like [`on_shards`], with the given poll mode.
 pub(crate) fn on_polling_shards<F, Fut>(
     count: usize,
-    poll: Poll,
+    poll: PollMode,
     main: F,
 ) -> Result<(), ShardPanicked>
 where

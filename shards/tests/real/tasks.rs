@@ -29,7 +29,7 @@ fn every_shard_runs_main_with_its_own_id() {
 }
 
 #[test]
-fn a_panic_ends_its_task_only_and_is_counted_and_told() {
+fn panic_ends_only_its_task_and_is_reported() {
     on_shards(1, |_| async {
         let bad = shards::spawn("bad", async { panic!("broke {}", 7) });
         let good = shards::spawn("good", async { 5 });
@@ -42,7 +42,7 @@ fn a_panic_ends_its_task_only_and_is_counted_and_told() {
 }
 
 #[test]
-fn a_panic_in_a_cancelled_tasks_destructor_is_caught_too() {
+fn catches_panic_in_cancelled_task_destructor() {
     struct Bomb;
     impl Drop for Bomb {
         fn drop(&mut self) {
@@ -64,7 +64,7 @@ fn a_panic_in_a_cancelled_tasks_destructor_is_caught_too() {
 }
 
 #[test]
-fn a_panic_of_main_is_what_join_returns() {
+fn join_returns_panic_of_main() {
     let error = on_shards(2, |id| async move {
         if id == ShardId(1) {
             panic!("no main");
@@ -75,7 +75,7 @@ fn a_panic_of_main_is_what_join_returns() {
 }
 
 #[test]
-fn join_returns_at_the_first_panic_while_the_others_run() {
+fn join_returns_at_first_panic() {
     let stop = Shutdown::new();
     let waits = stop.clone();
     let error = on_shards(2, move |id| {
@@ -91,7 +91,7 @@ fn join_returns_at_the_first_panic_while_the_others_run() {
 }
 
 #[test]
-fn a_task_is_not_polled_before_spawn_returns() {
+fn task_is_not_polled_before_spawn_returns() {
     on_shards(1, |_| async {
         let polled = Rc::new(Cell::new(false));
         let seen = Rc::clone(&polled);
@@ -104,7 +104,7 @@ fn a_task_is_not_polled_before_spawn_returns() {
 }
 
 #[test]
-fn dropping_a_task_drops_its_future_and_detaching_lets_it_run() {
+fn drop_cancels_task_and_detach_lets_it_run() {
     on_shards(1, |_| async {
         let held = Rc::new(());
         let inside = Rc::clone(&held);
@@ -124,7 +124,7 @@ fn dropping_a_task_drops_its_future_and_detaching_lets_it_run() {
 }
 
 #[test]
-fn what_tasks_hold_is_dropped_when_their_shard_ends() {
+fn shard_exit_drops_remaining_tasks() {
     let held = Arc::new(());
     let holds = Arc::clone(&held);
     on_shards(1, move |_| {
@@ -171,7 +171,7 @@ fn timers_fire_in_order_and_never_early() {
 }
 
 #[test]
-fn a_timeout_ends_what_takes_too_long_and_nothing_else() {
+fn timeout_fails_only_slow_futures() {
     on_shards(1, |_| async {
         let never = std::future::pending::<()>();
         assert_eq!(
@@ -185,7 +185,7 @@ fn a_timeout_ends_what_takes_too_long_and_nothing_else() {
 }
 
 #[test]
-fn a_shutdown_reaches_every_shard_and_those_who_come_late() {
+fn shutdown_reaches_all_shards_and_late_waiters() {
     let stop = Shutdown::new();
     on_shards(3, move |id| {
         let stop = stop.clone();
@@ -212,7 +212,7 @@ fn uuids_are_version_four_and_differ() {
 }
 
 #[test]
-fn a_task_that_only_yields_holds_up_neither_timers_nor_sockets() {
+fn yielding_task_does_not_starve_timers_or_sockets() {
     on_shards(1, |_| async {
         let busy = shards::spawn("busy", async {
             let mut rounds = 0u64;

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tailwater_shards::Acknowledged;
+use tailwater_shards::AckCounts;
 
 /// Length of the sliding window, in minutes.
 const MINUTES: usize = 60;
@@ -18,22 +18,22 @@ const ONE_IN: f64 = 1000.0;
 
 /// A sliding window of acknowledgement totals.
 #[derive(Debug, Default)]
-pub(crate) struct Budget {
+pub(crate) struct ErrorBudget {
     /// The time of each sample, relative to the first, and the totals at that time.
-    begun: VecDeque<(Duration, Acknowledged)>,
+    samples: VecDeque<(Duration, AckCounts)>,
 }
 
-impl Budget {
+impl ErrorBudget {
     /// Returns the unspent fraction of the budget, given the totals `now` at time `at`. Negative if overspent.
-    pub(crate) fn remaining(&mut self, at: Duration, now: Acknowledged) -> f64 {
-        let last = self.begun.back().map(|(then, _)| *then);
+    pub(crate) fn remaining(&mut self, at: Duration, now: AckCounts) -> f64 {
+        let last = self.samples.back().map(|(then, _)| *then);
         if last.is_none_or(|then| at >= then + MINUTE) {
-            self.begun.push_back((at, now));
+            self.samples.push_back((at, now));
         }
-        while self.begun.len() > MINUTES {
-            self.begun.pop_front();
+        while self.samples.len() > MINUTES {
+            self.samples.pop_front();
         }
-        let then = self.begun.front().map_or(now, |(_, sums)| *sums);
+        let then = self.samples.front().map_or(now, |(_, sums)| *sums);
         let (all, late) = (now.all - then.all, now.late - then.late);
         match all {
             0 => 1.0,
@@ -46,15 +46,19 @@ impl Budget {
 mod tests {
     use super::*;
 
-    fn sums(all: u64, late: u64) -> Acknowledged {
-        Acknowledged { all, late }
+    fn sums(all: u64, late: u64) -> AckCounts {
+        AckCounts { all, late }
     }
 
     #[test]
-    fn late_acknowledgements_spend_it_and_an_hour_later_it_is_whole_again() {
-        let mut budget = Budget::default();
+    fn late_acks_spend_budget_which_recovers_after_an_hour() {
+        let mut budget = ErrorBudget::default();
         let minute = |count: u32| MINUTE * count;
-        assert_eq!(budget.remaining(minute(0), sums(0, 0)), 1.0, "no requests yet");
+        assert_eq!(
+            budget.remaining(minute(0), sums(0, 0)),
+            1.0,
+            "no requests yet"
+        );
         assert_eq!(budget.remaining(minute(1), sums(10_000, 0)), 1.0);
         assert_eq!(budget.remaining(minute(2), sums(20_000, 5)), 0.75);
         assert_eq!(budget.remaining(minute(3), sums(20_000, 40)), -1.0);
@@ -66,6 +70,6 @@ mod tests {
             );
         }
         assert_eq!(budget.remaining(minute(63), sums(90_000, 40)), 1.0);
-        assert_eq!(budget.begun.len(), MINUTES);
+        assert_eq!(budget.samples.len(), MINUTES);
     }
 }

@@ -5,13 +5,13 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use tailwater_client::{Client, Committed, Config, Consumer, Error, Thread, When, block_on};
+use tailwater_client::{Client, Committed, Config, Consumer, Error, OffsetQuery, Thread, block_on};
 
 /// The console's client ID.
 const CONSOLE: &str = "tailwater-console";
 
 /// Timeout of one query.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum records shown per partition, and maximum bytes shown per key or value.
 const SHOWN_RECORDS: i64 = 20;
@@ -24,54 +24,57 @@ pub(crate) struct Cluster {
     /// Whether the console may show record contents.
     shows_messages: bool,
     /// Serializes queries.
-    turn: Mutex<()>,
+    query_lock: Mutex<()>,
 }
 
 /// A console query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum ConsoleQuery {
     Topics,
     Groups,
     Messages(String),
 }
 
-type Asked<T> = Result<T, Error>;
+type QueryResult<T> = Result<T, Error>;
 
 impl Cluster {
     /// Creates a view that connects with the given client configuration.
     pub(crate) fn new(mut client: Config, shows_messages: bool) -> Self {
         CONSOLE.clone_into(&mut client.client_id);
-        (client.timeout, client.answer_max) = (PATIENCE, PATIENCE);
+        (client.timeout, client.request_timeout) = (REQUEST_TIMEOUT, REQUEST_TIMEOUT);
         Self {
             client,
             shows_messages,
-            turn: Mutex::default(),
+            query_lock: Mutex::default(),
         }
     }
 
     /// Runs a query, blocking until it completes. Returns JSON or an error message.
-    pub(crate) fn ask(&self, question: &Question) -> Result<Value, String> {
-        if matches!(question, Question::Messages(_)) && !self.shows_messages {
-            let sentence = "Record viewing is disabled. Start the broker with --console-messages to enable it; anyone who can open this page can then read records.";
-            return Err(sentence.to_owned());
+    pub(crate) fn execute(&self, query: &ConsoleQuery) -> Result<Value, String> {
+        if matches!(query, ConsoleQuery::Messages(_)) && !self.shows_messages {
+            let message = "Record viewing is disabled. Start the broker with --console-messages to enable it; anyone who can open this page can then read records.";
+            return Err(message.to_owned());
         }
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self
+            .query_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         // Failing to lower the priority only affects latency.
-        let _ = tailwater_shards::give_way_to_shards();
+        let _ = tailwater_shards::lower_thread_priority();
         let config = self.client.clone();
         let answered = block_on(async {
             let mut client = Client::connect(Thread::default(), config).await?;
-            match question {
-                Question::Topics => topics(&mut client).await,
-                Question::Groups => groups(client).await,
-                Question::Messages(topic) => messages(client, topic).await,
+            match query {
+                ConsoleQuery::Topics => topics(&mut client).await,
+                ConsoleQuery::Groups => groups(client).await,
+                ConsoleQuery::Messages(topic) => messages(client, topic).await,
             }
         });
         answered.map_err(|error| error.to_string())
     }
 }
 
-async fn topics(client: &mut Client<Thread>) -> Asked<Value> {
+async fn topics(client: &mut Client<Thread>) -> QueryResult<Value> {
     let cluster = client.describe(None).await?;
     let mut rows = Vec::new();
     for topic in cluster.topics.values().filter(|topic| !topic.is_internal) {
@@ -87,10 +90,10 @@ async fn topics(client: &mut Client<Thread>) -> Asked<Value> {
 }
 
 /// Lists each group with its approximate lag in records and the age in seconds of its oldest unconsumed record.
-async fn groups(client: Client<Thread>) -> Asked<Value> {
-    const PATIENCE: Duration = Duration::from_millis(500);
+async fn groups(client: Client<Thread>) -> QueryResult<Value> {
+    const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
     let mut consumer = Consumer::new(client);
-    consumer.reset = Some(When::Earliest);
+    consumer.reset = Some(OffsetQuery::Earliest);
     let mut rows = Vec::new();
     for group in consumer.client().list_groups().await? {
         let lag = consumer.client().lag(&group.group).await?;
@@ -98,7 +101,7 @@ async fn groups(client: Client<Thread>) -> Asked<Value> {
         let lagging: Committed = lagging
             .map(|(place, lag)| (place.clone(), lag.committed))
             .collect();
-        let times = consumer.times_of(&lagging, PATIENCE).await?;
+        let times = consumer.timestamps_at(&lagging, REQUEST_TIMEOUT).await?;
         let first = times.into_values().filter(|ms| *ms > 0).min();
         let behind = first.map(|ms| (unix_ms() - ms).max(0) as f64 / 1e3);
         let records: i64 = lag.values().map(|lag| lag.offsets()).sum();
@@ -117,13 +120,13 @@ fn unix_ms() -> i64 {
     since.map_or(0, |since| since.as_millis() as i64)
 }
 
-fn shown(bytes: Option<&[u8]>) -> Value {
+fn preview(bytes: Option<&[u8]>) -> Value {
     let bytes = bytes.map(|bytes| bytes.get(..SHOWN_BYTES).unwrap_or(bytes));
     bytes.map_or(Value::Null, |bytes| json!(String::from_utf8_lossy(bytes)))
 }
 
 /// Returns the last records of each partition.
-async fn messages(mut client: Client<Thread>, topic: &str) -> Asked<Value> {
+async fn messages(mut client: Client<Thread>, topic: &str) -> QueryResult<Value> {
     let topic = client.topic(topic).await?;
     let bounds = client.bounds(&topic).await?;
     let mut consumer = Consumer::new(client);
@@ -139,8 +142,8 @@ async fn messages(mut client: Client<Thread>, topic: &str) -> Asked<Value> {
                     "partition": fetched.partition,
                     "offset": record.offset,
                     "timestamp": record.timestamp,
-                    "key": shown(record.key.as_deref()),
-                    "value": shown(record.value.as_deref()),
+                    "key": preview(record.key.as_deref()),
+                    "value": preview(record.value.as_deref()),
                 }));
             }
             let end = bounds.get(&fetched.partition);

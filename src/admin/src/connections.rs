@@ -11,18 +11,18 @@ use crate::limits::CONNECTIONS_MAX;
 /// The set of open connections. Clones share the same set.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Connections {
-    served: Arc<Mutex<Served>>,
+    served: Arc<Mutex<Registry>>,
 }
 
 #[derive(Debug, Default)]
-struct Served {
+struct Registry {
     next: u64,
     /// Holds at most [`CONNECTIONS_MAX`] entries.
-    by_number: BTreeMap<u64, One>,
+    by_number: BTreeMap<u64, ConnectionEntry>,
 }
 
 #[derive(Debug)]
-struct One {
+struct ConnectionEntry {
     /// Time of the last accept, request or response.
     last: Instant,
     closed: Arc<Notify>,
@@ -37,13 +37,13 @@ pub(crate) struct Connection {
 }
 
 impl Connections {
-    fn served(&self) -> std::sync::MutexGuard<'_, Served> {
+    fn served(&self) -> std::sync::MutexGuard<'_, Registry> {
         // A poisoned lock is safe to use: every update is a single insert or remove.
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a new connection. At the limit, first closes the connection that has been idle longest.
-    pub(crate) fn one_more(&self, now: Instant) -> Connection {
+    pub(crate) fn register(&self, now: Instant) -> Connection {
         let mut served = self.served();
         if served.by_number.len() >= CONNECTIONS_MAX {
             let idle = served.by_number.iter().min_by_key(|(_, one)| one.last);
@@ -54,7 +54,7 @@ impl Connections {
         }
         let (number, closed) = (served.next, Arc::new(Notify::new()));
         served.next += 1;
-        let one = One {
+        let one = ConnectionEntry {
             last: now,
             closed: Arc::clone(&closed),
         };
@@ -69,7 +69,7 @@ impl Connections {
 
 impl Connection {
     /// Records a request or response on this connection.
-    pub(crate) fn moved(&self, now: Instant) {
+    pub(crate) fn touch(&self, now: Instant) {
         if let Some(one) = self.all.served().by_number.get_mut(&self.number) {
             one.last = now;
         }
@@ -105,21 +105,21 @@ mod tests {
     }
 
     #[test]
-    fn who_has_done_nothing_for_longest_goes_when_one_more_comes() {
+    fn evicts_longest_idle_connection_at_limit() {
         let all = Connections::default();
         let began = Instant::now();
         let at = |ms| began + Duration::from_millis(ms);
         let first: Vec<_> = (0..CONNECTIONS_MAX as u64)
-            .map(|n| all.one_more(at(n)))
+            .map(|n| all.register(at(n)))
             .collect();
-        first[0].moved(at(100));
-        let one_more = all.one_more(at(101));
+        first[0].touch(at(100));
+        let register = all.register(at(101));
         let closed: Vec<bool> = first.iter().map(is_closed).collect();
         assert_eq!(closed.iter().position(|closed| *closed), Some(1));
         assert_eq!(closed.iter().filter(|closed| **closed).count(), 1);
-        assert!(!is_closed(&one_more));
-        drop(one_more);
-        drop(all.one_more(at(102)));
+        assert!(!is_closed(&register));
+        drop(register);
+        drop(all.register(at(102)));
         assert!(!is_closed(&first[2]), "no eviction below the limit");
         assert_eq!(all.served().by_number.len(), CONNECTIONS_MAX - 1);
         drop(first);

@@ -12,28 +12,28 @@ use std::time::{Duration, Instant};
 use tailwater_shards::{Counter, Histogram, PackedSnapshot, ShardId, Snapshot};
 use tailwater_wire::ApiKey;
 
+use crate::broker_state::ServingState;
 use crate::limits::{HISTORY_BYTES_MAX, HISTORY_INTERVAL, HISTORY_MAX};
-use crate::watched::Serving;
 
-type Of = (u16, usize);
+type SeriesKey = (u16, usize);
 
 /// Latency histograms of recent intervals.
 #[derive(Debug, Default)]
-pub(crate) struct History(Mutex<Kept>);
+pub(crate) struct History(Mutex<HistoryState>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct HistoryState {
     intervals: VecDeque<Interval>,
     bytes: usize,
     /// The cumulative histograms at the end of the last completed interval.
-    last: BTreeMap<Of, Snapshot>,
+    last: BTreeMap<SeriesKey, Snapshot>,
     last_events: Vec<u64>,
 }
 
 #[derive(Debug)]
 struct Interval {
     began: Instant,
-    added: Vec<(Of, PackedSnapshot)>,
+    added: Vec<(SeriesKey, PackedSnapshot)>,
     events: Vec<u64>,
 }
 
@@ -48,10 +48,10 @@ impl Interval {
 }
 
 /// Counters that are recorded with each interval.
-pub(crate) const EVENTS: [Counter; 2] = [Counter::LoopStalls, Counter::Compactions];
+pub(crate) const EVENTS: [Counter; 2] = [Counter::ReactorStalls, Counter::Compactions];
 
 /// One interval of the console's heat map.
-pub(crate) struct Drawn {
+pub(crate) struct ChartPoint {
     /// Time since the interval began.
     pub(crate) ago: Duration,
     pub(crate) lasted: Duration,
@@ -60,7 +60,7 @@ pub(crate) struct Drawn {
     pub(crate) events: Vec<u64>,
 }
 
-fn bytes_of(added: &[(Of, PackedSnapshot)]) -> usize {
+fn bytes_of(added: &[(SeriesKey, PackedSnapshot)]) -> usize {
     added.iter().map(|(_, packed)| packed.bytes()).sum()
 }
 
@@ -70,12 +70,12 @@ pub(crate) fn kind_of(api: ApiKey) -> Option<usize> {
 }
 
 impl History {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, HistoryState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Closes the current interval and starts a new one, if it is due.
-    pub(crate) fn look(&self, serving: &Serving, now: Instant) {
+    pub(crate) fn sample(&self, serving: &ServingState, now: Instant) {
         let mut kept = self.kept();
         let kept = &mut *kept;
         let Some(last) = kept.intervals.back() else {
@@ -136,7 +136,7 @@ impl History {
     /// Returns the merged histogram of `api` on `shards` for about the `last` period, and the period actually covered.
     pub(crate) fn since(
         &self,
-        serving: &Serving,
+        serving: &ServingState,
         api: ApiKey,
         shards: &[ShardId],
         last: Duration,
@@ -173,7 +173,7 @@ impl History {
 
 impl History {
     /// Returns every interval's histogram for `api`, oldest first.
-    pub(crate) fn drawn(&self, api: ApiKey) -> Vec<Drawn> {
+    pub(crate) fn chart_points(&self, api: ApiKey) -> Vec<ChartPoint> {
         let kept = self.kept();
         let kind = kind_of(api);
         let now = Instant::now();
@@ -184,21 +184,21 @@ impl History {
             .map(|next| next.began)
             .chain([now]);
         let intervals = kept.intervals.iter().zip(begins);
-        let drawn = intervals.map(|(interval, ended)| {
+        let chart_points = intervals.map(|(interval, ended)| {
             let mut all = Snapshot::empty();
             let of_api = interval
                 .added
                 .iter()
                 .filter(|((_, of), _)| Some(*of) == kind);
             of_api.for_each(|(_, packed)| all.merge(&packed.unpacked()));
-            Drawn {
+            ChartPoint {
                 ago: now.duration_since(interval.began),
                 lasted: ended.duration_since(interval.began),
                 requests: all.total(),
                 events: interval.events.clone(),
             }
         });
-        drawn.collect()
+        chart_points.collect()
     }
 }
 
@@ -208,9 +208,9 @@ mod tests {
     use crate::tests::serving_with;
 
     #[test]
-    fn an_interval_has_what_was_recorded_in_it_and_an_hour_is_kept() {
-        let (watched, record) = serving_with();
-        let serving = watched.serving().expect("broker is serving");
+    fn intervals_hold_their_deltas_and_expire_after_an_hour() {
+        let (state, record) = serving_with();
+        let serving = state.serving().expect("broker is serving");
         let produces = |last: u64| {
             let last = Duration::from_secs(last);
             let found = serving
@@ -225,15 +225,15 @@ mod tests {
         };
         // Recorded before the first sample.
         record(1_000);
-        serving.history.look(serving, ago(100));
+        serving.history.sample(serving, ago(100));
         record(5);
-        serving.history.look(serving, ago(99));
-        serving.history.look(serving, ago(50));
+        serving.history.sample(serving, ago(99));
+        serving.history.sample(serving, ago(50));
         record(7);
-        serving.history.look(serving, ago(40));
+        serving.history.sample(serving, ago(40));
         record(2);
         assert_eq!((produces(10), produces(50), produces(3_600)), (2, 9, 1_014));
-        serving.history.look(serving, now + HISTORY_MAX);
+        serving.history.sample(serving, now + HISTORY_MAX);
         let kept = serving.history.kept();
         assert_eq!((kept.bytes, kept.intervals.len()), (0, 1));
     }

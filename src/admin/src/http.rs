@@ -22,16 +22,17 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::auth::AdminAuth;
+use crate::broker_state::{BrokerState, Readiness, ShardSampler};
 #[cfg(feature = "console")]
-use crate::cluster::Question;
+use crate::cluster::ConsoleQuery;
 use crate::connections::{Connection, Connections};
-use crate::guard::Guard;
 use crate::latency;
 use crate::limits::{
-    ACCEPT_BACKOFF, CONNECTION_MAX, HEAD_MAX, HEADERS_MAX, REQUEST_BYTES_MAX, WORK_INTERVAL,
+    ACCEPT_BACKOFF, CONNECTION_LIFETIME_MAX, HEADER_TIMEOUT, HEADERS_MAX, REQUEST_BYTES_MAX,
+    SAMPLE_INTERVAL,
 };
-use crate::rates::Of;
-use crate::watched::{Readiness, Watched, WorkSampler};
+use crate::rates::RateSubject;
 use crate::{page, rates, slow};
 
 /// Content type of the Prometheus text format.
@@ -40,36 +41,36 @@ const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Serves requests until `stop` is notified.
 pub(crate) async fn serve(
     listener: StdListener,
-    guard: Guard,
-    watched: Arc<Watched>,
+    guard: AdminAuth,
+    state: Arc<BrokerState>,
     stop: Arc<Notify>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
-    let router = router(Arc::clone(&watched));
+    let router = router(Arc::clone(&state));
     tokio::select! {
         () = accept(&listener, router, Arc::new(guard)) => {}
-        () = sample(&watched) => {}
+        () = sample(&state) => {}
         () = stop.notified() => {}
     }
     Ok(())
 }
 
-async fn sample(watched: &Watched) {
-    let mut sampler = WorkSampler::default();
-    let mut ticks = interval(WORK_INTERVAL);
+async fn sample(state: &BrokerState) {
+    let mut sampler = ShardSampler::default();
+    let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        sampler.look(watched);
+        sampler.sample(state);
     }
 }
 
-async fn accept(listener: &TcpListener, router: Router, guard: Arc<Guard>) {
+async fn accept(listener: &TcpListener, router: Router, guard: Arc<AdminAuth>) {
     let connections = Connections::default();
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let connection = Arc::new(connections.one_more(Instant::now()));
+                let connection = Arc::new(connections.register(Instant::now()));
                 tokio::spawn(open(stream, router.clone(), connection, Arc::clone(&guard)));
                 // Let an evicted connection close before accepting the next one.
                 tokio::task::yield_now().await;
@@ -83,10 +84,11 @@ async fn accept(listener: &TcpListener, router: Router, guard: Arc<Guard>) {
 }
 
 /// Response to a loopback request with a non-local `Host` header, which may be a DNS rebinding attack.
-const FOREIGN: &str = "invalid Host header: on a loopback connection, use localhost or a loopback address\n";
+const INVALID_HOST_MESSAGE: &str =
+    "invalid Host header: on a loopback connection, use localhost or a loopback address\n";
 
 /// Returns whether the `Host` header is absent, `localhost` or a loopback address.
-fn names_this_machine(headers: &axum::http::HeaderMap) -> bool {
+fn has_local_host_header(headers: &axum::http::HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST) else {
         // Browsers always send `Host`.
         return true;
@@ -103,57 +105,62 @@ fn names_this_machine(headers: &axum::http::HeaderMap) -> bool {
 }
 
 /// Performs the TLS handshake, if configured, and serves the connection.
-async fn open(stream: TcpStream, router: Router, connection: Arc<Connection>, guard: Arc<Guard>) {
+async fn open(
+    stream: TcpStream,
+    router: Router,
+    connection: Arc<Connection>,
+    guard: Arc<AdminAuth>,
+) {
     let is_local = stream
         .local_addr()
         .is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
     let Some(tls) = &guard.tls else {
-        return converse(stream, router, connection, (is_local, guard)).await;
+        return serve_http(stream, router, connection, (is_local, guard)).await;
     };
     let opening = TlsAcceptor::from(Arc::clone(tls)).accept(stream);
-    match timeout(HEAD_MAX, opening).await {
-        Ok(Ok(stream)) => converse(stream, router, connection, (is_local, guard)).await,
+    match timeout(HEADER_TIMEOUT, opening).await {
+        Ok(Ok(stream)) => serve_http(stream, router, connection, (is_local, guard)).await,
         Ok(Err(error)) => tracing::debug!("admin API TLS handshake failed: {error}"),
         Err(_) => tracing::debug!("admin API TLS handshake timed out"),
     }
 }
 
-async fn converse(
+async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     router: Router,
     connection: Arc<Connection>,
-    (is_local, guard): (bool, Arc<Guard>),
+    (is_local, guard): (bool, Arc<AdminAuth>),
 ) {
     let service = TowerToHyperService::new(router);
     let asks = Arc::clone(&connection);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        asks.moved(Instant::now());
-        let is_foreign = is_local && !names_this_machine(request.headers());
-        let refusal = match is_local {
+        asks.touch(Instant::now());
+        let is_foreign = is_local && !has_local_host_header(request.headers());
+        let rejection = match is_local {
             true => None,
-            false => guard.refusal(request.uri().path(), request.headers()),
+            false => guard.rejection(request.uri().path(), request.headers()),
         };
         let (answered, asks) = (service.call(request), Arc::clone(&asks));
         async move {
-            if let Some(refusal) = refusal {
-                return Ok(refusal);
+            if let Some(rejection) = rejection {
+                return Ok(rejection);
             }
             if is_foreign {
-                return Ok((StatusCode::FORBIDDEN, FOREIGN).into_response());
+                return Ok((StatusCode::FORBIDDEN, INVALID_HOST_MESSAGE).into_response());
             }
-            let answer = answered.await;
-            asks.moved(Instant::now());
-            answer
+            let response = answered.await;
+            asks.touch(Instant::now());
+            response
         }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_MAX)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(REQUEST_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(stream), service);
     let ended = tokio::select! {
-        ended = timeout(CONNECTION_MAX, served) => ended,
+        ended = timeout(CONNECTION_LIFETIME_MAX, served) => ended,
         () = connection.closed() => {
             return tracing::debug!("admin connection evicted at the connection limit");
         }
@@ -165,7 +172,7 @@ async fn converse(
     }
 }
 
-fn router(watched: Arc<Watched>) -> Router {
+fn router(state: Arc<BrokerState>) -> Router {
     let router = Router::new()
         .route("/metrics", get(metrics_text))
         .route("/healthz", get(healthz))
@@ -184,93 +191,95 @@ fn router(watched: Arc<Watched>) -> Router {
         .route("/v1/topics", get(topics_json))
         .route("/v1/groups", get(groups_json))
         .route("/v1/messages", get(messages_json));
-    router.with_state(watched)
+    router.with_state(state)
 }
 
 #[cfg(feature = "console")]
-async fn topics_json(State(watched): State<Arc<Watched>>) -> Response {
-    of_cluster(watched, Question::Topics).await
+async fn topics_json(State(state): State<Arc<BrokerState>>) -> Response {
+    console_response(state, ConsoleQuery::Topics).await
 }
 
 #[cfg(feature = "console")]
-async fn groups_json(State(watched): State<Arc<Watched>>) -> Response {
-    of_cluster(watched, Question::Groups).await
+async fn groups_json(State(state): State<Arc<BrokerState>>) -> Response {
+    console_response(state, ConsoleQuery::Groups).await
 }
 
 #[cfg(feature = "console")]
-async fn messages_json(State(watched): State<Arc<Watched>>, uri: axum::http::Uri) -> Response {
+async fn messages_json(State(state): State<Arc<BrokerState>>, uri: axum::http::Uri) -> Response {
     let asked =
         axum::extract::Query::<std::collections::BTreeMap<String, String>>::try_from_uri(&uri);
     let topic = asked.ok().and_then(|mut asked| asked.0.remove("topic"));
-    of_cluster(watched, Question::Messages(topic.unwrap_or_default())).await
+    console_response(state, ConsoleQuery::Messages(topic.unwrap_or_default())).await
 }
 
 /// Limits the number of threads that block on the broker.
-static QUESTIONS: Semaphore = Semaphore::const_new(2);
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Runs a blocking query on another thread once a permit is free. The query is skipped if the client disconnects first.
-async fn aside<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let turn = QUESTIONS.acquire().await.ok()?;
+async fn run_blocking<T: Send + 'static>(
+    execute: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let permit = QUERY_PERMITS.acquire().await.ok()?;
     let asked = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        ask()
+        let _turn = permit;
+        execute()
     });
     asked.await.ok()
 }
 
 #[cfg(feature = "console")]
-async fn of_cluster(watched: Arc<Watched>, question: Question) -> Response {
-    let asked = aside(move || match watched.cluster() {
-        Some(cluster) => cluster.ask(&question),
+async fn console_response(state: Arc<BrokerState>, query: ConsoleQuery) -> Response {
+    let asked = run_blocking(move || match state.cluster() {
+        Some(cluster) => cluster.execute(&query),
         None => Err("starting".to_owned()),
     });
     match asked.await {
-        Some(Ok(answer)) => page::axum_json(&answer),
-        Some(Err(sentence)) => (StatusCode::SERVICE_UNAVAILABLE, sentence + "\n").into_response(),
+        Some(Ok(response)) => page::axum_json(&response),
+        Some(Err(message)) => (StatusCode::SERVICE_UNAVAILABLE, message + "\n").into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-async fn connections_json(State(watched): State<Arc<Watched>>) -> Response {
-    rates_json(watched, Of::Connections).await
+async fn connections_json(State(state): State<Arc<BrokerState>>) -> Response {
+    rates_json(state, RateSubject::Connections).await
 }
 
-async fn partitions_json(State(watched): State<Arc<Watched>>) -> Response {
-    rates_json(watched, Of::Partitions).await
+async fn partitions_json(State(state): State<Arc<BrokerState>>) -> Response {
+    rates_json(state, RateSubject::Partitions).await
 }
 
-async fn rates_json(watched: Arc<Watched>, of: Of) -> Response {
-    match aside(move || rates::answer(&watched, of)).await {
-        Some(Some(answer)) => page::axum_json(&answer),
+async fn rates_json(state: Arc<BrokerState>, of: RateSubject) -> Response {
+    match run_blocking(move || rates::response(&state, of)).await {
+        Some(Some(response)) => page::axum_json(&response),
         Some(None) => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-async fn shards_json(State(watched): State<Arc<Watched>>) -> Response {
-    match page::shards(&watched) {
-        Some(answer) => page::axum_json(&answer),
+async fn shards_json(State(state): State<Arc<BrokerState>>) -> Response {
+    match page::shards(&state) {
+        Some(response) => page::axum_json(&response),
         None => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
     }
 }
 
-async fn metrics_text(State(watched): State<Arc<Watched>>) -> Response {
-    let text = watched.metrics(Instant::now());
+async fn metrics_text(State(state): State<Arc<BrokerState>>) -> Response {
+    let text = state.metrics(Instant::now());
     ([(header::CONTENT_TYPE, METRICS_TYPE)], text).into_response()
 }
 
-async fn healthz(State(watched): State<Arc<Watched>>) -> Response {
-    match watched.still() {
+async fn healthz(State(state): State<Arc<BrokerState>>) -> Response {
+    match state.stalled_shard() {
         None => "ok\n".into_response(),
         Some(shard) => {
-            let sentence = format!("shard {} is stalled\n", shard.0);
-            (StatusCode::SERVICE_UNAVAILABLE, sentence).into_response()
+            let message = format!("shard {} is stalled\n", shard.0);
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
     }
 }
 
-async fn readyz(State(watched): State<Arc<Watched>>) -> Response {
-    match watched.readiness() {
+async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
+    match state.readiness() {
         Readiness::Ready => "ready\n".into_response(),
         Readiness::Stalled(shard) => {
             let message = format!("shard {} is stalled\n", shard.0);
@@ -281,20 +290,23 @@ async fn readyz(State(watched): State<Arc<Watched>>) -> Response {
     }
 }
 
-async fn slow_json(State(watched): State<Arc<Watched>>) -> Response {
-    let Some(serving) = watched.serving() else {
+async fn slow_json(State(state): State<Arc<BrokerState>>) -> Response {
+    let Some(serving) = state.serving() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
-    page::axum_json(&slow::answer(serving))
+    page::axum_json(&slow::response(serving))
 }
 
-async fn latency_json(State(watched): State<Arc<Watched>>, RawQuery(query): RawQuery) -> Response {
-    let Some(serving) = watched.serving() else {
+async fn latency_json(
+    State(state): State<Arc<BrokerState>>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let Some(serving) = state.serving() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
-    let asked = latency::Asked::parse(query.as_deref().unwrap_or_default());
-    match asked.and_then(|asked| latency::answer(serving, &asked)) {
+    let asked = latency::LatencyQuery::parse(query.as_deref().unwrap_or_default());
+    match asked.and_then(|asked| latency::response(serving, &asked)) {
         Ok(json) => page::axum_json(&json),
-        Err(sentence) => (StatusCode::BAD_REQUEST, format!("{sentence}\n")).into_response(),
+        Err(message) => (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response(),
     }
 }

@@ -11,14 +11,14 @@ use serde_json::{Map, Value, json};
 use tailwater_shards::{ShardId, Snapshot, Stage};
 use tailwater_wire::ApiKey;
 
+use crate::broker_state::ServingState;
 use crate::limits::PERCENTILES_MAX;
-use crate::watched::Serving;
 
 const PERCENTILES_DEFAULT: &[f64] = &[50.0, 99.0, 99.9];
 
 /// The parsed query parameters.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Asked {
+pub(crate) struct LatencyQuery {
     apis: Vec<ApiKey>,
     percentiles: Vec<f64>,
     shard: Option<u16>,
@@ -30,7 +30,7 @@ pub(crate) fn name_of(api: ApiKey) -> String {
     format!("{api:?}")
 }
 
-impl Asked {
+impl LatencyQuery {
     /// Parses a query string. The error is a one-line message.
     pub(crate) fn parse(query: &str) -> Result<Self, String> {
         let mut asked = Self {
@@ -46,12 +46,15 @@ impl Asked {
                 "percentile" => asked.percentiles = percentiles(value)?,
                 "shard" => {
                     let shard = value.parse();
-                    asked.shard = Some(shard.map_err(|_| format!("invalid shard `{value}`: expected a number"))?);
+                    asked.shard = Some(
+                        shard.map_err(|_| format!("invalid shard `{value}`: expected a number"))?,
+                    );
                 }
                 "last" => {
                     let seconds = value.parse().map(Duration::from_secs);
-                    asked.last =
-                        Some(seconds.map_err(|_| format!("invalid value `{value}` for `last`: expected a number of seconds"))?);
+                    asked.last = Some(seconds.map_err(|_| {
+                        format!("invalid value `{value}` for `last`: expected a number of seconds")
+                    })?);
                 }
                 _ => {
                     return Err(format!(
@@ -77,13 +80,15 @@ fn percentiles(text: &str) -> Result<Vec<f64>, String> {
     };
     let all: Vec<_> = text.split(',').take(PERCENTILES_MAX + 1).collect();
     if all.len() > PERCENTILES_MAX {
-        return Err(format!("too many percentiles: the limit is {PERCENTILES_MAX}"));
+        return Err(format!(
+            "too many percentiles: the limit is {PERCENTILES_MAX}"
+        ));
     }
     all.into_iter().map(one).collect()
 }
 
 /// Builds the JSON response. The error is a one-line message.
-pub(crate) fn answer(serving: &Serving, asked: &Asked) -> Result<Value, String> {
+pub(crate) fn response(serving: &ServingState, asked: &LatencyQuery) -> Result<Value, String> {
     let shards: Vec<ShardId> = match asked.shard {
         None => serving.shards().collect(),
         Some(shard) => vec![
@@ -124,7 +129,7 @@ pub(crate) fn answer(serving: &Serving, asked: &Asked) -> Result<Value, String> 
 }
 
 /// Merges the histograms of `api` across `shards`.
-fn snapshot(serving: &Serving, api: ApiKey, shards: &[ShardId]) -> Option<Snapshot> {
+fn snapshot(serving: &ServingState, api: ApiKey, shards: &[ShardId]) -> Option<Snapshot> {
     let kind = usize::try_from(api as i16).ok()?;
     let shards = shards.iter();
     let each = shards.filter_map(|shard| serving.figures.latencies.snapshot(*shard, kind));

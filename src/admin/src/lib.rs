@@ -13,11 +13,12 @@
     reason = "the admin server has its own thread, clock and sockets, outside the shards"
 )]
 
+mod auth;
+mod broker_state;
 mod budget;
 #[cfg(feature = "console")]
 mod cluster;
 mod connections;
-mod guard;
 mod history;
 mod http;
 mod latency;
@@ -28,55 +29,54 @@ mod rates;
 mod slow;
 #[cfg(test)]
 mod tests;
-mod watched;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use tailwater_shards::Figures;
+use tailwater_shards::ShardMetrics;
 use tokio::sync::Notify;
 
-pub use guard::Guard;
-pub use watched::Lists;
-use watched::Watched;
+pub use auth::AdminAuth;
+use broker_state::BrokerState;
+pub use broker_state::BrokerViews;
 
 /// A running admin HTTP server.
 #[derive(Debug)]
 pub struct Admin {
     addr: SocketAddr,
-    watched: Arc<Watched>,
+    state: Arc<BrokerState>,
     stop: Arc<Notify>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// A handle through which the broker reports its state to the admin server. `Clone` and `Send`.
 #[derive(Debug, Clone)]
-pub struct Status {
-    watched: Arc<Watched>,
+pub struct StatusHandle {
+    state: Arc<BrokerState>,
 }
 
-impl Status {
+impl StatusHandle {
     /// Marks the broker as serving clients, and provides its shards' metrics.
-    pub fn serves(&self, figures: Figures) {
-        self.watched.serves(figures);
+    pub fn set_serving(&self, figures: ShardMetrics) {
+        self.state.set_serving(figures);
     }
 
     /// Provides the callbacks that list connections, partitions and shadow topics.
-    pub fn lists(&self, lists: Lists) {
-        self.watched.list(lists);
+    pub fn set_views(&self, views: BrokerViews) {
+        self.state.set_views(views);
     }
 
     /// Sets the client configuration with which the console queries the broker, and whether it may show records.
     #[cfg(feature = "console")]
-    pub fn listens(&self, client: tailwater_client::Config, shows_messages: bool) {
-        self.watched.listens(client, shows_messages);
+    pub fn set_console_client(&self, client: tailwater_client::Config, shows_messages: bool) {
+        self.state.set_console_client(client, shows_messages);
     }
 
     /// Marks the broker as shutting down, so that it is no longer ready.
-    pub fn stops(&self) {
-        self.watched.stops();
+    pub fn set_stopping(&self) {
+        self.state.set_stopping();
     }
 }
 
@@ -86,21 +86,21 @@ impl Admin {
     ///
     /// # Errors
     /// The address cannot be bound, or the thread cannot be spawned.
-    pub fn start(listen: SocketAddr, version: &'static str, guard: Guard) -> io::Result<Self> {
+    pub fn start(listen: SocketAddr, version: &'static str, guard: AdminAuth) -> io::Result<Self> {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
         let addr = listener.local_addr()?;
-        let watched = Arc::new(Watched::new(version));
+        let state = Arc::new(BrokerState::new(version));
         let stop = Arc::new(Notify::new());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .enable_time()
             .build()?;
-        let serving = http::serve(listener, guard, Arc::clone(&watched), Arc::clone(&stop));
+        let serving = http::serve(listener, guard, Arc::clone(&state), Arc::clone(&stop));
         let thread = std::thread::Builder::new()
             .name("admin".to_owned())
             .spawn(move || {
-                if let Err(error) = tailwater_shards::give_way_to_shards() {
+                if let Err(error) = tailwater_shards::lower_thread_priority() {
                     tracing::warn!("cannot lower the priority of the admin thread: {error}");
                 }
                 if let Err(error) = runtime.block_on(serving) {
@@ -109,7 +109,7 @@ impl Admin {
             })?;
         Ok(Self {
             addr,
-            watched,
+            state,
             stop,
             thread: Some(thread),
         })
@@ -121,9 +121,9 @@ impl Admin {
     }
 
     /// Returns the handle for reporting the broker's state.
-    pub fn status(&self) -> Status {
-        Status {
-            watched: Arc::clone(&self.watched),
+    pub fn status(&self) -> StatusHandle {
+        StatusHandle {
+            state: Arc::clone(&self.state),
         }
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 pub(crate) const CONNECTIONS_MAX: usize = 16;
 
 /// Time allowed for the headers of each request to arrive. The connection is closed after that.
-pub(crate) const HEAD_MAX: Duration = Duration::from_secs(1);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum lifetime of a connection. It is then closed even in mid-response, which limits how long a slow reader can
 /// hold a response in memory.
-pub(crate) const CONNECTION_MAX: Duration = Duration::from_secs(30);
+pub(crate) const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(30);
 
 /// Size of the request buffer. Longer headers get status 431. Request bodies are never read; sending one closes the
 /// connection.
@@ -36,14 +36,14 @@ pub(crate) const HISTORY_BYTES_MAX: usize = 8 << 20;
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Interval at which shard activity is sampled.
-pub(crate) const WORK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Cache lifetime of the rendered metrics. Rendering takes CPU time that the shards may need.
 pub(crate) const METRICS_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Consecutive samples, one per [`WORK_INTERVAL`], in which a shard must have run no task before the broker is reported
+/// Consecutive samples, one per [`SAMPLE_INTERVAL`], in which a shard must have run no task before the broker is reported
 /// unhealthy. A healthy shard runs a task at least once a second.
-pub(crate) const LOOKS_STILL_MAX: u32 = 10;
+pub(crate) const STALLED_SAMPLES_UNHEALTHY: u32 = 10;
 
 /// Consecutive samples in which a shard must have run no task before the broker reports that it is not ready. One is
 /// not enough: an idle shard wakes once a second, which can fall just outside a sampling interval.

@@ -8,8 +8,8 @@ use std::fmt::{self, Write};
 use tailwater_shards::{Counter, FULL_SHARE, Histogram, ShardId, Stage};
 use tailwater_wire::ApiKey;
 
+use crate::broker_state::{BrokerState, Readiness, ServingState};
 use crate::latency::name_of;
-use crate::watched::{Readiness, Serving, Watched};
 
 /// Exponent of the lowest histogram bucket (`le`): 2^10 ns, about 1 us. Bucket limits are powers of two.
 const LE_FIRST: u32 = 10;
@@ -65,28 +65,28 @@ const FAMILIES: [CounterFamily; 6] = [
 ];
 
 /// Renders all metrics.
-pub(crate) fn text(watched: &Watched) -> String {
+pub(crate) fn text(state: &BrokerState) -> String {
     let mut text = String::new();
     // Writing to a `String` cannot fail.
-    let _written = write_all(&mut text, watched);
+    let _written = write_all(&mut text, state);
     text
 }
 
-fn write_all(out: &mut String, watched: &Watched) -> fmt::Result {
-    let version = watched.version;
+fn write_all(out: &mut String, state: &BrokerState) -> fmt::Result {
+    let version = state.version;
     head(out, "tailwater_info", "gauge", "Build information.")?;
     writeln!(out, "tailwater_info{{version=\"{version}\"}} 1")?;
     let help = "1 if the broker is ready to serve clients, otherwise 0.";
     head(out, "tailwater_ready", "gauge", help)?;
-    let ready = u8::from(watched.readiness() == Readiness::Ready);
+    let ready = u8::from(state.readiness() == Readiness::Ready);
     writeln!(out, "tailwater_ready {ready}")?;
-    let Some(serving) = watched.serving() else {
+    let Some(serving) = state.serving() else {
         return Ok(());
     };
     work(out, serving)?;
     acknowledgements(out, serving)?;
     counters(out, serving)?;
-    shadows(out, watched)?;
+    shadows(out, state)?;
     requests(out, serving)?;
     stages(out, serving)
 }
@@ -99,7 +99,7 @@ fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
 /// Writes a metric with one sample per shard.
 fn by_shard<T: fmt::Display>(
     out: &mut String,
-    serving: &Serving,
+    serving: &ServingState,
     (name, kind, help): (&str, &str, &str),
     value: impl Fn(ShardId) -> T,
 ) -> fmt::Result {
@@ -110,10 +110,10 @@ fn by_shard<T: fmt::Display>(
     Ok(())
 }
 
-fn work(out: &mut String, serving: &Serving) -> fmt::Result {
+fn work(out: &mut String, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_shard_busy_seconds_total";
     let help = "Total time the shard spent running tasks, in seconds. Excludes idle busy-polling.";
-    let worked = |shard| serving.figures.work.of_shard(shard).as_secs_f64();
+    let worked = |shard| serving.figures.busy_time.of_shard(shard).as_secs_f64();
     by_shard(out, serving, (name, "counter", help), worked)?;
     let name = "tailwater_shard_utilisation_ratio";
     let help = "Fraction of the last second that the shard was busy.";
@@ -122,9 +122,9 @@ fn work(out: &mut String, serving: &Serving) -> fmt::Result {
 }
 
 /// Writes the latency target metrics, if a target is configured.
-fn acknowledgements(out: &mut String, serving: &Serving) -> fmt::Result {
-    let told = &serving.figures.acknowledgements;
-    let Some(target) = told.target() else {
+fn acknowledgements(out: &mut String, serving: &ServingState) -> fmt::Result {
+    let acks = &serving.figures.acknowledgements;
+    let Some(target) = acks.target() else {
         return Ok(());
     };
     let name = "tailwater_latency_target_seconds";
@@ -137,21 +137,24 @@ fn acknowledgements(out: &mut String, serving: &Serving) -> fmt::Result {
     writeln!(out, "{name} {}", serving.budget_remaining())?;
     let name = "tailwater_durable_acknowledgements_total";
     let help = "Total durable acknowledgements.";
-    let all = |shard| told.of_shard(shard).all;
+    let all = |shard| acks.of_shard(shard).all;
     by_shard(out, serving, (name, "counter", help), all)?;
     let name = "tailwater_late_acknowledgements_total";
     let help = "Total durable acknowledgements that exceeded the latency target.";
-    let late = |shard| told.of_shard(shard).late;
+    let late = |shard| acks.of_shard(shard).late;
     by_shard(out, serving, (name, "counter", help), late)?;
     let name = "tailwater_background_io_limit_ratio";
     let help = "Current background I/O limit as a fraction of its maximum. Below 1 while throttled to meet the latency target.";
-    let share = |shard| f64::from(told.share(shard)) / f64::from(FULL_SHARE);
+    let share = |shard| f64::from(acks.share(shard)) / f64::from(FULL_SHARE);
     by_shard(out, serving, (name, "gauge", help), share)
 }
 
-fn counters(out: &mut String, serving: &Serving) -> fmt::Result {
+fn counters(out: &mut String, serving: &ServingState) -> fmt::Result {
     for counter in Counter::ALL {
-        if FAMILIES.iter().any(|family| family.label_value(*counter).is_some()) {
+        if FAMILIES
+            .iter()
+            .any(|family| family.label_value(*counter).is_some())
+        {
             continue;
         }
         let name = format!("tailwater_{}_total", counter.name());
@@ -167,7 +170,11 @@ fn counters(out: &mut String, serving: &Serving) -> fmt::Result {
             };
             for shard in serving.shards() {
                 let count = serving.figures.counters.of_shard(shard, *counter);
-                writeln!(out, "{name}{{{label}=\"{value}\",shard=\"{}\"}} {count}", shard.0)?;
+                writeln!(
+                    out,
+                    "{name}{{{label}=\"{value}\",shard=\"{}\"}} {count}",
+                    shard.0
+                )?;
             }
         }
     }
@@ -175,15 +182,15 @@ fn counters(out: &mut String, serving: &Serving) -> fmt::Result {
 }
 
 /// Writes the shadow topic metrics, omitting values that are not known yet.
-fn shadows(out: &mut String, watched: &Watched) -> fmt::Result {
-    let topics = watched
-        .lists()
-        .map(|lists| (lists.shadows)())
+fn shadows(out: &mut String, state: &BrokerState) -> fmt::Result {
+    let topics = state
+        .views()
+        .map(|views| (views.shadows)())
         .unwrap_or_default();
     if topics.is_empty() {
         return Ok(());
     }
-    for (figure, help) in [
+    for (field, help) in [
         (
             "lag_records",
             "Number of offsets by which the shadow topic lags behind its source.",
@@ -197,11 +204,11 @@ fn shadows(out: &mut String, watched: &Watched) -> fmt::Result {
             "1 if an error prevents the topic from being copied. See `tailwater shadow status` for the error.",
         ),
     ] {
-        let name = format!("tailwater_shadow_{figure}");
+        let name = format!("tailwater_shadow_{field}");
         head(out, &name, "gauge", help)?;
-        for of in topics.iter().filter(|of| of[figure].is_number()) {
+        for of in topics.iter().filter(|of| of[field].is_number()) {
             let topic = label_value(of["topic"].as_str().unwrap_or_default());
-            writeln!(out, "{name}{{topic=\"{topic}\"}} {}", of[figure])?;
+            writeln!(out, "{name}{{topic=\"{topic}\"}} {}", of[field])?;
         }
     }
     Ok(())
@@ -215,7 +222,7 @@ fn label_value(text: &str) -> String {
 
 /// Returns the latency histograms of each API and shard.
 fn each_kind(
-    serving: &Serving,
+    serving: &ServingState,
 ) -> impl Iterator<Item = (ApiKey, ShardId, tailwater_shards::Snapshot)> {
     ApiKey::ALL.iter().flat_map(move |api| {
         serving.shards().filter_map(move |shard| {
@@ -226,7 +233,7 @@ fn each_kind(
     })
 }
 
-fn requests(out: &mut String, serving: &Serving) -> fmt::Result {
+fn requests(out: &mut String, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_request_seconds";
     let help = "Request latency in seconds, from the first byte received until the response is written to the socket.";
     head(out, name, "histogram", help)?;
@@ -237,7 +244,7 @@ fn requests(out: &mut String, serving: &Serving) -> fmt::Result {
     Ok(())
 }
 
-fn stages(out: &mut String, serving: &Serving) -> fmt::Result {
+fn stages(out: &mut String, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_request_stage_seconds";
     let help = "Time that requests spent in each processing stage, in seconds.";
     head(out, name, "histogram", help)?;
@@ -269,7 +276,7 @@ fn histogram(out: &mut String, name: &str, labels: &str, of: &Histogram) -> fmt:
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_label_value_cannot_end_its_label_or_its_line() {
+    fn label_value_escapes_quotes_and_control_characters() {
         assert_eq!(super::label_value("a\"} 1\nb\t\\"), r#"a\"} 1?b?\\"#);
     }
 }

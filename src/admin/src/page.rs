@@ -6,9 +6,9 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
+use crate::broker_state::BrokerState;
 use crate::history::EVENTS;
 use crate::latency;
-use crate::watched::Watched;
 
 const PAGE: &str = include_str!("../page/index.html");
 const STYLE: &str = include_str!("../page/page.css");
@@ -40,8 +40,8 @@ pub(crate) async fn script() -> Response {
 }
 
 /// Builds the response for `/v1/shards`: utilisation and stalls per shard.
-pub(crate) fn shards(watched: &Watched) -> Option<Value> {
-    let serving = watched.serving()?;
+pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
+    let serving = state.serving()?;
     let [stalls, _] = EVENTS;
     let shards = serving.shards().map(|shard| {
         json!({
@@ -57,19 +57,19 @@ pub(crate) fn shards(watched: &Watched) -> Option<Value> {
 
 /// Handles `/v1/history?api=Produce`: the histogram buckets of each interval in the last hour.
 pub(crate) async fn history(
-    State(watched): State<Arc<Watched>>,
+    State(state): State<Arc<BrokerState>>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let Some(serving) = watched.serving() else {
+    let Some(serving) = state.serving() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
     let query = query.unwrap_or_default();
     let name = query.strip_prefix("api=").unwrap_or("Produce");
     let api = match latency::api(name) {
         Ok(api) => api,
-        Err(sentence) => return (StatusCode::BAD_REQUEST, sentence + "\n").into_response(),
+        Err(message) => return (StatusCode::BAD_REQUEST, message + "\n").into_response(),
     };
-    let intervals = serving.history.drawn(api);
+    let intervals = serving.history.chart_points(api);
     let seconds = intervals.first().map_or(0, |first| first.ago.as_secs());
     let intervals = intervals.into_iter().map(|interval| {
         let events = EVENTS.iter().zip(interval.events);
@@ -81,16 +81,16 @@ pub(crate) async fn history(
             "events": events.collect::<serde_json::Map<_, _>>(),
         })
     });
-    let answer =
+    let response =
         json!({"unit": "ns", "seconds": seconds, "intervals": intervals.collect::<Vec<_>>()});
-    axum_json(&answer)
+    axum_json(&response)
 }
 
 /// Builds a pretty-printed JSON response.
-pub(crate) fn axum_json(answer: &Value) -> Response {
+pub(crate) fn axum_json(response: &Value) -> Response {
     (
         [(header::CONTENT_TYPE, "application/json")],
-        format!("{answer:#}\n"),
+        format!("{response:#}\n"),
     )
         .into_response()
 }

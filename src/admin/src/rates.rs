@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
+use crate::broker_state::{BrokerState, BrokerViews};
 use crate::slow;
-use crate::watched::{Lists, Watched};
 
 /// Length of the measurement, which delays the response by the same time.
-const COUNTED: Duration = Duration::from_secs(1);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
 /// The kind of object whose rates are reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Of {
+pub(crate) enum RateSubject {
     Connections,
     Partitions,
 }
 
-impl Of {
+impl RateSubject {
     fn name(self) -> &'static str {
         match self {
             Self::Connections => "connections",
@@ -51,24 +51,29 @@ impl Of {
         }
     }
 
-    fn list(self, lists: &Lists) -> Vec<Value> {
+    fn list(self, views: &BrokerViews) -> Vec<Value> {
         match self {
-            Self::Connections => (lists.connections)(),
-            Self::Partitions => (lists.partitions)(),
+            Self::Connections => (views.connections)(),
+            Self::Partitions => (views.partitions)(),
         }
     }
 }
 
 /// Builds the response, or returns `None` during startup. Blocks for one second.
-pub(crate) fn answer(watched: &Watched, of: Of) -> Option<Value> {
-    let (lists, serving) = (watched.lists()?, watched.serving()?);
-    let before = of.list(lists);
-    std::thread::sleep(COUNTED);
-    let now = of.list(lists);
-    Some(json!({of.name(): told(of, &before, now, &slow::answer(serving)["slowest"])}))
+pub(crate) fn response(state: &BrokerState, of: RateSubject) -> Option<Value> {
+    let (views, serving) = (state.views()?, state.serving()?);
+    let before = of.list(views);
+    std::thread::sleep(MEASUREMENT_TIME);
+    let now = of.list(views);
+    Some(json!({of.name(): with_rates(of, &before, now, &slow::response(serving)["slowest"])}))
 }
 
-fn told(of: Of, before: &[Value], mut now: Vec<Value>, slowest: &Value) -> Vec<Value> {
+fn with_rates(
+    of: RateSubject,
+    before: &[Value],
+    mut now: Vec<Value>,
+    slowest: &Value,
+) -> Vec<Value> {
     let key = |one: &Value| one[of.key()].to_string();
     let before: BTreeMap<String, &Value> = before.iter().map(|one| (key(one), one)).collect();
     let (in_slow, here) = of.in_slow();
@@ -82,7 +87,7 @@ fn told(of: Of, before: &[Value], mut now: Vec<Value>, slowest: &Value) -> Vec<V
             Some(((*name).to_owned(), json!(grown)))
         };
         // An object that appeared during the measurement has no rates yet.
-        let a_second: Map<String, Value> = of.counts().iter().filter_map(count).collect();
+        let per_second: Map<String, Value> = of.counts().iter().filter_map(count).collect();
         // The list is sorted slowest first.
         let own: Vec<&Value> = slowest
             .iter()
@@ -92,7 +97,7 @@ fn told(of: Of, before: &[Value], mut now: Vec<Value>, slowest: &Value) -> Vec<V
         one["max_duration_ns"] = own
             .first()
             .map_or(Value::Null, |worst| worst["duration_ns"].clone());
-        one["per_second"] = a_second.into();
+        one["per_second"] = per_second.into();
     }
     now
 }
@@ -102,22 +107,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_grew_is_told_with_what_was_slow() {
+    fn reports_rates_and_slow_requests() {
         let at = |records: u64| json!({"partition": "t-0", "records": records, "bytes_in": 10 * records, "bytes_out": 7});
         let slowest = json!([{"partition": "t-0", "duration_ns": 9}, {"partition": "u-0", "duration_ns": 8}, {"partition": "t-0", "duration_ns": 5}]);
         let now = vec![at(25), json!({"partition": "new-0", "records": 4})];
-        let told = told(Of::Partitions, &[at(20)], now, &slowest);
+        let with_rates = with_rates(RateSubject::Partitions, &[at(20)], now, &slowest);
         assert_eq!(
-            told[0]["per_second"],
+            with_rates[0]["per_second"],
             json!({"records": 5, "bytes_in": 50, "bytes_out": 0})
         );
         assert_eq!(
-            (&told[0]["slow_requests"], &told[0]["max_duration_ns"]),
+            (
+                &with_rates[0]["slow_requests"],
+                &with_rates[0]["max_duration_ns"]
+            ),
             (&json!(2), &json!(9))
         );
-        assert_eq!(told[1]["per_second"], json!({}), "a new partition has no rates");
         assert_eq!(
-            (&told[1]["slow_requests"], &told[1]["max_duration_ns"]),
+            with_rates[1]["per_second"],
+            json!({}),
+            "a new partition has no rates"
+        );
+        assert_eq!(
+            (
+                &with_rates[1]["slow_requests"],
+                &with_rates[1]["max_duration_ns"]
+            ),
             (&json!(0), &Value::Null)
         );
     }

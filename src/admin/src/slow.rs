@@ -2,15 +2,15 @@
 //! Also lists the requests of clients that use `produce --explain`.
 
 use serde_json::{Map, Value, json};
-use tailwater_shards::{ShardId, Slow, Stage};
+use tailwater_shards::{ShardId, SlowRequest, Stage};
 use tailwater_wire::ApiKey;
 
+use crate::broker_state::ServingState;
 use crate::history::kind_of;
 use crate::latency::name_of;
-use crate::watched::Serving;
 
 /// Builds the JSON response.
-pub(crate) fn answer(serving: &Serving) -> Value {
+pub(crate) fn response(serving: &ServingState) -> Value {
     let (mut slowest, mut explained) = (Vec::new(), Vec::new());
     for shard in serving.shards() {
         let (slow, wanted) = serving.figures.slowest.of_shard(shard);
@@ -25,7 +25,7 @@ pub(crate) fn answer(serving: &Serving) -> Value {
     json!({"unit": "ns", "slowest": slowest, "explained": explained})
 }
 
-fn row(shard: ShardId, slow: &Slow) -> Value {
+fn row(shard: ShardId, slow: &SlowRequest) -> Value {
     let mut apis = ApiKey::ALL.iter().copied();
     let api = apis.find(|api| kind_of(*api) == Some(slow.kind));
     let stages = Stage::ALL.iter();

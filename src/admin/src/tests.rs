@@ -8,34 +8,35 @@ use std::time::Duration;
 
 use tailwater_shards::sim::Simulation;
 use tailwater_shards::{
-    Counter, Figures, Stage, StageTimes, count, count_many, figures, record_latency, record_slow,
+    Counter, ShardMetrics, Stage, StageTimes, count, count_many, metrics as shard_metrics,
+    record_latency, record_slow,
 };
 use tailwater_wire::ApiKey;
 
+use crate::broker_state::BrokerState;
 use crate::limits::{
-    CONNECTION_MAX, CONNECTIONS_MAX, HEADERS_MAX, PERCENTILES_MAX, REQUEST_BYTES_MAX,
+    CONNECTION_LIFETIME_MAX, CONNECTIONS_MAX, HEADERS_MAX, PERCENTILES_MAX, REQUEST_BYTES_MAX,
 };
-use crate::watched::Watched;
-use crate::{Admin, Guard, Status};
+use crate::{Admin, AdminAuth, StatusHandle};
 
 const PRODUCE: usize = ApiKey::Produce as usize;
 
 /// Returns metrics of two shards: 100 produce requests of 102 us on the first, one of 50 ms on the second.
-fn figures_of_two() -> Figures {
+fn two_shard_metrics() -> ShardMetrics {
     let mut simulation = Simulation::new(1);
     let seen = Rc::new(RefCell::new(None));
     let slot = Rc::clone(&seen);
     simulation.boot(2, move |me| {
-        *slot.borrow_mut() = Some(figures());
+        *slot.borrow_mut() = Some(shard_metrics());
         async move {
             let mut times = StageTimes::default();
             if me.0 == 0 {
-                times.add(Stage::Check, 2_000);
-                times.add(Stage::Sync, 100_000);
+                times.add(Stage::Validate, 2_000);
+                times.add(Stage::WalFsync, 100_000);
                 (0..100).for_each(|_| record_latency(PRODUCE, &times));
-                count_many(Counter::Commits, 7);
+                count_many(Counter::WalWrites, 7);
             } else {
-                times.add(Stage::Sync, 50_000_000);
+                times.add(Stage::WalFsync, 50_000_000);
                 record_latency(PRODUCE, &times);
                 record_slow(PRODUCE, times, "slow one".into(), "t-3".to_owned(), false);
                 count(Counter::ClosedBadRequest);
@@ -48,16 +49,16 @@ fn figures_of_two() -> Figures {
 }
 
 /// Returns the state of a one-shard broker, and a function that records a given number of produce requests on it.
-pub(crate) fn serving_with() -> (Watched, impl Fn(u64)) {
+pub(crate) fn serving_with() -> (BrokerState, impl Fn(u64)) {
     let simulation = Rc::new(RefCell::new(Simulation::new(1)));
     let (todo, done) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(None)));
     let (asked, slot) = (Rc::clone(&todo), Rc::clone(&done));
     simulation.borrow_mut().boot(1, move |_| {
-        *slot.borrow_mut() = Some(figures());
+        *slot.borrow_mut() = Some(shard_metrics());
         let asked = Rc::clone(&asked);
         async move {
             let mut times = StageTimes::default();
-            times.add(Stage::Sync, 1_000);
+            times.add(Stage::WalFsync, 1_000);
             loop {
                 (0..asked.take()).for_each(|_| record_latency(PRODUCE, &times));
                 tailwater_shards::sleep(Duration::from_millis(1)).await;
@@ -66,31 +67,31 @@ pub(crate) fn serving_with() -> (Watched, impl Fn(u64)) {
     });
     let run = move || simulation.borrow_mut().run_for(Duration::from_millis(10));
     run();
-    let watched = Watched::new("1");
-    watched.serves(done.borrow_mut().take().expect("the shard has started"));
+    let state = BrokerState::new("1");
+    state.set_serving(done.borrow_mut().take().expect("the shard has started"));
     let record = move |count| {
         todo.set(count);
         run();
     };
-    (watched, record)
+    (state, record)
 }
 
 fn started() -> Admin {
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
-    Admin::start(any, "1.2.3", Guard::default()).expect("a port is free")
+    Admin::start(any, "1.2.3", AdminAuth::default()).expect("a port is free")
 }
 
-fn serving() -> (Admin, Status) {
+fn serving() -> (Admin, StatusHandle) {
     let admin = started();
     let status = admin.status();
-    status.serves(figures_of_two());
+    status.set_serving(two_shard_metrics());
     (admin, status)
 }
 
 fn connected(admin: &Admin) -> TcpStream {
     let stream = TcpStream::connect(admin.addr()).expect("connect");
-    let patience = Some(Duration::from_secs(60));
-    stream.set_read_timeout(patience).expect("a socket");
+    let timeout = Some(Duration::from_secs(60));
+    stream.set_read_timeout(timeout).expect("a socket");
     stream
 }
 
@@ -113,18 +114,20 @@ fn rest(mut stream: TcpStream) -> String {
 fn get(admin: &Admin, path: &str) -> (u16, String) {
     let mut stream = connected(admin);
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("write the request");
-    taken_apart(&rest(stream))
+    stream
+        .write_all(request.as_bytes())
+        .expect("write the request");
+    parse_response(&rest(stream))
 }
 
-fn taken_apart(answer: &str) -> (u16, String) {
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+fn parse_response(response: &str) -> (u16, String) {
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).expect("a status");
     (status.parse().expect("a number"), body.to_owned())
 }
 
 #[test]
-fn it_is_ready_while_clients_are_served_and_healthy_as_long_as_it_answers() {
+fn readyz_follows_lifecycle_and_healthz_stays_ok() {
     let admin = started();
     assert_eq!(get(&admin, "/healthz"), (200, "ok\n".to_owned()));
     assert_eq!(get(&admin, "/readyz"), (503, "starting\n".to_owned()));
@@ -133,16 +136,16 @@ fn it_is_ready_while_clients_are_served_and_healthy_as_long_as_it_answers() {
     assert_eq!(code, 200);
     assert!(early.contains("tailwater_ready 0\n"), "{early}");
     let status = admin.status();
-    status.serves(figures_of_two());
+    status.set_serving(two_shard_metrics());
     assert_eq!(get(&admin, "/readyz"), (200, "ready\n".to_owned()));
-    status.stops();
+    status.set_stopping();
     assert_eq!(get(&admin, "/readyz"), (503, "stopping\n".to_owned()));
     assert_eq!(get(&admin, "/healthz").0, 200);
     assert_eq!(get(&admin, "/nothing").0, 404);
 }
 
 #[test]
-fn metrics_tell_counters_and_histograms_of_each_shard() {
+fn metrics_include_per_shard_counters_and_histograms() {
     let (admin, _status) = serving();
     let (code, text) = get(&admin, "/metrics");
     assert_eq!(code, 200);
@@ -164,11 +167,14 @@ fn metrics_tell_counters_and_histograms_of_each_shard() {
         "tailwater_shard_utilisation_ratio{shard=\"1\"} 0",
         "tailwater_shard_busy_seconds_total{shard=\"0\"} 0",
     ] {
-        let found = text.lines().any(|told| told == line);
+        let found = text.lines().any(|output| output == line);
         assert!(found, "{line}\nis not in\n{text}");
     }
     assert!(!text.contains("api=\"Fetch\""), "unused APIs are omitted");
-    assert!(!text.contains("stage=\"cross_shard\""), "unused stages are omitted");
+    assert!(
+        !text.contains("stage=\"cross_shard\""),
+        "unused stages are omitted"
+    );
     assert_well_formed(&text);
 }
 
@@ -199,7 +205,7 @@ fn assert_well_formed(text: &str) {
 }
 
 #[test]
-fn a_percentile_is_told_with_its_stages() {
+fn latency_reports_stages_per_percentile() {
     let (admin, _status) = serving();
     let asked = |query: &str| {
         let (code, body) = get(&admin, &format!("/v1/latency{query}"));
@@ -227,7 +233,7 @@ fn a_percentile_is_told_with_its_stages() {
 }
 
 #[test]
-fn what_cannot_be_asked_is_refused_in_a_sentence() {
+fn invalid_latency_query_gets_one_line_error() {
     let (admin, _status) = serving();
     let many = vec!["1"; PERCENTILES_MAX + 1].join(",");
     for query in [
@@ -247,33 +253,38 @@ fn what_cannot_be_asked_is_refused_in_a_sentence() {
 }
 
 #[test]
-fn a_request_that_is_too_large_is_refused_before_it_is_all_there() {
+fn oversized_request_is_rejected_early() {
     let admin = started();
     let mut long = connected(&admin);
     let head = format!("GET /{}", "x".repeat(4 * REQUEST_BYTES_MAX));
     // The server may close the connection before the write completes.
     let _taken = long.write_all(head.as_bytes());
-    let answer = rest(long);
-    assert!(answer.is_empty() || !answer.contains(" 200 "), "{answer}");
+    let response = rest(long);
+    assert!(
+        response.is_empty() || !response.contains(" 200 "),
+        "{response}"
+    );
     let mut many = connected(&admin);
     let headers: String = (0..=HEADERS_MAX).map(|n| format!("a{n}: b\r\n")).collect();
     let head = format!("GET /healthz HTTP/1.1\r\n{headers}\r\n");
     many.write_all(head.as_bytes()).expect("write the request");
-    assert_eq!(taken_apart(&rest(many)).0, 431);
+    assert_eq!(parse_response(&rest(many)).0, 431);
     assert_eq!(get(&admin, "/healthz").0, 200);
 }
 
 #[test]
-fn a_body_is_read_by_nobody_and_ends_its_connection() {
+fn request_body_is_not_read_and_closes_connection() {
     let admin = started();
     let mut stream = connected(&admin);
     let head = "GET /healthz HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n";
-    stream.write_all(head.as_bytes()).expect("write the request");
-    assert_eq!(taken_apart(&rest(stream)).0, 200);
+    stream
+        .write_all(head.as_bytes())
+        .expect("write the request");
+    assert_eq!(parse_response(&rest(stream)).0, 200);
 }
 
 #[test]
-fn silent_connections_make_way_for_whoever_asks_and_end_soon_by_themselves() {
+fn idle_connections_are_evicted_and_time_out() {
     let admin = started();
     let began = std::time::Instant::now();
     let silent: Vec<_> = (0..4 * CONNECTIONS_MAX)
@@ -283,31 +294,32 @@ fn silent_connections_make_way_for_whoever_asks_and_end_soon_by_themselves() {
         assert_eq!(get(&admin, "/healthz").0, 200);
     }
     assert!(
-        began.elapsed() < CONNECTION_MAX,
+        began.elapsed() < CONNECTION_LIFETIME_MAX,
         "requests must not wait for idle connections to expire"
     );
     for stream in silent {
-        let told = rest(stream);
-        assert!(!told.contains(" 200 "), "{told}");
+        let output = rest(stream);
+        assert!(!output.contains(" 200 "), "{output}");
     }
 }
 
 #[test]
-fn an_address_that_is_taken_is_refused_and_one_given_up_is_free() {
+fn bind_fails_while_address_is_in_use_and_drop_frees_it() {
     let admin = started();
     let addr = admin.addr();
-    let refused = Admin::start(addr, "1.2.3", Guard::default()).expect_err("the address is in use");
+    let refused =
+        Admin::start(addr, "1.2.3", AdminAuth::default()).expect_err("the address is in use");
     assert_eq!(refused.kind(), ErrorKind::AddrInUse);
     drop(admin);
     assert!(TcpStream::connect(addr).is_err(), "the listener is closed");
 }
 
 #[test]
-fn the_slowest_requests_are_told_with_their_clients() {
+fn slow_requests_include_client_and_partition() {
     let (admin, _status) = serving();
     let (code, text) = get(&admin, "/v1/slow");
-    let told: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-    let [slow] = told["slowest"].as_array().expect("a list").as_slice() else {
+    let output: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    let [slow] = output["slowest"].as_array().expect("a list").as_slice() else {
         panic!("expected one slow request: {text}");
     };
     assert_eq!(
@@ -322,13 +334,15 @@ fn the_slowest_requests_are_told_with_their_clients() {
 }
 
 #[test]
-fn a_page_of_somebody_else_is_told_nothing_by_a_listener_for_this_machine() {
+fn loopback_request_with_foreign_host_header_is_rejected() {
     let (admin, _status) = serving();
     let of_host = |host: &str| {
         let mut stream = connected(&admin);
         let request = format!("GET /v1/slow HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("write the request");
-        taken_apart(&rest(stream)).0
+        stream
+            .write_all(request.as_bytes())
+            .expect("write the request");
+        parse_response(&rest(stream)).0
     };
     for own in ["localhost", "localhost:9644", "127.0.0.1:1", "[::1]:9644"] {
         assert_eq!(of_host(own), 200, "{own}");

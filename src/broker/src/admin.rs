@@ -1,7 +1,7 @@
 //! Administrative requests: topic, partition and configuration changes that are forwarded to the controller.
 
 use crate::BrokerError;
-use crate::broker::{Broker, Inner};
+use crate::broker::{Broker, BrokerShard};
 use crate::config::{
     ConfigChange, ConfigEntry, ConfigOutcome, ConfigQuery, ConfigResource, ConfigSource, Listing,
     ResourceKind, broker_entries, topic_entries,
@@ -9,10 +9,9 @@ use crate::config::{
 use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
 use crate::metadata::{
     Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, CreatedTopic, DeletedTopic,
-    TopicKey, broker_scope, check_topic_name, fresh_topic_id, unexpected_broker_id,
-    unknown_resource,
+    TopicKey, broker_scope, check_topic_name, new_topic_id, unexpected_broker_id, unknown_resource,
 };
-use crate::reach::Reach;
+use crate::routing::Routing;
 use crate::shadow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -45,14 +44,14 @@ fn all_failed<K, T>(keys: BTreeSet<K>, error: BrokerError) -> Vec<(K, Result<T, 
 }
 
 pub(crate) async fn create_topics(
-    broker: &Rc<Inner>,
+    broker: &Rc<BrokerShard>,
     topics: Vec<CreateTopic>,
     validate_only: bool,
     wait_max: Duration,
 ) -> Vec<CreateTopicOutcome> {
     let names = topics.iter().map(|topic| topic.name.clone());
     let names: BTreeSet<String> = names.collect_yielding().await;
-    let ids = topics.iter().map(|_| fresh_topic_id());
+    let ids = topics.iter().map(|_| new_topic_id());
     let mut ids: Vec<_> = ids.collect_yielding().await;
     let nested = |topic: &CreateTopic| topic.configs.len() + topic.assignments.len();
     let items = topics.len() + topics.iter().map(nested).sum::<usize>();
@@ -132,7 +131,7 @@ impl Broker {
         let decide = move |it: &mut Controller| it.delete_topics(&keys);
         let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
         outcomes.unwrap_or_else(|error| {
-            let failed = |key| DeletedTopic::as_asked(key, Err(error.clone()));
+            let failed = |key| DeletedTopic::from_key(key, Err(error.clone()));
             asked.into_iter().map(failed).collect()
         })
     }
@@ -170,14 +169,14 @@ impl Broker {
         synonyms: bool,
         documentation: bool,
     ) -> Vec<Described> {
-        let (broker, reach) = (&self.inner, self.reach);
+        let (broker, routing) = (&self.inner, self.routing);
         let describe = |query: ConfigQuery| {
             let listing = Listing {
                 names: query.names.as_ref(),
                 synonyms,
                 documentation,
             };
-            let entries = entries_of(broker, reach, &query.resource, listing);
+            let entries = entries_of(broker, routing, &query.resource, listing);
             (query.resource, entries)
         };
         queries.into_iter().map(describe).collect()
@@ -185,7 +184,7 @@ impl Broker {
 }
 
 pub(crate) async fn alter_configs(
-    broker: &Rc<Inner>,
+    broker: &Rc<BrokerShard>,
     changes: Vec<ConfigChange>,
     validate_only: bool,
 ) -> Vec<ConfigOutcome> {
@@ -213,8 +212,8 @@ pub(crate) async fn alter_configs(
 type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
 
 fn entries_of(
-    broker: &Inner,
-    reach: Reach,
+    broker: &BrokerShard,
+    routing: Routing,
     resource: &ConfigResource,
     listing: Listing<'_>,
 ) -> Result<Vec<ConfigEntry>, BrokerError> {
@@ -233,7 +232,7 @@ fn entries_of(
             let scope = broker_scope(&resource.name, &broker.nodes)?;
             let entries = broker_entries(image.settings(), scope, listing);
             match resource.name.parse() {
-                Ok(id) => of_node(broker, reach, id, entries),
+                Ok(id) => of_node(broker, routing, id, entries),
                 Err(_) => Ok(entries),
             }
         }
@@ -244,13 +243,13 @@ fn entries_of(
 /// Adapts the process-wide `entries` to broker `id` by substituting the per-shard values. On its own port a shard
 /// describes only itself, as a Kafka broker does.
 fn of_node(
-    broker: &Inner,
-    reach: Reach,
+    broker: &BrokerShard,
+    routing: Routing,
     id: i32,
     mut entries: Vec<ConfigEntry>,
 ) -> Result<Vec<ConfigEntry>, BrokerError> {
     let own = broker.nodes.id(broker.shard);
-    if reach == Reach::Own && id != own {
+    if routing == Routing::LocalOnly && id != own {
         return Err(unexpected_broker_id(&own.to_string(), &id.to_string()));
     }
     for (name, value) in broker.nodes.configs(id) {

@@ -1,38 +1,38 @@
 //! The per-shard broker: its state and its public entry points.
 
 use crate::config::{BrokerSettings, ConfigChange, ConfigOutcome};
-use crate::coordinator::{self, CoordinatorMemory, Coordinators, Hosted};
-use crate::fetch::{FetchOutcome, FetchRequest, Fetches, HeldReply, ReplyMemory};
+use crate::coordinator::{self, CoordinatorKind, CoordinatorMemory, Coordinators};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetches, ResponseMemory, ResponseReservation};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
     Controller, ControllerService, CreateTopic, CreateTopicOutcome, MetadataImage, MetadataState,
     Topic, TopicTarget,
 };
 use crate::nodes::Nodes;
-use crate::partition::PartitionFigures;
+use crate::partition::PartitionStats;
 use crate::partition_table::PartitionTable;
-use crate::produce::{Produce, ProduceTerms};
-use crate::producer_ids::{ProducerIds, fresh_producer_id};
-use crate::reach::Reach;
+use crate::produce::{Produce, ProduceParams};
+use crate::producer_ids::{ProducerIds, allocate_producer_id};
+use crate::routing::Routing;
 use crate::{BrokerError, admin, fetch};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tailwater_group::Coordinator as Groups;
+use tailwater_group::GroupCoordinatorShard;
 use tailwater_record::Workspace;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
-use tailwater_shards::{Mesh, MeshEnds, ShardId};
+use tailwater_shards::{Mesh, ShardId, UnattachedMesh};
 use tailwater_storage::{Generation, Storage, TopicPartition, owner};
-use tailwater_transaction::Transactions;
+use tailwater_transaction::TransactionCoordinatorShard;
 use uuid::Uuid;
 
 /// One shard's handle to the cross-shard message channels (the mesh).
 pub type BrokerMesh = Mesh<ShardRequest, ShardReply>;
 /// One shard's mesh endpoints before the shard attaches to them.
-pub type BrokerMeshEnds = MeshEnds<ShardRequest, ShardReply>;
+pub type BrokerMeshEnds = UnattachedMesh<ShardRequest, ShardReply>;
 
 /// Limit on requests in flight from one shard to another. Further requests wait, which applies backpressure to their
 /// connections.
@@ -42,7 +42,7 @@ const MESH_CREDITS: usize = 256;
 pub(crate) const CHANGES_MAX: u64 = 16;
 /// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups, DeleteRecords), so that they
 /// cannot take all mesh credits.
-pub(crate) const DISK_ASKS_MAX: u64 = 64;
+pub(crate) const DISK_REQUESTS_MAX: u64 = 64;
 
 /// Creates the mesh for `shards` shards and returns the endpoints of each shard.
 pub fn broker_mesh(shards: u16) -> Vec<BrokerMeshEnds> {
@@ -60,7 +60,7 @@ pub struct BrokerConfig {
 
 /// State recovered at startup, the same for every shard's broker.
 #[derive(Clone, Debug)]
-pub struct BrokerSeed {
+pub struct RecoveredMetadata {
     /// The generation of this process run.
     pub generation: Generation,
     /// The data directory's cluster id.
@@ -73,12 +73,12 @@ pub struct BrokerSeed {
 /// shards' partitions through the mesh.
 #[derive(Clone)]
 pub struct Broker {
-    pub(crate) inner: Rc<Inner>,
-    pub(crate) reach: Reach,
+    pub(crate) inner: Rc<BrokerShard>,
+    pub(crate) routing: Routing,
 }
 
 /// The per-shard state that all broker modules share.
-pub(crate) struct Inner {
+pub(crate) struct BrokerShard {
     pub(crate) shard: ShardId,
     pub(crate) shards: u16,
     pub(crate) nodes: Nodes,
@@ -90,9 +90,9 @@ pub(crate) struct Inner {
     pub(crate) partitions: RefCell<PartitionTable>,
     pub(crate) fetches: Fetches,
     /// The group coordinators for the `__consumer_offsets` partitions that this shard owns.
-    pub(crate) groups: Coordinators<Groups>,
+    pub(crate) groups: Coordinators<GroupCoordinatorShard>,
     /// The transaction coordinators for the `__transaction_state` partitions that this shard owns.
-    pub(crate) transactions: Coordinators<Transactions>,
+    pub(crate) transactions: Coordinators<TransactionCoordinatorShard>,
     /// The memory budget shared by this shard's coordinators.
     pub(crate) coordinator_memory: Rc<CoordinatorMemory>,
     pub(crate) workspace: RefCell<Workspace>,
@@ -101,7 +101,7 @@ pub(crate) struct Inner {
     /// Limits the metadata changes in flight to the controller.
     pub(crate) changes: Semaphore,
     /// Limits the cross-shard requests in flight that may wait for disk I/O.
-    pub(crate) disk_asks: Semaphore,
+    pub(crate) disk_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
     /// The controller; present on shard 0 only.
     pub(crate) controller: Option<ControllerService>,
@@ -117,7 +117,7 @@ impl Broker {
     /// # Errors
     /// `StoredMetadata` if stored producer state cannot be decoded.
     pub fn start(
-        seed: BrokerSeed,
+        seed: RecoveredMetadata,
         storage: Storage,
         mesh: BrokerMesh,
         config: &BrokerConfig,
@@ -130,7 +130,7 @@ impl Broker {
                 Controller::new(seed.metadata, seed.generation.0, config.nodes.clone());
             ControllerService::new(controller)
         });
-        let inner = Rc::new(Inner {
+        let inner = Rc::new(BrokerShard {
             shard,
             shards,
             nodes: config.nodes.clone(),
@@ -147,7 +147,7 @@ impl Broker {
             workspace: RefCell::new(Workspace::new()),
             append_gate: Semaphore::new(1),
             changes: Semaphore::new(CHANGES_MAX),
-            disk_asks: Semaphore::new(DISK_ASKS_MAX),
+            disk_requests: Semaphore::new(DISK_REQUESTS_MAX),
             producer_ids: ProducerIds::new(),
             controller,
             stopping: Notify::new(),
@@ -164,11 +164,11 @@ impl Broker {
             inner.open_partitions(topic)?;
         }
         crate::serve::serve(&inner);
-        coordinator::start::<Groups>(&inner);
-        coordinator::start::<Transactions>(&inner);
+        coordinator::start::<GroupCoordinatorShard>(&inner);
+        coordinator::start::<TransactionCoordinatorShard>(&inner);
         Ok(Self {
             inner,
-            reach: Reach::All,
+            routing: Routing::AnyShard,
         })
     }
 
@@ -188,7 +188,7 @@ impl Broker {
     pub fn direct(&self) -> Self {
         Self {
             inner: Rc::clone(&self.inner),
-            reach: Reach::Own,
+            routing: Routing::LocalOnly,
         }
     }
 
@@ -200,7 +200,7 @@ impl Broker {
     /// Returns the shard that coordinates a group, or `None` until `__consumer_offsets` exists (see
     /// [`Broker::ensure_group_coordinators`]).
     pub fn coordinator(&self, group: &str) -> Option<ShardId> {
-        let found = coordinator::coordinator_of::<Groups>(&self.inner, group).ok();
+        let found = coordinator::coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok();
         found.map(|(_, shard)| shard)
     }
 
@@ -211,17 +211,17 @@ impl Broker {
 
     /// Creates an empty produce operation, to which the caller adds batches.
     #[inline]
-    pub fn produce(&self, terms: ProduceTerms) -> Produce {
-        Produce::new(&self.inner, self.reach, terms)
+    pub fn produce(&self, params: ProduceParams) -> Produce {
+        Produce::new(&self.inner, self.routing, params)
     }
 
     /// Creates a produce operation from `batches` and submits it, which fixes its order relative to later requests.
     pub async fn submit_produce(
         &self,
-        terms: ProduceTerms,
+        params: ProduceParams,
         batches: impl IntoIterator<Item = (TopicTarget, i32, Bytes)>,
     ) -> Produce {
-        let mut produce = self.produce(terms);
+        let mut produce = self.produce(params);
         for (topic, partition, batch) in batches {
             produce.add(topic, partition, batch);
         }
@@ -245,20 +245,20 @@ impl Broker {
         &self,
         request: FetchRequest,
         lags: &dyn Fn() -> bool,
-    ) -> (FetchOutcome, Option<HeldReply>) {
-        fetch::fetch(&self.inner, self.reach, request, lags).await
+    ) -> (FetchOutcome, Option<ResponseReservation>) {
+        fetch::fetch(&self.inner, self.routing, request, lags).await
     }
 
     /// Sets this shard's memory limit for fetched records; fetch sessions are limited to a sixteenth of it. Must be
     /// called before the first fetch.
-    pub fn bound_replies(&self, bytes_max: u64) -> ReplyMemory {
-        self.inner.fetches.bound(bytes_max);
+    pub fn set_response_memory_limit(&self, bytes_max: u64) -> ResponseMemory {
+        self.inner.fetches.set_limit(bytes_max);
         self.inner.fetches.memory()
     }
 
     /// Sets the memory limit of this shard's coordinators. Must be called before the first coordinator request.
-    pub fn bound_coordinators(&self, bytes_max: u64) {
-        self.inner.coordinator_memory.bound(bytes_max);
+    pub fn set_coordinator_memory_limit(&self, bytes_max: u64) {
+        self.inner.coordinator_memory.set_limit(bytes_max);
     }
 
     /// Returns the approximate memory used by this shard's coordinators, in bytes.
@@ -287,19 +287,19 @@ impl Broker {
     }
 
     /// Allocates a producer ID that has never been used.
-    pub async fn fresh_producer_id(&self) -> Result<i64, BrokerError> {
-        fresh_producer_id(&self.inner).await
+    pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
+        allocate_producer_id(&self.inner).await
     }
 
     /// Creates `__consumer_offsets` if it does not exist, which starts the group coordinators.
     pub async fn ensure_group_coordinators(&self) -> Result<(), BrokerError> {
-        coordinator::ensure(&self.inner, Groups::TOPIC).await
+        coordinator::ensure(&self.inner, GroupCoordinatorShard::TOPIC).await
     }
 
     /// Returns statistics for each partition of this shard.
-    pub fn partition_figures(&self) -> Vec<PartitionFigures> {
+    pub fn partition_stats(&self) -> Vec<PartitionStats> {
         let all = self.inner.partitions.borrow().all();
-        all.iter().map(|partition| partition.figures()).collect()
+        all.iter().map(|partition| partition.stats()).collect()
     }
 
     /// Stops accepting appends and completes delayed fetches. The caller shuts down the shard's storage afterwards,
@@ -307,8 +307,8 @@ impl Broker {
     pub async fn shutdown(&self) {
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
-        coordinator::stop::<Groups>(&self.inner);
-        coordinator::stop::<Transactions>(&self.inner);
+        coordinator::stop::<GroupCoordinatorShard>(&self.inner);
+        coordinator::stop::<TransactionCoordinatorShard>(&self.inner);
         for partition in self.inner.partitions.borrow().all() {
             partition.stop();
         }
@@ -336,7 +336,7 @@ impl Broker {
     }
 }
 
-impl Inner {
+impl BrokerShard {
     pub(crate) fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
     }
@@ -357,7 +357,7 @@ impl Inner {
         if let Some(origin) = &topic.origin {
             return origin.leader_epoch(partition, self.generation.0);
         }
-        if planted::is(Planted::EpochNotRaised) {
+        if mutant::is(Mutant::EpochNotRaised) {
             return 0;
         }
         let epoch = self.generation.0.saturating_sub(topic.created_generation);

@@ -87,10 +87,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], BrokerError> {
-        Ok(self
-            .take(N)?
-            .try_into()
-            .expect("slice has N bytes"))
+        Ok(self.take(N)?.try_into().expect("slice has N bytes"))
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, BrokerError> {

@@ -1,7 +1,7 @@
 //! The broker's error type and its mapping to Kafka error codes.
 
 use crate::error_code as code;
-use crate::metadata::SecurityRefusal;
+use crate::metadata::SecurityError;
 use std::sync::Arc;
 use tailwater_storage::{ReadError, StorageError};
 use tailwater_transaction::TransactionError;
@@ -199,7 +199,7 @@ pub enum BrokerError {
     ClusterDenied,
     /// A change to ACLs, credentials, quotas or delegation tokens was rejected.
     #[error(transparent)]
-    Security(#[from] SecurityRefusal),
+    Security(#[from] SecurityError),
     /// The request's timeout elapsed.
     #[error("The request timed out.")]
     RequestTimedOut,
@@ -245,7 +245,7 @@ pub enum BrokerError {
 
 impl BrokerError {
     /// Returns the message for logs. Unlike the message for clients, it includes storage details such as file names.
-    pub fn in_full(&self) -> String {
+    pub fn log_message(&self) -> String {
         match self {
             Self::Storage { detail } => detail.clone(),
             other => other.to_string(),
@@ -317,7 +317,7 @@ impl From<StorageError> for BrokerError {
             StorageError::Dropped => Self::UnknownTopicOrPartition,
             StorageError::ShuttingDown => Self::ShuttingDown,
             StorageError::Truncating => Self::NotLeaderOrFollower,
-            StorageError::Misplaced { .. } => Self::CorruptMessage(error.to_string()),
+            StorageError::OutOfOrderAppend { .. } => Self::CorruptMessage(error.to_string()),
             StorageError::OffsetOutOfRange {
                 offset,
                 log_start,
@@ -335,7 +335,7 @@ impl From<StorageError> for BrokerError {
             | StorageError::Corrupt(_)
             | StorageError::MetadataUnreadable(_)
             | StorageError::DiskFull
-            | StorageError::OutOfService(_) => Self::Storage {
+            | StorageError::Offline(_) => Self::Storage {
                 detail: error.to_string(),
             },
         }

@@ -9,7 +9,9 @@
 //! forwarded in one message per request and shard. With shard-direct routing, clients see each shard as a separate
 //! broker, and [`Broker::direct`] serves that shard only.
 
+mod ack_waiter;
 mod admin;
+mod apply_metadata;
 mod broker;
 mod codec;
 pub mod config;
@@ -27,24 +29,24 @@ mod partition_table;
 pub mod produce;
 mod producer_ids;
 mod producer_state;
-mod reach;
 mod response_budget;
+mod routing;
 mod serve;
 mod shadow;
-mod take_over;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
-mod until;
 
-pub use broker::{Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, BrokerSeed, broker_mesh};
+pub use broker::{
+    Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, broker_mesh,
+};
 pub use config::BrokerSettings;
 pub use error::{BrokerError, code_of};
 pub use messages::{ShardReply, ShardRequest};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
-pub use partition::{Back, HighWatermark, LastStableOffset, PartitionFigures};
+pub use partition::{HighWatermark, LastStableOffset, PartitionStats, Truncation};
 pub use response_budget::ResponseBudget;
-pub use shadow::Replica;
+pub use shadow::ShadowPartition;
 
 /// A list that usually has one item and then needs no allocation.
 pub type Parts<T> = smallvec::SmallVec<[T; 1]>;

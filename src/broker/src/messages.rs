@@ -1,26 +1,29 @@
 //! Messages between the brokers of different shards: one per client request and owning shard.
 
-use crate::coordinator::{Answered, Ask};
+use crate::coordinator::{CoordinatorRequest, CoordinatorResponse};
 use crate::fetch::{FetchOutcome, FetchRequest, ReadOutcome, ReadRequest};
-use crate::metadata::{ControllerReply, ControllerRequest, Handover, Publication};
+use crate::metadata::{ControllerReply, ControllerRequest, Handover, MetadataDelta};
 use crate::offsets::{EpochEnd, EpochQuery, Isolation, OffsetFound, OffsetQuery};
-use crate::produce::Share;
+use crate::produce::ShardAppend;
 use crate::producer_state::ActiveProducer;
-use crate::transaction::Ending;
+use crate::transaction::TxnMarkerBatch;
 use crate::{BrokerError, ResponseBudget};
 use std::sync::Arc;
 use std::time::Duration;
-use tailwater_group::Coordinator as Groups;
+use tailwater_group::GroupCoordinatorShard;
 use tailwater_storage::TopicPartition;
-use tailwater_transaction::Transactions;
+use tailwater_transaction::TransactionCoordinatorShard;
 use uuid::Uuid;
 
 /// A request from one shard's broker to another's. Public only so that the server can create the mesh.
 #[derive(Debug)]
-#[allow(private_interfaces, reason = "only this crate constructs and matches the variants")]
+#[allow(
+    private_interfaces,
+    reason = "only this crate constructs and matches the variants"
+)]
 pub enum ShardRequest {
     /// Appends batches; the reply is sent when `acks` is satisfied.
-    Append(Box<Share>),
+    Append(Box<ShardAppend>),
     /// Reads partitions, first registering any requested watches.
     Read(Box<ReadRequest>),
     /// Unregisters the watch set with this ID from these partitions.
@@ -36,11 +39,11 @@ pub enum ShardRequest {
     /// Returns the sizes of partitions in bytes.
     LogSizes(Vec<TopicPartition>),
     /// A message for group coordinators.
-    Groups(Box<Ask<Groups>>),
+    Groups(Box<CoordinatorRequest<GroupCoordinatorShard>>),
     /// A message for transaction coordinators.
-    Transactions(Box<Ask<Transactions>>),
+    Transactions(Box<CoordinatorRequest<TransactionCoordinatorShard>>),
     /// Writes transaction markers to partitions.
-    EndTransaction(Box<Ending>),
+    TxnMarkerRequest(Box<TxnMarkerBatch>),
     /// Describes the active producers of partitions.
     Producers(Vec<TopicPartition>, ResponseBudget),
     /// Prepares the partitions of a shadow topic that is being promoted to accept producers.
@@ -48,13 +51,13 @@ pub enum ShardRequest {
     /// A request for the controller; sent to shard 0 only.
     Control(ControllerRequest),
     /// A metadata update; sent by shard 0 only.
-    Publish(Arc<Publication>),
+    Publish(Arc<MetadataDelta>),
 }
 
 impl ShardRequest {
     /// Returns whether this forwards a client request for another shard's records, offsets, sizes or coordinators.
     /// Follow-up messages and metadata messages do not count.
-    pub(crate) fn is_of_client(&self) -> bool {
+    pub(crate) fn is_client_request(&self) -> bool {
         match self {
             Self::Append(_)
             | Self::Read(_)
@@ -64,9 +67,9 @@ impl ShardRequest {
             | Self::DeleteRecords(_)
             | Self::LogSizes(_)
             | Self::Producers(..) => true,
-            Self::Groups(ask) => ask.is_of_client(),
-            Self::Transactions(ask) => ask.is_of_client(),
-            Self::EndTransaction(_)
+            Self::Groups(ask) => ask.is_client_request(),
+            Self::Transactions(ask) => ask.is_client_request(),
+            Self::TxnMarkerRequest(_)
             | Self::HandOver(_)
             | Self::Unwatch(..)
             | Self::Control(_)
@@ -77,10 +80,13 @@ impl ShardRequest {
 
 /// The reply to a [`ShardRequest`].
 #[derive(Debug)]
-#[allow(private_interfaces, reason = "only this crate constructs and matches the variants")]
+#[allow(
+    private_interfaces,
+    reason = "only this crate constructs and matches the variants"
+)]
 pub enum ShardReply {
     /// The reply to `Append`: each partition's result, with timings.
-    Appended(Box<Share>),
+    Appended(Box<ShardAppend>),
     /// The reply to `Read`: each partition's result.
     Read(Vec<ReadOutcome>),
     /// The reply to `Fetch`, with the time that it took on the session's shard.
@@ -93,11 +99,11 @@ pub enum ShardReply {
     LowWatermarks(Vec<Result<i64, BrokerError>>),
     /// The reply to `LogSizes`; -1 for a partition that is not on the shard.
     LogSizes(Vec<i64>),
-    /// The reply to `Groups`.
-    Groups(Box<Answered<Groups>>),
-    /// The reply to `Transactions`.
-    Transactions(Box<Answered<Transactions>>),
-    /// The reply to `EndTransaction`: each partition's result.
+    /// The reply to `GroupCoordinatorShard`.
+    Groups(Box<CoordinatorResponse<GroupCoordinatorShard>>),
+    /// The reply to `TransactionCoordinatorShard`.
+    Transactions(Box<CoordinatorResponse<TransactionCoordinatorShard>>),
+    /// The reply to `TxnMarkerRequest`: each partition's result.
     TransactionEnded(Vec<Result<(), BrokerError>>),
     /// The reply to `Producers`: each partition's producers.
     Producers(Vec<Result<Vec<ActiveProducer>, BrokerError>>),

@@ -31,7 +31,10 @@ impl Nodes {
     pub fn each_shard(node_id: i32, shards: Vec<ShardConfigs>) -> Self {
         assert!(!shards.is_empty(), "a process has shards");
         let nodes = Self { node_id, shards };
-        assert!(nodes.last_id().is_some(), "shard broker IDs are out of range");
+        assert!(
+            nodes.last_id().is_some(),
+            "shard broker IDs are out of range"
+        );
         nodes
     }
 
@@ -92,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_one_broker_or_one_for_each_shard() {
+    fn advertises_one_broker_or_one_per_shard() {
         let one = Nodes::one(7);
         assert_eq!((one.id(ShardId(0)), one.id(ShardId(200))), (7, 7));
         assert_eq!((one.count(), one.named().as_str()), (1, "7"));

@@ -11,13 +11,13 @@
 
 mod follower;
 
-pub use follower::Back;
+pub use follower::Truncation;
 
 use crate::BrokerError;
 use crate::config::TopicConfig;
-use crate::fetch::Bulletin;
+use crate::fetch::TailSnapshotCell;
 use crate::metadata::Topic;
-use crate::producer_state::{ProducerStates, TransactionEnd};
+use crate::producer_state::{ProducerStates, TxnMarker};
 use bytes::Bytes;
 use std::cell::{Cell, OnceCell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
@@ -25,11 +25,11 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tailwater_record::BatchHeader;
-use tailwater_shards::planted::{self, Planted};
-use tailwater_shards::{Marker, wall_clock_ms};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{ReadyMarker, wall_clock_ms};
 use tailwater_storage::{
-    AppendedEnd, Compaction, DurableEnd, Log, LogConfig, LogObserver, RecoveredProducers, Sync,
-    Ticket, TopicPartition, WrittenEnd,
+    Compaction, Durability, DurableOffset, Log, LogConfig, LogEndOffset, LogObserver,
+    RecoveredProducers, TopicPartition, WalSeq, WrittenOffset,
 };
 
 /// The offset below which records are visible to consumers. Only truncation lowers it. Without `write.caching`, records
@@ -56,7 +56,7 @@ pub(crate) enum Acks {
 
 /// The durability level that a record must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum DurabilityLevel {
     /// Written to the WAL: survives a process crash.
     Written,
     /// Fsynced: survives a power loss.
@@ -65,10 +65,10 @@ pub(crate) enum End {
 
 /// A log's end offset at each durability level.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ends {
-    pub(crate) appended: AppendedEnd,
-    pub(crate) written: WrittenEnd,
-    pub(crate) durable: DurableEnd,
+pub(crate) struct LogOffsets {
+    pub(crate) appended: LogEndOffset,
+    pub(crate) written: WrittenOffset,
+    pub(crate) durable: DurableOffset,
 }
 
 /// Returns the durability level that a batch must reach before it is acknowledged, or `None` if there is no wait.
@@ -79,33 +79,33 @@ pub(crate) struct Ends {
 /// | 1 | written | written |
 /// | all | durable | written |
 /// | internal or transactional | durable | durable |
-pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<End> {
+pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<DurabilityLevel> {
     match (acks, write_caching) {
         (Acks::None, _) => None,
-        (Acks::Leader, _) | (Acks::All, true) => Some(End::Written),
-        (Acks::All, false) | (Acks::Durable, _) => Some(End::Durable),
+        (Acks::Leader, _) | (Acks::All, true) => Some(DurabilityLevel::Written),
+        (Acks::All, false) | (Acks::Durable, _) => Some(DurabilityLevel::Durable),
     }
 }
 
 /// Computes the high watermark: consumers never see more than acks=all would acknowledge.
-pub(crate) fn visible(ends: Ends, write_caching: bool) -> HighWatermark {
+pub(crate) fn visible(ends: LogOffsets, write_caching: bool) -> HighWatermark {
     match acknowledged(Acks::All, write_caching) {
-        Some(End::Written) => HighWatermark(ends.written.0),
-        Some(End::Durable) => HighWatermark(ends.durable.0),
+        Some(DurabilityLevel::Written) => HighWatermark(ends.written.0),
+        Some(DurabilityLevel::Durable) => HighWatermark(ends.durable.0),
         None => unreachable!("acks=all always has a durability level"),
     }
 }
 
 /// Mutation testing hook: returns `ends` unchanged unless a mutant is enabled.
-fn twisted(ends: Ends) -> Ends {
-    let end = planted::twist(Planted::HighWatermarkFollowsWritten, ends.durable.0, |_| {
+fn mutated(ends: LogOffsets) -> LogOffsets {
+    let end = mutant::mutate(Mutant::HighWatermarkFollowsWritten, ends.durable.0, |_| {
         ends.written.0
     });
-    let end = planted::twist(Planted::HighWatermarkTooFar, end, |end| {
+    let end = mutant::mutate(Mutant::HighWatermarkTooFar, end, |end| {
         ends.appended.0.min(end + 1)
     });
-    Ends {
-        durable: DurableEnd(end),
+    LogOffsets {
+        durable: DurableOffset(end),
         ..ends
     }
 }
@@ -114,12 +114,12 @@ fn twisted(ends: Ends) -> Ends {
 struct Watcher {
     /// The watch set ID; see [`Partition::watch`].
     set: u64,
-    marker: Marker,
+    marker: ReadyMarker,
 }
 
 /// A partition's size and traffic statistics, for the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionFigures {
+pub struct PartitionStats {
     /// The name in Kafka's form, `topic-partition`.
     pub name: String,
     /// The log end offset.
@@ -134,7 +134,7 @@ pub struct PartitionFigures {
 
 /// The partition's state, which decides whether it accepts appends and reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Service {
+enum PartitionState {
     Open,
     /// The log is being truncated; reads get a retriable error.
     Truncating,
@@ -165,10 +165,10 @@ pub(crate) struct Partition {
     producers: RefCell<ProducerStates>,
     watchers: RefCell<Vec<Watcher>>,
     /// The tail snapshot, created when another shard first watches. It is updated only while a fetch holds a reference.
-    bulletin: OnceCell<Arc<Bulletin>>,
+    tail_snapshot: OnceCell<Arc<TailSnapshotCell>>,
     /// The watcher count at which dead watchers are swept next.
     sweep_at: Cell<usize>,
-    service: Cell<Service>,
+    service: Cell<PartitionState>,
 }
 
 impl Partition {
@@ -176,15 +176,15 @@ impl Partition {
     pub(crate) fn open(log: Log, topic: Arc<Topic>, now_ms: i64) -> Result<Rc<Self>, BrokerError> {
         let tp = log.topic_partition();
         let mut recovered = log.recovered_producers();
-        if planted::is(Planted::ProducersForgotten) {
+        if mutant::is(Mutant::ProducersForgotten) {
             recovered = RecoveredProducers::default();
         }
         let snapshot = recovered.snapshot.as_ref().map(|(_, bytes)| &bytes[..]);
-        let end = log.appended_end().0;
+        let end = log.log_end_offset().0;
         let recovered = ProducerStates::recover(snapshot, &recovered.batches, end, now_ms)?;
         let (producers, aborted) = recovered;
-        if !planted::is(Planted::AbortedForgotten) {
-            aborted.into_iter().for_each(|one| log.note_aborted(one));
+        if !mutant::is(Mutant::AbortedForgotten) {
+            aborted.into_iter().for_each(|one| log.record_aborted(one));
         }
         let partition = Rc::new(Self {
             tp,
@@ -198,11 +198,11 @@ impl Partition {
             in_flight: RefCell::default(),
             producers: RefCell::new(producers),
             watchers: RefCell::default(),
-            bulletin: OnceCell::new(),
+            tail_snapshot: OnceCell::new(),
             sweep_at: Cell::new(WATCHERS_SWEEP_MIN),
-            service: Cell::new(Service::Open),
+            service: Cell::new(PartitionState::Open),
         });
-        partition.learn_epoch();
+        partition.observe_epoch();
         partition.advance();
         let observer = Observer(Rc::downgrade(&partition));
         partition.log.set_observer(Rc::new(observer));
@@ -245,7 +245,7 @@ impl Partition {
     /// Returns the first offset of the oldest open transaction, or the log end offset if none is open.
     pub(crate) fn first_open(&self) -> i64 {
         let first = self.producers.borrow().first_open();
-        first.unwrap_or_else(|| self.log.appended_end().0)
+        first.unwrap_or_else(|| self.log.log_end_offset().0)
     }
 
     /// Updates the producer state for a batch that the broker appended on a producer's behalf.
@@ -256,28 +256,30 @@ impl Partition {
     }
 
     /// Returns whether the transaction may still append here: it has not ended, and its producer is not fenced.
-    pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, token: u64) -> bool {
+    pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, txn_guard: u64) -> bool {
         let producers = self.producers.borrow();
-        producers.may_extend(producer_id, epoch, token)
+        producers.may_extend(producer_id, epoch, txn_guard)
     }
 
     /// Appends a transaction marker without waiting for durability. Returns the offset after it.
     pub(crate) fn end_transaction(
         &self,
-        end: &TransactionEnd,
+        end: &TxnMarker,
         version: i8,
         now_ms: i64,
     ) -> Result<i64, BrokerError> {
-        self.check_in_service()?;
-        self.producers.borrow().check_end(end, version)?;
+        self.check_available()?;
+        self.producers.borrow().check_marker(end, version)?;
         let batch = end.marker.batch(end.producer_id, end.epoch, now_ms);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let bytes = batch.len();
-        let appended = self.log.append(batch, &header, Sync::Durable, now_ms)?;
+        let appended = self
+            .log
+            .append(batch, &header, Durability::Durable, now_ms)?;
         let offset = appended.base_offset;
         let aborted = self.producers.borrow_mut().end(*end, offset, now_ms);
         if let Some(aborted) = aborted {
-            self.log.note_aborted(aborted);
+            self.log.record_aborted(aborted);
         }
         self.appended(offset + 1, bytes);
         Ok(offset + 1)
@@ -287,36 +289,39 @@ impl Partition {
         self.log.log_start()
     }
 
-    pub(crate) fn ends(&self) -> Ends {
-        Ends {
-            appended: self.log.appended_end(),
-            written: self.log.written_end(),
-            durable: self.log.durable_end(),
+    pub(crate) fn ends(&self) -> LogOffsets {
+        LogOffsets {
+            appended: self.log.log_end_offset(),
+            written: self.log.written_offset(),
+            durable: self.log.durable_offset(),
         }
     }
 
     /// Returns the WAL batch and durability level to wait for before the records below `offset` can be acknowledged, or
     /// `None` if they already can.
-    pub(crate) fn owes(&self, acks: Acks, offset: i64) -> Option<(Ticket, End)> {
+    pub(crate) fn pending(&self, acks: Acks, offset: i64) -> Option<(WalSeq, DurabilityLevel)> {
         let end = acknowledged(acks, self.write_caching())?;
         let passed = match end {
-            End::Written => self.log.written_end().0,
-            End::Durable => self.log.durable_end().0,
+            DurabilityLevel::Written => self.log.written_offset().0,
+            DurabilityLevel::Durable => self.log.durable_offset().0,
         };
         if passed >= offset {
             return None;
         }
-        let ticket = self.log.ticket_of(offset - 1);
-        Some((ticket.expect("a non-durable offset belongs to an in-flight WAL batch"), end))
+        let wal_seq = self.log.wal_seq_of(offset - 1);
+        Some((
+            wal_seq.expect("a non-durable offset belongs to an in-flight WAL batch"),
+            end,
+        ))
     }
 
     /// Fails if the partition is truncating, deleted, shutting down or offline.
-    pub(crate) fn check_in_service(&self) -> Result<(), BrokerError> {
+    pub(crate) fn check_available(&self) -> Result<(), BrokerError> {
         match self.service.get() {
-            Service::Open => {}
-            Service::Truncating => return Err(BrokerError::NotLeaderOrFollower),
-            Service::Deleted => return Err(BrokerError::UnknownTopicOrPartition),
-            Service::Stopping => return Err(BrokerError::ShuttingDown),
+            PartitionState::Open => {}
+            PartitionState::Truncating => return Err(BrokerError::NotLeaderOrFollower),
+            PartitionState::Deleted => return Err(BrokerError::UnknownTopicOrPartition),
+            PartitionState::Stopping => return Err(BrokerError::ShuttingDown),
         }
         self.log.health().map_err(|corrupt| BrokerError::Storage {
             detail: corrupt.to_string(),
@@ -347,33 +352,38 @@ impl Partition {
     }
 
     /// Returns the partition's statistics.
-    pub(crate) fn figures(&self) -> PartitionFigures {
-        let posted = |bulletin: &Arc<Bulletin>| bulletin.read_bytes.load(Ordering::Relaxed);
-        PartitionFigures {
+    pub(crate) fn stats(&self) -> PartitionStats {
+        let posted = |tail_snapshot: &Arc<TailSnapshotCell>| {
+            tail_snapshot.read_bytes.load(Ordering::Relaxed)
+        };
+        PartitionStats {
             name: self.name(),
-            end: self.log.appended_end().0,
+            end: self.log.log_end_offset().0,
             size: self.log.bytes(),
             appended: self.bytes.0.get(),
-            read: self.bytes.1.get() + self.bulletin.get().map_or(0, posted),
+            read: self.bytes.1.get() + self.tail_snapshot.get().map_or(0, posted),
         }
     }
 
     /// Applies a changed topic configuration. `config` is the topic's [`log_config`].
     pub(crate) fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
-        assert_eq!(topic.id, self.tp.topic, "a partition's topic ID cannot change");
+        assert_eq!(
+            topic.id, self.tp.topic,
+            "a partition's topic ID cannot change"
+        );
         self.log.configure(config);
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
-        self.take_notice_down();
-        self.learn_epoch();
+        self.invalidate_tail_snapshot();
+        self.observe_epoch();
         self.advance();
     }
 
-    /// Adds a watcher for watch set `set`. A fetch session (`standing`) watches a partition only once, so its previous
+    /// Adds a watcher for watch set `set`. A fetch session (`in_session`) watches a partition only once, so its previous
     /// watcher is replaced.
-    pub(crate) fn watch(&self, set: u64, marker: Marker, standing: bool) {
+    pub(crate) fn watch(&self, set: u64, marker: ReadyMarker, in_session: bool) {
         let mut watchers = self.watchers.borrow_mut();
-        if standing {
+        if in_session {
             watchers.retain(|watcher| watcher.set != set && !watcher.marker.is_dead());
         } else if watchers.len() >= self.sweep_at.get() {
             watchers.retain(|watcher| !watcher.marker.is_dead());
@@ -384,14 +394,14 @@ impl Partition {
     }
 
     /// Returns the tail snapshot for a fetch on another shard. It is first published at the next change.
-    pub(crate) fn bulletin(&self) -> Arc<Bulletin> {
-        Arc::clone(self.bulletin.get_or_init(Arc::default))
+    pub(crate) fn tail_snapshot(&self) -> Arc<TailSnapshotCell> {
+        Arc::clone(self.tail_snapshot.get_or_init(Arc::default))
     }
 
     /// Invalidates the tail snapshot, so that other shards send their reads here until the high watermark advances.
-    pub(crate) fn take_notice_down(&self) {
-        if let Some(bulletin) = self.bulletin.get() {
-            bulletin.take_down();
+    pub(crate) fn invalidate_tail_snapshot(&self) {
+        if let Some(tail_snapshot) = self.tail_snapshot.get() {
+            tail_snapshot.invalidate();
         }
     }
 
@@ -404,17 +414,17 @@ impl Partition {
 
     /// Closes the partition because its topic was deleted, and wakes its watchers.
     pub(crate) fn delete(&self) {
-        self.end_service(Service::Deleted);
+        self.close(PartitionState::Deleted);
     }
 
     /// Closes the partition at shutdown and wakes its watchers.
     pub(crate) fn stop(&self) {
-        self.end_service(Service::Stopping);
+        self.close(PartitionState::Stopping);
     }
 
-    fn end_service(&self, service: Service) {
+    fn close(&self, service: PartitionState) {
         self.service.set(service);
-        self.take_notice_down();
+        self.invalidate_tail_snapshot();
         for watcher in self.watchers.take() {
             watcher.marker.mark_urgent();
         }
@@ -422,16 +432,16 @@ impl Partition {
 
     /// Recomputes the high watermark and last stable offset from the log, and signals watchers of any change.
     pub(crate) fn advance(&self) {
-        if self.service.get() != Service::Open {
+        if self.service.get() != PartitionState::Open {
             return;
         }
         if self.log.health().is_err() {
-            self.take_notice_down();
+            self.invalidate_tail_snapshot();
             self.mark_all(|marker| marker.mark_urgent());
             return;
         }
         let log_start = self.log.log_start();
-        let seen = visible(twisted(self.ends()), self.write_caching())
+        let seen = visible(mutated(self.ends()), self.write_caching())
             .0
             .max(log_start);
         let before = self.high_watermark.get().0;
@@ -446,20 +456,20 @@ impl Partition {
             .set(LastStableOffset(stable.max(log_start)));
         let bytes = self.take_visible(self.high_watermark.get());
         if moved || trimmed {
-            self.tell_fetches(before, bytes);
+            self.notify_fetches(before, bytes);
         }
     }
 
     /// Signals watchers that the high watermark advanced from `before`, making `bytes` visible, or that the log start
     /// offset advanced.
-    fn tell_fetches(&self, before: i64, bytes: u64) {
-        if planted::is(Planted::FetchNotWoken) && bytes > 0 {
+    fn notify_fetches(&self, before: i64, bytes: u64) {
+        if mutant::is(Mutant::FetchNotWoken) && bytes > 0 {
             return;
         }
-        let bulletin = self.bulletin.get();
-        match bulletin.filter(|held| Arc::strong_count(held) > 1) {
-            Some(bulletin) => bulletin.post(self, before, bytes),
-            None => self.take_notice_down(),
+        let tail_snapshot = self.tail_snapshot.get();
+        match tail_snapshot.filter(|held| Arc::strong_count(held) > 1) {
+            Some(tail_snapshot) => tail_snapshot.publish(self, before, bytes),
+            None => self.invalidate_tail_snapshot(),
         }
         self.mark_all(|marker| marker.mark(bytes));
     }
@@ -477,7 +487,7 @@ impl Partition {
         bytes
     }
 
-    fn mark_all(&self, mark: impl Fn(&Marker) -> bool) {
+    fn mark_all(&self, mark: impl Fn(&ReadyMarker) -> bool) {
         for watcher in self.watchers.borrow().iter() {
             mark(&watcher.marker);
         }

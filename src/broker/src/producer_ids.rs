@@ -4,7 +4,7 @@
 //! block is discarded at restart, so no ID is assigned twice in the life of a data directory.
 
 use crate::BrokerError;
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::metadata::PRODUCER_ID_BLOCK;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ pub(crate) struct ProducerIds {
     next: Cell<i64>,
     end: Cell<i64>,
     /// Allows one block request at a time.
-    asking: Semaphore,
+    block_request: Semaphore,
 }
 
 impl ProducerIds {
@@ -24,7 +24,7 @@ impl ProducerIds {
         Self {
             next: Cell::new(0),
             end: Cell::new(0),
-            asking: Semaphore::new(1),
+            block_request: Semaphore::new(1),
         }
     }
 
@@ -38,13 +38,13 @@ impl ProducerIds {
 }
 
 /// Allocates a producer ID that has never been used.
-pub(crate) async fn fresh_producer_id(broker: &Rc<Inner>) -> Result<i64, BrokerError> {
+pub(crate) async fn allocate_producer_id(broker: &Rc<BrokerShard>) -> Result<i64, BrokerError> {
     let ids = &broker.producer_ids;
     loop {
         if let Some(id) = ids.take() {
             return Ok(id);
         }
-        let _asking = ids.asking.acquire(1).await;
+        let _asking = ids.block_request.acquire(1).await;
         if ids.next.get() < ids.end.get() {
             continue;
         }

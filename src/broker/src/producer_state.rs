@@ -14,7 +14,7 @@
 //!
 //! Limits: a producer expires `producer.id.expiration.ms` after its last append, and the longest idle producers are
 //! evicted at [`PRODUCERS_MAX`], but never one with an open transaction. An evicted producer is unknown again: its next
-//! batch is accepted, but a duplicate of an old one is not detected. The last [`REFUSED_MAX`] rejected first batches
+//! batch is accepted, but a duplicate of an old one is not detected. The last [`REJECTED_MAX`] rejected first batches
 //! are tracked in memory only, because a restart closes all connections anyway.
 
 mod replay;
@@ -27,12 +27,12 @@ use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, VecDeque};
 use tailwater_record::BatchHeader;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use transactions::{LastEnd, Transactions};
+use transactions::{LastMarker, PartitionTransactions};
 
 pub use transactions::ActiveProducer;
-pub(crate) use transactions::TransactionEnd;
+pub(crate) use transactions::TxnMarker;
 
 /// The most producers that one partition tracks.
 pub(crate) const PRODUCERS_MAX: usize = 8192;
@@ -44,7 +44,7 @@ const SWEEP_MIN: usize = 64;
 const BATCHES_MAX: usize = 5;
 /// The most rejected first batches that one partition tracks. Beyond that the oldest is dropped, and its producer may
 /// start at any sequence again.
-const REFUSED_MAX: usize = 64;
+const REJECTED_MAX: usize = 64;
 /// The current snapshot format version.
 const VERSION: u8 = 2;
 /// The snapshot format version without transactions.
@@ -70,12 +70,12 @@ struct Producer {
     batches: Vec<Appended>,
     /// The first offset of the producer's open transaction.
     open_from: Option<i64>,
-    last_end: LastEnd,
+    last_marker: LastMarker,
 }
 
 /// An unknown producer's rejected first batch, with which it must start.
 #[derive(Clone, Copy, Debug)]
-struct Refused {
+struct RejectedFirstBatch {
     id: i64,
     epoch: i16,
     base_sequence: i32,
@@ -83,7 +83,7 @@ struct Refused {
 
 /// The result of checking an idempotent batch's sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SequenceCheck {
     /// The batch is new and must be appended.
     New,
     /// The batch is already in the log.
@@ -100,8 +100,8 @@ pub(crate) enum Verdict {
 pub(crate) struct ProducerStates {
     producers: HashMap<i64, Producer, FxBuildHasher>,
     /// Rejected first batches, oldest first.
-    refused: VecDeque<Refused>,
-    transactions: Transactions,
+    rejected: VecDeque<RejectedFirstBatch>,
+    transactions: PartitionTransactions,
     /// The producer count at which expired producers are swept next.
     sweep_at: usize,
 }
@@ -116,7 +116,7 @@ impl ProducerStates {
         partition: &dyn Fn() -> String,
         now_ms: i64,
         expiration_ms: i64,
-    ) -> Result<Verdict, BrokerError> {
+    ) -> Result<SequenceCheck, BrokerError> {
         let id = header.producer_id;
         let expired = |producer: &Producer| {
             producer.open_from.is_none()
@@ -132,7 +132,7 @@ impl ProducerStates {
         if header.producer_epoch == producer.epoch
             && let Some(batch) = producer.batch_of(first, last)
         {
-            return Ok(Verdict::Duplicate {
+            return Ok(SequenceCheck::Duplicate {
                 base_offset: batch.base_offset,
                 last_offset: batch.last_offset,
             });
@@ -147,19 +147,19 @@ impl ProducerStates {
             });
         }
         if producer.open_from.is_some() && !header.attributes.is_transactional() {
-            let sentence = format!("Expected transactional write from producer {id}");
-            return Err(BrokerError::InvalidTxnState(sentence));
+            let message = format!("Expected transactional write from producer {id}");
+            return Err(BrokerError::InvalidTxnState(message));
         }
         let last_sequence = if header.producer_epoch == producer.epoch {
             producer.last_sequence()
         } else {
             -1
         };
-        let last_sequence = planted::twist(Planted::SequenceGapAccepted, last_sequence, |last| {
+        let last_sequence = mutant::mutate(Mutant::SequenceGapAccepted, last_sequence, |last| {
             last.max(first - 1)
         });
         if follows(last_sequence, first) {
-            return Ok(Verdict::New);
+            return Ok(SequenceCheck::New);
         }
         let partition = partition();
         Err(BrokerError::OutOfOrderSequence {
@@ -176,34 +176,34 @@ impl ProducerStates {
         header: &BatchHeader,
         offset: i64,
         partition: &dyn Fn() -> String,
-    ) -> Result<Verdict, BrokerError> {
-        let refused = self.refused.iter().find(|refused| refused.is_of(header));
-        match refused {
-            Some(refused) if header.base_sequence > refused.base_sequence => {
+    ) -> Result<SequenceCheck, BrokerError> {
+        let rejected = self.rejected.iter().find(|rejected| rejected.is_of(header));
+        match rejected {
+            Some(rejected) if header.base_sequence > rejected.base_sequence => {
                 Err(BrokerError::OutOfOrderSequence {
                     producer_id: header.producer_id,
                     offset,
                     partition: partition(),
                     got: header.base_sequence,
-                    last: refused.base_sequence - 1,
+                    last: rejected.base_sequence - 1,
                 })
             }
-            _ => Ok(Verdict::New),
+            _ => Ok(SequenceCheck::New),
         }
     }
 
     /// Records a batch that was rejected with a transient error and will be retried.
-    pub(crate) fn refused(&mut self, header: &BatchHeader) {
+    pub(crate) fn rejected(&mut self, header: &BatchHeader) {
         let id = header.producer_id;
         let is_known = self.producers.contains_key(&id);
-        let noted = self.refused.iter().any(|refused| refused.is_of(header));
+        let noted = self.rejected.iter().any(|rejected| rejected.is_of(header));
         if !header.has_producer_id() || is_known || noted {
             return;
         }
-        if self.refused.len() == REFUSED_MAX {
-            self.refused.pop_front();
+        if self.rejected.len() == REJECTED_MAX {
+            self.rejected.pop_front();
         }
-        self.refused.push_back(Refused {
+        self.rejected.push_back(RejectedFirstBatch {
             id,
             epoch: header.producer_epoch,
             base_sequence: header.base_sequence,
@@ -219,8 +219,8 @@ impl ProducerStates {
         expiration_ms: i64,
     ) {
         self.make_room(header.producer_id, now_ms, expiration_ms);
-        self.refused
-            .retain(|refused| refused.id != header.producer_id);
+        self.rejected
+            .retain(|rejected| rejected.id != header.producer_id);
         let appended = Appended {
             base_sequence: header.base_sequence,
             last_sequence: header.last_sequence(),
@@ -238,7 +238,7 @@ impl ProducerStates {
     pub(crate) fn last_batches(&self) -> BTreeMap<i64, i64> {
         let last = |producer: &Producer| match producer.batches.last() {
             Some(batch) => batch.last_offset,
-            None => producer.last_end.offset,
+            None => producer.last_marker.offset,
         };
         let producers = self.producers.iter();
         producers
@@ -261,7 +261,7 @@ impl ProducerStates {
             producer.epoch = epoch;
             producer.batches.clear();
         }
-        let batches_max = planted::twist(Planted::DedupWindowOffByOne, BATCHES_MAX, |max| max - 1);
+        let batches_max = mutant::mutate(Mutant::DedupWindowOffByOne, BATCHES_MAX, |max| max - 1);
         if producer.batches.len() == batches_max {
             producer.batches.remove(0);
         }
@@ -276,7 +276,7 @@ impl ProducerStates {
             last_used_ms: now_ms,
             batches: Vec::new(),
             open_from: None,
-            last_end: LastEnd::default(),
+            last_marker: LastMarker::default(),
         })
     }
 
@@ -329,8 +329,8 @@ impl ProducerStates {
             out.i16(producer.epoch);
             out.i64(producer.last_used_ms);
             out.i64(producer.open_from.unwrap_or(-1));
-            out.i64(producer.last_end.offset);
-            out.i32(producer.last_end.coordinator_epoch);
+            out.i64(producer.last_marker.offset);
+            out.i32(producer.last_marker.coordinator_epoch);
             out.u8(u8::try_from(producer.batches.len()).expect("at most five"));
             for batch in &producer.batches {
                 out.i32(batch.base_sequence);
@@ -354,13 +354,13 @@ impl ProducerStates {
         for _ in 0..from.count(ENTRY_BYTES_MIN)? {
             let (id, epoch, last_used_ms) = (from.i64()?, from.i16()?, from.i64()?);
             let mut open_from = None;
-            let mut last_end = LastEnd::default();
+            let mut last_marker = LastMarker::default();
             if version == VERSION {
                 open_from = Some(from.i64()?).filter(|first| *first >= 0);
-                last_end.offset = from.i64()?;
-                last_end.coordinator_epoch = from.i32()?;
+                last_marker.offset = from.i64()?;
+                last_marker.coordinator_epoch = from.i32()?;
             }
-            states.known(id, epoch, last_used_ms).last_end = last_end;
+            states.known(id, epoch, last_used_ms).last_marker = last_marker;
             for _ in 0..from.u8()? {
                 let appended = Appended {
                     base_sequence: from.i32()?,
@@ -379,8 +379,11 @@ impl ProducerStates {
     }
 
     /// Panics if an invariant is violated.
-    pub(crate) fn check_invariants(&self, appended_end: i64) {
-        assert!(self.refused.len() <= REFUSED_MAX, "too many rejected first batches are tracked");
+    pub(crate) fn check_invariants(&self, log_end_offset: i64) {
+        assert!(
+            self.rejected.len() <= REJECTED_MAX,
+            "too many rejected first batches are tracked"
+        );
         let open = self.transactions.open.len();
         assert!(
             self.producers.len() <= PRODUCERS_MAX + open,
@@ -388,7 +391,7 @@ impl ProducerStates {
         );
         for (id, producer) in &self.producers {
             assert!(
-                !producer.batches.is_empty() || producer.last_end.offset >= 0,
+                !producer.batches.is_empty() || producer.last_marker.offset >= 0,
                 "producer {id} has a batch or a transaction marker"
             );
             let open = producer
@@ -416,14 +419,14 @@ impl ProducerStates {
                 producer
                     .batches
                     .iter()
-                    .all(|batch| batch.last_offset < appended_end),
+                    .all(|batch| batch.last_offset < log_end_offset),
                 "producer {id}: all batches are below the log end offset"
             );
         }
     }
 }
 
-impl Refused {
+impl RejectedFirstBatch {
     fn is_of(&self, header: &BatchHeader) -> bool {
         self.id == header.producer_id && self.epoch == header.producer_epoch
     }

@@ -53,7 +53,7 @@ pub(crate) enum Action {
     },
     /// Run a client command against a cluster.
     #[cfg(feature = "tools")]
-    Ask(Box<crate::commands::Command>),
+    Client(Box<crate::commands::Command>),
 }
 
 /// Parses the arguments. `--help`, `--version` and usage errors are returned as clap errors.
@@ -89,7 +89,7 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
         Some(_) => {
             let command =
                 <crate::commands::Command as clap::FromArgMatches>::from_arg_matches(&matches)?;
-            Action::Ask(Box::new(command))
+            Action::Client(Box::new(command))
         }
         #[cfg(not(feature = "tools"))]
         Some((other, _)) => unreachable!("clap accepted the unknown subcommand {other}"),
@@ -180,7 +180,9 @@ fn doctor() -> Command {
         .long("command-config")
         .value_name("FILE")
         .value_parser(value_parser!(PathBuf))
-        .help("Client properties file; also checks the SCRAM iteration counts on the running broker");
+        .help(
+            "Client properties file; also checks the SCRAM iteration counts on the running broker",
+        );
     with_settings(
         Command::new("doctor")
             .about(about)
@@ -251,12 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn the_table_makes_a_command_clap_accepts() {
+    fn key_table_generates_valid_clap_command() {
         command().debug_assert();
     }
 
     #[test]
-    fn flags_and_pairs_reach_the_settings() {
+    fn parses_flags_and_set_pairs() {
         let words = [
             "tailwater",
             "serve",
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_needs_no_value_and_may_have_one() {
+    fn boolean_flag_value_is_optional() {
         for (words, value) in [
             (&["--shard-direct", "--shards", "2"][..], "true"),
             (&["--shards", "2", "--shard-direct"], "true"),
@@ -296,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_doctor_takes_what_serve_takes() {
+    fn doctor_accepts_serve_flags() {
         let words = ["tailwater", "doctor", "--json", "--shards", "2"];
         let Ok(Action::Doctor {
             line, json: true, ..
@@ -308,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_flag_is_refused() {
+    fn unknown_flag_is_rejected() {
         assert!(parsed(&["tailwater", "serve", "--shard", "2"]).is_err());
         assert!(parsed(&["tailwater", "config"]).is_err());
     }

@@ -6,19 +6,19 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tailwater_client::security::tls::{ClientTls, Secret};
 use tailwater_client::security::{Scram, base64, random_bytes};
-use tailwater_client::{Address, Config, Login};
+use tailwater_client::{Address, Config, SaslCredentials};
 use tailwater_server::{CONSOLE_USER, Mechanism, ServerConfig};
 
 /// Kafka's key for the list of super users.
 const SUPER_USERS: &str = "super.users";
 
 /// The TLS and SASL settings needed to connect to the first listener.
-pub(crate) struct Own {
+pub(crate) struct ConsoleCredentials {
     encrypts: bool,
-    login: Option<Login>,
+    login: Option<SaslCredentials>,
 }
 
-impl Own {
+impl ConsoleCredentials {
     /// Generates an in-memory password for the console's user, if the listener requires one.
     pub(crate) fn prepare(config: &mut ServerConfig, is_wanted: bool) -> Self {
         let first = config.listeners.first();
@@ -26,10 +26,10 @@ impl Own {
         let sasl = first
             .and_then(|listener| listener.sasl.as_ref())
             .filter(|_| is_wanted);
-        let is_spoken = |scram: &&Scram| {
+        let is_enabled = |scram: &&Scram| {
             sasl.is_some_and(|sasl| sasl.mechanisms.contains(&Mechanism::Scram(**scram)))
         };
-        let Some(mechanism) = Scram::ALL.iter().find(is_spoken).copied() else {
+        let Some(mechanism) = Scram::ALL.iter().find(is_enabled).copied() else {
             return Self {
                 encrypts,
                 login: None,
@@ -41,7 +41,7 @@ impl Own {
             let users = config.broker.entry(SUPER_USERS.to_owned()).or_default();
             users.push_str(&format!(";User:{CONSOLE_USER}"));
         }
-        let login = Login::Scram {
+        let login = SaslCredentials::Scram {
             mechanism,
             user: CONSOLE_USER.to_owned(),
             password,
@@ -58,7 +58,7 @@ impl Own {
 ///
 /// # Errors
 /// The TLS configuration cannot be built.
-pub(crate) fn client(own: &Own, mut addr: SocketAddr) -> Result<Config, String> {
+pub(crate) fn client(own: &ConsoleCredentials, mut addr: SocketAddr) -> Result<Config, String> {
     // Reach a wildcard listener through the loopback address.
     if addr.ip().is_unspecified() {
         addr.set_ip(match addr {

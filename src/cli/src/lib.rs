@@ -3,7 +3,9 @@
 // This crate runs outside the shards, so it may use blocking file I/O and print.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr)]
 
+mod admin_views;
 mod arguments;
+mod banner;
 mod boot;
 #[cfg(feature = "tools")]
 mod commands;
@@ -18,8 +20,6 @@ mod panic_hook;
 mod playground;
 mod secure;
 mod settings;
-mod start_block;
-mod told;
 mod verify;
 mod version;
 
@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::flag::register_conditional_shutdown;
 use signal_hook::iterator::Signals;
-use tailwater_admin::{Admin, Guard, Status};
+use tailwater_admin::{Admin, AdminAuth, StatusHandle};
 use tailwater_server::{Counters, Server, Shutdown};
 use tailwater_shadow::ShadowConfig;
 
@@ -41,7 +41,7 @@ use logging::COUNTERS_TARGET;
 use settings::CommandLine;
 
 /// Exit status when the configuration, data directory or host is unusable.
-const REFUSED: u8 = 1;
+const EXIT_FAILURE: u8 = 1;
 
 /// Runs the command given by the process arguments and returns its exit code.
 pub fn run() -> ExitCode {
@@ -83,13 +83,13 @@ pub fn run() -> ExitCode {
             client,
         } => doctor::doctor(&line, secure, json, client.as_deref()),
         #[cfg(feature = "tools")]
-        Action::Ask(command) => return ExitCode::from(commands::run(&command)),
+        Action::Client(command) => return ExitCode::from(commands::run(&command)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(sentence) => {
-            notice!("tailwater: {sentence}");
-            ExitCode::from(REFUSED)
+        Err(to_message) => {
+            notice!("tailwater: {to_message}");
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }
@@ -113,67 +113,67 @@ fn serve(
     if let Some(playground) = &playground {
         playground.add_flags(&mut line);
     }
-    let mut settings = boot::settings(&line).map_err(sentence)?;
+    let mut settings = boot::settings(&line).map_err(to_message)?;
     let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
-    let mut config = boot::server_config(&settings).map_err(sentence)?;
+    let mut config = boot::server_config(&settings).map_err(to_message)?;
     boot::follow(&mut config, shadow);
-    let admin_address = boot::admin_address(&settings).map_err(sentence)?;
-    let guard = boot::admin_guard(&settings, &config)?;
+    let admin_address = boot::admin_address(&settings).map_err(to_message)?;
+    let guard = boot::admin_auth(&settings, &config)?;
     let is_encrypted = guard.tls.is_some();
     let without_effect = boot::without_effect(&config);
     #[cfg(feature = "tools")]
-    let own = console::Own::prepare(&mut config, admin_address.is_some());
+    let own = console::ConsoleCredentials::prepare(&mut config, admin_address.is_some());
     #[cfg(feature = "tools")]
-    let shows_messages = boot::console_messages(&settings).map_err(sentence)?;
+    let shows_messages = boot::console_messages(&settings).map_err(to_message)?;
     logging::start()?;
     panic_hook::abort_on_panic();
     for settings::Warning { key, reason } in settings.warnings() {
         tracing::warn!(?key, %reason, "configuration warning");
     }
-    secure::keep_out_of_core_files(&config, &guard);
-    let starts = stops_while_it_starts().map_err(sentence)?;
-    let signals = signals().map_err(sentence)?;
+    secure::exclude_memory_from_core_dumps(&config, &guard);
+    let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
+    let signals = signals().map_err(to_message)?;
     let admin = admin_address
         .map(|address| start_admin(address, guard))
         .transpose()?;
-    let running = Server::start(config).map_err(sentence)?;
+    let running = Server::start(config).map_err(to_message)?;
     let counters = running.counters();
     let status = admin.as_ref().map(Admin::status);
     if playground.is_some() {
         // Only a playground stops on SIGHUP. Other brokers may be meant to outlive their terminal.
-        signals.handle().add_signal(SIGHUP).map_err(sentence)?;
+        signals.handle().add_signal(SIGHUP).map_err(to_message)?;
     }
     let listening = listen(signals, running.shutdown_handle(), counters.clone(), status);
-    let listening = listening.map_err(sentence)?;
-    starts.store(false, Ordering::SeqCst);
+    let listening = listening.map_err(to_message)?;
+    is_starting.store(false, Ordering::SeqCst);
     if let Some(admin) = &admin {
-        admin.status().serves(running.figures());
-        admin.status().lists(told::lists(&running));
+        admin.status().set_serving(running.metrics());
+        admin.status().set_views(admin_views::views(&running));
         #[cfg(feature = "tools")]
         admin
             .status()
-            .listens(console::client(&own, running.addr())?, shows_messages);
+            .set_console_client(console::client(&own, running.addr())?, shows_messages);
     }
     // Print the banner last, because a script that waits for it may stop the broker immediately.
     let scheme = if is_encrypted { "https" } else { "http" };
     let admin_at = admin
         .as_ref()
         .map(|admin| format!("{scheme}://{}", admin.addr()));
-    let block = start_block::start_block(&running, admin_at, &without_effect);
+    let block = banner::startup_banner(&running, admin_at, &without_effect);
     print_banner(&block);
     print_banner(&secure.map_or_else(String::new, |secure| secure.next()));
     #[cfg(feature = "tools")]
     if playground.is_some() {
-        playground::Playground::begin(running.addr()).map_err(sentence)?;
+        playground::Playground::begin(running.addr()).map_err(to_message)?;
     }
-    let ended = running.join().map_err(sentence);
+    let ended = running.join().map_err(to_message);
     listening.close();
-    tell_counters(&counters);
+    log_counters(&counters);
     ended
 }
 
 /// Starts the admin API. It reports "starting" until the broker is serving.
-fn start_admin(address: SocketAddr, guard: Guard) -> Result<Admin, String> {
+fn start_admin(address: SocketAddr, guard: AdminAuth) -> Result<Admin, String> {
     Admin::start(address, version::version(), guard)
         .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
 }
@@ -183,19 +183,19 @@ fn print_banner(text: &str) {
     let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
 }
 
-fn sentence(error: impl std::fmt::Display) -> String {
+fn to_message(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
 /// Makes SIGTERM and SIGINT exit immediately while the returned flag is set, that is, during startup; the next startup
 /// replays the WAL. A handler is needed because the kernel applies no default action to PID 1, which the broker is in a
 /// container.
-fn stops_while_it_starts() -> std::io::Result<Arc<AtomicBool>> {
-    let starts = Arc::new(AtomicBool::new(true));
+fn exit_on_signal_during_startup() -> std::io::Result<Arc<AtomicBool>> {
+    let is_starting = Arc::new(AtomicBool::new(true));
     for signal in [SIGTERM, SIGINT] {
-        register_conditional_shutdown(signal, 128 + signal, Arc::clone(&starts))?;
+        register_conditional_shutdown(signal, 128 + signal, Arc::clone(&is_starting))?;
     }
-    Ok(starts)
+    Ok(is_starting)
 }
 
 /// Registers SIGUSR1 so that it no longer kills the process. A signal received during startup is handled afterwards.
@@ -209,7 +209,7 @@ fn listen(
     mut signals: Signals,
     shutdown: Shutdown,
     counters: Counters,
-    status: Option<Status>,
+    status: Option<StatusHandle>,
 ) -> std::io::Result<signal_hook::iterator::Handle> {
     let handle = signals.handle();
     handle.add_signal(SIGTERM)?;
@@ -217,16 +217,16 @@ fn listen(
     std::thread::Builder::new()
         .name("signals".to_owned())
         .spawn(move || {
-            let mut stops = false;
+            let mut is_stopping = false;
             for signal in signals.forever() {
                 if signal == SIGUSR1 {
-                    tell_counters(&counters);
-                } else if stops {
+                    log_counters(&counters);
+                } else if is_stopping {
                     std::process::exit(128 + SIGINT);
                 } else {
-                    stops = true;
+                    is_stopping = true;
                     if let Some(status) = &status {
-                        status.stops();
+                        status.set_stopping();
                     }
                     shutdown.trigger();
                 }
@@ -236,6 +236,6 @@ fn listen(
 }
 
 /// Logs the counter totals as one multi-line event.
-fn tell_counters(counters: &Counters) {
+fn log_counters(counters: &Counters) {
     tracing::info!(target: COUNTERS_TARGET, "counters since startup:\n{counters}");
 }

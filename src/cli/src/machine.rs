@@ -35,7 +35,7 @@ pub(crate) fn shards_default(spinning: bool) -> u16 {
 
 /// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB.
 pub(crate) fn memory_bytes_default() -> u64 {
-    let least = [machine_memory_bytes(), group_memory_bytes()]
+    let least = [machine_memory_bytes(), cgroup_memory_bytes()]
         .into_iter()
         .flatten()
         .min();
@@ -45,10 +45,10 @@ pub(crate) fn memory_bytes_default() -> u64 {
 }
 
 /// File descriptors reserved for the broker as a whole, such as rings and the data directory's `root` file.
-const FILES_OF_BROKER: u64 = 64;
+const BROKER_RESERVED_FILES: u64 = 64;
 
 /// File descriptors reserved per shard: up to 128 for the read cache, plus files being written.
-const FILES_OF_SHARD: u64 = 192;
+const SHARD_RESERVED_FILES: u64 = 192;
 
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.
 const WAL_FILE_BYTES: u64 = 64 << 20;
@@ -62,8 +62,8 @@ pub(crate) fn connections_max(shards: usize, wal_bytes: u64) -> (usize, u64) {
 
 /// Returns the number of connections that an open file limit of `limit` allows.
 pub(crate) fn connections_within(limit: u64, shards: usize, wal_bytes: u64) -> usize {
-    let of_shard = FILES_OF_SHARD + wal_bytes.div_ceil(WAL_FILE_BYTES);
-    let kept = FILES_OF_BROKER.saturating_add(of_shard.saturating_mul(shards as u64));
+    let of_shard = SHARD_RESERVED_FILES + wal_bytes.div_ceil(WAL_FILE_BYTES);
+    let kept = BROKER_RESERVED_FILES.saturating_add(of_shard.saturating_mul(shards as u64));
     usize::try_from(limit.saturating_sub(kept)).unwrap_or(usize::MAX)
 }
 
@@ -79,7 +79,7 @@ fn machine_memory_bytes() -> Option<u64> {
 }
 
 /// Returns the cgroup v2 or v1 memory limit, or `None` if there is none.
-fn group_memory_bytes() -> Option<u64> {
+fn cgroup_memory_bytes() -> Option<u64> {
     let limit = read("/sys/fs/cgroup/memory.max")
         .or_else(|| read("/sys/fs/cgroup/memory/memory.limit_in_bytes"))?;
     limit.trim().parse().ok()
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_the_files_that_shards_need() {
+    fn connection_limit_reserves_descriptors_for_shards() {
         assert_eq!(connections_within(1024, 2, 256 << 20), 1024 - 64 - 2 * 196);
         assert_eq!(connections_within(400, 2, 256 << 20), 0);
         // Extreme values must not overflow.

@@ -10,7 +10,7 @@ use crate::settings::CommandLine;
 pub(crate) struct Playground(PathBuf);
 
 /// Suggested commands, printed after startup.
-const NEXT: &str = "
+const NEXT_STEPS: &str = "
 Playground: producing demo records to the topic `orders`. Everything is deleted on exit. Try in another terminal:
   tailwater consume orders --follow
   tailwater consume orders --tail 5 --jq .value.item
@@ -21,7 +21,7 @@ Playground: producing demo records to the topic `orders`. Everything is deleted 
 const PREFIX: &str = "tailwater-playground-";
 
 /// Deletes the directories left behind by playgrounds that were killed.
-fn forget_the_killed(parent: &Path) {
+fn remove_stale_directories(parent: &Path) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let process = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
@@ -41,7 +41,7 @@ impl Playground {
             true => on_disk.to_owned(),
             false => std::env::temp_dir(),
         };
-        forget_the_killed(&parent);
+        remove_stale_directories(&parent);
         Self(parent.join(format!("{PREFIX}{}", std::process::id())))
     }
 
@@ -56,14 +56,14 @@ impl Playground {
     /// Starts producing demo data and prints the suggested commands.
     pub(crate) fn begin(addr: SocketAddr) -> std::io::Result<()> {
         let orders = move || {
-            if let Err(error) = crate::commands::keep_ordering(addr) {
+            if let Err(error) = crate::commands::produce_demo_orders(addr) {
                 tracing::warn!("demo producer stopped: {error}");
             }
         };
         std::thread::Builder::new()
             .name("orders".to_owned())
             .spawn(orders)?;
-        crate::print_banner(NEXT);
+        crate::print_banner(NEXT_STEPS);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use serde_json::json;
-use tailwater_admin::Guard;
+use tailwater_admin::AdminAuth;
 use tailwater_server::ServerConfig;
 use tailwater_storage::SECURE_DIR_NAME;
 
@@ -56,7 +56,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
             "--secure supports only a single SASL_SSL listener, but listen is `{listen}`"
         ));
     }
-    let (host, port) = told(text("advertise").as_deref(), listen);
+    let (host, port) = client_address(text("advertise").as_deref(), listen);
     let data_dir = std::path::absolute(text("data-dir").unwrap_or_default());
     let dir = data_dir
         .map_err(|error| error.to_string())?
@@ -96,7 +96,7 @@ pub(crate) fn key_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program collects the dump.
-pub(crate) fn keep_out_of_core_files(config: &ServerConfig, operators: &Guard) {
+pub(crate) fn exclude_memory_from_core_dumps(config: &ServerConfig, admin_api: &AdminAuth) {
     let has_secrets = config
         .listeners
         .iter()
@@ -105,8 +105,8 @@ pub(crate) fn keep_out_of_core_files(config: &ServerConfig, operators: &Guard) {
             .shadow
             .as_ref()
             .is_some_and(|own| own.source.tls.is_some() || own.source.login.is_some())
-        || operators.tls.is_some()
-        || operators.token.is_some();
+        || admin_api.tls.is_some()
+        || admin_api.token.is_some();
     if has_secrets && let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
         tracing::warn!(%error, "cannot exclude keys and passwords from core dumps");
     }
@@ -118,12 +118,12 @@ fn bare(address: &str) -> &str {
 }
 
 /// Returns the host and port that clients connect to.
-fn told(advertise: Option<&str>, listen: &str) -> (String, String) {
+fn client_address(advertise: Option<&str>, listen: &str) -> (String, String) {
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let told = bare(advertise.unwrap_or(listen));
+    let client_address = bare(advertise.unwrap_or(listen));
     // A wildcard address cannot be advertised, so use `localhost`.
-    let host = advertised(told).map_or_else(|_| "localhost".to_owned(), |(host, _)| host);
-    let own = port(told)
+    let host = advertised(client_address).map_or_else(|_| "localhost".to_owned(), |(host, _)| host);
+    let own = port(client_address)
         .filter(|port| port != "0")
         .or_else(|| port(listen));
     (host, own.unwrap_or_default())
@@ -145,7 +145,7 @@ fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
 }
 
 /// Returns the CA's certificate parameters, which together with its key are enough to issue certificates.
-fn authority() -> Result<CertificateParams, rcgen::Error> {
+fn ca_params() -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(Vec::new())?;
     params
         .distinguished_name
@@ -157,39 +157,40 @@ fn authority() -> Result<CertificateParams, rcgen::Error> {
 
 impl Secure {
     fn make(&self, host: &str) -> Result<(), String> {
-        let sentence = |error: io::Error| error.to_string();
+        let to_message = |error: io::Error| error.to_string();
         let mut folder = fs::DirBuilder::new();
         folder
             .recursive(true)
             .mode(0o700)
             .create(&self.dir)
-            .map_err(sentence)?;
-        self.certify(host).map_err(|error| error.to_string())??;
+            .map_err(to_message)?;
+        self.generate_certificates(host)
+            .map_err(|error| error.to_string())??;
         let path = self.dir.join("admin.password");
         let password = match fs::read_to_string(&path) {
             Ok(password) => password.trim_end().to_owned(),
             Err(_) => {
                 let password =
                     tailwater_security::base64(&tailwater_security::random_bytes::<24>());
-                write(&path, &format!("{password}\n"), true).map_err(sentence)?;
+                write(&path, &format!("{password}\n"), true).map_err(to_message)?;
                 password
             }
         };
         for (name, text) in self.client_settings(&password) {
-            write(&self.dir.join(name), &text, true).map_err(sentence)?;
+            write(&self.dir.join(name), &text, true).map_err(to_message)?;
         }
         Ok(())
     }
 
     /// Generates the CA on first startup, and a broker certificate for the current host names on every startup.
-    fn certify(&self, host: &str) -> Result<Result<(), String>, rcgen::Error> {
-        let sentence = |error: io::Error| error.to_string();
+    fn generate_certificates(&self, host: &str) -> Result<Result<(), String>, rcgen::Error> {
+        let to_message = |error: io::Error| error.to_string();
         let key_path = self.dir.join("ca-key.pem");
         let key = match fs::read_to_string(&key_path) {
             Ok(key) => KeyPair::from_pem(&key)?,
             Err(_) => {
                 let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-                let certificate = authority()?.self_signed(&key)?;
+                let certificate = ca_params()?.self_signed(&key)?;
                 let written = write(&self.dir.join("ca.pem"), &certificate.pem(), false)
                     .and_then(|()| write(&key_path, &key.serialize_pem(), true));
                 if let Err(error) = written {
@@ -207,11 +208,11 @@ impl Secure {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
         let own = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let issuer = Issuer::new(authority()?, key);
+        let issuer = Issuer::new(ca_params()?, key);
         let certificate = params.signed_by(&own, &issuer)?;
         let written = write(&self.dir.join("server-key.pem"), &own.serialize_pem(), true)
             .and_then(|()| write(&self.dir.join("server.pem"), &certificate.pem(), false));
-        Ok(written.map_err(sentence))
+        Ok(written.map_err(to_message))
     }
 
     /// Returns the names and contents of the client configuration files.
@@ -275,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_start_keeps_the_authority_and_the_password() {
+    fn restart_keeps_ca_and_password() {
         let dir = tempfile::tempdir().unwrap();
         let secure = Secure {
             dir: dir.path().join("secure"),

@@ -23,7 +23,7 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
     println!(
         "{} WAL files with {} WAL batches, {} segments with {} record batches, {} indexes, {} snapshots, {} checkpoints of {} partitions",
         report.wal_files,
-        report.commits,
+        report.wal_batches,
         report.segments,
         report.batches,
         report.indexes,
@@ -56,7 +56,7 @@ fn run(dir: &Path, wal_dir: Option<&Path>) -> Result<VerifyReport, String> {
                 let settings = Arc::new(BrokerSettings::default());
                 let snapshot = replay.snapshot.as_deref();
                 let state = MetadataState::replay(settings, snapshot, &replay.entries);
-                Ok(state.map_err(|error| error.to_string())?.topic_eras())
+                Ok(state.map_err(|error| error.to_string())?.recovery_topics())
             };
             let report = verify_known(&dir, wal_dir.as_deref(), known).await;
             sender

@@ -51,13 +51,13 @@ impl<R: Runtime> Client<R> {
                 .with_operation(ANY)
                 .with_permission_type(ANY)
         };
-        let answer = self.ask_controller(3, request).await?;
-        let sentence = answer.error_message.as_deref();
-        Error::check(answer.error_code, sentence, || {
+        let response = self.request_controller(3, request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
             "listing ACLs".to_owned()
         })?;
         let mut all = Vec::new();
-        for of in &answer.resources {
+        for of in &response.resources {
             let resource = (of.resource_type, of.pattern_type, &*of.resource_name);
             all.extend(of.acls.iter().filter_map(|entry| {
                 let does = (entry.operation, entry.permission_type);
@@ -84,8 +84,8 @@ impl<R: Runtime> Client<R> {
         };
         let creations: Vec<_> = acls.iter().map(creation).collect();
         let request = |_| CreateAclsRequest::default().with_creations(creations.clone());
-        let answer = self.ask_controller(3, request).await?;
-        answer.results.iter().try_for_each(|made| {
+        let response = self.request_controller(3, request).await?;
+        response.results.iter().try_for_each(|made| {
             Error::check(made.error_code, made.error_message.as_deref(), || {
                 "changing ACLs".to_owned()
             })
@@ -109,8 +109,8 @@ impl<R: Runtime> Client<R> {
         };
         let filters: Vec<_> = acls.iter().map(filter).collect();
         let request = |_| DeleteAclsRequest::default().with_filters(filters.clone());
-        let answer = self.ask_controller(3, request).await?;
-        answer.filter_results.iter().try_for_each(|gone| {
+        let response = self.request_controller(3, request).await?;
+        response.filter_results.iter().try_for_each(|gone| {
             Error::check(gone.error_code, gone.error_message.as_deref(), || {
                 "changing ACLs".to_owned()
             })
@@ -123,20 +123,28 @@ impl<R: Runtime> Client<R> {
     /// Fails if the user is not authorized.
     pub async fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Vec<(String, f64)>)>, Error> {
         let request = |_| DescribeClientQuotasRequest::default();
-        let answer = self.ask_controller(1, request).await?;
-        let sentence = answer.error_message.as_deref();
-        Error::check(answer.error_code, sentence, || "listing quotas".to_owned())?;
-        let entries = answer.entries.unwrap_or_default().into_iter().map(|entry| {
-            let name =
-                |name: Option<kafka_protocol::protocol::StrBytes>| name.map(|it| it.to_string());
-            let entity = entry.entity.into_iter();
-            let entity = entity.map(|part| (part.entity_type.to_string(), name(part.entity_name)));
-            let values = entry
-                .values
-                .into_iter()
-                .map(|value| (value.key.to_string(), value.value));
-            (entity.collect(), values.collect())
-        });
+        let response = self.request_controller(1, request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
+            "listing quotas".to_owned()
+        })?;
+        let entries = response
+            .entries
+            .unwrap_or_default()
+            .into_iter()
+            .map(|entry| {
+                let name = |name: Option<kafka_protocol::protocol::StrBytes>| {
+                    name.map(|it| it.to_string())
+                };
+                let entity = entry.entity.into_iter();
+                let entity =
+                    entity.map(|part| (part.entity_type.to_string(), name(part.entity_name)));
+                let values = entry
+                    .values
+                    .into_iter()
+                    .map(|value| (value.key.to_string(), value.value));
+                (entity.collect(), values.collect())
+            });
         Ok(entries.collect())
     }
 
@@ -164,8 +172,8 @@ impl<R: Runtime> Client<R> {
             .with_entity(entity.iter().map(part).collect())
             .with_ops(quotas.iter().map(operation).collect());
         let request = |_| AlterClientQuotasRequest::default().with_entries(vec![entry.clone()]);
-        let answer = self.ask_controller(1, request).await?;
-        answer.entries.iter().try_for_each(|altered| {
+        let response = self.request_controller(1, request).await?;
+        response.entries.iter().try_for_each(|altered| {
             Error::check(altered.error_code, altered.error_message.as_deref(), || {
                 "changing quotas".to_owned()
             })

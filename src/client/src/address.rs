@@ -17,7 +17,7 @@ pub struct Address {
 
 impl Address {
     /// Creates an address from a broker's advertised host and port.
-    pub(crate) fn told(host: &str, port: i32) -> Self {
+    pub(crate) fn advertised(host: &str, port: i32) -> Self {
         Self {
             host: host.to_owned(),
             port: u16::try_from(port).unwrap_or(0),
@@ -30,7 +30,9 @@ impl FromStr for Address {
 
     /// Parses `HOST`, `HOST:PORT`, `[IPV6]:PORT` or a bare `IPV6`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("invalid address `{text}`: expected HOST:PORT, for example localhost:{PORT}");
+        let wrong = || {
+            format!("invalid address `{text}`: expected HOST:PORT, for example localhost:{PORT}")
+        };
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
             Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(wrong)?)),
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_people_write_them() {
+    fn parses_host_port_and_ipv6_addresses() {
         for (text, shown) in [
             ("localhost", "localhost:9092"),
             ("10.0.0.7:1", "10.0.0.7:1"),

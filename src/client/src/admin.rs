@@ -50,7 +50,7 @@ pub struct ConfigEntry {
     /// The value, or `None` if it is sensitive.
     pub value: Option<String>,
     /// Whether the value is a topic-level override.
-    pub is_own: bool,
+    pub is_override: bool,
     /// Whether the value was set explicitly, for the topic or for the brokers.
     pub is_set: bool,
 }
@@ -70,14 +70,14 @@ pub enum ConfigChange {
 impl<R: Runtime> Client<R> {
     /// Sends a request to the broker advertised as the controller, or to any broker if there is none. In KRaft clusters
     /// any broker forwards it.
-    pub(crate) async fn ask_controller<Q: Request>(
+    pub(crate) async fn request_controller<Q: Request>(
         &mut self,
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
         match self.describe(Some(&[])).await?.controller {
-            Some(controller) => self.ask_node(controller, highest, request).await,
-            None => self.ask(highest, request).await,
+            Some(controller) => self.request_node(controller, highest, request).await,
+            None => self.request_any(highest, request).await,
         }
     }
 
@@ -88,7 +88,7 @@ impl<R: Runtime> Client<R> {
     }
 
     fn timeout_ms(&self) -> i32 {
-        i32::try_from(self.config.answer_max.as_millis()).unwrap_or(i32::MAX)
+        i32::try_from(self.config.request_timeout.as_millis()).unwrap_or(i32::MAX)
     }
 
     /// Creates a topic, or only validates the request if `only_validate` is set.
@@ -117,8 +117,8 @@ impl<R: Runtime> Client<R> {
                 .with_timeout_ms(timeout_ms)
                 .with_validate_only(only_validate)
         };
-        let answer = self.ask_controller(6, request).await?;
-        answer.topics.iter().try_for_each(|made| {
+        let response = self.request_controller(6, request).await?;
+        response.topics.iter().try_for_each(|made| {
             Error::check(made.error_code, made.error_message.as_deref(), || {
                 format!("creating topic {}", topic.name)
             })
@@ -136,8 +136,8 @@ impl<R: Runtime> Client<R> {
                 .with_topic_names(vec![topic_name(name)])
                 .with_timeout_ms(timeout_ms)
         };
-        let answer = self.ask_controller(5, request).await?;
-        answer.responses.iter().try_for_each(|gone| {
+        let response = self.request_controller(5, request).await?;
+        response.responses.iter().try_for_each(|gone| {
             Error::check(gone.error_code, gone.error_message.as_deref(), || {
                 format!("deleting topic {name}")
             })
@@ -165,8 +165,8 @@ impl<R: Runtime> Client<R> {
                 .with_timeout_ms(timeout_ms)
                 .with_validate_only(only_validate)
         };
-        let answer = self.ask_controller(3, request).await?;
-        answer.results.iter().try_for_each(|made| {
+        let response = self.request_controller(3, request).await?;
+        response.results.iter().try_for_each(|made| {
             Error::check(made.error_code, made.error_message.as_deref(), || {
                 format!("adding partitions to {name}")
             })
@@ -179,7 +179,7 @@ impl<R: Runtime> Client<R> {
     /// Fails if the topic does not exist or the user is not authorized.
     pub async fn configs(&mut self, topic: &str) -> Result<Vec<ConfigEntry>, Error> {
         let found = self.configs_of(&[topic]).await?.remove(topic);
-        found.ok_or_else(|| self.left_out(topic))?
+        found.ok_or_else(|| self.missing_from_response(topic))?
     }
 
     /// Like [`Client::configs`], for many topics in one request. Each topic has its own result.
@@ -199,7 +199,7 @@ impl<R: Runtime> Client<R> {
             .describe_configs(BROKER, &[""], Some(name))
             .await?
             .remove("");
-        found.ok_or_else(|| self.left_out(name))?
+        found.ok_or_else(|| self.missing_from_response(name))?
     }
 
     async fn describe_configs(
@@ -217,22 +217,22 @@ impl<R: Runtime> Client<R> {
         let request = |_| {
             DescribeConfigsRequest::default().with_resources(names.iter().map(resource).collect())
         };
-        let answer = self.retry(async |client| client.ask(4, request).await);
+        let response = self.retry(async |client| client.request_any(4, request).await);
         let mut all = Configs::new();
-        for found in answer.await?.results {
+        for found in response.await?.results {
             let name = found.resource_name.to_string();
-            let told = Error::check(found.error_code, found.error_message.as_deref(), || {
+            let checked = Error::check(found.error_code, found.error_message.as_deref(), || {
                 format!("describing configurations of {}", key.unwrap_or(&name))
             });
             let entries = found.configs.into_iter().map(|config| ConfigEntry {
                 name: config.name.to_string(),
                 value: config.value.map(|value| value.to_string()),
-                is_own: config.config_source == OF_TOPIC,
+                is_override: config.config_source == OF_TOPIC,
                 is_set: config.config_source != BUILT_IN,
             });
             let mut entries: Vec<_> = entries.collect();
             entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-            all.insert(name, told.map(|()| entries));
+            all.insert(name, checked.map(|()| entries));
         }
         Ok(all)
     }
@@ -268,8 +268,8 @@ impl<R: Runtime> Client<R> {
                 .with_resources(vec![resource.clone()])
                 .with_validate_only(only_validate)
         };
-        let answer = self.ask_controller(1, request).await?;
-        answer.responses.iter().try_for_each(|changed| {
+        let response = self.request_controller(1, request).await?;
+        response.responses.iter().try_for_each(|changed| {
             Error::check(changed.error_code, changed.error_message.as_deref(), || {
                 format!("changing configurations of {topic}")
             })
@@ -295,8 +295,8 @@ impl<R: Runtime> Client<R> {
         };
         self.retry(async |client| {
             let leader = client.leader(topic, partition).await?;
-            let answer = client.ask_node(leader, 2, request).await?;
-            let done = answer.topics.iter().flat_map(|topic| &topic.partitions);
+            let response = client.request_node(leader, 2, request).await?;
+            let done = response.topics.iter().flat_map(|topic| &topic.partitions);
             let mut first = -1;
             for done in done {
                 Error::check(done.error_code, None, || {
@@ -319,8 +319,8 @@ impl<R: Runtime> Client<R> {
         let mut fullest = None;
         for node in brokers {
             let nothing = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
-            let answer = self.retry(async |client| client.ask_node(node, 4, nothing).await);
-            for dir in answer.await?.results {
+            let response = self.retry(async |client| client.request_node(node, 4, nothing).await);
+            for dir in response.await?.results {
                 let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
                 if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {
                     fullest = Some((node, used));
@@ -339,8 +339,8 @@ impl<R: Runtime> Client<R> {
         let mut sizes = BTreeMap::new();
         for node in brokers {
             let all = |_| DescribeLogDirsRequest::default().with_topics(None);
-            let answer = self.retry(async |client| client.ask_node(node, 4, all).await);
-            for dir in answer.await?.results {
+            let response = self.retry(async |client| client.request_node(node, 4, all).await);
+            for dir in response.await?.results {
                 for topic in dir.topics {
                     let name: Arc<str> = Arc::from(&*topic.name.0);
                     for partition in topic.partitions {

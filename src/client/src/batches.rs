@@ -33,14 +33,14 @@ impl<R: Runtime> Client<R> {
         let what = || format!("reading {topic}-{partition} at {offset}");
         self.retry(async |client| {
             let leader = client.leader(topic, partition).await?;
-            let answer = client.ask_node(leader, 12, request).await?;
-            Error::check(answer.error_code, None, what)?;
-            let found = answer
+            let response = client.request_node(leader, 12, request).await?;
+            Error::check(response.error_code, None, what)?;
+            let found = response
                 .responses
                 .into_iter()
                 .flat_map(|topic| topic.partitions)
                 .next();
-            let found = found.ok_or_else(|| client.left_out(topic))?;
+            let found = found.ok_or_else(|| client.missing_from_response(topic))?;
             Error::check(found.error_code, None, what)?;
             Ok(found.records.unwrap_or_default())
         })

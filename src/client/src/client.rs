@@ -17,8 +17,8 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use crate::cluster::{Cluster, Topic};
 use crate::{Address, Config, Connection, Error, Runtime};
 
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
@@ -26,7 +26,7 @@ const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 
 /// A position in a partition: its start, its end, or a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum When {
+pub enum OffsetQuery {
     /// The log start offset.
     Earliest,
     /// The offset of the next record to be written.
@@ -35,12 +35,12 @@ pub enum When {
     At(i64),
 }
 
-impl When {
+impl OffsetQuery {
     fn timestamp(self) -> i64 {
         match self {
-            When::Latest => -1,
-            When::Earliest => -2,
-            When::At(ms) => ms.max(0),
+            OffsetQuery::Latest => -1,
+            OffsetQuery::Earliest => -2,
+            OffsetQuery::At(ms) => ms.max(0),
         }
     }
 }
@@ -118,8 +118,11 @@ impl<R: Runtime> Client<R> {
             }
         }
         let now = self.runtime.now();
-        let connection = self.bootstrap.as_mut().expect("connection was opened above");
-        connection.keep_in(now).await?;
+        let connection = self
+            .bootstrap
+            .as_mut()
+            .expect("connection was opened above");
+        connection.reauthenticate_if_due(now).await?;
         Ok(connection)
     }
 
@@ -127,8 +130,8 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Fails if no broker is reachable.
-    pub async fn speaks(&mut self, api_key: i16, version: i16) -> Result<bool, Error> {
-        Ok(self.any().await?.speaks(api_key, version))
+    pub async fn supports_api(&mut self, api_key: i16, version: i16) -> Result<bool, Error> {
+        Ok(self.any().await?.supports_api(api_key, version))
     }
 
     /// Returns the connection to broker `id`, opening it if necessary.
@@ -147,27 +150,32 @@ impl<R: Runtime> Client<R> {
             self.connections.insert(id, connection);
         }
         let now = self.runtime.now();
-        let connection = self.connections.get_mut(&id).expect("connection was opened above");
-        connection.keep_in(now).await?;
+        let connection = self
+            .connections
+            .get_mut(&id)
+            .expect("connection was opened above");
+        connection.reauthenticate_if_due(now).await?;
         Ok(connection)
     }
 
     fn misdirected(&self, node: i32, error: Error) -> Error {
         match (error, &self.bootstrap) {
-            (Error::Unreachable { addr, reason }, Some(bootstrap)) => Error::Misdirected {
-                bootstrap: bootstrap.addr().clone(),
-                node,
-                addr,
-                reason,
-            },
+            (Error::Unreachable { addr, reason }, Some(bootstrap)) => {
+                Error::AdvertisedUnreachable {
+                    bootstrap: bootstrap.addr().clone(),
+                    node,
+                    addr,
+                    reason,
+                }
+            }
             (error, _) => error,
         }
     }
 
     /// Invalidates the cached leaders and coordinators. Also closes all connections, unless `error` is an error code
     /// from a broker.
-    pub(crate) fn forget(&mut self, error: &Error) {
-        if !matches!(error, Error::Refused(_)) {
+    pub(crate) fn invalidate(&mut self, error: &Error) {
+        if !matches!(error, Error::Broker(_)) {
             self.connections.clear();
             self.bootstrap = None;
         }
@@ -181,64 +189,64 @@ impl<R: Runtime> Client<R> {
         mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let due = self.runtime.now() + self.config.timeout;
-        let mut pause = PAUSE_MIN;
+        let mut pause = BACKOFF_MIN;
         loop {
             let error = match attempt(self).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            self.forget(&error);
+            self.invalidate(&error);
             // The cluster was reachable before, so an unreachable broker may come back.
-            let may_pass = error.is_retriable() || matches!(error, Error::Unreachable { .. });
-            if !may_pass || self.runtime.now() + pause >= due {
+            let is_transient = error.is_retriable() || matches!(error, Error::Unreachable { .. });
+            if !is_transient || self.runtime.now() + pause >= due {
                 return Err(error);
             }
             self.runtime.sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Sends a request to any broker, using the highest supported version up to `highest`.
-    pub(crate) async fn ask<Q: Request>(
+    pub(crate) async fn request_any<Q: Request>(
         &mut self,
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
-        let answer = async {
+        let response = async {
             let connection = self.any().await?;
             let version = connection.version::<Q>(highest)?;
             connection.call(version, &request(version)).await
         };
-        let answer = answer.await;
-        self.noted(answer)
+        let response = response.await;
+        self.invalidate_on_error(response)
     }
 
     /// Drops the connections after a failure, because a late response would be mistaken for that of another request.
-    fn noted<T>(&mut self, answer: Result<T, Error>) -> Result<T, Error> {
-        if let Err(error) = &answer {
-            self.forget(error);
+    fn invalidate_on_error<T>(&mut self, response: Result<T, Error>) -> Result<T, Error> {
+        if let Err(error) = &response {
+            self.invalidate(error);
         }
-        answer
+        response
     }
 
     /// Sends a request to broker `node`.
-    pub(crate) async fn ask_node<Q: Request>(
+    pub(crate) async fn request_node<Q: Request>(
         &mut self,
         node: i32,
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
-        let answer = async {
+        let response = async {
             let connection = self.node(node).await?;
             let version = connection.version::<Q>(highest)?;
             connection.call(version, &request(version)).await
         };
-        let answer = answer.await;
-        self.noted(answer)
+        let response = response.await;
+        self.invalidate_on_error(response)
     }
 
-    /// Like [`Client::ask_coordinator`], for a request that the broker may hold for up to `waits`.
-    pub(crate) async fn ask_coordinator_and_wait<Q: Request>(
+    /// Like [`Client::request_coordinator`], for a request that the broker may hold for up to `waits`.
+    pub(crate) async fn request_coordinator_with_wait<Q: Request>(
         &mut self,
         group: &str,
         highest: i16,
@@ -246,25 +254,25 @@ impl<R: Runtime> Client<R> {
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
         let node = self.coordinator(group).await?;
-        let answer = async {
+        let response = async {
             let connection = self.node(node).await?;
             let version = connection.version::<Q>(highest)?;
             connection.send(version, &request(version), waits).await?;
             connection.receive::<Q>().await
         };
-        let answer = answer.await;
-        self.noted(answer)
+        let response = response.await;
+        self.invalidate_on_error(response)
     }
 
     /// Sends a request to a group's coordinator. The caller must check the response's error code.
-    pub(crate) async fn ask_coordinator<Q: Request>(
+    pub(crate) async fn request_coordinator<Q: Request>(
         &mut self,
         group: &str,
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
         let nothing = Duration::ZERO;
-        self.ask_coordinator_and_wait(group, highest, nothing, request)
+        self.request_coordinator_with_wait(group, highest, nothing, request)
             .await
     }
 
@@ -273,7 +281,7 @@ impl<R: Runtime> Client<R> {
             return Ok(*node);
         }
         let find = |_| FindCoordinatorRequest::default().with_key(text(group));
-        let found = self.ask(3, find).await?;
+        let found = self.request_any(3, find).await?;
         Error::check(found.error_code, found.error_message.as_deref(), || {
             format!("finding the coordinator of group {group}")
         })?;
@@ -296,7 +304,7 @@ impl<R: Runtime> Client<R> {
     /// Fails if the broker does not respond.
     pub async fn describe_at(&mut self, node: i32, topics: &[&str]) -> Result<Cluster, Error> {
         let request = |version| metadata_request(Some(topics), false, version);
-        Ok(Cluster::of(self.ask_node(node, 12, request).await?))
+        Ok(Cluster::of(self.request_node(node, 12, request).await?))
     }
 
     async fn metadata(
@@ -305,7 +313,7 @@ impl<R: Runtime> Client<R> {
         may_create: bool,
     ) -> Result<Cluster, Error> {
         let request = |version| metadata_request(topics, may_create, version);
-        let cluster = Cluster::of(self.ask(12, request).await?);
+        let cluster = Cluster::of(self.request_any(12, request).await?);
         self.cluster.brokers.clone_from(&cluster.brokers);
         let known = cluster.topics.iter().filter(|(_, topic)| topic.error == 0);
         let known = known.map(|(name, topic)| (Arc::clone(name), Arc::clone(topic)));
@@ -356,7 +364,9 @@ impl<R: Runtime> Client<R> {
             Some(_) => 0,
         };
         Error::check(code, None, || format!("partition {topic}-{partition}"))?;
-        Ok(found.and_then(|found| found.leader).expect("leader was checked above"))
+        Ok(found
+            .and_then(|found| found.leader)
+            .expect("leader was checked above"))
     }
 
     /// Resolves positions to offsets, with one ListOffsets request per leader. Each partition may appear only once. An
@@ -366,12 +376,12 @@ impl<R: Runtime> Client<R> {
     /// Returns the first error of any partition.
     pub async fn offsets(
         &mut self,
-        wanted: &[(Arc<str>, i32, When)],
+        wanted: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<Option<i64>>, Error> {
         let found = self
             .retry(async |client| client.offsets_once(wanted).await)
             .await?;
-        let of = |(topic, partition, _): &(Arc<str>, i32, When)| {
+        let of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
             let offset = found.get(&(Arc::clone(topic), *partition)).copied();
             offset.filter(|offset| *offset >= 0)
         };
@@ -382,11 +392,14 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Returns the first error of any partition.
-    pub async fn places(&mut self, wanted: &[(Arc<str>, i32, When)]) -> Result<Vec<i64>, Error> {
+    pub async fn offsets_or_end(
+        &mut self,
+        wanted: &[(Arc<str>, i32, OffsetQuery)],
+    ) -> Result<Vec<i64>, Error> {
         let found = self.offsets(wanted).await?;
         let without = wanted.iter().zip(&found).filter(|(_, at)| at.is_none());
         let ends: Vec<_> = without
-            .map(|((topic, partition, _), _)| (Arc::clone(topic), *partition, When::Latest))
+            .map(|((topic, partition, _), _)| (Arc::clone(topic), *partition, OffsetQuery::Latest))
             .collect();
         let mut ends = match ends.is_empty() {
             true => Vec::new(),
@@ -409,8 +422,12 @@ impl<R: Runtime> Client<R> {
             led.iter()
                 .map(move |index| (Arc::clone(&topic.name), *index, when))
         };
-        let first = self.places(&at(When::Earliest).collect::<Vec<_>>()).await?;
-        let next = self.places(&at(When::Latest).collect::<Vec<_>>()).await?;
+        let first = self
+            .offsets_or_end(&at(OffsetQuery::Earliest).collect::<Vec<_>>())
+            .await?;
+        let next = self
+            .offsets_or_end(&at(OffsetQuery::Latest).collect::<Vec<_>>())
+            .await?;
         Ok(led
             .iter()
             .copied()
@@ -419,18 +436,20 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Builds the error for a response that omits a requested item.
-    pub(crate) fn left_out(&self, what: &str) -> Error {
+    pub(crate) fn missing_from_response(&self, what: &str) -> Error {
         let asked = self.bootstrap.as_ref().map(|connection| connection.addr());
         let asked = asked.or(self.config.bootstrap.first());
         Error::Malformed {
-            addr: asked.expect("a connected client has a bootstrap address").clone(),
+            addr: asked
+                .expect("a connected client has a bootstrap address")
+                .clone(),
             why: format!("missing {what}"),
         }
     }
 
     async fn offsets_once(
         &mut self,
-        wanted: &[(Arc<str>, i32, When)],
+        wanted: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
         let mut of_leader: BTreeMap<i32, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
             BTreeMap::new();
@@ -457,7 +476,7 @@ impl<R: Runtime> Client<R> {
                     .with_isolation_level(i8::from(committed && version >= 2))
                     .with_topics(topics.clone())
             };
-            for topic in self.ask_node(leader, 7, request).await?.topics {
+            for topic in self.request_node(leader, 7, request).await?.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
                     let index = partition.partition_index;
@@ -469,9 +488,9 @@ impl<R: Runtime> Client<R> {
             }
         }
         for (topic, partition, _) in wanted {
-            let place = (Arc::clone(topic), *partition);
-            if !found.contains_key(&place) {
-                return Err(self.left_out(&format!("{topic}-{partition}")));
+            let topic_partition = (Arc::clone(topic), *partition);
+            if !found.contains_key(&topic_partition) {
+                return Err(self.missing_from_response(&format!("{topic}-{partition}")));
             }
         }
         Ok(found)

@@ -60,20 +60,20 @@ pub struct Partition {
     /// The broker IDs of the replicas.
     pub replicas: Vec<i32>,
     /// The broker IDs of the in-sync replicas.
-    pub in_sync: Vec<i32>,
+    pub isr: Vec<i32>,
 }
 
 impl Cluster {
-    pub(crate) fn of(answer: MetadataResponse) -> Self {
-        let brokers = answer.brokers.into_iter().map(|broker| {
-            let addr = Address::told(&broker.host, broker.port);
+    pub(crate) fn of(response: MetadataResponse) -> Self {
+        let brokers = response.brokers.into_iter().map(|broker| {
+            let addr = Address::advertised(&broker.host, broker.port);
             let rack = broker.rack.map(|rack| rack.to_string());
             (broker.node_id.0, Broker { addr, rack })
         });
-        let topics = answer.topics.into_iter().map(Topic::of);
+        let topics = response.topics.into_iter().map(Topic::of);
         Self {
-            id: answer.cluster_id.map(|id| id.to_string()),
-            controller: (answer.controller_id.0 >= 0).then_some(answer.controller_id.0),
+            id: response.cluster_id.map(|id| id.to_string()),
+            controller: (response.controller_id.0 >= 0).then_some(response.controller_id.0),
             brokers: brokers.collect(),
             topics: topics
                 .map(|topic| (Arc::clone(&topic.name), Arc::new(topic)))
@@ -112,7 +112,7 @@ impl Partition {
             leader: (partition.leader_id.0 >= 0).then_some(partition.leader_id.0),
             leader_epoch: partition.leader_epoch,
             replicas: ids(partition.replica_nodes),
-            in_sync: ids(partition.isr_nodes),
+            isr: ids(partition.isr_nodes),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Address, Login};
+use crate::{Address, SaslCredentials};
 
 /// The connection, security and timeout settings of a client.
 #[derive(Debug, Clone)]
@@ -13,19 +13,19 @@ pub struct Config {
     /// The client ID sent in request headers.
     pub client_id: String,
     /// The timeout for establishing one connection.
-    pub connect_max: Duration,
+    pub connect_timeout: Duration,
     /// The timeout for one response, in addition to any wait that the request specifies.
-    pub answer_max: Duration,
+    pub request_timeout: Duration,
     /// The total time for which a call is retried.
     pub timeout: Duration,
     /// Whether to use the `read_uncommitted` isolation level.
     pub reads_uncommitted: bool,
     /// The maximum accepted response size in bytes.
-    pub answer_bytes_max: usize,
+    pub response_bytes_max: usize,
     /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// The SASL credentials, if authentication is required.
-    pub login: Option<Login>,
+    pub login: Option<SaslCredentials>,
 }
 
 impl Config {
@@ -35,11 +35,11 @@ impl Config {
         Self {
             bootstrap,
             client_id: "tailwater".to_owned(),
-            connect_max: Duration::from_secs(5),
-            answer_max: Duration::from_secs(30),
+            connect_timeout: Duration::from_secs(5),
+            request_timeout: Duration::from_secs(30),
             timeout: Duration::from_secs(60),
             reads_uncommitted: false,
-            answer_bytes_max: 256 << 20,
+            response_bytes_max: 256 << 20,
             tls: None,
             login: None,
         }

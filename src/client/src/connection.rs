@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader};
 use kafka_protocol::protocol::{Encodable, Request, StrBytes};
-use tailwater_wire::skim::response;
+use tailwater_wire::prevalidate::response;
 
 use crate::tls::{Tls, Transport};
-use crate::{Address, Config, Error, Login, Runtime, Stream};
+use crate::{Address, Config, Error, Runtime, SaslCredentials, Stream};
 
 /// Above this size, a response buffer grows with the bytes received rather than with the declared length.
 const STEP_BYTES: usize = 16 << 20;
@@ -24,8 +24,8 @@ pub struct Connection<S> {
     stream: Transport<S>,
     addr: Address,
     client_id: StrBytes,
-    answer_bytes_max: usize,
-    answer_max: Duration,
+    response_bytes_max: usize,
+    request_timeout: Duration,
     /// The broker's supported APIs as (key, minimum version, maximum version).
     served: Vec<(i16, i16, i16)>,
     correlation: i32,
@@ -35,7 +35,7 @@ pub struct Connection<S> {
     spare: Bytes,
 
     /// The SASL credentials, and when re-authentication is due.
-    login: Option<(Login, Option<Duration>)>,
+    login: Option<(SaslCredentials, Option<Duration>)>,
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl<S: Stream> Connection<S> {
         addr: &Address,
         config: &Config,
     ) -> Result<Self, Error> {
-        let connected = runtime.connect(addr, config.connect_max).await;
+        let connected = runtime.connect(addr, config.connect_timeout).await;
         let stream = connected.map_err(|reason| Error::Unreachable {
             addr: addr.clone(),
             reason,
@@ -89,8 +89,8 @@ impl<S: Stream> Connection<S> {
             None => Transport::Plain(stream),
             Some(tls) => {
                 let opening =
-                    Tls::open(stream, Arc::clone(tls), &addr.host, config.connect_max).await;
-                let opened = opening.map_err(|reason| Error::NotEncrypted {
+                    Tls::open(stream, Arc::clone(tls), &addr.host, config.connect_timeout).await;
+                let opened = opening.map_err(|reason| Error::TlsHandshake {
                     addr: addr.clone(),
                     reason,
                 })?;
@@ -101,8 +101,8 @@ impl<S: Stream> Connection<S> {
             stream,
             addr: addr.clone(),
             client_id: StrBytes::from_string(config.client_id.clone()),
-            answer_bytes_max: config.answer_bytes_max,
-            answer_max: config.answer_max,
+            response_bytes_max: config.response_bytes_max,
+            request_timeout: config.request_timeout,
             served: Vec::new(),
             spare: Bytes::new(),
             correlation: 0,
@@ -111,19 +111,25 @@ impl<S: Stream> Connection<S> {
         };
         // Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;
-        let versions = versions.map_err(|error| connection.is_it_kafka(error))?;
+        let versions = versions.map_err(|error| connection.classify_first_error(error))?;
         let row = |row: &kafka_protocol::messages::api_versions_response::ApiVersion| {
             (row.api_key, row.min_version, row.max_version)
         };
         connection.served = versions.api_keys.iter().map(row).collect();
         if let Some(login) = &config.login {
-            connection.enter(login.clone(), runtime.now()).await?;
+            connection
+                .start_sasl_session(login.clone(), runtime.now())
+                .await?;
         }
         Ok(connection)
     }
 
-    async fn enter(&mut self, login: Login, now: Duration) -> Result<(), Error> {
-        let lifetime = self.log_in(&login).await?;
+    async fn start_sasl_session(
+        &mut self,
+        login: SaslCredentials,
+        now: Duration,
+    ) -> Result<(), Error> {
+        let lifetime = self.authenticate(&login).await?;
         // Re-authenticate before the session expires, as the Java client does.
         let due = lifetime.map(|lifetime| now + lifetime.mul_f64(0.85));
         self.login = Some((login, due));
@@ -134,19 +140,19 @@ impl<S: Stream> Connection<S> {
     ///
     /// # Errors
     /// Fails like [`Connection::call`], or if authentication is rejected.
-    pub async fn keep_in(&mut self, now: Duration) -> Result<(), Error> {
+    pub async fn reauthenticate_if_due(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = |(_, due): &(_, Option<Duration>)| due.is_some_and(|due| now >= due);
         match self
             .login
             .take_if(|login| is_due(login) && self.sent.is_empty())
         {
-            Some((login, _)) => self.enter(login, now).await,
+            Some((login, _)) => self.start_sasl_session(login, now).await,
             None => Ok(()),
         }
     }
 
     /// Maps a closed connection or a malformed response to the first request to [`Error::NotKafka`].
-    fn is_it_kafka(&self, error: Error) -> Error {
+    fn classify_first_error(&self, error: Error) -> Error {
         let why = match &error {
             Error::Broken { .. } => "the connection was closed after the first request".to_owned(),
             Error::Malformed { why, .. } => why.clone(),
@@ -172,7 +178,7 @@ impl<S: Stream> Connection<S> {
     }
 
     /// Returns whether the broker supports this version of an API.
-    pub fn speaks(&self, api_key: i16, version: i16) -> bool {
+    pub fn supports_api(&self, api_key: i16, version: i16) -> bool {
         let mut served = self.served.iter();
         served.any(|(key, least, greatest)| {
             *key == api_key && (*least..=*greatest).contains(&version)
@@ -212,7 +218,7 @@ impl<S: Stream> Connection<S> {
             let api = api_name(Q::KEY);
             Error::Usage(format!("cannot encode {api} version {version}: {why}"))
         })?;
-        let at_most = self.answer_max + waits;
+        let at_most = self.request_timeout + waits;
         let sent = self.stream.send(&frame, at_most).await;
         sent.map_err(|reason| self.broken(reason, at_most))?;
         self.sent.push_back(Sent {
@@ -224,7 +230,7 @@ impl<S: Stream> Connection<S> {
     }
 
     /// Marks the last request sent as having no response, as with `acks=0`.
-    pub(crate) fn expect_no_answer(&mut self) {
+    pub(crate) fn expect_no_response(&mut self) {
         self.sent.pop_back();
     }
 
@@ -273,7 +279,7 @@ impl<S: Stream> Connection<S> {
         let mut length = [0; 4];
         self.fill(&mut length, at_most).await?;
         let announced = usize::try_from(i32::from_be_bytes(length)).ok();
-        let announced = announced.filter(|bytes| (4..=self.answer_bytes_max).contains(bytes));
+        let announced = announced.filter(|bytes| (4..=self.response_bytes_max).contains(bytes));
         let announced = announced.ok_or_else(|| Error::Malformed {
             addr: self.addr.clone(),
             why: match length {
@@ -281,7 +287,10 @@ impl<S: Stream> Connection<S> {
                 [0x15, 0x03, ..] => {
                     "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()
                 }
-                _ => format!("invalid frame length; the response begins with {:?}", String::from_utf8_lossy(&length)),
+                _ => format!(
+                    "invalid frame length; the response begins with {:?}",
+                    String::from_utf8_lossy(&length)
+                ),
             },
         })?;
         let spare = std::mem::take(&mut self.spare);

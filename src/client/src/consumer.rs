@@ -14,12 +14,12 @@ use tailwater_record::{
 
 use crate::client::topic_name;
 use crate::records::{Header, Record};
-use crate::{Client, Error, Runtime, When};
+use crate::{Client, Error, OffsetQuery, Runtime};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 
 /// The fetch size limits per response and per partition.
-const ANSWER_BYTES: i32 = 16 << 20;
+const FETCH_BYTES_MAX: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
 
 /// A poll stops decoding once its records take this much memory; the next poll fetches the rest
@@ -27,7 +27,7 @@ const PARTITION_BYTES: i32 = 1 << 20;
 const POLL_BYTES_MAX: usize = 64 << 20;
 
 /// The position to reset to when the fetch offset is out of range.
-pub type Start = When;
+pub type Start = OffsetQuery;
 
 /// A topic name and partition index.
 pub type Position = (Arc<str>, i32);
@@ -114,7 +114,7 @@ impl<R: Runtime> Consumer<R> {
         let asked = self
             .client
             .retry(async |client| fetch(client, positions, turn, wait).await);
-        let (answers, unserved) = asked.await?;
+        let (partition_responses, unserved) = asked.await?;
         self.turn = self.turn.wrapping_add(1);
         self.unserved_since = match unserved {
             None => None,
@@ -130,24 +130,24 @@ impl<R: Runtime> Consumer<R> {
         let mut all = Vec::new();
         let mut reset_to = Vec::new();
         let mut bytes_left = POLL_BYTES_MAX;
-        for (topic, answer) in answers {
-            let place = (topic, answer.partition_index);
-            if answer.error_code == OFFSET_OUT_OF_RANGE
+        for (topic, response) in partition_responses {
+            let topic_partition = (topic, response.partition_index);
+            if response.error_code == OFFSET_OUT_OF_RANGE
                 && let Some(reset) = self.reset
             {
-                let wanted = [(Arc::clone(&place.0), place.1, reset)];
-                let found = self.client.places(&wanted).await?;
-                reset_to.push((place, found[0]));
+                let wanted = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
+                let found = self.client.offsets_or_end(&wanted).await?;
+                reset_to.push((topic_partition, found[0]));
                 continue;
             }
-            let fetched = self.taken(place, answer, &mut bytes_left)?;
+            let fetched = self.taken(topic_partition, response, &mut bytes_left)?;
             all.extend(fetched);
         }
         // Advance positions last: after an error in one partition, the records of the others would otherwise be
         // skipped.
         let read = all.iter().map(|one: &Fetched| {
-            let place = (Arc::clone(&one.topic), one.partition);
-            (place, one.next_offset)
+            let topic_partition = (Arc::clone(&one.topic), one.partition);
+            (topic_partition, one.next_offset)
         });
         self.positions.extend(read.chain(reset_to));
         Ok(all)
@@ -158,7 +158,7 @@ impl<R: Runtime> Consumer<R> {
     ///
     /// # Errors
     /// Fails like [`Consumer::poll`].
-    pub async fn times_of(
+    pub async fn timestamps_at(
         &mut self,
         places: &BTreeMap<Position, i64>,
         at_most: Duration,
@@ -170,9 +170,9 @@ impl<R: Runtime> Consumer<R> {
         while !self.positions.is_empty() && self.client.runtime.now() < due {
             for fetched in self.poll(WAIT).await? {
                 if let Some(record) = fetched.records.first() {
-                    let place = (fetched.topic, fetched.partition);
-                    self.positions.remove(&place);
-                    times.insert(place, record.timestamp);
+                    let topic_partition = (fetched.topic, fetched.partition);
+                    self.positions.remove(&topic_partition);
+                    times.insert(topic_partition, record.timestamp);
                 }
             }
         }
@@ -182,29 +182,29 @@ impl<R: Runtime> Consumer<R> {
 
     fn taken(
         &mut self,
-        place: Position,
-        answer: PartitionData,
+        topic_partition: Position,
+        response: PartitionData,
         bytes_left: &mut usize,
     ) -> Result<Option<Fetched>, Error> {
-        let (topic, partition) = &place;
-        Error::check(answer.error_code, None, || {
-            let offset = self.positions.get(&place).copied().unwrap_or(-1);
+        let (topic, partition) = &topic_partition;
+        Error::check(response.error_code, None, || {
+            let offset = self.positions.get(&topic_partition).copied().unwrap_or(-1);
             format!("reading {topic}-{partition} at offset {offset}")
         })?;
-        let Some(offset) = self.positions.get(&place) else {
+        let Some(offset) = self.positions.get(&topic_partition) else {
             return Ok(None);
         };
         let end_offset = match self.client.config.reads_uncommitted {
-            true => answer.high_watermark,
-            false => answer.last_stable_offset,
+            true => response.high_watermark,
+            false => response.last_stable_offset,
         };
-        let mut reading = Reading {
+        let mut reading = PartitionReader {
             records: Vec::new(),
             next_offset: *offset,
             bytes_left: *bytes_left,
-            aborted: Aborted::new(answer.aborted_transactions.unwrap_or_default()),
+            aborted: Aborted::new(response.aborted_transactions.unwrap_or_default()),
         };
-        let bytes = answer.records.unwrap_or_default();
+        let bytes = response.records.unwrap_or_default();
         let read = reading.take_all(&bytes, &mut self.workspace);
         read.map_err(|error| Error::Records {
             topic: topic.to_string(),
@@ -227,9 +227,9 @@ impl<R: Runtime> Consumer<R> {
 }
 
 /// The topics to fetch, by leader ID.
-type Asked = BTreeMap<i32, Vec<FetchTopic>>;
+type FetchesByLeader = BTreeMap<i32, Vec<FetchTopic>>;
 
-type Answer = (Arc<str>, PartitionData);
+type PartitionResponse = (Arc<str>, PartitionData);
 
 /// Sends one fetch to each leader and then reads the responses, so that the waits overlap. Returns the partition data,
 /// and an error if some partitions could not be fetched.
@@ -238,8 +238,8 @@ async fn fetch<R: Runtime>(
     positions: &BTreeMap<Position, i64>,
     turn: usize,
     wait: Duration,
-) -> Result<(Vec<Answer>, Option<Error>), Error> {
-    let (asked, mut moved) = ask_whom(client, positions, turn).await?;
+) -> Result<(Vec<PartitionResponse>, Option<Error>), Error> {
+    let (asked, mut moved) = group_by_leader(client, positions, turn).await?;
     let wait_ms = i32::try_from(wait.as_millis()).unwrap_or(i32::MAX);
     let isolation = i8::from(!client.config.reads_uncommitted);
     let leaders: Vec<i32> = asked.keys().copied().collect();
@@ -248,7 +248,7 @@ async fn fetch<R: Runtime>(
             .with_replica_id(BrokerId(-1))
             .with_max_wait_ms(wait_ms)
             .with_min_bytes(1)
-            .with_max_bytes(ANSWER_BYTES)
+            .with_max_bytes(FETCH_BYTES_MAX)
             .with_isolation_level(isolation)
             .with_session_epoch(-1)
             .with_topics(topics);
@@ -256,14 +256,14 @@ async fn fetch<R: Runtime>(
         let version = connection.version::<FetchRequest>(12)?;
         connection.send(version, &request, wait).await?;
     }
-    let mut answers = Vec::new();
+    let mut partition_responses = Vec::new();
     for leader in leaders {
-        let answer = client.node(leader).await?.receive::<FetchRequest>().await?;
-        let checked = Error::check(answer.error_code, None, || {
+        let response = client.node(leader).await?.receive::<FetchRequest>().await?;
+        let checked = Error::check(response.error_code, None, || {
             format!("reading from broker {leader}")
         });
         moved = moved.and(checked);
-        for topic in answer.responses {
+        for topic in response.responses {
             let name: Arc<str> = Arc::from(&*topic.topic.0);
             for partition in topic.partitions {
                 let checked = Error::check(partition.error_code, None, || {
@@ -272,36 +272,36 @@ async fn fetch<R: Runtime>(
                 match checked {
                     // The leader has changed. The position stays, so the next fetch retries the partition.
                     Err(error) if error.is_retriable() => moved = Err(error),
-                    _ => answers.push((Arc::clone(&name), partition)),
+                    _ => partition_responses.push((Arc::clone(&name), partition)),
                 }
             }
         }
     }
-    if answers.is_empty() {
+    if partition_responses.is_empty() {
         moved?;
-        return Ok((answers, None));
+        return Ok((partition_responses, None));
     }
     let unserved = moved.err();
     if let Some(error) = &unserved {
-        client.forget(error);
+        client.invalidate(error);
     }
-    Ok((answers, unserved))
+    Ok((partition_responses, unserved))
 }
 
 /// Groups the partitions by leader. Also returns the error of the first partition without a leader; the others are
 /// still fetched.
-async fn ask_whom<R: Runtime>(
+async fn group_by_leader<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
     turn: usize,
-) -> Result<(Asked, Result<(), Error>), Error> {
+) -> Result<(FetchesByLeader, Result<(), Error>), Error> {
     let first = turn % positions.len();
     let in_turn = positions.iter().cycle().skip(first).take(positions.len());
-    let (mut asked, mut without) = (Asked::new(), Ok(()));
+    let (mut asked, mut without) = (FetchesByLeader::new(), Ok(()));
     for ((topic, partition), offset) in in_turn {
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,
-            Err(error) if matches!(error, Error::Refused(_)) => {
+            Err(error) if matches!(error, Error::Broker(_)) => {
                 without = without.and(Err(error));
                 continue;
             }
@@ -325,7 +325,7 @@ async fn ask_whom<R: Runtime>(
 }
 
 /// The records decoded so far for one partition.
-struct Reading {
+struct PartitionReader {
     records: Vec<Record>,
     next_offset: i64,
     /// The rest of [`POLL_BYTES_MAX`].
@@ -333,7 +333,7 @@ struct Reading {
     aborted: Aborted,
 }
 
-impl Reading {
+impl PartitionReader {
     fn take_all(&mut self, bytes: &Bytes, workspace: &mut Workspace) -> Result<(), RecordError> {
         for batch in batches(bytes) {
             let BatchRange { header, range } = match batch {

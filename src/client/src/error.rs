@@ -22,17 +22,15 @@ pub enum Error {
     },
     /// The TLS handshake failed.
     #[error("cannot establish an encrypted connection to {addr}: {reason}")]
-    NotEncrypted {
+    TlsHandshake {
         /// The broker's address.
         addr: Address,
         /// The underlying TLS or I/O error.
         reason: io::Error,
     },
     /// The bootstrap broker is reachable, but a broker's advertised address is not.
-    #[error(
-        "{bootstrap} advertises broker {node} at {addr}, which is unreachable: {reason}"
-    )]
-    Misdirected {
+    #[error("{bootstrap} advertises broker {node} at {addr}, which is unreachable: {reason}")]
+    AdvertisedUnreachable {
         /// The bootstrap broker's address.
         bootstrap: Address,
         /// The ID of the unreachable broker.
@@ -84,7 +82,7 @@ pub enum Error {
     },
     /// The broker returned an error code.
     #[error("{0}")]
-    Refused(Refusal),
+    Broker(ErrorResponse),
     /// Fetched records could not be decoded.
     #[error("{topic}-{partition} at offset {offset}: {error}")]
     Records {
@@ -104,7 +102,7 @@ pub enum Error {
 
 /// An error code returned by a broker, with its context.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ErrorResponse {
     /// The operation that failed.
     pub what: String,
     /// The Kafka error code.
@@ -113,7 +111,7 @@ pub struct Refusal {
     pub message: Option<String>,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.what, code_name(self.code))?;
         match &self.message {
@@ -154,7 +152,7 @@ impl Error {
     ) -> Result<(), Error> {
         match code {
             0 => Ok(()),
-            _ => Err(Error::Refused(Refusal {
+            _ => Err(Error::Broker(ErrorResponse {
                 what: what(),
                 code,
                 message: message.map(str::to_owned),
@@ -166,7 +164,7 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> Option<i16> {
         match self {
-            Error::Refused(refusal) => Some(refusal.code),
+            Error::Broker(error_response) => Some(error_response.code),
             _ => None,
         }
     }
@@ -175,13 +173,14 @@ impl Error {
     #[must_use]
     pub fn is_retriable(&self) -> bool {
         match self {
-            Error::Refused(refusal) => {
-                ResponseError::try_from_code(refusal.code).is_some_and(|error| error.is_retriable())
+            Error::Broker(error_response) => ResponseError::try_from_code(error_response.code)
+                .is_some_and(|error| error.is_retriable()),
+            Error::Broken { .. } | Error::TimedOut { .. } | Error::AdvertisedUnreachable { .. } => {
+                true
             }
-            Error::Broken { .. } | Error::TimedOut { .. } | Error::Misdirected { .. } => true,
             Error::Unreachable { .. }
             | Error::NotKafka { .. }
-            | Error::NotEncrypted { .. }
+            | Error::TlsHandshake { .. }
             | Error::Unsupported { .. }
             | Error::Malformed { .. }
             | Error::Records { .. }
@@ -191,11 +190,11 @@ impl Error {
 
     /// Returns whether the error is a connection failure or a timeout.
     #[must_use]
-    pub fn is_silence(&self) -> bool {
+    pub fn is_connection_failure(&self) -> bool {
         matches!(
             self,
             Error::Unreachable { .. }
-                | Error::Misdirected { .. }
+                | Error::AdvertisedUnreachable { .. }
                 | Error::Broken { .. }
                 | Error::TimedOut { .. }
         )
@@ -207,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_have_kafka_s_names() {
+    fn error_codes_use_kafka_names() {
         assert_eq!(code_name(0), "NONE");
         assert_eq!(code_name(3), "UNKNOWN_TOPIC_OR_PARTITION");
         assert_eq!(code_name(-1), "UNKNOWN_SERVER_ERROR");

@@ -11,10 +11,10 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, DescribeGroupsRequest, GroupId,
     ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
 };
-use tailwater_wire::skim::response::decode_assignment;
+use tailwater_wire::prevalidate::response::decode_assignment;
 
 use crate::client::{text, topic_name};
-use crate::{Client, Error, Runtime, When};
+use crate::{Client, Error, OffsetQuery, Runtime};
 
 /// The error code for a group that does not exist or uses the other group protocol.
 const GROUP_ID_NOT_FOUND: i16 = 69;
@@ -115,13 +115,13 @@ impl<R: Runtime> Client<R> {
         let brokers = self.brokers().await?;
         let mut all = Vec::new();
         for node in brokers {
-            let answer = self
-                .ask_node(node, 5, |_| ListGroupsRequest::default())
+            let response = self
+                .request_node(node, 5, |_| ListGroupsRequest::default())
                 .await?;
-            Error::check(answer.error_code, None, || {
+            Error::check(response.error_code, None, || {
                 format!("listing groups of broker {node}")
             })?;
-            all.extend(answer.groups.into_iter().map(|group| Listed {
+            all.extend(response.groups.into_iter().map(|group| Listed {
                 group: group.group_id.0.to_string(),
                 state: group.group_state.to_string(),
                 kind: group.group_type.to_string(),
@@ -151,8 +151,8 @@ impl<R: Runtime> Client<R> {
     async fn describe_newer(&mut self, group: &str) -> Result<Group, Error> {
         let ids = vec![GroupId(text(group))];
         let request = |_| ConsumerGroupDescribeRequest::default().with_group_ids(ids.clone());
-        let answer = self.ask_coordinator(group, 0, request).await?;
-        let found = answer.groups.into_iter().next().unwrap_or_default();
+        let response = self.request_coordinator(group, 0, request).await?;
+        let found = response.groups.into_iter().next().unwrap_or_default();
         Error::check(found.error_code, found.error_message.as_deref(), || {
             format!("group {group}")
         })?;
@@ -177,8 +177,8 @@ impl<R: Runtime> Client<R> {
     async fn describe_classic(&mut self, group: &str) -> Result<Group, Error> {
         let ids = vec![GroupId(text(group))];
         let request = |_| DescribeGroupsRequest::default().with_groups(ids.clone());
-        let answer = self.ask_coordinator(group, 5, request).await?;
-        let found = answer.groups.into_iter().next().unwrap_or_default();
+        let response = self.request_coordinator(group, 5, request).await?;
+        let found = response.groups.into_iter().next().unwrap_or_default();
         // Older versions report a missing group as `Dead`.
         let code = match &*found.group_state {
             "Dead" => GROUP_ID_NOT_FOUND,
@@ -206,7 +206,7 @@ impl<R: Runtime> Client<R> {
     pub async fn committed(&mut self, group: &str) -> Result<Committed, Error> {
         let commits = self.commits(group).await?.into_iter();
         Ok(commits
-            .map(|(place, commit)| (place, commit.offset))
+            .map(|(topic_partition, commit)| (topic_partition, commit.offset))
             .collect())
     }
 
@@ -224,22 +224,22 @@ impl<R: Runtime> Client<R> {
                     .with_group_id(GroupId(text(group)))
                     .with_topics(None)
             };
-            let answer = client.ask_coordinator(group, 7, request).await?;
+            let response = client.request_coordinator(group, 7, request).await?;
             let what = || format!("fetching committed offsets of group {group}");
-            Error::check(answer.error_code, None, what)?;
+            Error::check(response.error_code, None, what)?;
             let mut committed = BTreeMap::new();
-            for topic in answer.topics {
+            for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
                     Error::check(partition.error_code, None, what)?;
                     if partition.committed_offset >= 0 {
-                        let place = (Arc::clone(&name), partition.partition_index);
+                        let topic_partition = (Arc::clone(&name), partition.partition_index);
                         let commit = Commit {
                             offset: partition.committed_offset,
                             leader_epoch: partition.committed_leader_epoch,
                             metadata: partition.metadata.as_deref().map(Arc::from),
                         };
-                        committed.insert(place, commit);
+                        committed.insert(topic_partition, commit);
                     }
                 }
             }
@@ -256,12 +256,12 @@ impl<R: Runtime> Client<R> {
         let committed = self.committed(group).await?;
         let places = committed.keys();
         let places: Vec<_> = places
-            .map(|(topic, index)| (Arc::clone(topic), *index, When::Latest))
+            .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::Latest))
             .collect();
-        let ends = self.places(&places).await?;
+        let ends = self.offsets_or_end(&places).await?;
         let lag = committed.into_iter().zip(ends);
         Ok(lag
-            .map(|((place, committed), end)| (place, Lag { committed, end }))
+            .map(|((topic_partition, committed), end)| (topic_partition, Lag { committed, end }))
             .collect())
     }
 
@@ -303,9 +303,9 @@ impl<R: Runtime> Client<R> {
                 .with_member_id(text(member))
                 .with_topics(topics.clone())
         };
-        let answer = self.ask_coordinator(group, 7, request).await?;
+        let response = self.request_coordinator(group, 7, request).await?;
         let what = || format!("committing offsets of group {group}");
-        let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
+        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
         partitions.try_for_each(|partition| Error::check(partition.error_code, None, what))
     }
 
@@ -317,9 +317,9 @@ impl<R: Runtime> Client<R> {
         self.retry(async |client| {
             let names = vec![GroupId(text(group))];
             let request = |_| DeleteGroupsRequest::default().with_groups_names(names.clone());
-            let answer = client.ask_coordinator(group, 2, request).await?;
+            let response = client.request_coordinator(group, 2, request).await?;
             let what = || format!("deleting group {group}");
-            let mut results = answer.results.iter();
+            let mut results = response.results.iter();
             results.try_for_each(|gone| Error::check(gone.error_code, None, what))
         })
         .await

@@ -20,7 +20,7 @@ use kafka_protocol::messages::{
     GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use tailwater_wire::skim::response::decode_subscription;
+use tailwater_wire::prevalidate::response::decode_subscription;
 
 use crate::client::{text, topic_name};
 use crate::consumer::{Consumer, Fetched, Start};
@@ -31,7 +31,7 @@ use crate::{Client, Error, Runtime};
 pub(crate) const SESSION: Duration = Duration::from_secs(45);
 const HEARTBEAT: Duration = Duration::from_secs(3);
 /// The interval at which the group leader checks for added partitions.
-const LOOK: Duration = Duration::from_secs(30);
+const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The rebalance timeout.
 const REBALANCE: Duration = Duration::from_secs(60);
 
@@ -52,12 +52,12 @@ pub struct Member<R: Runtime> {
     start: Start,
     id: String,
     generation: i32,
-    heard: Duration,
+    last_heartbeat: Duration,
     /// The offsets known to be committed.
     committed: Committed,
     /// On the group leader, each topic's partition count at the last assignment.
-    given_out: BTreeMap<String, usize>,
-    looked: Duration,
+    partition_counts: BTreeMap<String, usize>,
+    last_metadata_check: Duration,
 }
 
 impl<R: Runtime> Member<R> {
@@ -80,10 +80,10 @@ impl<R: Runtime> Member<R> {
             start,
             id: String::new(),
             generation: -1,
-            heard: Duration::ZERO,
+            last_heartbeat: Duration::ZERO,
             committed: Committed::new(),
-            given_out: BTreeMap::new(),
-            looked: Duration::ZERO,
+            partition_counts: BTreeMap::new(),
+            last_metadata_check: Duration::ZERO,
         };
         member.rejoin().await?;
         Ok(member)
@@ -99,8 +99,8 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails like [`Consumer::poll`].
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        let is_due = self.now() >= self.heard + HEARTBEAT;
-        if is_due && (!self.is_wanted().await? || self.has_outgrown().await?) {
+        let is_due = self.now() >= self.last_heartbeat + HEARTBEAT;
+        if is_due && (!self.send_heartbeat().await? || self.has_partition_count_changed().await?) {
             self.commit().await?;
             self.rejoin().await?;
         }
@@ -118,8 +118,12 @@ impl<R: Runtime> Member<R> {
     /// Fails if the coordinator does not respond.
     pub async fn commit(&mut self) -> Result<(), Error> {
         let positions = self.consumer.positions().iter();
-        let news = positions.filter(|(place, offset)| self.committed.get(*place) != Some(*offset));
-        let offsets: Committed = news.map(|(place, at)| (place.clone(), *at)).collect();
+        let news = positions.filter(|(topic_partition, offset)| {
+            self.committed.get(*topic_partition) != Some(*offset)
+        });
+        let offsets: Committed = news
+            .map(|(topic_partition, at)| (topic_partition.clone(), *at))
+            .collect();
         if offsets.is_empty() {
             return Ok(());
         }
@@ -128,7 +132,7 @@ impl<R: Runtime> Member<R> {
         let committed =
             client.retry(async |client| client.commit_as(group, id, generation, &offsets).await);
         match committed.await {
-            Err(error) if is_over(&error) => Ok(()),
+            Err(error) if requires_rejoin(&error) => Ok(()),
             Err(error) => Err(error),
             Ok(()) => {
                 self.committed.extend(offsets);
@@ -163,7 +167,10 @@ impl<R: Runtime> Member<R> {
             }
         };
         let client = self.consumer.client();
-        client.ask_coordinator(&group, 4, request).await.map(|_| ())
+        client
+            .request_coordinator(&group, 4, request)
+            .await
+            .map(|_| ())
     }
 
     fn now(&mut self) -> Duration {
@@ -171,7 +178,7 @@ impl<R: Runtime> Member<R> {
     }
 
     /// Sends a heartbeat. Returns `false` if the member must rejoin.
-    async fn is_wanted(&mut self) -> Result<bool, Error> {
+    async fn send_heartbeat(&mut self) -> Result<bool, Error> {
         let (group, id, generation) = (self.group.clone(), text(&self.id), self.generation);
         let request = |_| {
             HeartbeatRequest::default()
@@ -180,33 +187,35 @@ impl<R: Runtime> Member<R> {
                 .with_member_id(id.clone())
         };
         let client = self.consumer.client();
-        let heard = client.retry(async |client| {
-            let answer = client.ask_coordinator(&group, 3, request).await?;
-            Error::check(answer.error_code, None, || {
+        let last_heartbeat = client.retry(async |client| {
+            let response = client.request_coordinator(&group, 3, request).await?;
+            Error::check(response.error_code, None, || {
                 format!("sending a heartbeat to group {group}")
             })
         });
-        match heard.await {
+        match last_heartbeat.await {
             Ok(()) => {
-                self.heard = self.now();
+                self.last_heartbeat = self.now();
                 Ok(true)
             }
-            Err(error) if is_over(&error) => Ok(false),
+            Err(error) if requires_rejoin(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
     /// Returns whether a topic's partition count has changed since the last assignment. Always `false` unless this
     /// member is the leader.
-    async fn has_outgrown(&mut self) -> Result<bool, Error> {
+    async fn has_partition_count_changed(&mut self) -> Result<bool, Error> {
         let now = self.now();
-        if self.given_out.is_empty() || now < self.looked + LOOK {
+        if self.partition_counts.is_empty()
+            || now < self.last_metadata_check + METADATA_CHECK_INTERVAL
+        {
             return Ok(false);
         }
-        self.looked = now;
-        let names: Vec<&str> = self.given_out.keys().map(String::as_str).collect();
+        self.last_metadata_check = now;
+        let names: Vec<&str> = self.partition_counts.keys().map(String::as_str).collect();
         let cluster = self.consumer.client().describe(Some(&names)).await?;
-        let mut topics = self.given_out.iter();
+        let mut topics = self.partition_counts.iter();
         Ok(topics.any(|(name, given)| {
             let topic = cluster.topics.get(&**name);
             topic.is_some_and(|topic| topic.error == 0 && topic.partitions.len() != *given)
@@ -215,14 +224,14 @@ impl<R: Runtime> Member<R> {
 
     async fn rejoin(&mut self) -> Result<(), Error> {
         self.consumer.clear();
-        self.given_out.clear();
+        self.partition_counts.clear();
         loop {
             match self.join_once().await {
                 Ok(partitions) => {
-                    self.heard = self.now();
+                    self.last_heartbeat = self.now();
                     return self.begin(partitions).await;
                 }
-                Err(error) if is_over(&error) => {
+                Err(error) if requires_rejoin(&error) => {
                     if error.code() == Some(UNKNOWN_MEMBER_ID) {
                         self.id.clear();
                     }
@@ -240,17 +249,18 @@ impl<R: Runtime> Member<R> {
         let client = self.consumer.client();
         let fresh = partitions
             .iter()
-            .filter(|place| !committed.contains_key(place));
+            .filter(|topic_partition| !committed.contains_key(topic_partition));
         let fresh: Vec<_> = fresh
             .map(|(topic, index)| (Arc::clone(topic), *index, self.start))
             .collect();
-        let offsets = client.places(&fresh).await?;
+        let offsets = client.offsets_or_end(&fresh).await?;
         for ((topic, index, _), offset) in fresh.iter().zip(offsets) {
             self.consumer.assign(topic, *index, offset);
         }
-        for place in partitions {
-            if let Some(offset) = committed.get(&place) {
-                self.consumer.assign(&place.0, place.1, *offset);
+        for topic_partition in partitions {
+            if let Some(offset) = committed.get(&topic_partition) {
+                self.consumer
+                    .assign(&topic_partition.0, topic_partition.1, *offset);
             }
         }
         Ok(())
@@ -279,7 +289,7 @@ impl<R: Runtime> Member<R> {
             };
             let client = self.consumer.client();
             let joined = client.retry(async |client| {
-                let asked = client.ask_coordinator_and_wait(&group, 5, REBALANCE, request);
+                let asked = client.request_coordinator_with_wait(&group, 5, REBALANCE, request);
                 let joined = asked.await?;
                 match joined.error_code {
                     MEMBER_ID_REQUIRED => Ok(joined),
@@ -295,7 +305,7 @@ impl<R: Runtime> Member<R> {
         };
         self.generation = joined.generation_id;
         let assignments = match *joined.leader == *joined.member_id {
-            true => self.give_out(&joined.members).await?,
+            true => self.assign_ranges(&joined.members).await?,
             false => Vec::new(),
         };
         let (id, generation) = (joined.member_id, joined.generation_id);
@@ -308,14 +318,14 @@ impl<R: Runtime> Member<R> {
         };
         let client = self.consumer.client();
         let synced = client
-            .ask_coordinator_and_wait(&group, 3, REBALANCE, request)
+            .request_coordinator_with_wait(&group, 3, REBALANCE, request)
             .await?;
         Error::check(synced.error_code, None, || format!("joining group {group}"))?;
         Ok(assigned(&synced.assignment))
     }
 
     /// Assigns each subscriber a contiguous range of each topic's partitions, like Kafka's `RangeAssignor`.
-    async fn give_out(
+    async fn assign_ranges(
         &mut self,
         members: &[JoinGroupResponseMember],
     ) -> Result<Vec<SyncGroupRequestAssignment>, Error> {
@@ -335,7 +345,7 @@ impl<R: Runtime> Member<R> {
                 .topics
                 .get(&**name)
                 .map_or(0, |topic| topic.partitions.len());
-            self.given_out.insert(name.clone(), partitions);
+            self.partition_counts.insert(name.clone(), partitions);
             for (member, range) in of_topic.iter().zip(ranges(partitions, of_topic.len())) {
                 let partitions = range
                     .filter_map(|index| i32::try_from(index).ok())
@@ -358,7 +368,7 @@ impl<R: Runtime> Member<R> {
 }
 
 /// Returns whether `error` requires the member to rejoin.
-fn is_over(error: &Error) -> bool {
+fn requires_rejoin(error: &Error) -> bool {
     matches!(
         error.code(),
         Some(ILLEGAL_GENERATION | UNKNOWN_MEMBER_ID | REBALANCE_IN_PROGRESS)
@@ -389,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_partition_is_given_out_once() {
+    fn ranges_cover_each_partition_once() {
         for (partitions, members) in [(7, 3), (2, 5), (0, 2), (6, 3)] {
             let given: Vec<usize> = ranges(partitions, members).flatten().collect();
             assert_eq!(given, (0..partitions).collect::<Vec<_>>());

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::{Instant, aside, now, resolve, sleep, timeout};
+use tailwater_shards::{Instant, now, resolve, sleep, spawn_blocking, timeout};
 
 use crate::{Address, Runtime, Stream};
 
@@ -54,6 +54,6 @@ impl Stream for tailwater_shards::Stream {
     }
 
     async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-        aside(work).await
+        spawn_blocking(work).await
     }
 }

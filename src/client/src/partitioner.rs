@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_go_where_java_s_producers_put_them() {
+    fn murmur2_matches_java_client() {
         // Test vectors from Kafka's `UtilsTest.testMurmur2`.
         for (key, hash) in [
             (&b"21"[..], -973_932_308),

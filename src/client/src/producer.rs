@@ -22,7 +22,7 @@ use crate::{Client, Error, Runtime, partition_of_key};
 const DUPLICATE_SEQUENCE_NUMBER: i16 = 46;
 
 /// The number of bytes buffered across all partitions that triggers a flush.
-const GATHERED_BYTES_MAX: usize = 16 << 20;
+const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
 /// The producer's `acks` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,8 +83,8 @@ pub struct Producer<R: Runtime> {
     identity: Option<(i64, i16)>,
     /// The base sequence number of each partition's next batch.
     sequences: BTreeMap<TopicPartition, i32>,
-    gathered: BTreeMap<TopicPartition, BatchBuilder>,
-    gathered_bytes: usize,
+    buffered: BTreeMap<TopicPartition, BatchBuilder>,
+    buffered_bytes: usize,
     /// Each topic's sticky partition for records without a key. Advances with every flush.
     keyless: BTreeMap<Arc<str>, i32>,
     workspace: Workspace,
@@ -92,7 +92,7 @@ pub struct Producer<R: Runtime> {
 
 /// An encoded batch that has not been acknowledged yet.
 struct Batch {
-    place: TopicPartition,
+    topic_partition: TopicPartition,
     bytes: Bytes,
     records: u32,
 }
@@ -105,8 +105,8 @@ impl<R: Runtime> Producer<R> {
             config,
             identity: None,
             sequences: BTreeMap::new(),
-            gathered: BTreeMap::new(),
-            gathered_bytes: 0,
+            buffered: BTreeMap::new(),
+            buffered_bytes: 0,
             keyless: BTreeMap::new(),
             workspace: Workspace::new(),
         }
@@ -129,12 +129,12 @@ impl<R: Runtime> Producer<R> {
         record: &Record,
     ) -> Result<Vec<Delivered>, Error> {
         let partition = self.partition(topic, partition, record).await?;
-        let place = (Arc::clone(topic), partition);
+        let topic_partition = (Arc::clone(topic), partition);
         let bytes = record.bytes();
-        let gathered = self.gathered.get(&place);
-        let is_full = gathered
+        let buffered = self.buffered.get(&topic_partition);
+        let is_full = buffered
             .is_some_and(|batch| batch.uncompressed_bytes() + bytes > self.config.batch_bytes_max);
-        let delivered = match is_full || self.gathered_bytes + bytes > GATHERED_BYTES_MAX {
+        let delivered = match is_full || self.buffered_bytes + bytes > BUFFERED_BYTES_MAX {
             true => self.flush().await?,
             false => Vec::new(),
         };
@@ -146,14 +146,14 @@ impl<R: Runtime> Producer<R> {
                 value: header.value.as_deref(),
             })
             .collect();
-        let batch = self.gathered.entry(place).or_default();
+        let batch = self.buffered.entry(topic_partition).or_default();
         batch.push(NewRecord {
             timestamp: record.timestamp,
             key: record.key.as_deref(),
             value: record.value.as_deref(),
             headers: &headers,
         });
-        self.gathered_bytes += bytes;
+        self.buffered_bytes += bytes;
         Ok(delivered)
     }
 
@@ -166,7 +166,9 @@ impl<R: Runtime> Producer<R> {
         let known = self.client.topic_to_write(topic).await?;
         let partitions = i32::try_from(known.partitions.len()).unwrap_or(i32::MAX);
         if partitions == 0 {
-            return Err(self.client.left_out(&format!("the partitions of {topic}")));
+            return Err(self
+                .client
+                .missing_from_response(&format!("the partitions of {topic}")));
         }
         if let Some(partition) = partition {
             return match (0..partitions).contains(&partition) {
@@ -187,20 +189,20 @@ impl<R: Runtime> Producer<R> {
     /// # Errors
     /// Returns the first error. Other batches may have been written, and all buffered records are discarded.
     pub async fn flush(&mut self) -> Result<Vec<Delivered>, Error> {
-        if self.gathered.is_empty() {
+        if self.buffered.is_empty() {
             return Ok(Vec::new());
         }
         if self.config.is_idempotent && self.identity.is_none() {
             self.identity = Some(self.new_identity().await?);
         }
-        self.gathered_bytes = 0;
+        self.buffered_bytes = 0;
         self.keyless
             .values_mut()
             .for_each(|next| *next = next.wrapping_add(1) & i32::MAX);
-        let gathered = std::mem::take(&mut self.gathered);
-        let mut batches: Vec<Batch> = Vec::with_capacity(gathered.len());
-        for (place, batch) in gathered {
-            batches.push(self.packed(place, batch));
+        let buffered = std::mem::take(&mut self.buffered);
+        let mut batches: Vec<Batch> = Vec::with_capacity(buffered.len());
+        for (topic_partition, batch) in buffered {
+            batches.push(self.encode_batch(topic_partition, batch));
         }
         let mut delivered = Vec::with_capacity(batches.len());
         let config = &self.config;
@@ -216,18 +218,18 @@ impl<R: Runtime> Producer<R> {
         Ok(delivered)
     }
 
-    fn packed(&mut self, place: TopicPartition, mut batch: BatchBuilder) -> Batch {
+    fn encode_batch(&mut self, topic_partition: TopicPartition, mut batch: BatchBuilder) -> Batch {
         let records = batch.record_count();
         batch = batch.compression(self.config.compression);
         if let Some((id, epoch)) = self.identity {
-            let sequence = self.sequences.entry(place.clone()).or_default();
+            let sequence = self.sequences.entry(topic_partition.clone()).or_default();
             batch = batch.producer(id, epoch, *sequence);
             let next = i64::from(*sequence) + i64::from(records);
             // Sequence numbers wrap from `i32::MAX` to 0.
             *sequence = (next & i64::from(i32::MAX)) as i32;
         }
         Batch {
-            place,
+            topic_partition,
             bytes: batch.build_with(&mut self.workspace),
             records,
         }
@@ -241,7 +243,7 @@ impl<R: Runtime> Producer<R> {
         };
         self.client
             .retry(async |client| {
-                let granted = client.ask(4, request).await?;
+                let granted = client.request_any(4, request).await?;
                 Error::check(granted.error_code, None, || {
                     "initializing the producer ID".to_owned()
                 })?;
@@ -264,10 +266,10 @@ async fn write<R: Runtime>(
     let mut of_leader: BTreeMap<i32, BTreeMap<Arc<str>, Vec<PartitionProduceData>>> =
         BTreeMap::new();
     for batch in batches.iter() {
-        let (topic, partition) = &batch.place;
+        let (topic, partition) = &batch.topic_partition;
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,
-            Err(error) if matches!(error, Error::Refused(_)) => {
+            Err(error) if matches!(error, Error::Broker(_)) => {
                 first_error = first_error.and(Err(error));
                 continue;
             }
@@ -290,8 +292,8 @@ async fn write<R: Runtime>(
     }
     for leader in leaders {
         let connection = client.node(leader).await?;
-        let answer = connection.receive::<ProduceRequest>().await?;
-        for topic in answer.responses {
+        let response = connection.receive::<ProduceRequest>().await?;
+        for topic in response.responses {
             for partition in topic.partition_responses {
                 let taken = take(batches, &topic.name.0, &partition);
                 match taken {
@@ -304,7 +306,12 @@ async fn write<R: Runtime>(
     first_error?;
     match batches.first() {
         None => Ok(()),
-        Some(Batch { place, .. }) => Err(client.left_out(&format!("{}-{}", place.0, place.1))),
+        Some(Batch {
+            topic_partition, ..
+        }) => {
+            Err(client
+                .missing_from_response(&format!("{}-{}", topic_partition.0, topic_partition.1)))
+        }
     }
 }
 
@@ -319,7 +326,7 @@ async fn send<R: Runtime>(
             .with_name(topic_name(&topic))
             .with_partition_data(partitions)
     });
-    let timeout_ms = i32::try_from(client.config.answer_max.as_millis()).unwrap_or(i32::MAX);
+    let timeout_ms = i32::try_from(client.config.request_timeout.as_millis()).unwrap_or(i32::MAX);
     let request = ProduceRequest::default()
         .with_transactional_id(None)
         .with_acks(match acks {
@@ -333,7 +340,7 @@ async fn send<R: Runtime>(
     let version = connection.version::<ProduceRequest>(12)?;
     connection.send(version, &request, Duration::ZERO).await?;
     if acks == Acks::None {
-        connection.expect_no_answer();
+        connection.expect_no_response();
     }
     Ok(())
 }
@@ -342,23 +349,29 @@ async fn send<R: Runtime>(
 fn take(
     batches: &mut Vec<Batch>,
     topic: &str,
-    answer: &PartitionProduceResponse,
+    response: &PartitionProduceResponse,
 ) -> Result<Option<Delivered>, Error> {
-    let is_it = |batch: &Batch| *batch.place.0 == *topic && batch.place.1 == answer.index;
+    let is_it = |batch: &Batch| {
+        *batch.topic_partition.0 == *topic && batch.topic_partition.1 == response.index
+    };
     let Some(at) = batches.iter().position(is_it) else {
         return Ok(None);
     };
-    if answer.error_code != DUPLICATE_SEQUENCE_NUMBER {
-        Error::check(answer.error_code, answer.error_message.as_deref(), || {
-            format!("writing to {topic}-{}", answer.index)
-        })?;
+    if response.error_code != DUPLICATE_SEQUENCE_NUMBER {
+        Error::check(
+            response.error_code,
+            response.error_message.as_deref(),
+            || format!("writing to {topic}-{}", response.index),
+        )?;
     }
-    Ok(Some(batches.swap_remove(at).delivered(answer.base_offset)))
+    Ok(Some(
+        batches.swap_remove(at).delivered(response.base_offset),
+    ))
 }
 
 impl Batch {
     fn delivered(self, base_offset: i64) -> Delivered {
-        let (topic, partition) = self.place;
+        let (topic, partition) = self.topic_partition;
         Delivered {
             topic,
             partition,

@@ -16,7 +16,7 @@ use crate::{Client, Error, Runtime};
 
 /// The description of a user's SCRAM credential, without its secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KnownCredential {
+pub struct ScramCredentialInfo {
     /// The user name.
     pub user: String,
     /// The mechanism, or `None` if this client does not know it.
@@ -43,16 +43,18 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Fails if the user is not authorized.
-    pub async fn credentials(&mut self) -> Result<Vec<KnownCredential>, Error> {
+    pub async fn credentials(&mut self) -> Result<Vec<ScramCredentialInfo>, Error> {
         let request = |_| DescribeUserScramCredentialsRequest::default().with_users(None);
-        let answer = self.ask_controller(0, request).await?;
-        let sentence = answer.error_message.as_deref();
-        Error::check(answer.error_code, sentence, || "listing users".to_owned())?;
-        let all = answer.results.into_iter().flat_map(|of| {
+        let response = self.request_controller(0, request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
+            "listing users".to_owned()
+        })?;
+        let all = response.results.into_iter().flat_map(|of| {
             let user = of.user.to_string();
             of.credential_infos
                 .into_iter()
-                .map(move |info| KnownCredential {
+                .map(move |info| ScramCredentialInfo {
                     user: user.clone(),
                     mechanism: Scram::from_code(info.mechanism),
                     iterations: info.iterations,
@@ -94,7 +96,11 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Fails if the caller is not authorized or a credential does not exist.
-    pub async fn forget_password(&mut self, user: &str, mechanisms: &[Scram]) -> Result<(), Error> {
+    pub async fn delete_credentials(
+        &mut self,
+        user: &str,
+        mechanisms: &[Scram],
+    ) -> Result<(), Error> {
         let deletion = |scram: &Scram| {
             ScramCredentialDeletion::default()
                 .with_name(text(user))
@@ -118,8 +124,8 @@ impl<R: Runtime> Client<R> {
                 .with_deletions(deletions.clone())
                 .with_upsertions(upsertions.clone())
         };
-        let answer = self.ask_controller(0, request).await?;
-        answer.results.iter().try_for_each(|altered| {
+        let response = self.request_controller(0, request).await?;
+        response.results.iter().try_for_each(|altered| {
             Error::check(altered.error_code, altered.error_message.as_deref(), || {
                 format!("changing the credentials of {user}")
             })
@@ -146,8 +152,10 @@ impl<R: Runtime> Client<R> {
                 .with_renewers(renewers.clone())
                 .with_max_lifetime_ms(lifetime_ms.unwrap_or(-1))
         };
-        let made = self.ask_controller(3, request).await?;
-        Error::check(made.error_code, None, || "creating a delegation token".to_owned())?;
+        let made = self.request_controller(3, request).await?;
+        Error::check(made.error_code, None, || {
+            "creating a delegation token".to_owned()
+        })?;
         Ok(DelegationToken {
             id: made.token_id.to_string(),
             hmac: Secret(base64(&made.hmac)),
@@ -162,8 +170,8 @@ impl<R: Runtime> Client<R> {
     /// Fails if delegation tokens are disabled or the request is not allowed.
     pub async fn tokens(&mut self) -> Result<Vec<DelegationToken>, Error> {
         let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
-        let answer = self.ask(3, request).await?;
-        Error::check(answer.error_code, None, || "listing tokens".to_owned())?;
+        let response = self.request_any(3, request).await?;
+        Error::check(response.error_code, None, || "listing tokens".to_owned())?;
         let token = |token: kafka_protocol::messages::describe_delegation_token_response::DescribedDelegationToken| {
             DelegationToken {
                 id: token.token_id.to_string(),
@@ -172,25 +180,28 @@ impl<R: Runtime> Client<R> {
                 ends_ms: (token.expiry_timestamp, token.max_timestamp),
             }
         };
-        Ok(answer.tokens.into_iter().map(token).collect())
+        Ok(response.tokens.into_iter().map(token).collect())
     }
 
     /// Expires a delegation token immediately.
     ///
     /// # Errors
     /// Fails if the token does not exist or belongs to another user.
-    pub async fn end_token(&mut self, id: &str) -> Result<(), Error> {
+    pub async fn expire_token(&mut self, id: &str) -> Result<(), Error> {
         let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
-        let all = self.ask(3, request).await?;
+        let all = self.request_any(3, request).await?;
         Error::check(all.error_code, None, || "listing tokens".to_owned())?;
         let found = all.tokens.into_iter().find(|token| &*token.token_id == id);
-        let found = found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
+        let found =
+            found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
         let request = |_| {
             ExpireDelegationTokenRequest::default()
                 .with_hmac(found.hmac.clone())
                 .with_expiry_time_period_ms(-1)
         };
-        let ended = self.ask_controller(2, request).await?;
-        Error::check(ended.error_code, None, || format!("expiring delegation token {id}"))
+        let ended = self.request_controller(2, request).await?;
+        Error::check(ended.error_code, None, || {
+            format!("expiring delegation token {id}")
+        })
     }
 }

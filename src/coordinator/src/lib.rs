@@ -1,6 +1,6 @@
 //! The state machine interface shared by the group and transaction coordinators.
 //!
-//! A [`Machine`] receives the current time and an event, and returns an [`Outcome`]: records for its partition of an
+//! A [`CoordinatorShard`] receives the current time and an event, and returns an [`CoordinatorResult`]: records for its partition of an
 //! internal topic, replies that may be sent once those records are durable, and follow-up work. It is synchronous, has
 //! no clock, I/O or randomness, and can be rebuilt from its records alone. The broker's coordinator runtime
 //! (`broker/src/coordinator/`) drives it.
@@ -9,13 +9,15 @@
 //! formats.
 
 mod fields;
-mod machine;
-mod room;
+mod memory_budget;
+mod state_machine;
 mod timers;
 mod topics;
 
 pub use fields::{Reader, RecordError, Writer};
-pub use machine::{Machine, Moment, Outcome, Record, ReplyTo, Trouble};
-pub use room::{NoRoom, Room};
+pub use memory_budget::{MemoryBudget, MemoryLimitExceeded};
+pub use state_machine::{
+    CoordinatorError, CoordinatorResult, CoordinatorShard, Record, ReplyTo, StepContext,
+};
 pub use timers::{TimerId, Timers};
 pub use topics::{TopicInfo, Topics};

@@ -1,34 +1,34 @@
 //! The state machine for the groups and offsets of one `__consumer_offsets` partition.
 //!
 //! It owns the groups, their timers and the requests that wait for other members. Invariants: every reply follows from
-//! records that have already been emitted, and [`Coordinator::replay`] of all those records yields the same
-//! [`Coordinator::snapshot`].
+//! records that have already been emitted, and [`GroupCoordinatorShard::replay`] of all those records yields the same
+//! [`GroupCoordinatorShard::snapshot`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Machine, Moment, Record, RecordError, ReplyTo, Topics};
+use tailwater_coordinator::{CoordinatorShard, Record, RecordError, ReplyTo, StepContext, Topics};
 
-use crate::Outcome;
+use crate::CoordinatorResult;
 use crate::config::GroupConfig;
 use crate::groups::Groups;
-use crate::parts::SnapshotCursor;
 use crate::reply::Reply;
 use crate::request::Request;
+use crate::snapshot::SnapshotCursor;
 use crate::step::Step;
 use crate::timers::Timers;
 
 /// The group coordinator's state machine for one `__consumer_offsets` partition.
 #[derive(Debug)]
-pub struct Coordinator {
+pub struct GroupCoordinatorShard {
     config: Arc<GroupConfig>,
     groups: Groups,
     timers: Timers,
     parked: BTreeSet<ReplyTo>,
 }
 
-impl Machine for Coordinator {
+impl CoordinatorShard for GroupCoordinatorShard {
     type Request = Request;
     type Reply = Reply;
     type Work = ();
@@ -36,8 +36,8 @@ impl Machine for Coordinator {
     type Cursor = SnapshotCursor;
 
     /// Creates a state machine without groups.
-    fn new(config: Arc<GroupConfig>) -> Coordinator {
-        Coordinator {
+    fn new(config: Arc<GroupConfig>) -> GroupCoordinatorShard {
+        GroupCoordinatorShard {
             config,
             groups: Groups::default(),
             timers: Timers::default(),
@@ -80,14 +80,14 @@ impl Machine for Coordinator {
     }
 
     /// Applies a transaction marker, which commits or discards the producer's pending offsets.
-    fn replay_end(&mut self, producer_id: i64, commits: bool) {
+    fn replay_txn_marker(&mut self, producer_id: i64, commits: bool) {
         self.groups.end_transaction(producer_id, commits);
     }
 
     /// Starts the session timers of the next slice of groups after replay. Returns whether more groups remain.
-    fn prepare(&mut self, moment: &Moment, topics: &dyn Topics) -> bool {
+    fn prepare(&mut self, inputs: &StepContext, topics: &dyn Topics) -> bool {
         let mut has_more = false;
-        let outcome = self.step(moment, topics, |groups, step| {
+        let outcome = self.step(inputs, topics, |groups, step| {
             has_more = groups.begin_sessions(step);
         });
         assert!(
@@ -98,20 +98,20 @@ impl Machine for Coordinator {
     }
 
     /// Finishes loading: starts any remaining session timers and the background tasks.
-    fn loaded(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
-        self.step(moment, topics, Groups::loaded)
+    fn loaded(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
+        self.step(inputs, topics, Groups::loaded)
     }
 
     /// Handles a request. The reply is part of this result or a later one, unless the request is
     /// [cancelled](Coordinator::cancel).
     fn handle(
         &mut self,
-        moment: &Moment,
+        inputs: &StepContext,
         topics: &dyn Topics,
         to: ReplyTo,
         request: Request,
-    ) -> Outcome {
-        self.step(moment, topics, |groups, step| {
+    ) -> CoordinatorResult {
+        self.step(inputs, topics, |groups, step| {
             groups.handle(step, to, &request);
         })
     }
@@ -123,24 +123,24 @@ impl Machine for Coordinator {
     }
 
     /// Processes expired timers.
-    fn tick(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
-        self.step(moment, topics, |groups, step| {
+    fn tick(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
+        self.step(inputs, topics, |groups, step| {
             // Timers set during this tick wait for the next one, even if they are already due.
             let newest = step.timers.newest();
-            while let Some((id, timer)) = step.timers.pop_due(step.moment.now, newest) {
+            while let Some((id, timer)) = step.timers.pop_due(step.inputs.now, newest) {
                 groups.due(step, id, &timer);
             }
         })
     }
 
-    /// Returns when [`Coordinator::tick`] must be called next.
+    /// Returns when [`GroupCoordinatorShard::tick`] must be called next.
     fn next_deadline(&self) -> Option<Duration> {
         self.timers.next()
     }
 
     /// Starts removing the offsets of deleted topics. Fetches hide them until then.
-    fn topics_deleted(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
-        self.step(moment, topics, Groups::topics_deleted)
+    fn topics_deleted(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
+        self.step(inputs, topics, Groups::topics_deleted)
     }
 
     /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
@@ -168,11 +168,14 @@ impl Machine for Coordinator {
             assert!(self.timers.is_set(timer), "a timer is missing");
         }
         let waiting: BTreeSet<ReplyTo> = waiting.into_iter().collect();
-        assert!(self.parked.is_subset(&waiting), "a deferred request belongs to no member");
+        assert!(
+            self.parked.is_subset(&waiting),
+            "a deferred request belongs to no member"
+        );
     }
 }
 
-impl Coordinator {
+impl GroupCoordinatorShard {
     /// Returns the records that rebuild the current state: the latest record for each key.
     pub fn snapshot(&self) -> Vec<Record> {
         self.groups.snapshot_after(None, usize::MAX).0
@@ -180,18 +183,18 @@ impl Coordinator {
 
     fn step(
         &mut self,
-        moment: &Moment,
+        inputs: &StepContext,
         topics: &dyn Topics,
         act: impl FnOnce(&mut Groups, &mut Step<'_>),
-    ) -> Outcome {
+    ) -> CoordinatorResult {
         let mut step = Step {
-            moment,
+            inputs,
             config: &self.config,
             topics,
             timers: &mut self.timers,
             parked: &mut self.parked,
-            room: moment.room,
-            outcome: Outcome::default(),
+            memory_budget: inputs.memory_budget,
+            outcome: CoordinatorResult::default(),
         };
         act(&mut self.groups, &mut step);
         step.outcome
@@ -201,33 +204,38 @@ impl Coordinator {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Rig, simple_commit, to_commit};
+    use crate::testing::{Harness, simple_commit, to_commit};
 
     #[test]
-    fn many_groups_begin_their_sessions_in_steps() {
-        let mut rig = Rig::eager();
-        let (ids, generation) = rig.stable("g-member", 2);
+    fn load_starts_sessions_incrementally() {
+        let mut harness = Harness::without_initial_delay();
+        let (ids, generation) = harness.stable("g-member", 2);
         let config = Arc::new(GroupConfig::default());
-        let mut machine = Coordinator::new(config.clone());
-        let mut log = rig.log.clone();
+        let mut machine = GroupCoordinatorShard::new(config.clone());
+        let mut log = harness.log.clone();
         for number in 0..2_500 {
             let commit = simple_commit(&format!("g-{number}"), vec![to_commit("alpha", 0, 1)]);
             let to = ReplyTo(number);
-            let moment = rig.moment();
-            let outcome = machine.handle(&moment, &rig.topics, to, Request::Commit(commit));
+            let inputs = harness.inputs();
+            let outcome = machine.handle(&inputs, &harness.topics, to, Request::Commit(commit));
             log.extend(outcome.records);
         }
-        let mut machine = Coordinator::new(config);
+        let mut machine = GroupCoordinatorShard::new(config);
         for record in &log {
             machine.replay(record, None).unwrap();
         }
-        let moment = rig.moment();
-        let steps = (0..).take_while(|_| machine.prepare(&moment, &rig.topics));
+        let inputs = harness.inputs();
+        let steps = (0..).take_while(|_| machine.prepare(&inputs, &harness.topics));
         assert_eq!(steps.count(), 2);
-        machine.loaded(&moment, &rig.topics);
+        machine.loaded(&inputs, &harness.topics);
         machine.check_invariants();
         let beat = crate::testing::heartbeat("g-member", generation, &ids[1]);
-        let outcome = machine.handle(&moment, &rig.topics, ReplyTo(0), Request::Heartbeat(beat));
+        let outcome = machine.handle(
+            &inputs,
+            &harness.topics,
+            ReplyTo(0),
+            Request::Heartbeat(beat),
+        );
         let (_, reply) = &outcome.replies[0];
         assert_eq!(*reply, crate::Reply::Heartbeat(Ok(())));
     }

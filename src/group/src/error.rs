@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tailwater_coordinator::Trouble;
+use tailwater_coordinator::CoordinatorError;
 use thiserror::Error;
 
 use crate::request::CommitOffsets;
@@ -135,14 +135,14 @@ pub enum GroupError {
     WrongProtocol(String),
 }
 
-impl From<Trouble> for GroupError {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::Loading => GroupError::CoordinatorLoadInProgress,
-            Trouble::NotAvailable => GroupError::CoordinatorNotAvailable,
-            Trouble::NotCoordinator => GroupError::NotCoordinator,
-            Trouble::TooLarge => GroupError::RecordsTooLarge,
-            Trouble::ResponseTooLarge => GroupError::ResponseTooLarge,
+impl From<CoordinatorError> for GroupError {
+    fn from(error: CoordinatorError) -> Self {
+        match error {
+            CoordinatorError::Loading => GroupError::CoordinatorLoadInProgress,
+            CoordinatorError::NotAvailable => GroupError::CoordinatorNotAvailable,
+            CoordinatorError::NotCoordinator => GroupError::NotCoordinator,
+            CoordinatorError::TooLarge => GroupError::RecordsTooLarge,
+            CoordinatorError::ResponseTooLarge => GroupError::ResponseTooLarge,
         }
     }
 }

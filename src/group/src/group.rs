@@ -8,9 +8,9 @@ use uuid::Uuid;
 use crate::classic::ClassicGroup;
 use crate::consumer::ConsumerGroup;
 use crate::error::GroupError;
-use crate::parts::Bookmark;
 use crate::reply::Listed;
 use crate::request::{CommitOffsets, FetchOffsets};
+use crate::snapshot::SnapshotPosition;
 use crate::step::Step;
 
 /// A group of either protocol.
@@ -32,10 +32,10 @@ impl Group {
     }
 
     /// Returns the estimated size of all members except the given one.
-    pub(crate) fn bytes_beside(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
+    pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         match self {
-            Group::Classic(group) => group.bytes_beside(member, instance),
-            Group::Consumer(group) => group.bytes_beside(member, instance),
+            Group::Classic(group) => group.bytes_excluding(member, instance),
+            Group::Consumer(group) => group.bytes_excluding(member, instance),
         }
     }
 
@@ -52,7 +52,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.loaded(step),
             Group::Consumer(group) => {
-                group.loaded(step.moment, step.config);
+                group.loaded(step.inputs, step.config);
                 group.rearm(step);
             }
         }
@@ -71,9 +71,9 @@ impl Group {
     }
 
     /// Returns whether the group was never persisted and has no members.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_disposable(&self) -> bool {
         match self {
-            Group::Classic(group) => group.is_nothing(),
+            Group::Classic(group) => group.is_disposable(),
             Group::Consumer(_) => false,
         }
     }
@@ -168,10 +168,13 @@ impl Group {
     }
 
     /// Returns the group's snapshot records after the position `after`.
-    pub(crate) fn parts(&self, after: &Bookmark) -> impl Iterator<Item = (Bookmark, Record)> {
+    pub(crate) fn snapshot_records(
+        &self,
+        after: &SnapshotPosition,
+    ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
         let (classic, consumer) = match self {
-            Group::Classic(group) => (group.part(after), None),
-            Group::Consumer(group) => (None, Some(group.parts(after))),
+            Group::Classic(group) => (group.snapshot_record(after), None),
+            Group::Consumer(group) => (None, Some(group.snapshot_records(after))),
         };
         classic.into_iter().chain(consumer.into_iter().flatten())
     }

@@ -12,11 +12,11 @@ use crate::classic::{self, ClassicGroup};
 use crate::error::GroupError;
 use crate::group::Group;
 use crate::memory::group_bytes;
-use crate::offsets::{DeletionScan, Offsets, Pending, Spot, not_found, offset_tombstone};
-use crate::parts::{Bookmark, SnapshotCursor};
+use crate::offsets::{DeletionScan, Offsets, Pending, ScanPosition, not_found, offset_tombstone};
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
+use crate::snapshot::{SnapshotCursor, SnapshotPosition};
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -25,7 +25,7 @@ const PROTOCOLS_MAX: usize = 100;
 
 /// The approximate number of groups and sessions started in one loading step, which takes under a millisecond. A
 /// group's sessions are never split across steps.
-const SESSIONS_A_STEP_MAX: usize = 1_000;
+const SESSIONS_PER_STEP_MAX: usize = 1_000;
 
 /// The maximum length of a string in a record.
 pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
@@ -42,7 +42,7 @@ pub(crate) struct Groups {
     /// The timer that resumes an unfinished removal of deleted topics' offsets.
     pub(crate) deleted_timer: Option<TimerId>,
     /// The position of the scan for expired offsets, if one is in progress.
-    pub(crate) expiring: Option<Spot>,
+    pub(crate) expiring: Option<ScanPosition>,
     /// The position of the scan for offsets of deleted topics, if one is in progress.
     pub(crate) removing: Option<DeletionScan>,
     /// The last group, in ID order, whose session timers have been started after loading.
@@ -95,7 +95,7 @@ impl Groups {
     }
 
     /// Removes a group and cancels its timers. Its offsets are kept.
-    pub(crate) fn forget(&mut self, step: &mut Step<'_>, id: &str) {
+    pub(crate) fn remove_group(&mut self, step: &mut Step<'_>, id: &str) {
         if let Some(mut group) = self.by_id.remove(id) {
             self.bytes -= group.bytes();
             group.cancel_timers(step);
@@ -108,10 +108,10 @@ impl Groups {
     }
 
     /// Removes a group that existed only to hold offsets, once it has none left.
-    pub(crate) fn forget_if_nothing(&mut self, step: &mut Step<'_>, id: &str) {
-        let nothing = |group: &Group| group.is_nothing();
+    pub(crate) fn remove_if_unused(&mut self, step: &mut Step<'_>, id: &str) {
+        let nothing = |group: &Group| group.is_disposable();
         if !self.has_offsets(id) && self.by_id.get(id).is_some_and(nothing) {
-            self.forget(step, id);
+            self.remove_group(step, id);
         }
     }
 
@@ -132,8 +132,8 @@ impl Groups {
                 self.by_id.len()
             )))
         } else {
-            let mut room = step.room;
-            Ok(room.take_new(group_bytes(group))?)
+            let mut memory_budget = step.memory_budget;
+            Ok(memory_budget.reserve_new(group_bytes(group))?)
         }
     }
 
@@ -154,12 +154,12 @@ impl Groups {
                 if let Some(value) = value {
                     let value = OffsetValue::decode(value)?;
                     self.offsets.put(&group, &topic, partition, value);
-                    self.pending.outdate(&group, &topic, partition);
+                    self.pending.supersede(&group, &topic, partition);
                     self.ensure(&group);
                 } else {
                     self.offsets.remove(&group, &topic, partition);
                     self.pending.remove(&group, &topic, partition);
-                    self.drop_if_nothing(&group);
+                    self.drop_if_unused(&group);
                 }
             }
             (Key::Group { group }, Some(value)) => {
@@ -204,7 +204,7 @@ impl Groups {
             if let Some(value) = value {
                 self.offsets.put(&group, &topic, partition, value);
             }
-            self.drop_if_nothing(&group);
+            self.drop_if_unused(&group);
         }
     }
 
@@ -218,9 +218,9 @@ impl Groups {
         }
     }
 
-    /// Like [`Groups::forget_if_nothing`], for use during replay when no timers are scheduled.
-    fn drop_if_nothing(&mut self, id: &str) {
-        let nothing = |group: &Group| group.is_nothing();
+    /// Like [`Groups::remove_if_unused`], for use during replay when no timers are scheduled.
+    fn drop_if_unused(&mut self, id: &str) {
+        let nothing = |group: &Group| group.is_disposable();
         if !self.has_offsets(id) && self.by_id.get(id).is_some_and(nothing) {
             let old = self.by_id.remove(id);
             self.bytes -= old.map_or(0, |old| old.bytes());
@@ -229,7 +229,7 @@ impl Groups {
 
     /// Handles a request.
     pub(crate) fn handle(&mut self, step: &mut Step<'_>, to: ReplyTo, request: &Request) {
-        if self.refuse_too_large(step, to, request) {
+        if self.reject_too_large(step, to, request) {
             return;
         }
         let reply = match request {
@@ -257,7 +257,7 @@ impl Groups {
 
     fn join(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         if let Err(error) = self.validate_join(step, join) {
-            return classic::refuse_join(step, to, error, &join.member);
+            return classic::reject_join(step, to, error, &join.member);
         }
         if self.join_consumer(step, to, join).is_some() {
             return;
@@ -268,7 +268,7 @@ impl Groups {
         }
         let mut group = ClassicGroup::new(join.group.clone());
         group.join(step, to, join);
-        if !group.is_nothing() {
+        if !group.is_disposable() {
             group.record_created(step);
             self.insert(join.group.clone(), Group::Classic(group));
         }
@@ -290,7 +290,9 @@ impl Groups {
             .chain([&join.protocol_type])
             .chain(&join.instance);
         if texts.any(|text| text.len() > STRING_BYTES_MAX) {
-            return Err(GroupError::InvalidRequest("A string exceeds the maximum length of 32767 bytes.".into()));
+            return Err(GroupError::InvalidRequest(
+                "A string exceeds the maximum length of 32767 bytes.".into(),
+            ));
         }
         if join.protocols.len() > PROTOCOLS_MAX {
             let why = format!("A member may list at most {PROTOCOLS_MAX} protocols.");
@@ -330,8 +332,13 @@ impl Groups {
     }
 
     /// A member has committed.
-    pub(crate) fn note_commit(&mut self, step: &mut Step<'_>, group: &str, member: &Arc<str>) {
-        self.change_classic(group, |group| group.note_commit(step, member));
+    pub(crate) fn touch_session_on_commit(
+        &mut self,
+        step: &mut Step<'_>,
+        group: &str,
+        member: &Arc<str>,
+    ) {
+        self.change_classic(group, |group| group.touch_session_on_commit(step, member));
     }
 
     fn describe(&self, id: &str) -> Result<Description, GroupError> {
@@ -369,14 +376,14 @@ impl Groups {
         }
         self.offsets.remove_all(id, &mut step.outcome.records);
         group.tombstones(&mut step.outcome.records);
-        self.forget(step, id);
+        self.remove_group(step, id);
         Ok(())
     }
 
     /// Starts the session timers of the next slice of groups. Returns whether more may remain.
     pub(crate) fn begin_sessions(&mut self, step: &mut Step<'_>) -> bool {
         let mut begun = 0;
-        while begun < SESSIONS_A_STEP_MAX {
+        while begun < SESSIONS_PER_STEP_MAX {
             let after = self.begun.as_deref();
             let from = after.map_or(Bound::Unbounded, Bound::Excluded);
             let mut groups = self.by_id.range::<str, _>((from, Bound::Unbounded));
@@ -432,9 +439,11 @@ impl Groups {
         let (mut records, mut taken) = (Vec::new(), 0);
         for (id, group) in self.by_id.range::<str, _>((from, Bound::Unbounded)) {
             let begun = after.filter(|after| after.group == *id);
-            let place = begun.map_or_else(Bookmark::start, |begun| begun.place.clone());
-            let parts = group.parts(&place).chain(self.offsets.parts(id, &place));
-            for (place, record) in parts {
+            let place = begun.map_or_else(SnapshotPosition::start, |begun| begun.place.clone());
+            let snapshot_records = group
+                .snapshot_records(&place)
+                .chain(self.offsets.snapshot_records(id, &place));
+            for (place, record) in snapshot_records {
                 taken += record.bytes();
                 records.push(record);
                 if taken >= bytes {
@@ -458,7 +467,7 @@ impl Groups {
         let mut waiting = Vec::new();
         for (id, group) in &self.by_id {
             assert!(
-                !group.is_nothing() || self.has_offsets(id),
+                !group.is_disposable() || self.has_offsets(id),
                 "group {id} has no record, members or offsets"
             );
             timers.extend(group.check_invariants());

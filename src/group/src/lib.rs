@@ -1,7 +1,7 @@
 //! The group coordinator: a deterministic state machine for consumer groups of both protocols and their committed
 //! offsets.
 //!
-//! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns an [`Outcome`]:
+//! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns an [`CoordinatorResult`]:
 //! records for its partition of `__consumer_offsets`, and replies that may be sent once those records are durable. It
 //! is synchronous, has no clock, I/O or randomness, and does not depend on the wire protocol. Its state can be rebuilt
 //! from its records alone.
@@ -16,21 +16,21 @@ mod classic;
 mod config;
 mod consumer;
 mod coordinator;
-mod crossing;
 mod error;
 mod group;
 mod groups;
+mod migration;
 
 mod memory;
 #[cfg(test)]
 mod model;
 mod offsets;
-mod parts;
 mod pattern;
 mod records;
 mod reply;
 mod request;
 mod size;
+mod snapshot;
 mod step;
 #[cfg(test)]
 mod testing;
@@ -39,9 +39,8 @@ mod timers;
 pub use assignor::{Assignor, Partitions, Subscriber};
 pub use classic::subscribed_topics;
 pub use config::{GroupConfig, MigrationPolicy};
-pub use coordinator::Coordinator;
+pub use coordinator::GroupCoordinatorShard;
 pub use error::GroupError;
-pub use parts::SnapshotCursor;
 pub use pattern::Matcher;
 pub use reply::{
     ClassicMember, ConsumerDescription, ConsumerHeartbeatReply, ConsumerMember, Description,
@@ -49,10 +48,11 @@ pub use reply::{
     TopicAssignment,
 };
 pub use request::{
-    CommitOffsets, ConsumerHeartbeat, DeleteOffsets, FetchOffsets, Heartbeat, Identity, JoinGroup,
-    LeaveGroup, LeavingMember, ListGroups, OfTransaction, OffsetToCommit, RegexMatches, Request,
-    SyncGroup, TopicRef, WantedOffsets,
+    CommitOffsets, CommitTransaction, ConsumerHeartbeat, DeleteOffsets, FetchOffsets, Heartbeat,
+    Identity, JoinGroup, LeaveGroup, LeavingMember, ListGroups, OffsetSelection, OffsetToCommit,
+    RegexMatches, Request, SyncGroup, TopicRef,
 };
+pub use snapshot::SnapshotCursor;
 
 /// The result of one step of the group coordinator.
-pub type Outcome = tailwater_coordinator::Outcome<Reply>;
+pub type CoordinatorResult = tailwater_coordinator::CoordinatorResult<Reply>;

@@ -1,19 +1,18 @@
 //! Estimates of the memory used by groups and offsets.
 //!
-//! Each step receives the remaining memory budget ([`tailwater_coordinator::Room`]). New groups, members and offsets
+//! Each step receives the remaining memory budget ([`tailwater_coordinator::MemoryBudget`]). New groups, members and offsets
 //! are rejected first. Existing entries may grow slightly further, so current members can still rebalance when no new
 //! ones are admitted. Offsets that replace others of the same size, and records replayed from the log, are always
 //! accepted.
 
-use tailwater_coordinator::NoRoom;
+use tailwater_coordinator::MemoryLimitExceeded;
 
 use crate::error::GroupError;
 
-impl From<NoRoom> for GroupError {
-    fn from(_: NoRoom) -> Self {
+impl From<MemoryLimitExceeded> for GroupError {
+    fn from(_: MemoryLimitExceeded) -> Self {
         GroupError::LimitReached(
-            "The coordinator has reached its memory limit for groups, members and offsets."
-                .into(),
+            "The coordinator has reached its memory limit for groups, members and offsets.".into(),
         )
     }
 }

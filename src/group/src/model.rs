@@ -4,24 +4,24 @@
 //! delivered only then. At any time the coordinator may be rebuilt from the durable records plus a prefix of the rest.
 //!
 //! Invariants: each partition has at most one owner per generation, assigned generations never decrease, no
-//! acknowledged offset is lost, and replay reproduces the state (checked by [`Rig`]). Once faults stop, all clients
+//! acknowledged offset is lost, and replay reproduces the state (checked by [`Harness`]). Once faults stop, all clients
 //! must converge on an assignment that covers all partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Machine, ReplyTo};
+use tailwater_coordinator::{CoordinatorShard, ReplyTo};
 
-use crate::testing::{Rig, heartbeat, join, leave, simple_commit, sync, to_commit};
+use crate::testing::{Harness, heartbeat, join, leave, simple_commit, sync, to_commit};
 use crate::{CommitOffsets, GroupConfig, GroupError, JoinGroup, Reply, Request, SyncGroup};
 
 const PARTITIONS: u8 = 4;
 
 /// SplitMix64.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -33,7 +33,7 @@ impl Dice {
 
 /// The kind of request that a client has in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum RequestKind {
     Join,
     Sync,
     Heartbeat,
@@ -45,15 +45,15 @@ struct Client {
     instance: Option<Arc<str>>,
     id: Arc<str>,
     old: bool,
-    waits: Option<(ReplyTo, Asked)>,
+    waits: Option<(ReplyTo, RequestKind)>,
     /// The joined generation and, for the leader, the members to assign partitions to.
     joined: Option<(i32, Vec<Arc<str>>)>,
     owned: Option<Vec<u8>>,
 }
 
 struct World {
-    rig: Rig,
-    dice: Dice,
+    harness: Harness,
+    rng: Rng,
     clients: Vec<Client>,
     /// The number of durable records. `batches` holds the end position of each batch.
     durable: usize,
@@ -70,14 +70,14 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let mut dice = Dice(seed);
-        let rig = Rig::new(GroupConfig {
-            initial_rebalance_delay_ms: (dice.below(3) * 1_000) as i32,
+        let mut rng = Rng(seed);
+        let harness = Harness::new(GroupConfig {
+            initial_rebalance_delay_ms: (rng.below(3) * 1_000) as i32,
             ..GroupConfig::default()
         });
         World {
-            rig,
-            dice,
+            harness,
+            rng,
             clients: Vec::new(),
             durable: 0,
             batches: Vec::new(),
@@ -91,13 +91,13 @@ impl World {
     }
 
     fn start_client(&mut self) {
-        let is_static = self.dice.below(3) == 0;
+        let is_static = self.rng.below(3) == 0;
         self.instances += u64::from(is_static);
         let instance = is_static.then(|| format!("i{}", self.instances).into());
         self.clients.push(Client {
             instance,
             id: "".into(),
-            old: self.dice.below(3) == 0,
+            old: self.rng.below(3) == 0,
             waits: None,
             joined: None,
             owned: None,
@@ -106,17 +106,17 @@ impl World {
 
     /// Queues the coordinator's replies until their records are durable.
     fn collect(&mut self) {
-        let len = self.rig.log.len();
+        let len = self.harness.log.len();
         if self.batches.last() != Some(&len) {
             self.batches.push(len);
         }
-        for (to, reply) in std::mem::take(&mut self.rig.replies) {
+        for (to, reply) in std::mem::take(&mut self.harness.replies) {
             self.held.push_back((len, to, reply));
         }
     }
 
     fn flush(&mut self) {
-        self.durable = self.rig.log.len();
+        self.durable = self.harness.log.len();
         while let Some((_, to, reply)) = self.held.pop_front() {
             self.deliver(to, reply);
         }
@@ -129,11 +129,11 @@ impl World {
             .filter(|end| **end >= self.durable)
             .copied();
         let ends: Vec<usize> = ends.chain([self.durable]).collect();
-        let end = ends[self.dice.below(ends.len() as u64) as usize];
+        let end = ends[self.rng.below(ends.len() as u64) as usize];
         self.held.clear();
-        self.rig.replies.clear();
+        self.harness.replies.clear();
         self.batches.retain(|batch| *batch <= end);
-        self.rig.restart(end);
+        self.harness.restart(end);
         self.durable = end;
         for client in &mut self.clients {
             client.waits = None;
@@ -150,7 +150,7 @@ impl World {
             return;
         };
         let error = match (asked, reply) {
-            (Asked::Join, Reply::Joined(Ok(joined))) => {
+            (RequestKind::Join, Reply::Joined(Ok(joined))) => {
                 client.id = joined.member.clone();
                 let leads = joined.leader == joined.member && !joined.skip_assignment;
                 let members = joined.members.into_iter().map(|m| m.member);
@@ -159,14 +159,14 @@ impl World {
                 client.owned = None;
                 return;
             }
-            (Asked::Join, Reply::Joined(Err((error, id)))) => {
+            (RequestKind::Join, Reply::Joined(Err((error, id)))) => {
                 if error == GroupError::MemberIdRequired {
                     client.id = id;
                     return;
                 }
                 error
             }
-            (Asked::Sync, Reply::Synced(Ok(synced))) => {
+            (RequestKind::Sync, Reply::Synced(Ok(synced))) => {
                 let (generation, _) = client.joined.clone().unwrap();
                 assert!(
                     generation >= self.assigned,
@@ -183,8 +183,8 @@ impl World {
                 client.owned = Some(synced.assignment.to_vec());
                 return;
             }
-            (Asked::Heartbeat, Reply::Heartbeat(Ok(()))) => return,
-            (Asked::Commit { partition, offset }, Reply::Committed(results))
+            (RequestKind::Heartbeat, Reply::Heartbeat(Ok(()))) => return,
+            (RequestKind::Commit { partition, offset }, Reply::Committed(results))
                 if results == [Ok(())] =>
             {
                 self.committed.insert(partition, offset);
@@ -212,16 +212,16 @@ impl World {
             return;
         }
         let (request, asked) = match (&client.joined, &client.owned) {
-            (None, _) => (self.join(client), Asked::Join),
+            (None, _) => (self.join(client), RequestKind::Join),
             (Some((generation, members)), None) => {
-                (self.sync(client, *generation, members), Asked::Sync)
+                (self.sync(client, *generation, members), RequestKind::Sync)
             }
             (Some((generation, _)), Some(owned)) => {
                 let (generation, owned) = (*generation, owned.clone());
                 self.work(at, generation, &owned)
             }
         };
-        let to = self.rig.send(request);
+        let to = self.harness.send(request);
         self.clients[at].waits = Some((to, asked));
         self.collect();
     }
@@ -229,7 +229,7 @@ impl World {
     fn join(&self, client: &Client) -> Request {
         Request::Join(JoinGroup {
             instance: client.instance.clone(),
-            needs_known_member: !client.old,
+            requires_known_member_id: !client.old,
             can_skip_assignment: !client.old,
             ..join("g", &client.id)
         })
@@ -250,8 +250,8 @@ impl World {
         })
     }
 
-    fn work(&mut self, at: usize, generation: i32, owned: &[u8]) -> (Request, Asked) {
-        let commits = self.dice.below(2) == 0;
+    fn work(&mut self, at: usize, generation: i32, owned: &[u8]) -> (Request, RequestKind) {
+        let commits = self.rng.below(2) == 0;
         let client = &self.clients[at];
         match owned.first() {
             Some(partition) if commits => {
@@ -264,14 +264,17 @@ impl World {
                     instance: client.instance.clone(),
                     ..simple_commit("g", offsets)
                 };
-                (Request::Commit(commit), Asked::Commit { partition, offset })
+                (
+                    Request::Commit(commit),
+                    RequestKind::Commit { partition, offset },
+                )
             }
             _ => {
                 let beat = crate::Heartbeat {
                     instance: client.instance.clone(),
                     ..heartbeat("g", generation, &client.id)
                 };
-                (Request::Heartbeat(beat), Asked::Heartbeat)
+                (Request::Heartbeat(beat), RequestKind::Heartbeat)
             }
         }
     }
@@ -280,11 +283,11 @@ impl World {
     fn stop_client(&mut self, at: usize) {
         let client = self.clients.remove(at);
         if let Some((to, _)) = client.waits {
-            self.rig.machine.cancel(to);
+            self.harness.machine.cancel(to);
             self.held.retain(|(_, held, _)| *held != to);
         }
         match client.instance {
-            Some(instance) if self.dice.below(2) == 0 => self.clients.push(Client {
+            Some(instance) if self.rng.below(2) == 0 => self.clients.push(Client {
                 instance: Some(instance),
                 id: "".into(),
                 waits: None,
@@ -292,22 +295,23 @@ impl World {
                 owned: None,
                 ..client
             }),
-            None if !client.id.is_empty() && self.dice.below(2) == 0 => {
-                self.rig.send(Request::Leave(leave("g", &client.id, None)));
+            None if !client.id.is_empty() && self.rng.below(2) == 0 => {
+                self.harness
+                    .send(Request::Leave(leave("g", &client.id, None)));
                 self.collect();
             }
             _ => {}
         }
     }
 
-    fn pass(&mut self, ms: u64) {
-        self.rig.pass(ms);
+    fn advance(&mut self, ms: u64) {
+        self.harness.advance(ms);
         self.collect();
     }
 
     fn check(&mut self) {
         for (partition, offset) in self.committed.clone() {
-            let kept = self.rig.offset("g", "alpha", i32::from(partition));
+            let kept = self.harness.offset("g", "alpha", i32::from(partition));
             assert!(
                 kept >= offset,
                 "offset {offset} of partition {partition} was lost; found {kept}"
@@ -317,11 +321,11 @@ impl World {
 
     fn some_client(&mut self) -> Option<usize> {
         let count = self.clients.len() as u64;
-        (count > 0).then(|| self.dice.below(count) as usize)
+        (count > 0).then(|| self.rng.below(count) as usize)
     }
 
     fn disturb(&mut self) {
-        match self.dice.below(20) {
+        match self.rng.below(20) {
             0 if self.clients.len() < 6 => self.start_client(),
             1 => {
                 if let Some(at) = self.some_client() {
@@ -330,10 +334,10 @@ impl World {
             }
             2 => self.crash(),
             3..=5 => {
-                let ms = self.dice.below(4_000);
-                self.pass(ms);
+                let ms = self.rng.below(4_000);
+                self.advance(ms);
             }
-            6 => self.pass(11_000),
+            6 => self.advance(11_000),
             7..=10 => self.flush(),
             _ => {
                 if let Some(at) = self.some_client() {
@@ -344,7 +348,7 @@ impl World {
     }
 
     /// Runs without faults and asserts that the group converges.
-    fn settle(&mut self) {
+    fn run_until_converged(&mut self) {
         if self.clients.is_empty() {
             self.start_client();
         }
@@ -354,20 +358,29 @@ impl World {
                 self.act(at);
                 self.flush();
             }
-            self.pass(1_000);
+            self.advance(1_000);
             self.flush();
         }
         let mut shared: Vec<u8> = Vec::new();
         let mut generations = Vec::new();
         for client in &self.clients {
-            shared.extend(client.owned.as_ref().expect("every client must have an assignment"));
+            shared.extend(
+                client
+                    .owned
+                    .as_ref()
+                    .expect("every client must have an assignment"),
+            );
             generations.push(client.joined.as_ref().map(|(generation, _)| *generation));
         }
         shared.sort_unstable();
         assert_eq!(shared, (0..PARTITIONS).collect::<Vec<u8>>());
         generations.dedup();
-        assert_eq!(generations.len(), 1, "all clients must be in the same generation");
-        assert_eq!(self.rig.state("g"), "Stable");
+        assert_eq!(
+            generations.len(),
+            1,
+            "all clients must be in the same generation"
+        );
+        assert_eq!(self.harness.state("g"), "Stable");
     }
 }
 
@@ -377,13 +390,13 @@ fn run(seed: u64) -> (i32, usize) {
         world.disturb();
         world.check();
     }
-    world.settle();
+    world.run_until_converged();
     world.check();
     (world.assigned, world.committed.len())
 }
 
 #[test]
-fn members_that_come_and_go_and_machines_that_crash_keep_every_promise() {
+fn invariants_hold_under_member_churn_and_crashes() {
     let mut generations = 0;
     let mut committed = 0;
     for seed in 0..30 {

@@ -37,7 +37,7 @@ pub enum Request {
 
 impl Request {
     /// Returns whether the request is treated as a write. ConsumerGroupHeartbeat is not, because it skips its writes
-    /// while the disk is full ([`tailwater_coordinator::Moment::is_full`]).
+    /// while the disk is full ([`tailwater_coordinator::StepContext::is_disk_full`]).
     pub const fn may_write(&self) -> bool {
         match self {
             Request::Join(_)
@@ -85,7 +85,7 @@ pub struct JoinGroup {
     /// The rebalance timeout in milliseconds. Version 0 uses the session timeout.
     pub rebalance_timeout_ms: i32,
     /// Whether a new dynamic member must first obtain a member ID (version 4 and later, KIP-394).
-    pub needs_known_member: bool,
+    pub requires_known_member_id: bool,
     /// Whether a returning static leader supports skipping the assignment (version 9 and later, KIP-814).
     pub can_skip_assignment: bool,
     /// The reason for joining, for logging.
@@ -170,22 +170,22 @@ pub struct CommitOffsets {
     /// The retention time (versions 2 to 4), or `None` for the broker's default.
     pub retention_ms: Option<i64>,
     /// Whether the request version supports member epochs (version 9 and later), as consumer-protocol members require.
-    pub knows_epochs: bool,
+    pub supports_member_epochs: bool,
     /// The transaction, if the offsets take effect only when it commits.
-    pub transaction: Option<OfTransaction>,
+    pub transaction: Option<CommitTransaction>,
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
 }
 
 /// The transaction that an offset commit belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OfTransaction {
+pub struct CommitTransaction {
     /// The producer ID.
     pub producer_id: i64,
     /// The producer epoch.
     pub epoch: i16,
     /// The guard value with which the transaction coordinator identifies the transaction.
-    pub token: u64,
+    pub txn_guard: u64,
 }
 
 /// An offset to commit.
@@ -213,14 +213,14 @@ pub struct FetchOffsets {
     /// The member epoch (version 9 and later), or negative if absent.
     pub member_epoch: i32,
     /// The offsets to fetch.
-    pub wanted: WantedOffsets,
+    pub wanted: OffsetSelection,
     /// Whether partitions with pending transactional offsets must return an error.
     pub require_stable: bool,
 }
 
 /// The partitions selected by an OffsetFetch.
 #[derive(Debug, Clone, PartialEq)]
-pub enum WantedOffsets {
+pub enum OffsetSelection {
     /// All partitions for which the group has offsets.
     All,
     /// These partitions, in this order.
@@ -271,7 +271,7 @@ pub struct ConsumerHeartbeat {
     /// The partitions that the member owns, or `None` if unchanged since its last heartbeat.
     pub owned: Option<Vec<(Uuid, Vec<i32>)>>,
     /// Whether the member ID may be empty on a join (version 0).
-    pub may_lack_member: bool,
+    pub allows_empty_member_id: bool,
     /// Identifies the requester's permissions; `None` if it may describe every topic. Members share
     /// the matches of a regular expression only if they have the same scope.
     pub access_scope: Option<Arc<str>>,

@@ -57,7 +57,7 @@ fn committed(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
 
 impl Groups {
     /// Rejects a request whose records would not fit in one batch. Returns whether it was rejected.
-    pub(crate) fn refuse_too_large(
+    pub(crate) fn reject_too_large(
         &self,
         step: &mut Step<'_>,
         to: ReplyTo,
@@ -67,7 +67,7 @@ impl Groups {
         // Checks whether `new` bytes overflow the batch together with the other members. Zero new bytes always fit.
         let too_large = |new: u64, group: &str, member: &str, instance: &Option<Arc<str>>| {
             let group = self.find(group);
-            let beside = group.map_or(0, |group| group.bytes_beside(member, instance.as_ref()));
+            let beside = group.map_or(0, |group| group.bytes_excluding(member, instance.as_ref()));
             new > 0 && new + beside > max
         };
         let reply = match request {
@@ -86,8 +86,8 @@ impl Groups {
                 Reply::ConsumerHeartbeat(Err(GroupError::RecordsTooLarge))
             }
             Request::Commit(commit) if committed(commit, step) > max => {
-                let refused = commit.offsets.iter();
-                Reply::Committed(refused.map(|_| Err(GroupError::RecordsTooLarge)).collect())
+                let rejected = commit.offsets.iter();
+                Reply::Committed(rejected.map(|_| Err(GroupError::RecordsTooLarge)).collect())
             }
             _ => return false,
         };

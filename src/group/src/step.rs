@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tailwater_coordinator::{Moment, Record, ReplyTo, Room, Topics};
+use tailwater_coordinator::{MemoryBudget, Record, ReplyTo, StepContext, Topics};
 
-use crate::Outcome;
+use crate::CoordinatorResult;
 use crate::config::GroupConfig;
 use crate::reply::Reply;
 use crate::timers::Timers;
 
 /// The coordinator state that a group can access while it handles one event.
 pub(crate) struct Step<'a> {
-    pub(crate) moment: &'a Moment,
+    pub(crate) inputs: &'a StepContext,
     pub(crate) config: &'a GroupConfig,
     pub(crate) topics: &'a dyn Topics,
     pub(crate) timers: &'a mut Timers,
@@ -20,14 +20,14 @@ pub(crate) struct Step<'a> {
     /// SyncGroup.
     pub(crate) parked: &'a mut BTreeSet<ReplyTo>,
     /// The remaining memory budget.
-    pub(crate) room: Room,
-    pub(crate) outcome: Outcome,
+    pub(crate) memory_budget: MemoryBudget,
+    pub(crate) outcome: CoordinatorResult,
 }
 
 impl Step<'_> {
     /// Returns the deadline `ms` milliseconds from now.
     pub(crate) fn after_ms(&self, ms: i32) -> Duration {
-        self.moment.now + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
+        self.inputs.now + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
     }
 
     /// Appends a record.
@@ -42,12 +42,12 @@ impl Step<'_> {
 
     /// Defers the reply to a request.
     pub(crate) fn park(&mut self, to: ReplyTo) {
-        let fresh = self.parked.insert(to);
-        debug_assert!(fresh, "reply IDs must be unique");
+        let is_unique = self.parked.insert(to);
+        debug_assert!(is_unique, "reply IDs must be unique");
     }
 
     /// Completes a deferred request, unless it was cancelled.
-    pub(crate) fn answer(&mut self, to: ReplyTo, reply: Reply) {
+    pub(crate) fn complete_parked(&mut self, to: ReplyTo, reply: Reply) {
         if self.parked.remove(&to) {
             self.outcome.replies.push((to, reply));
         }

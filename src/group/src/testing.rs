@@ -6,20 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Machine, Moment, Record, ReplyTo, Room, TopicInfo, Topics};
+use tailwater_coordinator::{
+    CoordinatorShard, MemoryBudget, Record, ReplyTo, StepContext, TopicInfo, Topics,
+};
 use uuid::Uuid;
 
 use crate::{
-    CommitOffsets, Coordinator, FetchOffsets, GroupConfig, GroupError, Heartbeat, Identity,
-    JoinGroup, LeaveGroup, LeavingMember, Matcher, OffsetToCommit, Outcome, RegexMatches, Reply,
-    Request, SnapshotCursor, SyncGroup, TopicRef, WantedOffsets,
+    CommitOffsets, CoordinatorResult, FetchOffsets, GroupConfig, GroupCoordinatorShard, GroupError,
+    Heartbeat, Identity, JoinGroup, LeaveGroup, LeavingMember, Matcher, OffsetSelection,
+    OffsetToCommit, RegexMatches, Reply, Request, SnapshotCursor, SyncGroup, TopicRef,
 };
 
 /// Topics by name.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Known(pub(crate) BTreeMap<String, TopicInfo>);
+pub(crate) struct KnownTopics(pub(crate) BTreeMap<String, TopicInfo>);
 
-impl Topics for Known {
+impl Topics for KnownTopics {
     fn by_name(&self, name: &str) -> Option<TopicInfo> {
         self.0.get(name).copied()
     }
@@ -52,20 +54,20 @@ pub(crate) fn resolve(
 }
 
 /// Returns step inputs with an unlimited memory budget.
-pub(crate) fn moment_at(now: Duration, fresh: impl Into<u128>) -> Moment {
-    Moment {
+pub(crate) fn inputs_at(now: Duration, new_id: impl Into<u128>) -> StepContext {
+    StepContext {
         log_end: 0,
         now,
         wall_ms: 0,
-        fresh: Uuid::from_u128(fresh.into()),
-        room: Room::UNBOUNDED,
-        is_full: false,
+        new_id: Uuid::from_u128(new_id.into()),
+        memory_budget: MemoryBudget::UNBOUNDED,
+        is_disk_full: false,
     }
 }
 
-pub(crate) struct Rig {
-    pub(crate) machine: Coordinator,
-    pub(crate) topics: Known,
+pub(crate) struct Harness {
+    pub(crate) machine: GroupCoordinatorShard,
+    pub(crate) topics: KnownTopics,
     pub(crate) log: Vec<Record>,
     pub(crate) now: Duration,
     pub(crate) replies: BTreeMap<ReplyTo, Reply>,
@@ -73,15 +75,15 @@ pub(crate) struct Rig {
     /// The coordinator's total memory budget.
     pub(crate) budget: u64,
     /// Whether to simulate a full disk.
-    pub(crate) is_full: bool,
+    pub(crate) is_disk_full: bool,
     asked: u64,
     steps: u128,
-    snapshot: Sliced,
+    snapshot: PartialSnapshot,
 }
 
 /// A snapshot in progress, built a few records at a time between steps.
 #[derive(Debug, Default)]
-struct Sliced {
+struct PartialSnapshot {
     /// The log length when the snapshot started.
     from: usize,
     after: Option<SnapshotCursor>,
@@ -90,38 +92,38 @@ struct Sliced {
 
 pub(crate) const WALL_MS: i64 = 1_700_000_000_000;
 
-impl Rig {
-    pub(crate) fn new(config: GroupConfig) -> Rig {
+impl Harness {
+    pub(crate) fn new(config: GroupConfig) -> Harness {
         let config = Arc::new(config);
-        let mut topics = Known::default();
+        let mut topics = KnownTopics::default();
         for (at, name) in ["alpha", "beta"].iter().enumerate() {
             let id = Uuid::from_u128(at as u128 + 1);
             topics
                 .0
                 .insert((*name).into(), TopicInfo { id, partitions: 4 });
         }
-        let mut rig = Rig {
-            machine: Coordinator::new(config.clone()),
+        let mut harness = Harness {
+            machine: GroupCoordinatorShard::new(config.clone()),
             topics,
             log: Vec::new(),
             now: Duration::ZERO,
             replies: BTreeMap::new(),
             config,
             budget: 256 << 20,
-            is_full: false,
+            is_disk_full: false,
             asked: 0,
             steps: 0,
-            snapshot: Sliced::default(),
+            snapshot: PartialSnapshot::default(),
         };
-        let moment = rig.moment();
-        let outcome = rig.machine.loaded(&moment, &rig.topics);
-        rig.take(outcome);
-        rig
+        let inputs = harness.inputs();
+        let outcome = harness.machine.loaded(&inputs, &harness.topics);
+        harness.take(outcome);
+        harness
     }
 
     /// Creates a harness without an initial rebalance delay.
-    pub(crate) fn eager() -> Rig {
-        Rig::new(GroupConfig {
+    pub(crate) fn without_initial_delay() -> Harness {
+        Harness::new(GroupConfig {
             initial_rebalance_delay_ms: 0,
             ..GroupConfig::default()
         })
@@ -131,22 +133,25 @@ impl Rig {
         WALL_MS + self.now.as_millis() as i64
     }
 
-    pub(crate) fn moment(&mut self) -> Moment {
+    pub(crate) fn inputs(&mut self) -> StepContext {
         self.steps += 1;
-        Moment {
+        StepContext {
             log_end: 0,
             now: self.now,
             wall_ms: self.wall_ms(),
-            fresh: Uuid::from_u128(self.steps),
-            room: Room::left(self.machine.bytes(), self.budget),
-            is_full: self.is_full,
+            new_id: Uuid::from_u128(self.steps),
+            memory_budget: MemoryBudget::remaining(self.machine.bytes(), self.budget),
+            is_disk_full: self.is_disk_full,
         }
     }
 
-    pub(crate) fn take(&mut self, outcome: Outcome) {
+    pub(crate) fn take(&mut self, outcome: CoordinatorResult) {
         self.log.extend(outcome.records);
         for (to, reply) in outcome.replies {
-            assert!(self.replies.insert(to, reply).is_none(), "duplicate reply to one request");
+            assert!(
+                self.replies.insert(to, reply).is_none(),
+                "duplicate reply to one request"
+            );
         }
         self.machine.check_invariants();
         assert_eq!(
@@ -169,7 +174,7 @@ impl Rig {
         }
         let whole = std::mem::take(&mut self.snapshot);
         self.snapshot.from = self.log.len();
-        let mut machine = Coordinator::new(self.config.clone());
+        let mut machine = GroupCoordinatorShard::new(self.config.clone());
         for record in whole.records.iter().chain(&self.log[whole.from..]) {
             machine.replay(record, None).unwrap();
         }
@@ -178,8 +183,8 @@ impl Rig {
     }
 
     /// Rebuilds a coordinator from the first `records` records of the log.
-    pub(crate) fn rebuilt(&self, records: usize) -> Coordinator {
-        let mut machine = Coordinator::new(self.config.clone());
+    pub(crate) fn rebuilt(&self, records: usize) -> GroupCoordinatorShard {
+        let mut machine = GroupCoordinatorShard::new(self.config.clone());
         for record in &self.log[..records] {
             machine.replay(record, None).unwrap();
         }
@@ -187,11 +192,11 @@ impl Rig {
     }
 
     /// Rebuilds a coordinator from the compacted log: the latest record of each key, without tombstones.
-    fn compacted(&self) -> Coordinator {
+    fn compacted(&self) -> GroupCoordinatorShard {
         let places = self.log.iter().enumerate();
         let newest: BTreeMap<&Bytes, usize> =
             places.map(|(at, record)| (&record.key, at)).collect();
-        let mut machine = Coordinator::new(self.config.clone());
+        let mut machine = GroupCoordinatorShard::new(self.config.clone());
         for (at, record) in self.log.iter().enumerate() {
             if newest[&record.key] == at && record.value.is_some() {
                 machine.replay(record, None).unwrap();
@@ -204,35 +209,40 @@ impl Rig {
     pub(crate) fn restart(&mut self, records: usize) {
         self.machine = self.rebuilt(records);
         self.log.truncate(records);
-        self.snapshot = Sliced {
+        self.snapshot = PartialSnapshot {
             from: records,
-            ..Sliced::default()
+            ..PartialSnapshot::default()
         };
-        let moment = self.moment();
-        let outcome = self.machine.loaded(&moment, &self.topics);
+        let inputs = self.inputs();
+        let outcome = self.machine.loaded(&inputs, &self.topics);
         self.take(outcome);
     }
 
     pub(crate) fn send(&mut self, request: Request) -> ReplyTo {
         self.asked += 1;
         let to = ReplyTo(self.asked);
-        let moment = self.moment();
-        let outcome = self.machine.handle(&moment, &self.topics, to, request);
+        let inputs = self.inputs();
+        let outcome = self.machine.handle(&inputs, &self.topics, to, request);
         self.take(outcome);
         to
     }
 
     /// Sends a request and returns its immediate reply. Resolves regular expressions as the server does.
-    pub(crate) fn ask(&mut self, request: Request) -> Reply {
+    pub(crate) fn call(&mut self, request: Request) -> Reply {
         let to = self.send(request.clone());
-        match (self.replies.remove(&to).expect("expected an immediate reply"), request) {
+        match (
+            self.replies
+                .remove(&to)
+                .expect("expected an immediate reply"),
+            request,
+        ) {
             (
                 Reply::ConsumerHeartbeat(Err(GroupError::UnresolvedRegex(regex))),
                 Request::ConsumerHeartbeat(mut heartbeat),
             ) => match resolve(regex, &self.topics.0, self.topics.version()) {
                 Ok(matches) => {
                     heartbeat.regex_matches = Some(matches);
-                    self.ask(Request::ConsumerHeartbeat(heartbeat))
+                    self.call(Request::ConsumerHeartbeat(heartbeat))
                 }
                 Err(error) => Reply::ConsumerHeartbeat(Err(error)),
             },
@@ -241,20 +251,20 @@ impl Rig {
     }
 
     /// Advances the clock and fires the timers that expire.
-    pub(crate) fn pass(&mut self, ms: u64) {
+    pub(crate) fn advance(&mut self, ms: u64) {
         let until = self.now + Duration::from_millis(ms);
         while let Some(next) = self.machine.next_deadline().filter(|next| *next <= until) {
             self.now = self.now.max(next);
-            let moment = self.moment();
-            let outcome = self.machine.tick(&moment, &self.topics);
+            let inputs = self.inputs();
+            let outcome = self.machine.tick(&inputs, &self.topics);
             self.take(outcome);
         }
         self.now = until;
     }
 
     pub(crate) fn topics_changed(&mut self) {
-        let moment = self.moment();
-        let outcome = self.machine.topics_deleted(&moment, &self.topics);
+        let inputs = self.inputs();
+        let outcome = self.machine.topics_deleted(&inputs, &self.topics);
         self.take(outcome);
     }
 
@@ -265,8 +275,8 @@ impl Rig {
         }
     }
 
-    pub(crate) fn refused_join(&mut self, join: JoinGroup) -> (GroupError, Arc<str>) {
-        match self.ask(Request::Join(join)) {
+    pub(crate) fn rejected_join(&mut self, join: JoinGroup) -> (GroupError, Arc<str>) {
+        match self.call(Request::Join(join)) {
             Reply::Joined(Err(error)) => error,
             other => panic!("expected an error reply, got {other:?}"),
         }
@@ -274,7 +284,7 @@ impl Rig {
 
     /// Obtains a member ID for a new dynamic member.
     pub(crate) fn member_id(&mut self, group: &str) -> Arc<str> {
-        let (error, id) = self.refused_join(join(group, ""));
+        let (error, id) = self.rejected_join(join(group, ""));
         assert_eq!(error, GroupError::MemberIdRequired);
         id
     }
@@ -286,7 +296,7 @@ impl Rig {
             .iter()
             .map(|id| self.send(Request::Join(join(group, id))))
             .collect();
-        self.pass(0);
+        self.advance(0);
         let mut joined: Vec<_> = asked.into_iter().map(|to| self.joined(to)).collect();
         joined.sort_by_key(|joined| joined.leader != joined.member);
         let generation = joined[0].generation;
@@ -312,14 +322,14 @@ impl Rig {
         generation: i32,
         member: &str,
     ) -> Result<(), GroupError> {
-        match self.ask(Request::Heartbeat(heartbeat(group, generation, member))) {
+        match self.call(Request::Heartbeat(heartbeat(group, generation, member))) {
             Reply::Heartbeat(result) => result,
             other => panic!("unexpected reply to a heartbeat: {other:?}"),
         }
     }
 
     pub(crate) fn state(&mut self, group: &str) -> &'static str {
-        match self.ask(Request::Describe(group.into())) {
+        match self.call(Request::Describe(group.into())) {
             Reply::Described(Ok(description)) => description.state,
             Reply::Described(Err(GroupError::GroupIdNotFound(_))) => "Dead",
             other => panic!("expected a group description, got {other:?}"),
@@ -327,7 +337,7 @@ impl Rig {
     }
 
     pub(crate) fn commit(&mut self, commit: CommitOffsets) -> Vec<Result<(), GroupError>> {
-        match self.ask(Request::Commit(commit)) {
+        match self.call(Request::Commit(commit)) {
             Reply::Committed(results) => results,
             other => panic!("expected an OffsetCommit reply, got {other:?}"),
         }
@@ -339,10 +349,10 @@ impl Rig {
             group: group.into(),
             member: None,
             member_epoch: -1,
-            wanted: WantedOffsets::Of(vec![(TopicRef::Name(topic.into()), vec![partition])]),
+            wanted: OffsetSelection::Of(vec![(TopicRef::Name(topic.into()), vec![partition])]),
             require_stable: true,
         };
-        match self.ask(Request::Fetch(fetch)) {
+        match self.call(Request::Fetch(fetch)) {
             Reply::Fetched(Ok(fetched)) => fetched.topics[0].1[0].offset,
             other => panic!("expected a successful OffsetFetch reply, got {other:?}"),
         }
@@ -386,7 +396,7 @@ pub(crate) fn join(group: &str, member: &str) -> JoinGroup {
         protocols: vec![("range".into(), subscription(&["alpha"]))],
         session_timeout_ms: 10_000,
         rebalance_timeout_ms: 30_000,
-        needs_known_member: true,
+        requires_known_member_id: true,
         can_skip_assignment: true,
         reason: None,
         has_denied_topics: false,
@@ -396,7 +406,7 @@ pub(crate) fn join(group: &str, member: &str) -> JoinGroup {
 /// Builds a first JoinGroup from before KIP-394, which joins without obtaining a member ID first.
 pub(crate) fn old_join(group: &str) -> JoinGroup {
     JoinGroup {
-        needs_known_member: false,
+        requires_known_member_id: false,
         ..join(group, "")
     }
 }
@@ -462,7 +472,7 @@ pub(crate) fn simple_commit(group: &str, offsets: Vec<OffsetToCommit>) -> Commit
         member: "".into(),
         instance: None,
         retention_ms: None,
-        knows_epochs: true,
+        supports_member_epochs: true,
         transaction: None,
         offsets,
     }

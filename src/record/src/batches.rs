@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_come_one_after_another_to_the_last_byte() {
+    fn iterates_over_all_batches() {
         let (run, len) = run();
         let found: Vec<BatchRange> = batches(&run).map(|batch| batch.unwrap()).collect();
         let places: Vec<_> = found
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_cut_off_ends_the_run_with_an_error() {
+    fn truncated_batch_ends_iteration_with_error() {
         let (run, len) = run();
         for end in len + 1..2 * len {
             let mut found = batches(&run[..end]);
@@ -107,13 +107,17 @@ mod tests {
                 found.next(),
                 Some(Err(RecordError::Truncated { .. }))
             ));
-            assert_eq!(found.position(), len, "the position should be the start of the invalid batch");
+            assert_eq!(
+                found.position(),
+                len,
+                "the position should be the start of the invalid batch"
+            );
             assert_eq!(found.next(), None);
         }
     }
 
     #[test]
-    fn garbage_ends_the_run_with_an_error() {
+    fn invalid_header_ends_iteration_with_error() {
         let (mut run, len) = run();
         run[len + 16] = 7;
         let mut found = batches(&run);

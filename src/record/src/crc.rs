@@ -30,7 +30,7 @@ pub fn crc_is_valid(batch: &[u8]) -> bool {
 
 /// Returns the checksum of two concatenated buffers, given their checksums and the length of the second. For
 /// non-contiguous data; uses Adler's method from zlib's `crc32_combine`.
-pub fn joined_crc(first: u32, second: u32, second_bytes: usize) -> u32 {
+pub fn combine_crc(first: u32, second: u32, second_bytes: usize) -> u32 {
     let (mut left, mut shift, mut square) = (second_bytes, ONE, X_TO_8);
     while left > 0 {
         if left & 1 == 1 {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_length_has_the_checksum_that_the_library_gives() {
+    fn crc_matches_library_for_every_length() {
         let bytes: Vec<u8> = (0..17_000_u32)
             .map(|at| (at.wrapping_mul(at) >> 3) as u8)
             .collect();
@@ -78,14 +78,14 @@ mod tests {
     }
 
     #[test]
-    fn parts_have_the_checksum_of_the_whole() {
+    fn combined_crc_equals_crc_of_concatenation() {
         let bytes: Vec<u8> = (0..100_000_u32)
             .map(|at| (at.wrapping_mul(at) >> 3) as u8)
             .collect();
         let whole = crc32c(&bytes);
         for at in [0, 1, 7, 8, 4_096, 65_537, 99_999, 100_000] {
             let [first, second] = [&bytes[..at], &bytes[at..]].map(crc32c);
-            assert_eq!(joined_crc(first, second, bytes.len() - at), whole, "{at}");
+            assert_eq!(combine_crc(first, second, bytes.len() - at), whole, "{at}");
         }
     }
 }

@@ -38,7 +38,7 @@ pub enum RecordError {
     },
     /// The batch length field is invalid.
     #[error("invalid record batch length {length}")]
-    LengthImpossible {
+    InvalidLength {
         /// The value of the length field.
         length: i32,
     },
@@ -112,7 +112,9 @@ pub enum RecordError {
         last_offset_delta: i32,
     },
     /// The batch has a producer ID but a negative epoch or base sequence.
-    #[error("producer id {producer_id} has a negative epoch ({producer_epoch}) or base sequence ({base_sequence})")]
+    #[error(
+        "producer id {producer_id} has a negative epoch ({producer_epoch}) or base sequence ({base_sequence})"
+    )]
     ProducerFields {
         /// The header's producer id.
         producer_id: i64,
@@ -182,7 +184,7 @@ impl RecordError {
     /// Returns the category of Kafka error to report.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            RecordError::LengthImpossible { .. }
+            RecordError::InvalidLength { .. }
             | RecordError::UnknownMagic { .. }
             | RecordError::ChecksumMismatch { .. } => ErrorKind::CorruptMessage,
             RecordError::TooLarge { .. } | RecordError::RewrittenTooLarge { .. } => {
@@ -345,6 +347,10 @@ impl RecordProblems {
 
 impl fmt::Display for RecordProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} records have a missing key or an invalid timestamp", self.count)
+        write!(
+            f,
+            "{} records have a missing key or an invalid timestamp",
+            self.count
+        )
     }
 }

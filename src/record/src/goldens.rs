@@ -179,7 +179,7 @@ fn librdkafka_batches_of_every_codec_hold_their_lines() {
 }
 
 #[test]
-fn the_builder_writes_java_s_bytes_where_nothing_is_compressed() {
+fn uncompressed_builder_output_matches_java() {
     let records = java_records();
     let mut builder = BatchBuilder::new().producer(4711, 3, 17);
     for (timestamp, key, value, headers) in &records {
@@ -227,7 +227,7 @@ fn java_batches_are_valid_and_need_no_rewriting() {
 }
 
 #[test]
-fn log_append_time_makes_the_header_that_kafka_makes() {
+fn log_append_time_header_matches_kafka() {
     let rules = ValidationRules {
         timestamp_type: TimestampType::LogAppendTime,
         ..rules()
@@ -259,7 +259,7 @@ fn log_append_time_makes_the_header_that_kafka_makes() {
 }
 
 #[test]
-fn unpacking_under_log_append_time_makes_the_batch_that_kafka_makes() {
+fn decompression_with_log_append_time_matches_kafka() {
     let rules = ValidationRules {
         timestamp_type: TimestampType::LogAppendTime,
         compression: Some(Compression::of(Codec::None)),
@@ -282,7 +282,7 @@ fn unpacking_under_log_append_time_makes_the_batch_that_kafka_makes() {
 }
 
 #[test]
-fn every_codec_is_packed_into_every_other() {
+fn recompresses_between_all_codec_pairs() {
     let mut workspace = Workspace::new();
     for from in Codec::ALL {
         for to in Codec::ALL.into_iter().filter(|to| *to != from) {
@@ -303,7 +303,7 @@ fn every_codec_is_packed_into_every_other() {
 }
 
 #[test]
-fn packing_gives_the_header_that_kafka_gives_but_for_length_and_checksum() {
+fn compressed_header_matches_kafka_except_length_and_crc() {
     let rules = ValidationRules {
         compression: Some(Compression::of(Codec::Gzip)),
         ..rules()
@@ -340,7 +340,7 @@ fn described(rules: &ValidationRules, batch: &[u8]) -> String {
 }
 
 #[test]
-fn record_errors_are_worded_as_kafka_words_them() {
+fn record_error_messages_match_kafka() {
     let expected = include_str!("../testdata/java-errors.txt");
     let topic = |key_required, before, after| ValidationRules {
         key_required,

@@ -71,7 +71,8 @@ impl Attributes {
 
     /// Returns the compression codec.
     pub fn codec(self) -> Codec {
-        Codec::from_id((self.0 & Self::CODEC) as u8).expect("the codec ID was validated on construction")
+        Codec::from_id((self.0 & Self::CODEC) as u8)
+            .expect("the codec ID was validated on construction")
     }
 
     /// Returns the timestamp type.
@@ -185,7 +186,7 @@ impl BatchHeader {
     /// Parses the header at the start of `bytes`. The records do not need to be present.
     ///
     /// # Errors
-    /// `Empty`, `Truncated`, `LengthImpossible`, `OldMagic`, `UnknownMagic`, `UnknownCodec`.
+    /// `Empty`, `Truncated`, `InvalidLength`, `OldMagic`, `UnknownMagic`, `UnknownCodec`.
     pub fn parse(bytes: &[u8]) -> Result<BatchHeader, RecordError> {
         if bytes.is_empty() {
             return Err(RecordError::Empty);
@@ -200,7 +201,7 @@ impl BatchHeader {
         let length = i32::from_be_bytes([head[8], head[9], head[10], head[11]]);
         let magic = head[AT_MAGIC] as i8;
         if length < LEGACY_LENGTH_MIN {
-            return Err(RecordError::LengthImpossible { length });
+            return Err(RecordError::InvalidLength { length });
         }
         match magic {
             MAGIC => {}
@@ -208,7 +209,7 @@ impl BatchHeader {
             _ => return Err(RecordError::UnknownMagic { magic }),
         }
         if length < LENGTH_MIN {
-            return Err(RecordError::LengthImpossible { length });
+            return Err(RecordError::InvalidLength { length });
         }
         bytes
             .first_chunk()
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_comes_back_from_its_bytes() {
+    fn header_round_trips() {
         let bytes = batch();
         let header = BatchHeader::parse(&bytes).unwrap();
         assert_eq!(header.encode(), bytes[..HEADER_BYTES]);
@@ -422,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamp_and_attributes_bring_their_checksum() {
+    fn patching_timestamp_and_attributes_updates_crc() {
         let mut bytes = batch();
         let attributes = Attributes::default().with_timestamp_type(TimestampType::LogAppendTime);
         let crc = set_max_timestamp_and_attributes(&mut bytes, 77, attributes);
@@ -436,7 +437,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "batch is shorter than a header")]
-    fn patching_less_than_a_header_is_a_fault_of_ours() {
+    fn patching_short_buffer_panics() {
         set_base_offset(&mut [0; HEADER_BYTES - 1], 0);
     }
 
@@ -449,13 +450,16 @@ mod tests {
                 && all.has_delete_horizon()
                 && all.has_unknown_bits()
         );
-        let packed = all
+        let compressed = all
             .with_codec(Codec::Zstd)
             .with_timestamp_type(TimestampType::CreateTime);
-        assert_eq!(packed.bits(), 0xfff4);
-        assert_eq!(packed.codec(), Codec::Zstd);
+        assert_eq!(compressed.bits(), 0xfff4);
+        assert_eq!(compressed.codec(), Codec::Zstd);
         assert_eq!(
-            packed.with_transactional(false).with_control(false).bits(),
+            compressed
+                .with_transactional(false)
+                .with_control(false)
+                .bits(),
             0xffc4
         );
     }

@@ -37,7 +37,7 @@ mod workspace;
 pub use batches::{BatchRange, Batches, batches};
 pub use builder::{BatchBuilder, NewRecord};
 pub use codec::{Codec, Compression, Decompressor, LevelOutOfRange, Limits, Origin, compress};
-pub use crc::{computed_crc, crc_is_valid, crc32c, joined_crc};
+pub use crc::{combine_crc, computed_crc, crc_is_valid, crc32c};
 pub use error::{
     ErrorKind, ProblemKind, RECORD_PROBLEMS_MAX, RecordError, RecordProblem, RecordProblems,
 };
@@ -47,11 +47,11 @@ pub use header::{
     set_leader_epoch, set_max_timestamp_and_attributes,
 };
 pub use headers::{Header, Headers};
-pub use marker::EndMarker;
+pub use marker::EndTxnMarker;
 pub use record::{Record, RecordIter};
-pub use retain::{Retain, Retained, emptied};
+pub use retain::{BatchFilter, FilteredBatch, emptied};
 pub use rewrite::{Rewritten, rewrite};
 pub use stream::RecordStream;
 pub use time::{TimestampedOffset, first_at_or_after, max_timestamp};
-pub use validate::{Rewrite, Validated, ValidationRules, Walk, validate};
+pub use validate::{Rewrite, Validated, ValidationMode, ValidationRules, validate};
 pub use workspace::Workspace;

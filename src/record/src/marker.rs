@@ -14,14 +14,14 @@ const COMMIT: i16 = 1;
 
 /// A commit or abort marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EndMarker {
+pub struct EndTxnMarker {
     /// Whether the transaction commits; otherwise it aborts.
     pub commits: bool,
     /// The transaction coordinator's epoch, used to fence zombie coordinators.
     pub coordinator_epoch: i32,
 }
 
-impl EndMarker {
+impl EndTxnMarker {
     /// Builds the control batch that ends the given producer's transaction. `timestamp` is in Unix ms.
     pub fn batch(self, producer_id: i64, producer_epoch: i16, timestamp: i64) -> Bytes {
         let kind = if self.commits { COMMIT } else { ABORT };
@@ -69,9 +69,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_reads_as_it_was_written() {
+    fn txn_marker_round_trips() {
         for commits in [false, true] {
-            let marker = EndMarker {
+            let marker = EndTxnMarker {
                 commits,
                 coordinator_epoch: 7,
             };
@@ -79,7 +79,7 @@ mod tests {
             let header = BatchHeader::parse(&batch).unwrap();
             assert!(header.attributes.is_transactional() && header.attributes.is_control());
             assert_eq!((header.producer_id, header.producer_epoch), (5, 3));
-            assert_eq!(EndMarker::of_batch(&header, &batch), Some(marker));
+            assert_eq!(EndTxnMarker::of_batch(&header, &batch), Some(marker));
             // The expected bytes are the ones that Kafka writes.
             let record = &batch[crate::header::HEADER_BYTES..];
             let expected = [
@@ -106,9 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_nothing_is_no_marker() {
+    fn data_batch_is_not_parsed_as_txn_marker() {
         let plain = BatchBuilder::new().record(NewRecord::default()).build();
         let header = BatchHeader::parse(&plain).unwrap();
-        assert_eq!(EndMarker::of_batch(&header, &plain), None);
+        assert_eq!(EndTxnMarker::of_batch(&header, &plain), None);
     }
 }

@@ -105,7 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_built_is_valid_and_comes_back(codec in codec(), records in vec(record(), 1..20)) {
+    fn built_batches_are_valid_and_round_trip(codec in codec(), records in vec(record(), 1..20)) {
         let batch = built(codec, &records);
         let mut workspace = Workspace::new();
         let valid = validate(&batch, &rules(), 0, &mut workspace).unwrap();
@@ -143,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_bytes_never_panic_and_cost_no_more_than_allowed(
+    fn corrupt_batches_never_panic_or_exceed_memory_limit(
         codec in codec(),
         records in vec(record(), 1..6),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
@@ -201,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_across_chunks_is_skimmed_as_it_is_read(
+    fn records_spanning_chunks_validate_and_round_trip(
         codec in codec(),
         records in vec((bytes(70_000), bytes(70_000)), 1..4),
     ) {

@@ -28,8 +28,8 @@ impl<'a> Record<'a> {
     pub(crate) fn parse(body: &'a [u8]) -> Result<Record<'a>, &'static str> {
         let mut input = body;
         let parts = parse(&mut input).map_err(|stop| match stop {
-            Stop::Malformed(reason) => reason,
-            Stop::Failed(_) => unreachable!("reading from a slice does not fail"),
+            ParseError::Malformed(reason) => reason,
+            ParseError::Failed(_) => unreachable!("reading from a slice does not fail"),
         })?;
         Ok(Record {
             timestamp_delta: parts.timestamp_delta,
@@ -43,7 +43,7 @@ impl<'a> Record<'a> {
 
 /// A record parsing failure: a malformed record or an error from the decompressor.
 #[derive(Debug)]
-pub(crate) enum Stop {
+pub(crate) enum ParseError {
     Malformed(&'static str),
     Failed(RecordError),
 }
@@ -53,29 +53,29 @@ pub(crate) trait Body {
     /// The result of reading a byte field: a slice, or `()` for a stream, which discards the bytes.
     type Bytes;
     fn left(&self) -> usize;
-    fn byte(&mut self) -> Result<u8, Stop>;
+    fn byte(&mut self) -> Result<u8, ParseError>;
     /// Consumes `len` bytes, which must not exceed the remaining length.
-    fn bytes(&mut self, len: usize) -> Result<Self::Bytes, Stop>;
+    fn bytes(&mut self, len: usize) -> Result<Self::Bytes, ParseError>;
     /// Returns the remaining bytes without consuming them.
     fn rest(&self) -> Self::Bytes;
 
-    fn varint(&mut self) -> Result<i32, Stop> {
+    fn varint(&mut self) -> Result<i32, ParseError> {
         let (bytes, len) = varint_bytes::<VARINT_BYTES_MAX>(|| self.byte())?;
         take_varint(&mut bytes.get(..len).unwrap_or_default()).ok_or(BAD_VARINT)
     }
 
-    fn varlong(&mut self) -> Result<i64, Stop> {
+    fn varlong(&mut self) -> Result<i64, ParseError> {
         let (bytes, len) = varint_bytes::<VARLONG_BYTES_MAX>(|| self.byte())?;
         take_varlong(&mut bytes.get(..len).unwrap_or_default()).ok_or(BAD_VARINT)
     }
 }
 
-pub(crate) const BAD_VARINT: Stop = Stop::Malformed("overlong or truncated varint");
+pub(crate) const BAD_VARINT: ParseError = ParseError::Malformed("overlong or truncated varint");
 
 /// Collects a varint's bytes, at most `N`.
 pub(crate) fn varint_bytes<const N: usize>(
-    mut byte: impl FnMut() -> Result<u8, Stop>,
-) -> Result<([u8; N], usize), Stop> {
+    mut byte: impl FnMut() -> Result<u8, ParseError>,
+) -> Result<([u8; N], usize), ParseError> {
     let mut bytes = [0; N];
     for (index, slot) in bytes.iter_mut().enumerate() {
         *slot = byte()?;
@@ -93,13 +93,13 @@ impl<'a> Body for &'a [u8] {
         self.len()
     }
 
-    fn byte(&mut self) -> Result<u8, Stop> {
+    fn byte(&mut self) -> Result<u8, ParseError> {
         let (byte, rest) = self.split_first().ok_or(SHORT)?;
         *self = rest;
         Ok(*byte)
     }
 
-    fn bytes(&mut self, len: usize) -> Result<&'a [u8], Stop> {
+    fn bytes(&mut self, len: usize) -> Result<&'a [u8], ParseError> {
         let (bytes, rest) = self.split_at_checked(len).ok_or(SHORT)?;
         *self = rest;
         Ok(bytes)
@@ -110,17 +110,18 @@ impl<'a> Body for &'a [u8] {
     }
 
     #[inline]
-    fn varint(&mut self) -> Result<i32, Stop> {
+    fn varint(&mut self) -> Result<i32, ParseError> {
         take_varint(self).ok_or(BAD_VARINT)
     }
 
     #[inline]
-    fn varlong(&mut self) -> Result<i64, Stop> {
+    fn varlong(&mut self) -> Result<i64, ParseError> {
         take_varlong(self).ok_or(BAD_VARINT)
     }
 }
 
-pub(crate) const SHORT: Stop = Stop::Malformed("a field extends past the end of the record");
+pub(crate) const SHORT: ParseError =
+    ParseError::Malformed("a field extends past the end of the record");
 
 /// The parsed fields of a record. `B` is the input's representation of byte fields.
 pub(crate) struct Parts<B> {
@@ -134,7 +135,7 @@ pub(crate) struct Parts<B> {
 
 /// Parses one record and consumes the whole body.
 #[inline]
-pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, Stop> {
+pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, ParseError> {
     // Record-level attributes are unused; Kafka ignores them too.
     body.byte()?;
     let timestamp_delta = body.varlong()?;
@@ -143,18 +144,20 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, Stop> {
     let value = nullable(body)?;
     let count = body.varint()?;
     let header_count =
-        u32::try_from(count).map_err(|_| Stop::Malformed("negative header count"))?;
+        u32::try_from(count).map_err(|_| ParseError::Malformed("negative header count"))?;
     // A header has at least two bytes: the lengths of its key and value.
     if header_count as usize > body.left() / 2 {
-        return Err(Stop::Malformed("header count is too large for the record size"));
+        return Err(ParseError::Malformed(
+            "header count is too large for the record size",
+        ));
     }
     let headers = body.rest();
     for _ in 0..header_count {
-        nullable(body)?.ok_or(Stop::Malformed("null header key"))?;
+        nullable(body)?.ok_or(ParseError::Malformed("null header key"))?;
         nullable(body)?;
     }
     if body.left() != 0 {
-        return Err(Stop::Malformed(
+        return Err(ParseError::Malformed(
             "bytes remain after the record's last field",
         ));
     }
@@ -170,13 +173,13 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, Stop> {
 
 /// Reads a length-prefixed byte field. A length of -1 means null; other negative lengths are invalid.
 #[inline]
-fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, Stop> {
+fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, ParseError> {
     let len = body.varint()?;
     match usize::try_from(len) {
         Ok(len) if len <= body.left() => body.bytes(len).map(Some),
         Ok(_) => Err(SHORT),
         Err(_) if len == -1 => Ok(None),
-        Err(_) => Err(Stop::Malformed("field length is less than -1")),
+        Err(_) => Err(ParseError::Malformed("field length is less than -1")),
     }
 }
 
@@ -204,10 +207,7 @@ impl<'a> RecordIter<'a> {
     fn read(&mut self) -> Result<Record<'a>, &'static str> {
         let len = take_varint(&mut self.rest).ok_or("overlong or truncated length prefix")?;
         let len = usize::try_from(len).map_err(|_| "negative length")?;
-        let (body, rest) = self
-            .rest
-            .split_at_checked(len)
-            .ok_or("truncated record")?;
+        let (body, rest) = self.rest.split_at_checked(len).ok_or("truncated record")?;
         self.rest = rest;
         Record::parse(body)
     }

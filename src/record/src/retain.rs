@@ -16,27 +16,27 @@ use crate::varint::{put_varlong, take_varlong};
 use crate::workspace::Workspace;
 
 /// An incremental filter that recompresses the retained records of a batch. For each record in order, call
-/// [`Retain::next`], then call [`Retain::pack`] until it returns `false`. This keeps each call short, apart from
+/// [`BatchFilter::next`], then call [`BatchFilter::compress_pending`] until it returns `false`. This keeps each call short, apart from
 /// decompressing one record.
-pub struct Retain<'a> {
+pub struct BatchFilter<'a> {
     header: BatchHeader,
     records: RecordStream<'a>,
     out: Compressor<'a>,
     horizon: Option<i64>,
     /// The record being compressed. The next field counts its bytes already passed to the compressor.
     staged: Vec<u8>,
-    packed: usize,
+    compressed: usize,
     kept: i32,
     max_timestamp: i64,
 }
 
-impl std::fmt::Debug for Retain<'_> {
+impl std::fmt::Debug for BatchFilter<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Retain").field("kept", &self.kept).finish()
     }
 }
 
-impl<'a> Retain<'a> {
+impl<'a> BatchFilter<'a> {
     /// Creates a filter for `batch`, one whole batch whose header is `header`. Retained records are written to `out`
     /// after space reserved for the header. `horizon` is the delete horizon to set, in Unix ms.
     ///
@@ -49,7 +49,7 @@ impl<'a> Retain<'a> {
         limits: &Limits,
         workspace: &'a mut Workspace,
         out: &'a mut Vec<u8>,
-    ) -> Result<Retain<'a>, RecordError> {
+    ) -> Result<BatchFilter<'a>, RecordError> {
         workspace.trim();
         let Workspace {
             decoding,
@@ -59,13 +59,13 @@ impl<'a> Retain<'a> {
         let records = RecordStream::over(batch, header, limits, decoding, record)?;
         out.clear();
         out.resize(HEADER_BYTES, 0);
-        Ok(Retain {
+        Ok(BatchFilter {
             header: *header,
             records,
             out: Compressor::new(Compression::of(header.codec()), out, encoding),
             horizon,
             staged: Vec::new(),
-            packed: 0,
+            compressed: 0,
             kept: 0,
             max_timestamp: NO_TIMESTAMP,
         })
@@ -80,7 +80,7 @@ impl<'a> Retain<'a> {
     /// If the previous record is not fully compressed, or there are no more records.
     pub fn next(&mut self, stays: bool) -> Result<usize, RecordError> {
         assert_eq!(
-            self.packed,
+            self.compressed,
             self.staged.len(),
             "the previous record must be fully compressed first"
         );
@@ -88,7 +88,7 @@ impl<'a> Retain<'a> {
         let body = self.records.next_body()?;
         let body = body.expect("the caller knows how many records there are");
         self.staged.clear();
-        self.packed = 0;
+        self.compressed = 0;
         if !stays {
             return Ok(body.len());
         }
@@ -117,21 +117,21 @@ impl<'a> Retain<'a> {
     }
 
     /// Compresses at most `bytes` bytes of the current record. Returns whether any of the record remains.
-    pub fn pack(&mut self, bytes: usize) -> bool {
-        let end = self.staged.len().min(self.packed.saturating_add(bytes));
+    pub fn compress_pending(&mut self, bytes: usize) -> bool {
+        let end = self.staged.len().min(self.compressed.saturating_add(bytes));
         if let Some(part) = self
             .staged
-            .get(self.packed..end)
+            .get(self.compressed..end)
             .filter(|part| !part.is_empty())
         {
             self.out.write(part);
         }
-        self.packed = end;
-        self.packed < self.staged.len()
+        self.compressed = end;
+        self.compressed < self.staged.len()
     }
 
-    /// Finishes compression. Call [`Retained::seal`] next to write the header.
-    pub fn finish(self) -> Retained {
+    /// Finishes compression. Call [`FilteredBatch::seal`] next to write the header.
+    pub fn finish(self) -> FilteredBatch {
         let mut header = self.header;
         self.out.finish();
         if let Some(horizon) = self.horizon {
@@ -142,21 +142,21 @@ impl<'a> Retain<'a> {
             header.max_timestamp = self.max_timestamp;
         }
         header.record_count = self.kept;
-        Retained { header }
+        FilteredBatch { header }
     }
 }
 
 /// A filtered batch whose records are compressed but whose header is not yet written.
 #[derive(Debug)]
-pub struct Retained {
+pub struct FilteredBatch {
     header: BatchHeader,
 }
 
-impl Retained {
+impl FilteredBatch {
     /// Writes the header into the space reserved for it in `out`, and returns it.
     ///
     /// # Panics
-    /// If `out` is not the buffer that [`Retain`] wrote.
+    /// If `out` is not the buffer that [`BatchFilter`] wrote.
     pub fn seal(self, out: &mut [u8]) -> BatchHeader {
         let mut header = self.header;
         finish(out, &mut header);
@@ -229,18 +229,18 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_keeps_its_offset_its_time_and_its_bytes() {
+    fn retained_records_keep_offset_timestamp_and_content() {
         for codec in Codec::ALL {
             for horizon in [None, Some(5_000)] {
                 let (whole, header) = batch(codec);
                 let (mut workspace, mut out) = (Workspace::new(), Vec::new());
                 let limits = Limits::default();
                 let mut retain =
-                    Retain::new(&whole, &header, horizon, &limits, &mut workspace, &mut out)
+                    BatchFilter::new(&whole, &header, horizon, &limits, &mut workspace, &mut out)
                         .unwrap();
                 for i in 0..50 {
                     retain.next(i % 3 == 1).unwrap();
-                    while retain.pack(100) {}
+                    while retain.compress_pending(100) {}
                 }
                 let after = retain.finish().seal(&mut out);
                 assert_eq!(BatchHeader::parse(&out), Ok(after));

@@ -3,7 +3,7 @@
 use crate::codec::{Decompressor, Limits, Origin};
 use crate::error::RecordError;
 use crate::header::{BatchHeader, HEADER_BYTES};
-use crate::record::{Body, Record, SHORT, Stop, parse, varint_bytes};
+use crate::record::{Body, ParseError, Record, SHORT, parse, varint_bytes};
 use crate::varint::{VARINT_BYTES_MAX, take_varint};
 use crate::workspace::{Decoding, Workspace};
 
@@ -155,26 +155,26 @@ pub(crate) fn expect_end(
     }
 }
 
-fn byte(bytes: &mut Decompressor<'_>) -> Result<u8, Stop> {
+fn byte(bytes: &mut Decompressor<'_>) -> Result<u8, ParseError> {
     let byte = *bytes
         .fill()
-        .map_err(Stop::Failed)?
+        .map_err(ParseError::Failed)?
         .first()
-        .ok_or(Stop::Malformed("truncated record"))?;
+        .ok_or(ParseError::Malformed("truncated record"))?;
     bytes.consume(1);
     Ok(byte)
 }
 
-fn failed(stop: Stop, index: u32) -> RecordError {
+fn failed(stop: ParseError, index: u32) -> RecordError {
     match stop {
-        Stop::Malformed(reason) => RecordError::MalformedRecord { index, reason },
-        Stop::Failed(error) => error,
+        ParseError::Malformed(reason) => RecordError::MalformedRecord { index, reason },
+        ParseError::Failed(error) => error,
     }
 }
 
 /// The fields of a record that validation needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RecordFacts {
+pub(crate) struct RecordSummary {
     pub(crate) timestamp_delta: i64,
     pub(crate) offset_delta: i32,
     pub(crate) has_key: bool,
@@ -182,26 +182,26 @@ pub(crate) struct RecordFacts {
 
 /// Parses the next record without buffering it. Only the current chunk is in memory, however many chunks the record
 /// spans.
-pub(crate) fn skim_record(
+pub(crate) fn scan_record(
     bytes: &mut Decompressor<'_>,
     index: u32,
-) -> Result<RecordFacts, RecordError> {
+) -> Result<RecordSummary, RecordError> {
     let chunk = bytes.fill()?;
     let mut rest = chunk;
     if let Some(len) = take_varint(&mut rest)
         && let Some((mut body, rest)) = rest.split_at_checked(len as usize)
     {
-        let (found, taken) = (facts(&mut body), chunk.len() - rest.len());
+        let (found, taken) = (summarize(&mut body), chunk.len() - rest.len());
         bytes.consume(taken);
         return found.map_err(|stop| failed(stop, index));
     }
     let len = take_length(bytes, index)?;
-    facts(&mut Streamed { bytes, left: len }).map_err(|stop| failed(stop, index))
+    summarize(&mut Streamed { bytes, left: len }).map_err(|stop| failed(stop, index))
 }
 
 #[inline]
-fn facts<B: Body>(body: &mut B) -> Result<RecordFacts, Stop> {
-    parse(body).map(|parts| RecordFacts {
+fn summarize<B: Body>(body: &mut B) -> Result<RecordSummary, ParseError> {
+    parse(body).map(|parts| RecordSummary {
         timestamp_delta: parts.timestamp_delta,
         offset_delta: parts.offset_delta,
         has_key: parts.key.is_some(),
@@ -221,18 +221,18 @@ impl Body for Streamed<'_, '_> {
         self.left
     }
 
-    fn byte(&mut self) -> Result<u8, Stop> {
+    fn byte(&mut self) -> Result<u8, ParseError> {
         self.left = self.left.checked_sub(1).ok_or(SHORT)?;
         byte(self.bytes)
     }
 
-    fn bytes(&mut self, len: usize) -> Result<(), Stop> {
+    fn bytes(&mut self, len: usize) -> Result<(), ParseError> {
         self.left = self.left.checked_sub(len).ok_or(SHORT)?;
         let mut len = len;
         while len > 0 {
-            let chunk = self.bytes.fill().map_err(Stop::Failed)?.len();
+            let chunk = self.bytes.fill().map_err(ParseError::Failed)?.len();
             if chunk == 0 {
-                return Err(Stop::Malformed("truncated record"));
+                return Err(ParseError::Malformed("truncated record"));
             }
             let part = chunk.min(len);
             self.bytes.consume(part);
@@ -251,7 +251,7 @@ mod tests {
     use crate::codec::{Codec, Compression};
 
     #[test]
-    fn a_record_over_the_limit_is_refused_before_it_is_put_together() {
+    fn rejects_oversized_record_before_buffering() {
         let value = vec![7; 1 << 20];
         let record = NewRecord {
             value: Some(&value),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_shorter_than_its_header_says_is_refused() {
+    fn rejects_batch_shorter_than_declared_length() {
         let batch = BatchBuilder::new().record(NewRecord::default()).build();
         let header = BatchHeader::parse(&batch).unwrap();
         let short = &batch[..batch.len() - 1];

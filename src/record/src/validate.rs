@@ -9,12 +9,12 @@ use crate::codec::{Codec, Compression, Decompressor, Limits, Origin};
 use crate::crc::computed_crc;
 use crate::error::{ProblemKind, RecordError, RecordProblem, RecordProblems};
 use crate::header::{BatchHeader, NO_TIMESTAMP, TimestampType};
-use crate::stream::{expect_end, payload, skim_record};
+use crate::stream::{expect_end, payload, scan_record};
 use crate::workspace::Workspace;
 
 /// The depth of validation, set by the topic's `record.validation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Walk {
+pub enum ValidationMode {
     /// Decompress and validate every record.
     #[default]
     Records,
@@ -27,7 +27,7 @@ pub enum Walk {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValidationRules {
     /// Whether to validate every record or only the header.
-    pub walk: Walk,
+    pub walk: ValidationMode,
     /// `max.message.bytes`: the whole batch, header included.
     pub batch_bytes_max: usize,
     /// `message.timestamp.type`.
@@ -50,7 +50,7 @@ impl Default for ValidationRules {
     /// Returns Kafka's topic defaults.
     fn default() -> ValidationRules {
         ValidationRules {
-            walk: Walk::Records,
+            walk: ValidationMode::Records,
             batch_bytes_max: 1_048_588,
             timestamp_type: TimestampType::CreateTime,
             timestamp_before_max_ms: i64::MAX,
@@ -106,8 +106,10 @@ pub fn validate(
     let record_count = check_header(&header)?;
     let timestamps = TimestampRange::new(rules, now_ms);
     let found = match rules.walk {
-        Walk::Records => walk(bytes, &header, record_count, rules, &timestamps, workspace)?,
-        Walk::HeaderOnly => look(&header, &timestamps)?,
+        ValidationMode::Records => {
+            walk(bytes, &header, record_count, rules, &timestamps, workspace)?
+        }
+        ValidationMode::HeaderOnly => check_header_timestamps(&header, &timestamps)?,
     };
     let (max_timestamp, offset_delta_of_max_timestamp) = match rules.timestamp_type {
         TimestampType::CreateTime => found,
@@ -254,7 +256,7 @@ fn walk(
     let mut problems = RecordProblems::default();
     let mut max = (NO_TIMESTAMP, None);
     for index in 0..record_count {
-        let record = skim_record(&mut bytes, index)?;
+        let record = scan_record(&mut bytes, index)?;
         if i64::from(record.offset_delta) != i64::from(index) {
             return Err(RecordError::OffsetDelta {
                 index,
@@ -292,7 +294,10 @@ fn walk(
 }
 
 /// Validates the header's base and max timestamps, trusting them instead of reading the records.
-fn look(header: &BatchHeader, timestamps: &TimestampRange) -> Result<MaxTimestamp, RecordError> {
+fn check_header_timestamps(
+    header: &BatchHeader,
+    timestamps: &TimestampRange,
+) -> Result<MaxTimestamp, RecordError> {
     let batch_type = header.attributes.timestamp_type();
     let mut problems = RecordProblems::default();
     let kinds =

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn values_have_the_bytes_that_kafka_gives_them() {
+    fn varint_encoding_matches_kafka() {
         let cases: [(i64, &[u8]); 8] = [
             (0, &[0]),
             (-1, &[1]),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn every_width_comes_back() {
+    fn every_bit_width_round_trips() {
         for shift in 0..64 {
             for value in [
                 1i64 << shift,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_beyond_the_width_and_cut_off_bytes_are_refused() {
+    fn rejects_overflowing_and_truncated_varints() {
         let all = [0xff; 9];
         assert_eq!(take_varlong(&mut &[&all[..], &[0x02]].concat()[..]), None);
         assert_eq!(

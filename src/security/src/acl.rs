@@ -157,7 +157,7 @@ pub struct Acl {
 
 /// A field of an ACL filter, which matches one value or any value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Is<T> {
+pub enum Filter<T> {
     /// Matches any value.
     Any,
     /// Matches only this value.
@@ -167,7 +167,7 @@ pub enum Is<T> {
 /// The wire code of `ANY` in filters.
 const ANY: i8 = 1;
 
-impl<T: Numbered + PartialEq> Is<T> {
+impl<T: Numbered + PartialEq> Filter<T> {
     /// Parses a wire code. Returns `None` for a code that Kafka does not define.
     pub fn from_code(code: i8) -> Option<Self> {
         match code {
@@ -186,7 +186,7 @@ impl<T: Numbered + PartialEq> Is<T> {
 
 /// The pattern type of an ACL filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum PatternFilter {
     /// Matches ACLs of any pattern type with exactly the filter's name.
     Any,
     /// Matches the ACLs that apply to a resource with the filter's name: literal, wildcard (`*`) and prefixed.
@@ -195,7 +195,7 @@ pub enum Wanted {
     One(NamePattern),
 }
 
-impl Wanted {
+impl PatternFilter {
     /// Parses a wire code. Returns `None` for an unknown code.
     pub fn from_code(code: i8) -> Option<Self> {
         match code {
@@ -210,9 +210,9 @@ impl Wanted {
 #[derive(Clone, Debug)]
 pub struct AclFilter {
     /// The resource type to match.
-    pub resource: Is<ResourceType>,
+    pub resource: Filter<ResourceType>,
     /// The way `name` is matched.
-    pub pattern: Wanted,
+    pub pattern: PatternFilter,
     /// The resource name to match; `None` matches any.
     pub name: Option<Arc<str>>,
     /// The exact principal to match; `None` matches any.
@@ -220,9 +220,9 @@ pub struct AclFilter {
     /// The exact host to match; `None` matches any.
     pub host: Option<Arc<str>>,
     /// The operation to match.
-    pub operation: Is<Operation>,
+    pub operation: Filter<Operation>,
     /// The permission type to match.
-    pub permission: Is<Permission>,
+    pub permission: Filter<Permission>,
 }
 
 impl AclFilter {
@@ -242,14 +242,14 @@ impl AclFilter {
     fn names(&self, acl: &Acl) -> bool {
         let Some(name) = &self.name else {
             return match self.pattern {
-                Wanted::Any | Wanted::Match => true,
-                Wanted::One(pattern) => pattern == acl.pattern,
+                PatternFilter::Any | PatternFilter::Match => true,
+                PatternFilter::One(pattern) => pattern == acl.pattern,
             };
         };
         match self.pattern {
-            Wanted::Any => *name == acl.name,
-            Wanted::One(pattern) => pattern == acl.pattern && *name == acl.name,
-            Wanted::Match => match acl.pattern {
+            PatternFilter::Any => *name == acl.name,
+            PatternFilter::One(pattern) => pattern == acl.pattern && *name == acl.name,
+            PatternFilter::Match => match acl.pattern {
                 NamePattern::Literal => *name == acl.name || &*acl.name == ANY_NAME,
                 NamePattern::Prefixed => name.starts_with(&*acl.name),
             },

@@ -22,7 +22,7 @@ pub enum Verdict {
     /// An ACL denies the operation, or the resource has ACLs and none allows it.
     Denied,
     /// No ACL, for any principal, applies to the resource.
-    Unspoken,
+    NoAclFound,
 }
 
 /// An ACL without its resource and principal.
@@ -114,12 +114,12 @@ fn common_bytes(a: &str, b: &str) -> usize {
 }
 
 /// One principal's rules, indexed by resource.
-type Own = Arc<ByResource<Arc<[Rule]>>>;
+type PrincipalRules = Arc<ByResource<Arc<[Rule]>>>;
 
 /// The table of all ACLs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Acls {
-    of_principals: Map<Arc<str>, Own>,
+    of_principals: Map<Arc<str>, PrincipalRules>,
     /// The number of ACLs for each resource name, across all principals.
     named: ByResource<usize>,
     /// The number of topic entries that name each host address.
@@ -140,7 +140,7 @@ impl Default for Acls {
 
 /// A client's identity for ACL matching.
 #[derive(Clone, Debug)]
-pub(crate) struct Who {
+pub(crate) struct Requester {
     /// The principal names that apply to the client: its own, `User:*`, and its roles.
     pub(crate) names: Vec<Arc<str>>,
     pub(crate) host: IpAddr,
@@ -294,19 +294,19 @@ impl Acls {
     /// Decides whether the requester may perform the operation on the named resource.
     pub(crate) fn decide(
         &self,
-        who: &Who,
+        requester: &Requester,
         operation: Operation,
         resource: ResourceType,
         name: &str,
     ) -> Verdict {
-        let own = who
+        let own = requester
             .names
             .iter()
             .filter_map(|name| self.of_principals.get(name));
         let rules = own.flat_map(|own| own.holding(resource, name));
         let rules = rules.flat_map(|rules| rules.iter());
         let mut allowed = false;
-        for rule in rules.filter(|rule| rule.is_from(who.host)) {
+        for rule in rules.filter(|rule| rule.is_from(requester.host)) {
             match rule.says(operation) {
                 Some(Permission::Deny) => return Verdict::Denied,
                 Some(Permission::Allow) => allowed = true,
@@ -315,7 +315,7 @@ impl Acls {
         }
         match allowed {
             true => Verdict::Allowed,
-            false if self.named.holding(resource, name).next().is_none() => Verdict::Unspoken,
+            false if self.named.holding(resource, name).next().is_none() => Verdict::NoAclFound,
             false => Verdict::Denied,
         }
     }
@@ -324,17 +324,18 @@ impl Acls {
     /// some ALLOW is not entirely covered by a DENY.
     pub(crate) fn decide_for_any(
         &self,
-        who: &Who,
+        requester: &Requester,
         operation: Operation,
         resource: ResourceType,
     ) -> bool {
         let own = || {
-            who.names
+            requester
+                .names
                 .iter()
                 .filter_map(|name| self.of_principals.get(name))
         };
         let says = |rules: &Arc<[Rule]>, wanted| {
-            let mut rules = rules.iter().filter(|rule| rule.is_from(who.host));
+            let mut rules = rules.iter().filter(|rule| rule.is_from(requester.host));
             rules.any(|rule| rule.says(operation) == Some(wanted))
         };
         let is_denied = |pattern, name: &Arc<str>| {
@@ -374,7 +375,7 @@ fn rule(acl: &Acl) -> Rule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::{Is, Wanted};
+    use crate::acl::{Filter, PatternFilter};
 
     fn acl(principal: &str, permission: Permission, operation: Operation, name: &str) -> Acl {
         let (name, pattern) = match name.strip_suffix('+') {
@@ -392,8 +393,8 @@ mod tests {
         }
     }
 
-    fn who(name: &str) -> Who {
-        Who {
+    fn requester(name: &str) -> Requester {
+        Requester {
             names: vec![Arc::from(name), Arc::from("User:*")],
             host: IpAddr::from([10, 0, 0, 1]),
         }
@@ -409,14 +410,20 @@ mod tests {
     use Permission::{Allow, Deny};
 
     #[test]
-    fn a_denial_counts_more_than_any_permission_and_silence_is_told_apart() {
+    fn deny_overrides_allow_and_missing_acl_is_distinguished() {
         let acls = acls(&[
             acl("User:alice", Allow, All, "orders+"),
             acl("User:alice", Deny, Write, "orders-old"),
             acl("User:*", Allow, Describe, "*"),
         ]);
-        let alice =
-            |operation, name| acls.decide(&who("User:alice"), operation, ResourceType::Topic, name);
+        let alice = |operation, name| {
+            acls.decide(
+                &requester("User:alice"),
+                operation,
+                ResourceType::Topic,
+                name,
+            )
+        };
         assert_eq!(alice(Write, "orders-new"), Verdict::Allowed);
         assert_eq!(alice(Write, "orders-old"), Verdict::Denied);
         assert_eq!(alice(Read, "orders-old"), Verdict::Allowed);
@@ -426,25 +433,31 @@ mod tests {
             "`*` has an entry"
         );
         assert_eq!(alice(Describe, "payments"), Verdict::Allowed);
-        let group = acls.decide(&who("User:alice"), Read, ResourceType::Group, "orders-1");
-        assert_eq!(group, Verdict::Unspoken);
+        let group = acls.decide(
+            &requester("User:alice"),
+            Read,
+            ResourceType::Group,
+            "orders-1",
+        );
+        assert_eq!(group, Verdict::NoAclFound);
     }
 
     #[test]
-    fn who_may_change_something_may_look_at_it_and_a_denial_implies_nothing() {
+    fn allow_write_implies_describe_but_deny_implies_nothing() {
         let acls = acls(&[
             acl("User:a", Allow, Write, "t"),
             acl("User:b", Allow, All, "t"),
             acl("User:b", Deny, Write, "t"),
         ]);
-        let may = |name, operation| acls.decide(&who(name), operation, ResourceType::Topic, "t");
+        let may =
+            |name, operation| acls.decide(&requester(name), operation, ResourceType::Topic, "t");
         assert_eq!(may("User:a", Describe), Verdict::Allowed);
         assert_eq!(may("User:a", Read), Verdict::Denied);
         assert_eq!(may("User:b", Describe), Verdict::Allowed);
     }
 
     #[test]
-    fn every_prefix_of_a_name_is_found_and_no_other() {
+    fn prefixed_acl_matches_exactly_the_names_with_its_prefix() {
         let names = [
             "a+", "ab+", "abc+", "abd+", "abcd+", "abcz+", "b+", "é+", "éa+",
         ];
@@ -460,9 +473,9 @@ mod tests {
             for topic in ["a", "abcd", "abcde", "abce", "b", "c", "éab", "è", ""] {
                 let expected = match topic.starts_with(name.trim_end_matches('+')) {
                     true => Verdict::Allowed,
-                    false => Verdict::Unspoken,
+                    false => Verdict::NoAclFound,
                 };
-                let got = only.decide(&who("User:x"), Read, ResourceType::Topic, topic);
+                let got = only.decide(&requester("User:x"), Read, ResourceType::Topic, topic);
                 assert_eq!(got, expected, "{index} {name} {topic}");
                 assert_eq!(only.len(), 1);
             }
@@ -470,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_and_go_and_leave_nothing() {
+    fn removing_all_acls_leaves_empty_table() {
         let all = [
             acl("User:a", Allow, Read, "t"),
             acl("User:a", Deny, Read, "t"),
@@ -481,26 +494,27 @@ mod tests {
         assert_eq!(acls.len(), 3);
         assert_eq!(acls.iter().count(), 3);
         let filter = AclFilter {
-            resource: Is::One(ResourceType::Topic),
-            pattern: Wanted::Match,
+            resource: Filter::One(ResourceType::Topic),
+            pattern: PatternFilter::Match,
             name: Some(Arc::from("table")),
             principal: None,
             host: None,
-            operation: Is::Any,
-            permission: Is::Any,
+            operation: Filter::Any,
+            permission: Filter::Any,
         };
         assert_eq!(acls.matching(&filter), [all[2].clone()]);
         all.iter().for_each(|acl| acls.remove(acl));
         acls.remove(&all[0]);
         assert!(acls.is_empty() && acls.iter().next().is_none());
-        let verdict = acls.decide(&who("User:a"), Read, ResourceType::Topic, "t");
-        assert_eq!(verdict, Verdict::Unspoken);
+        let verdict = acls.decide(&requester("User:a"), Read, ResourceType::Topic, "t");
+        assert_eq!(verdict, Verdict::NoAclFound);
     }
 
     #[test]
-    fn somebody_who_may_write_any_topic_at_all_is_told_from_who_may_none() {
-        let may =
-            |all: &[Acl]| acls(all).decide_for_any(&who("User:a"), Write, ResourceType::Topic);
+    fn decide_for_any_requires_allow_not_covered_by_deny() {
+        let may = |all: &[Acl]| {
+            acls(all).decide_for_any(&requester("User:a"), Write, ResourceType::Topic)
+        };
         assert!(!may(&[]));
         assert!(may(&[acl("User:a", Allow, Write, "t")]));
         assert!(may(&[acl("User:*", Allow, All, "t+")]));
@@ -512,14 +526,15 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_an_address_however_it_is_written() {
+    fn host_matches_any_notation_of_the_address() {
         let mut from = acl("User:a", Allow, Read, "t");
         from.host = Arc::from("0:0:0:0:0:0:0:1");
         let acls = acls(&[from]);
-        let mut who = who("User:a");
-        let verdict = |who: &Who| acls.decide(who, Read, ResourceType::Topic, "t");
-        assert_eq!(verdict(&who), Verdict::Denied);
-        who.host = IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1]);
-        assert_eq!(verdict(&who), Verdict::Allowed);
+        let mut requester = requester("User:a");
+        let verdict =
+            |requester: &Requester| acls.decide(requester, Read, ResourceType::Topic, "t");
+        assert_eq!(verdict(&requester), Verdict::Denied);
+        requester.host = IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1]);
+        assert_eq!(verdict(&requester), Verdict::Allowed);
     }
 }

@@ -12,7 +12,7 @@ const PROVIDER_MAX: Duration = Duration::from_secs(10);
 /// The size limit of a JWKS. One key takes about 1 kB.
 const KEYS_BYTES_MAX: u64 = 1024 * 1024;
 /// The size limit of an admin API response. A broker's full metrics take a few megabytes.
-const ANSWER_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten seconds. HTTPS trusts the
 /// CAs in `trust`, or else the system's, and is never redirected to plain HTTP.
@@ -34,14 +34,14 @@ pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
         error => format!("cannot fetch {}: {error}", redact_url(url)),
     };
     let is_https = url.to_ascii_lowercase().starts_with("https:");
-    let mut answer = agent(PROVIDER_MAX, true, trust)?
+    let mut response = agent(PROVIDER_MAX, true, trust)?
         .get(url)
         .config()
         .https_only(is_https)
         .build()
         .call()
         .map_err(failed)?;
-    let body = answer.body_mut().with_config().limit(KEYS_BYTES_MAX);
+    let body = response.body_mut().with_config().limit(KEYS_BYTES_MAX);
     body.read_to_vec().map_err(failed)
 }
 
@@ -67,14 +67,14 @@ pub fn get(
         true => address.to_owned(),
         false => format!("http://{address}"),
     };
-    let mut asked = agent(at_most, false, None)?.get(format!("{address}{path}"));
+    let mut request = agent(at_most, false, None)?.get(format!("{address}{path}"));
     if let Some(Secret(token)) = token {
-        asked = asked.header("Authorization", format!("Bearer {token}"));
+        request = request.header("Authorization", format!("Bearer {token}"));
     }
-    let mut answer = asked.call().map_err(|error| error.to_string())?;
-    let body = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX);
+    let mut response = request.call().map_err(|error| error.to_string())?;
+    let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
     let text = body.read_to_string().map_err(|error| error.to_string())?;
-    Ok((answer.status().as_u16(), text))
+    Ok((response.status().as_u16(), text))
 }
 
 fn agent(

@@ -12,7 +12,7 @@ mod account;
 mod acl;
 mod acls;
 mod asn1;
-mod judge;
+mod authorizer;
 mod mapping;
 mod oauth_bearer;
 mod principal;
@@ -29,17 +29,18 @@ pub mod tls;
 
 pub use account::{Account, Decoy};
 pub use acl::{
-    Acl, AclFilter, Is, NamePattern, Numbered, Operation, Permission, ResourceType, Wanted,
+    Acl, AclFilter, Filter, NamePattern, Numbered, Operation, PatternFilter, Permission,
+    ResourceType,
 };
 pub use acls::{Acls, Verdict};
-pub use judge::{Judge, Rules};
+pub use authorizer::{CachingAuthorizer, Rules};
 pub use mapping::Mapping;
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};
 pub use quota::{Bucket, Buckets};
 pub use quota_table::{Entity, EntityName, QuotaKey, QuotaTable};
 pub use scram::{
-    ClientExchange, ClientFirst, Credential, ITERATIONS_GOOD, ITERATIONS_MAX, ITERATIONS_MIN,
+    ClientExchange, ClientFirst, Credential, ITERATIONS_DEFAULT, ITERATIONS_MAX, ITERATIONS_MIN,
     Scram, ScramError, ServerExchange, Shape,
 };
 pub use token::Token;
@@ -50,7 +51,9 @@ pub use token::Token;
 /// If the system's random number generator fails.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let random = ring::rand::generate::<[u8; N]>(&ring::rand::SystemRandom::new());
-    random.expect("the system random number generator is available").expose()
+    random
+        .expect("the system random number generator is available")
+        .expose()
 }
 
 /// Encodes bytes, such as a delegation token's HMAC, as standard Base64.

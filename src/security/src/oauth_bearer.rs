@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_found_and_anything_else_is_refused() {
+    fn parses_bearer_token_and_rejects_malformed_messages() {
         let found = parse_bearer(client_first_bearer("a.b-c").as_bytes()).unwrap();
         assert_eq!((found.wants, &*found.token), (None, "a.b-c"));
         let with_more = "n,a=me,\u{1}trace=1\u{1}auth=bearer  x=\u{1}\u{1}";

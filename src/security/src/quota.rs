@@ -13,7 +13,7 @@ use crate::quota_table::{Entity, QuotaKey};
 /// The number of buckets from which unused ones without debt are evicted.
 const STALE_MAX: usize = 1024;
 /// The number of buckets from which unused ones are evicted even if they are in debt.
-const OWING_MAX: usize = 100_000;
+const IN_DEBT_MAX: usize = 100_000;
 
 /// The cap on a cost or debt in nanoseconds: 31 years, far from overflowing the clock.
 const COST_NS_MAX: f64 = 1e18;
@@ -67,10 +67,10 @@ impl Bucket {
 /// The buckets of all active entities. Shared by all shards, and accessed only when a client connects or a quota
 /// changes.
 #[derive(Debug, Default)]
-pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), Kept>>);
+pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), BucketEntry>>);
 
 #[derive(Debug)]
-struct Kept {
+struct BucketEntry {
     bucket: Arc<Bucket>,
     /// The rate at which the bucket's debt was computed.
     rate: f64,
@@ -89,16 +89,16 @@ impl Buckets {
             return Arc::clone(&kept.bucket);
         }
         if all.len() >= STALE_MAX {
-            let is_used = |kept: &Kept| Arc::strong_count(&kept.bucket) > 1;
+            let is_used = |kept: &BucketEntry| Arc::strong_count(&kept.bucket) > 1;
             all.retain(|_, kept| is_used(kept) || kept.bucket.owes(now_ns));
-            if all.len() >= OWING_MAX {
+            if all.len() >= IN_DEBT_MAX {
                 all.retain(|_, kept| is_used(kept));
             }
         }
         let bucket = Arc::default();
         let kept = all
             .entry((key, entity.clone()))
-            .or_insert(Kept { bucket, rate });
+            .or_insert(BucketEntry { bucket, rate });
         Arc::clone(&kept.bucket)
     }
 }
@@ -111,7 +111,7 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     #[test]
-    fn a_burst_within_the_window_is_free_and_what_is_beyond_is_waited_for() {
+    fn throttles_only_usage_beyond_burst_window() {
         let bucket = Bucket::default();
         let take = |used, now| bucket.take(used, 100.0, WINDOW, now);
         assert_eq!(take(1000.0, 0), Duration::ZERO);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_an_entity_share_one_bucket_and_who_comes_again_owes_the_same() {
+    fn entity_shares_one_bucket_and_keeps_debt_on_reconnect() {
         let buckets = Buckets::default();
         let entity = Entity::default();
         let one = buckets.of(QuotaKey::Fetch, &entity, 1.0, 0);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_debt_is_paid_at_the_rate_of_now() {
+    fn debt_is_rescaled_when_rate_changes() {
         let (buckets, entity) = (Buckets::default(), Entity::default());
         let at = |rate| buckets.of(QuotaKey::Produce, &entity, rate, 0);
         let wait = at(10.0).take(500_000.0, 10.0, WINDOW, 0);

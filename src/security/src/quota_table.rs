@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_special_quota_counts_and_says_who_shares_it() {
+    fn most_specific_quota_applies() {
         let mut table = QuotaTable::default();
         assert_eq!(table.of_client(QuotaKey::Produce, "a", "c"), None);
         let order = [

@@ -20,7 +20,7 @@ pub const ITERATIONS_MIN: i32 = 4096;
 /// The maximum iteration count, as in Kafka. A client computes this many hashes each time it authenticates.
 pub const ITERATIONS_MAX: i32 = 16384;
 /// The default iteration count. Lower counts are considered weak.
-pub const ITERATIONS_GOOD: i32 = 8192;
+pub const ITERATIONS_DEFAULT: i32 = 8192;
 
 /// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,7 +106,7 @@ impl Default for Shape {
     /// Returns the shape of the credentials that this crate generates.
     fn default() -> Self {
         Self {
-            iterations: ITERATIONS_GOOD,
+            iterations: ITERATIONS_DEFAULT,
             salt_bytes: 24,
             has_letters: false,
         }
@@ -320,10 +320,10 @@ impl ServerExchange {
         if !is_header || !attribute(&mut parts, "r")?.ends_with(&self.nonce) {
             return Err(ScramError::Refused);
         }
-        let said = format!("{},{},{without_proof}", self.first.bare, self.challenge());
+        let auth_message = format!("{},{},{without_proof}", self.first.bare, self.challenge());
         // An unknown account takes the same steps, so that timing does not reveal it.
         let expected_key = self.account.stored_key(self.mechanism);
-        let signature = self.mechanism.hmac(expected_key, said.as_bytes());
+        let signature = self.mechanism.hmac(expected_key, auth_message.as_bytes());
         let mut client_key = decoded(proof)?;
         if client_key.len() != signature.as_ref().len() {
             return Err(ScramError::Refused);
@@ -334,7 +334,9 @@ impl ServerExchange {
         let (true, Account::Known(principal, credential)) = (matches, &self.account) else {
             return Err(ScramError::Refused);
         };
-        let proof = self.mechanism.hmac(&credential.server_key, said.as_bytes());
+        let proof = self
+            .mechanism
+            .hmac(&credential.server_key, auth_message.as_bytes());
         let last = format!("v={}", BASE64.encode(proof.as_ref()));
         Ok((principal.clone(), last))
     }
@@ -406,12 +408,12 @@ impl ClientExchange {
         let client_key = mechanism.hmac(&salted, b"Client Key");
         let stored_key = mechanism.digest(client_key.as_ref());
         let last = format!("c=biws,r={nonce}");
-        let said = format!("{},{challenge},{last}", self.bare);
-        let signature = mechanism.hmac(stored_key.as_ref(), said.as_bytes());
+        let auth_message = format!("{},{challenge},{last}", self.bare);
+        let signature = mechanism.hmac(stored_key.as_ref(), auth_message.as_bytes());
         let mut proof = client_key.as_ref().to_vec();
         mix(&mut proof, signature.as_ref());
         let server_key = mechanism.hmac(&salted, b"Server Key");
-        let server = mechanism.hmac(server_key.as_ref(), said.as_bytes());
+        let server = mechanism.hmac(server_key.as_ref(), auth_message.as_bytes());
         self.expected = Some(format!("v={}", BASE64.encode(server.as_ref())));
         Ok(format!("{last},p={}", BASE64.encode(proof)))
     }
@@ -449,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_the_password_gets_in_and_nobody_else() {
+    fn authenticates_only_with_correct_password() {
         for mechanism in Scram::ALL {
             let credential = Credential::of(mechanism, "secret", ITERATIONS_MIN);
             assert_eq!(login(mechanism, known(&credential), "secret"), Ok(()));
@@ -464,7 +466,7 @@ mod tests {
 
     /// RFC 7677, section 3.
     #[test]
-    fn the_example_of_the_standard() {
+    fn matches_rfc_7677_example() {
         let salt = decoded("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let credential = Credential::with_salt(Scram::Sha256, "pencil", &salt, 4096);
         let first = ClientFirst::parse(b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
@@ -481,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_stranger_has_the_same_salt_each_time() {
+    fn decoy_salt_is_stable_per_name() {
         let salt = |name| Decoy::new(Scram::Sha512, name, b"ours", &Shape::default()).salt;
         assert_eq!(salt("eve"), salt("eve"));
         assert_ne!(salt("eve"), salt("mallory"));
@@ -492,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_are_none_are_refused() {
+    fn rejects_malformed_messages() {
         for wrong in [
             "",
             "n",

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_connections_leaves_turns_to_others() {
+    fn connection_flood_does_not_starve_other_tasks() {
         const FLOOD: u32 = 64;
         let addr = SocketAddr::from(([10, 0, 0, 1], 9092));
         let mut simulation = Simulation::new(1);

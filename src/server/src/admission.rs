@@ -6,7 +6,7 @@
 //! | a permit, if the request is large and its client lags | [`LargeReplies`](crate::large_replies::LargeReplies) | the response is encoded |
 //! | working memory, if the request is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
 //! | the permit to build a large response | [`LargeReplies`](crate::large_replies::LargeReplies) | memory for the response is reserved |
-//! | response bytes | [`ReplyMemory`](tailwater_broker::fetch::ReplyMemory) | they are written to the socket |
+//! | response bytes | [`ResponseMemory`](tailwater_broker::fetch::ResponseMemory) | they are written to the socket |
 //!
 //! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A
 //! request can therefore always finish, or be closed by the slow client evictor. Dropping a request at any point
@@ -15,7 +15,7 @@
 //! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts until the other shard
 //! replies, even if the request was dropped. The same applies to the broker's limits on such messages.
 
-use tailwater_broker::fetch::HeldReply;
+use tailwater_broker::fetch::ResponseReservation;
 use tailwater_shards::sync::Permit;
 use tailwater_shards::{Counter, count};
 
@@ -28,7 +28,7 @@ pub(crate) struct Admission {
     lagging_permit: Option<Permit>,
     working: Option<Charge>,
     turn: Option<Permit>,
-    answer: Option<HeldReply>,
+    answer: Option<ResponseReservation>,
 }
 
 impl Admission {
@@ -46,7 +46,7 @@ impl Admission {
         let mut charges = self.frame.iter_mut().chain(&mut self.working);
         let parked = charges.all(|charge| memory.park(charge));
         if !parked {
-            count(Counter::FetchesNotParked);
+            count(Counter::DelayedFetchesSkipped);
         }
         parked
     }
@@ -86,13 +86,13 @@ impl Admission {
     }
 
     /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
-    pub(crate) fn answered(&mut self, answer: Option<HeldReply>) {
+    pub(crate) fn answered(&mut self, answer: Option<ResponseReservation>) {
         (self.frame, self.lagging_permit, self.turn) = (None, None, None);
         self.answer = answer;
     }
 
     /// Returns the response's memory reservation.
-    pub(crate) fn answer(&mut self) -> Option<&mut HeldReply> {
+    pub(crate) fn answer(&mut self) -> Option<&mut ResponseReservation> {
         self.answer.as_mut()
     }
 }
@@ -101,17 +101,17 @@ impl Admission {
 mod tests {
     use std::rc::Rc;
 
-    use tailwater_broker::fetch::ReplyMemory;
+    use tailwater_broker::fetch::ResponseMemory;
     use tailwater_shards::sim::Simulation;
     use tailwater_shards::sync::Semaphore;
 
     use super::*;
 
     #[test]
-    fn a_request_that_is_dropped_before_or_after_its_answer_gives_everything_back() {
+    fn dropped_request_releases_all_resources() {
         Simulation::new(1).run(async {
             const ALL: u64 = 8 << 20;
-            let (requests, replies) = (RequestMemory::new(ALL), ReplyMemory::new(ALL));
+            let (requests, replies) = (RequestMemory::new(ALL), ResponseMemory::new(ALL));
             let line = Semaphore::new(1);
             let taken = || {
                 (

@@ -6,7 +6,7 @@
 use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::{ApiKey, Request, Response};
 
-use crate::connection::Begins;
+use crate::connection::RequestOrdering;
 use crate::handlers;
 use crate::router::RequestContext;
 use crate::shard::Shard;
@@ -15,19 +15,19 @@ use crate::shard::Shard;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Api {
     /// When a request may start relative to others on its connection.
-    pub(crate) begins: Begins,
+    pub(crate) ordering: RequestOrdering,
     /// The size class of the response.
-    pub(crate) answer: Answer,
+    pub(crate) answer: ResponseClass,
     /// The permissions that the handler may check, once for each resource in the request.
-    pub(crate) needs: Needs,
+    pub(crate) needs: RequiredPermissions,
 }
 
 /// Pairs of an ACL operation and the resource type that it applies to.
-pub(crate) type Needs = &'static [(Operation, ResourceType)];
+pub(crate) type RequiredPermissions = &'static [(Operation, ResourceType)];
 
 /// The size class of a response, which decides whether building it needs a permit from `large_replies`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum ResponseClass {
     /// No larger than the request.
     Small,
     /// Large, built from this shard's metadata image.
@@ -47,14 +47,14 @@ pub(crate) enum Answer {
 macro_rules! api_table {
     (
         by the router { $($own:ident: $own_begins:ident, $own_answer:ident, $own_needs:tt;)* }
-        by a handler { $($name:ident: $begins:ident, $answer:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
+        by a handler { $($name:ident: $ordering:ident, $answer:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
     ) => {
         impl Api {
             /// Returns the table row of `api`.
             pub(crate) const fn of(api: ApiKey) -> Api {
                 match api {
                     $(ApiKey::$own => api_table!($own_begins, $own_answer, $own_needs),)*
-                    $(ApiKey::$name => api_table!($begins, $answer, $needs),)*
+                    $(ApiKey::$name => api_table!($ordering, $answer, $needs),)*
                 }
             }
         }
@@ -67,10 +67,10 @@ macro_rules! api_table {
             }
         }
     };
-    ($begins:ident, $answer:ident, [$($operation:ident $resource:ident),*]) => {
+    ($ordering:ident, $answer:ident, [$($operation:ident $resource:ident),*]) => {
         Api {
-            begins: Begins::$begins,
-            answer: Answer::$answer,
+            ordering: RequestOrdering::$ordering,
+            answer: ResponseClass::$answer,
             needs: &[$((Operation::$operation, ResourceType::$resource)),*],
         }
     };
@@ -80,74 +80,74 @@ api_table! {
     // Special cases: Produce is pipelined, Fetch holds memory until its response is sent, and SASL may close the
     // connection.
     by the router {
-        Produce: Overlapping, Charged, [Write Topic, Write TransactionalId];
-        Fetch: AloneAndParks, Charged, [Read Topic];
-        SaslHandshake: Alone, Small, [];
-        SaslAuthenticate: Alone, Small, [];
+        Produce: Pipelined, Charged, [Write Topic, Write TransactionalId];
+        Fetch: ExclusiveLongPoll, Charged, [Read Topic];
+        SaslHandshake: Exclusive, Small, [];
+        SaslAuthenticate: Exclusive, Small, [];
     }
     by a handler {
-        ListOffsets: Alone, Small, [Describe Topic] => list_offsets::handle.await;
+        ListOffsets: Exclusive, Small, [Describe Topic] => list_offsets::handle.await;
         // A Metadata request that auto-creates topics is `FromOthers`.
-        Metadata: Alone, FromImage, [Describe Topic, Create Topic, Create Cluster, Describe Cluster]
+        Metadata: Exclusive, FromImage, [Describe Topic, Create Topic, Create Cluster, Describe Cluster]
             => metadata::handle.await;
-        OffsetCommit: Alone, Small, [Read Group, Read Topic] => offset_commit::handle.await;
+        OffsetCommit: Exclusive, Small, [Read Group, Read Topic] => offset_commit::handle.await;
         // Group responses grow with the groups, members and offsets that the coordinators hold.
-        OffsetFetch: Alone, Budgeted, [Describe Group, Describe Topic] => offset_fetch::handle.await;
-        FindCoordinator: Alone, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
-        JoinGroup: AloneAndParks, FromMembers, [Read Group, Describe Topic] => join_group::handle.await;
-        SyncGroup: AloneAndParks, FromMembers, [Read Group] => sync_group::handle.await;
-        Heartbeat: Alone, Small, [Read Group] => heartbeat::handle.await;
-        LeaveGroup: Alone, Small, [Read Group] => leave_group::handle.await;
-        DescribeGroups: Alone, Budgeted, [Describe Group] => describe_groups::handle.await;
-        ListGroups: Alone, FromOthers, [Describe Group, Describe Cluster] => list_groups::handle.await;
-        ApiVersions: Alone, Small, [] => api_versions::handle;
+        OffsetFetch: Exclusive, Budgeted, [Describe Group, Describe Topic] => offset_fetch::handle.await;
+        FindCoordinator: Exclusive, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
+        JoinGroup: ExclusiveLongPoll, FromMembers, [Read Group, Describe Topic] => join_group::handle.await;
+        SyncGroup: ExclusiveLongPoll, FromMembers, [Read Group] => sync_group::handle.await;
+        Heartbeat: Exclusive, Small, [Read Group] => heartbeat::handle.await;
+        LeaveGroup: Exclusive, Small, [Read Group] => leave_group::handle.await;
+        DescribeGroups: Exclusive, Budgeted, [Describe Group] => describe_groups::handle.await;
+        ListGroups: Exclusive, FromOthers, [Describe Group, Describe Cluster] => list_groups::handle.await;
+        ApiVersions: Exclusive, Small, [] => api_versions::handle;
         // The response includes every config of each topic.
-        CreateTopics: Alone, Budgeted, [Create Cluster, Create Topic, DescribeConfigs Topic]
+        CreateTopics: Exclusive, Budgeted, [Create Cluster, Create Topic, DescribeConfigs Topic]
             => create_topics::handle.await;
-        DeleteTopics: Alone, Small, [Delete Cluster, Delete Topic, Describe Topic] => delete_topics::handle.await;
-        DeleteRecords: Alone, Small, [Delete Topic] => delete_records::handle.await;
-        OffsetForLeaderEpoch: Alone, Small, [ClusterAction Cluster, Describe Topic]
+        DeleteTopics: Exclusive, Small, [Delete Cluster, Delete Topic, Describe Topic] => delete_topics::handle.await;
+        DeleteRecords: Exclusive, Small, [Delete Topic] => delete_records::handle.await;
+        OffsetForLeaderEpoch: Exclusive, Small, [ClusterAction Cluster, Describe Topic]
             => offset_for_leader_epoch::handle.await;
         // These requests may wait until the previous transaction's markers are written to all partitions.
-        InitProducerId: AloneAndParks, Small, [Write TransactionalId, IdempotentWrite Cluster, Write Topic]
+        InitProducerId: ExclusiveLongPoll, Small, [Write TransactionalId, IdempotentWrite Cluster, Write Topic]
             => init_producer_id::handle.await;
-        AddPartitionsToTxn: AloneAndParks, Small, [Write TransactionalId, Write Topic, ClusterAction Cluster]
+        AddPartitionsToTxn: ExclusiveLongPoll, Small, [Write TransactionalId, Write Topic, ClusterAction Cluster]
             => add_partitions_to_txn::handle.await;
-        AddOffsetsToTxn: AloneAndParks, Small, [Write TransactionalId, Read Group] => add_offsets_to_txn::handle.await;
-        EndTxn: AloneAndParks, Small, [Write TransactionalId] => end_txn::handle.await;
-        TxnOffsetCommit: AloneAndParks, Small, [Write TransactionalId, Read Group, Read Topic]
+        AddOffsetsToTxn: ExclusiveLongPoll, Small, [Write TransactionalId, Read Group] => add_offsets_to_txn::handle.await;
+        EndTxn: ExclusiveLongPoll, Small, [Write TransactionalId] => end_txn::handle.await;
+        TxnOffsetCommit: ExclusiveLongPoll, Small, [Write TransactionalId, Read Group, Read Topic]
             => txn_offset_commit::handle.await;
-        WriteTxnMarkers: Alone, Small, [Alter Cluster, ClusterAction Cluster] => write_txn_markers::handle.await;
+        WriteTxnMarkers: Exclusive, Small, [Alter Cluster, ClusterAction Cluster] => write_txn_markers::handle.await;
         // These responses grow with the number of producers, partitions and transactional IDs.
-        DescribeProducers: Alone, Budgeted, [Read Topic] => describe_producers::handle.await;
-        DescribeTransactions: Alone, Budgeted, [Describe TransactionalId, Describe Topic]
+        DescribeProducers: Exclusive, Budgeted, [Read Topic] => describe_producers::handle.await;
+        DescribeTransactions: Exclusive, Budgeted, [Describe TransactionalId, Describe Topic]
             => describe_transactions::handle.await;
-        ListTransactions: Alone, FromOthers, [Describe TransactionalId] => list_transactions::handle.await;
-        DescribeConfigs: Alone, Budgeted, [DescribeConfigs Topic, DescribeConfigs Cluster]
+        ListTransactions: Exclusive, FromOthers, [Describe TransactionalId] => list_transactions::handle.await;
+        DescribeConfigs: Exclusive, Budgeted, [DescribeConfigs Topic, DescribeConfigs Cluster]
             => describe_configs::handle.await;
-        AlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::replace.await;
-        IncrementalAlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::change.await;
-        DescribeLogDirs: Alone, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
-        CreatePartitions: Alone, Small, [Alter Topic] => create_partitions::handle.await;
-        DeleteGroups: Alone, Budgeted, [Delete Group] => delete_groups::handle.await;
-        OffsetDelete: Alone, Small, [Delete Group, Read Topic] => offset_delete::handle.await;
-        DescribeCluster: Alone, Small, [Describe Cluster] => describe_cluster::handle;
-        ConsumerGroupHeartbeat: Alone, Small, [Read Group, Describe Topic] => consumer_group_heartbeat::handle.await;
-        ConsumerGroupDescribe: Alone, Budgeted, [Describe Group, Describe Topic]
+        AlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::replace.await;
+        IncrementalAlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::change.await;
+        DescribeLogDirs: Exclusive, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
+        CreatePartitions: Exclusive, Small, [Alter Topic] => create_partitions::handle.await;
+        DeleteGroups: Exclusive, Budgeted, [Delete Group] => delete_groups::handle.await;
+        OffsetDelete: Exclusive, Small, [Delete Group, Read Topic] => offset_delete::handle.await;
+        DescribeCluster: Exclusive, Small, [Describe Cluster] => describe_cluster::handle;
+        ConsumerGroupHeartbeat: Exclusive, Small, [Read Group, Describe Topic] => consumer_group_heartbeat::handle.await;
+        ConsumerGroupDescribe: Exclusive, Budgeted, [Describe Group, Describe Topic]
             => consumer_group_describe::handle.await;
-        DescribeTopicPartitions: Alone, FromImage, [Describe Topic] => describe_topic_partitions::handle.await;
+        DescribeTopicPartitions: Exclusive, FromImage, [Describe Topic] => describe_topic_partitions::handle.await;
         // These responses grow with the number of ACLs, quotas, credentials or tokens.
-        DescribeAcls: Alone, FromImage, [Describe Cluster] => acls::describe.await;
-        CreateAcls: Alone, Small, [Alter Cluster] => acls::create.await;
-        DeleteAcls: Alone, FromOthers, [Alter Cluster] => acls::delete.await;
-        DescribeClientQuotas: Alone, FromImage, [DescribeConfigs Cluster] => client_quotas::describe.await;
-        AlterClientQuotas: Alone, Small, [AlterConfigs Cluster] => client_quotas::alter.await;
-        DescribeUserScramCredentials: Alone, FromImage, [Describe Cluster] => user_scram_credentials::describe.await;
-        AlterUserScramCredentials: Alone, Small, [Alter Cluster] => user_scram_credentials::alter.await;
-        CreateDelegationToken: Alone, Small, [CreateTokens User] => delegation_tokens::create.await;
-        RenewDelegationToken: Alone, Small, [] => delegation_tokens::renew.await;
-        ExpireDelegationToken: Alone, Small, [] => delegation_tokens::expire.await;
-        DescribeDelegationToken: Alone, FromImage, [Describe DelegationToken, DescribeTokens User]
+        DescribeAcls: Exclusive, FromImage, [Describe Cluster] => acls::describe.await;
+        CreateAcls: Exclusive, Small, [Alter Cluster] => acls::create.await;
+        DeleteAcls: Exclusive, FromOthers, [Alter Cluster] => acls::delete.await;
+        DescribeClientQuotas: Exclusive, FromImage, [DescribeConfigs Cluster] => client_quotas::describe.await;
+        AlterClientQuotas: Exclusive, Small, [AlterConfigs Cluster] => client_quotas::alter.await;
+        DescribeUserScramCredentials: Exclusive, FromImage, [Describe Cluster] => user_scram_credentials::describe.await;
+        AlterUserScramCredentials: Exclusive, Small, [Alter Cluster] => user_scram_credentials::alter.await;
+        CreateDelegationToken: Exclusive, Small, [CreateTokens User] => delegation_tokens::create.await;
+        RenewDelegationToken: Exclusive, Small, [] => delegation_tokens::renew.await;
+        ExpireDelegationToken: Exclusive, Small, [] => delegation_tokens::expire.await;
+        DescribeDelegationToken: Exclusive, FromImage, [Describe DelegationToken, DescribeTokens User]
             => delegation_tokens::describe.await;
     }
 }

@@ -3,33 +3,34 @@
 use std::time::Duration;
 
 use tailwater_broker::metadata::MetadataState;
-use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, BrokerSeed, BrokerSettings};
+use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, BrokerSettings, RecoveredMetadata};
 use tailwater_storage::{
-    MetadataReplay, RecoveryReport, ShardSeed, Storage, StorageConfig, recover as recover_storage,
+    MetadataReplay, RecoveredShard, RecoveryReport, Storage, StorageConfig,
+    recover as recover_storage,
 };
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::error::StartError;
 use crate::memory::MemoryPlan;
-use crate::program::Program;
+use crate::program::ServerContext;
 
 /// Startup reports its wait for the previous process's writes if it took at least this many ms.
-const WAITED_MS_TOLD: u64 = 500;
+const REPORTED_WAIT_MS_MIN: u64 = 500;
 
 /// The recovered state that one shard starts from.
-pub(crate) struct Seed {
-    storage: ShardSeed,
-    broker: BrokerSeed,
+pub(crate) struct ShardBootState {
+    storage: RecoveredShard,
+    broker: RecoveredMetadata,
 }
 
 /// The result of recovery.
 pub(crate) struct Recovery {
     pub(crate) cluster_id: Uuid,
     /// The recovery summary for the startup banner.
-    pub(crate) told: String,
+    pub(crate) summary: String,
     /// The recovered state of each shard, in shard order.
-    pub(crate) seeds: Vec<Seed>,
+    pub(crate) seeds: Vec<ShardBootState>,
 }
 
 /// A shard's storage and the broker on top of it.
@@ -39,13 +40,13 @@ pub(crate) struct Booted {
 }
 
 /// Recovers the data directory. Runs on shard 0, before anything else.
-pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
+pub(crate) async fn recover(program: &ServerContext) -> Result<Recovery, StartError> {
     let settings = program.settings.clone();
     let mut state: Option<MetadataState> = None;
     let known_topics = |replay: &MetadataReplay| {
         let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
             .map_err(|error| error.to_string())?;
-        Ok(state.insert(replayed).topic_eras())
+        Ok(state.insert(replayed).recovery_topics())
     };
     let config = storage_config(&program.config, &program.settings);
     let recovered = recover_storage(
@@ -57,24 +58,24 @@ pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
     .await
     .map_err(|error| StartError::Storage(error.to_string()))?;
     let metadata = state.expect("recovery replays the metadata log");
-    let mut told = tell(&recovered.report);
-    if let Some(sentence) = metadata.too_large_batches() {
-        tracing::warn!("{sentence}");
-        told += &format!("; {sentence}");
+    let mut summary = describe_recovery(&recovered.report);
+    if let Some(error_message) = metadata.clamped_limits_warning() {
+        tracing::warn!("{error_message}");
+        summary += &format!("; {error_message}");
     }
-    let broker = BrokerSeed {
+    let broker = RecoveredMetadata {
         generation: recovered.generation,
         cluster_id: recovered.cluster_id,
         metadata,
     };
-    let seeds = recovered.seeds.into_iter();
-    let seeds = seeds.map(|storage| Seed {
+    let seeds = recovered.shard_states.into_iter();
+    let seeds = seeds.map(|storage| ShardBootState {
         storage,
         broker: broker.clone(),
     });
     Ok(Recovery {
         cluster_id: recovered.cluster_id,
-        told,
+        summary,
         seeds: seeds.collect(),
     })
 }
@@ -88,8 +89,8 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         staging_dir: config.staging_dir.clone(),
         wal_bytes: config.wal_bytes,
         wal_file_bytes: defaults.wal_file_bytes.min(config.wal_bytes / 4),
-        commit_bytes_max: config.commit_bytes_max,
-        commits_in_flight_max: config.commits_in_flight_max,
+        wal_batch_bytes_max: config.wal_batch_bytes_max,
+        wal_in_flight_max: config.wal_in_flight_max,
         disk_reserve_bytes: config.disk_reserve_bytes,
         memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),
         retention_interval_ms: settings.retention_check_interval_ms,
@@ -98,46 +99,46 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
 }
 
 /// Formats the recovery summary for the startup banner.
-fn tell(report: &RecoveryReport) -> String {
+fn describe_recovery(report: &RecoveryReport) -> String {
     if report.new_directory {
         return "none (new data directory)".to_owned();
     }
-    let mut told = format!(
+    let mut summary = format!(
         "{} partitions; {} WAL batches, {} KiB replayed",
         report.partitions,
-        report.commits,
+        report.wal_batches,
         report.replayed_bytes.div_ceil(1024),
     );
-    if report.waited_ms >= WAITED_MS_TOLD {
+    if report.waited_ms >= REPORTED_WAIT_MS_MIN {
         let waited = Duration::from_millis(report.waited_ms);
-        told += &format!("; waited {waited:?} for the previous process's writes to complete");
+        summary += &format!("; waited {waited:?} for the previous process's writes to complete");
     }
     if report.torn_tails > 0 {
-        told += &format!("; {} torn tails truncated", report.torn_tails);
+        summary += &format!("; {} torn tails truncated", report.torn_tails);
     }
-    for damage in &report.damage {
-        told += &format!("; {damage}");
+    for damage in &report.corruption {
+        summary += &format!("; {damage}");
     }
-    for partition in &report.out_of_service {
-        told += &format!("; {partition} is offline");
+    for partition in &report.offline_partitions {
+        summary += &format!("; {partition} is offline");
     }
     if report.unknown_losses {
-        told += "; some partitions may have lost their last records";
+        summary += "; some partitions may have lost their last records";
     }
     for kept in &report.kept_directories {
-        told += &format!(
+        summary += &format!(
             "; {} belongs to no known topic; kept because its metadata may be lost",
             kept.display()
         );
     }
-    told
+    summary
 }
 
 /// Starts a shard's storage and the broker on top.
 pub(crate) async fn start(
-    program: &Program,
+    program: &ServerContext,
     mesh: BrokerMesh,
-    seed: Seed,
+    seed: ShardBootState,
 ) -> Result<Booted, StartError> {
     let config = storage_config(&program.config, &program.settings);
     let storage = Storage::start(seed.storage, &config)
@@ -150,6 +151,6 @@ pub(crate) async fn start(
     };
     let broker = Broker::start(seed.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    broker.bound_coordinators(MemoryPlan::of(&program.config).coordinators_bytes);
+    broker.set_coordinator_memory_limit(MemoryPlan::of(&program.config).coordinators_bytes);
     Ok(Booted { broker, storage })
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tailwater_security::tls::{Secret, ServerTls};
 use tailwater_shadow::ShadowConfig;
-use tailwater_shards::{Engine, Poll};
+use tailwater_shards::{Engine, PollMode};
 
 use crate::identity::host_and_port;
 use crate::memory::MemoryPlan;
@@ -145,9 +145,9 @@ pub struct ServerConfig {
     /// Size of each shard's write-ahead log, in bytes.
     pub wal_bytes: u64,
     /// The maximum size of one WAL batch in bytes, unless a single record batch is larger.
-    pub commit_bytes_max: usize,
+    pub wal_batch_bytes_max: usize,
     /// The maximum number of concurrent WAL writes per shard.
-    pub commits_in_flight_max: usize,
+    pub wal_in_flight_max: usize,
     /// Appends are rejected while free disk space is below this many bytes.
     pub disk_reserve_bytes: u64,
     /// This broker's id.
@@ -155,7 +155,7 @@ pub struct ServerConfig {
     /// The CPUs to pin shards to, one per shard. The length is the number of shards.
     pub cpus: Vec<usize>,
     /// Whether idle shards sleep or busy-poll.
-    pub poll: Poll,
+    pub poll: PollMode,
     /// The I/O engine; `None` selects one automatically.
     pub engine: Option<Engine>,
     /// The target p99.9 latency of durable acknowledgements. Background I/O is throttled to meet it. `None` disables
@@ -192,14 +192,14 @@ impl ServerConfig {
         if request < self.limits.request_bytes_max {
             put(REQUEST_BYTES_MAX, request.to_string());
         }
-        let told = self.listeners.iter().filter_map(|own| {
+        let advertised_listeners = self.listeners.iter().filter_map(|own| {
             let Advertised { host, port } = own.advertise.as_ref()?;
             Some(format!("{}://{}", own.name, host_and_port(host, *port)))
         });
-        let told = told.collect::<Vec<_>>().join(",");
+        let advertised_listeners = advertised_listeners.collect::<Vec<_>>().join(",");
         // With shard-direct routing the key must count as set; each shard supplies its own value.
-        if !told.is_empty() || self.has_shard_ports() {
-            put("advertised.listeners", told);
+        if !advertised_listeners.is_empty() || self.has_shard_ports() {
+            put("advertised.listeners", advertised_listeners);
         }
         pairs
     }
@@ -243,12 +243,12 @@ pub(crate) mod tests {
             wal_dir: None,
             staging_dir: None,
             wal_bytes: 0,
-            commit_bytes_max: 512 << 10,
-            commits_in_flight_max: 2,
+            wal_batch_bytes_max: 512 << 10,
+            wal_in_flight_max: 2,
             disk_reserve_bytes: 0,
             node_id: 1,
             cpus: vec![0, 1],
-            poll: Poll::Park,
+            poll: PollMode::Park,
             engine: None,
             latency_target: None,
             memory_bytes,
@@ -265,10 +265,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn clients_are_told_the_request_size_that_memory_allows() {
+    fn described_request_size_reflects_memory_limit() {
         let small = config(64 << 20, None);
-        let told = small.broker_pairs();
-        assert_eq!(told.get(REQUEST_BYTES_MAX), Some(&(7 << 20).to_string()));
+        let advertised_listeners = small.broker_pairs();
+        assert_eq!(
+            advertised_listeners.get(REQUEST_BYTES_MAX),
+            Some(&(7 << 20).to_string())
+        );
         let large = config(4 << 30, None);
         assert_eq!(large.broker_pairs().get(REQUEST_BYTES_MAX), None);
         assert_eq!(large.request_bytes_max(), 100 << 20);

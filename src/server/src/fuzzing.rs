@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use crate::connection::{ByteSource, Control, FrameReader, Resources, scratch};
+use crate::connection::{ByteSource, ConnectionControl, FrameReader, Resources, scratch};
 use crate::limits::READ_STEP_BYTES;
 use crate::request_memory::RequestMemory;
 
@@ -43,7 +43,7 @@ pub async fn frames(
 ) -> (Vec<Bytes>, Option<String>) {
     let source = Chunks(RefCell::new(chunks.into()));
     let memory = RequestMemory::new(memory_bytes);
-    let control = Rc::new(Control::new(None));
+    let control = Rc::new(ConnectionControl::new(None));
     let resources = Resources {
         request_memory: memory.clone(),
         scratch: scratch(),

@@ -74,7 +74,9 @@ impl Identity {
         } else {
             usize::from(shard.0)
         };
-        self.nodes.get(index).expect("every shard belongs to a broker")
+        self.nodes
+            .get(index)
+            .expect("every shard belongs to a broker")
     }
 }
 

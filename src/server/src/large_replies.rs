@@ -16,12 +16,12 @@
 use std::cell::Cell;
 
 use tailwater_broker::ResponseBudget;
-use tailwater_broker::fetch::{HeldReply, ReplyMemory};
+use tailwater_broker::fetch::{ResponseMemory, ResponseReservation};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Counter, Instant, aside, count, now};
+use tailwater_shards::{Counter, Instant, count, now, spawn_blocking};
 use tailwater_wire::{Encoded, MeasuredResponse, Response};
 
-use crate::apis::{Answer, Api};
+use crate::apis::{Api, ResponseClass};
 use crate::limits::{
     INLINE_ENCODE_BYTES_MAX, LIMIT_WARNING_INTERVAL, REPLY_UNCHARGED_BYTES,
     RESPONSE_BUILD_BYTES_MIN, RESPONSE_BYTES_LIMIT_MIN,
@@ -34,7 +34,7 @@ pub(crate) struct LargeReplies {
     others: Queue,
     /// One permit, so that clients that lag cannot fill the queue for working memory.
     lagging_requests: Semaphore,
-    memory: ReplyMemory,
+    memory: ResponseMemory,
     /// The size of a [`ResponseBudget`], in bytes.
     build_bytes_max: usize,
     /// The size of the last large response: the estimate for the next one.
@@ -57,7 +57,7 @@ impl Queue {
 }
 
 impl LargeReplies {
-    pub(crate) fn new(memory: ReplyMemory, build_bytes: u64) -> Self {
+    pub(crate) fn new(memory: ResponseMemory, build_bytes: u64) -> Self {
         Self {
             from_image: Queue::new(),
             others: Queue::new(),
@@ -71,7 +71,9 @@ impl LargeReplies {
 
     /// Waits until no other large request of a lagging client holds working memory while it waits for reply memory.
     pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
-        if let Answer::FromMembers | Answer::Charged = Api::of(context.header.api).answer {
+        if let ResponseClass::FromMembers | ResponseClass::Charged =
+            Api::of(context.header.api).answer
+        {
             return;
         }
         let _queued = self.memory.queue(self.bytes_last.get(), true);
@@ -83,12 +85,12 @@ impl LargeReplies {
     ///
     /// Small requests of all users wait for this permit, so its holder must not wait for anything that a client
     /// controls.
-    pub(crate) async fn turn(&self, context: &RequestContext, class: Answer, lags: bool) {
+    pub(crate) async fn turn(&self, context: &RequestContext, class: ResponseClass, lags: bool) {
         context.lags.set(lags);
         let queue = match class {
-            Answer::FromImage => &self.from_image,
-            Answer::FromOthers | Answer::Budgeted => &self.others,
-            Answer::Small | Answer::FromMembers | Answer::Charged => return,
+            ResponseClass::FromImage => &self.from_image,
+            ResponseClass::FromOthers | ResponseClass::Budgeted => &self.others,
+            ResponseClass::Small | ResponseClass::FromMembers | ResponseClass::Charged => return,
         };
         let queue = if lags { &queue.lagging } else { &queue.prompt };
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
@@ -99,10 +101,14 @@ impl LargeReplies {
     /// Creates the budget for the response to a request that has its turn.
     ///
     /// # Panics
-    /// If the API's row is not [`Answer::Budgeted`]: the memory plan allows for one budget per queue of that class.
+    /// If the API's row is not [`ResponseClass::Budgeted`]: the memory plan allows for one budget per queue of that class.
     pub(crate) fn budget(&self, context: &RequestContext) -> ResponseBudget {
         let api = context.header.api;
-        assert_eq!(Api::of(api).answer, Answer::Budgeted, "the row of {api:?}");
+        assert_eq!(
+            Api::of(api).answer,
+            ResponseClass::Budgeted,
+            "the row of {api:?}"
+        );
         let share = self.build_bytes_max / if context.lags.get() { 2 } else { 1 };
         ResponseBudget::new(share.max(RESPONSE_BUILD_BYTES_MIN))
     }
@@ -114,12 +120,12 @@ impl LargeReplies {
         context: &RequestContext,
         response: Response,
         lags: impl Fn() -> bool,
-    ) -> Option<(Encoded, Option<HeldReply>)> {
+    ) -> Option<(Encoded, Option<ResponseReservation>)> {
         let header = &context.header;
-        if Api::of(header.api).answer == Answer::FromMembers {
+        if Api::of(header.api).answer == ResponseClass::FromMembers {
             // The request may have waited minutes for other group members, so it acquires the permit only now.
             context.admission.borrow_mut().release_working();
-            self.turn(context, Answer::FromImage, lags()).await;
+            self.turn(context, ResponseClass::FromImage, lags()).await;
         }
         let response = encoded(header, MeasuredResponse::new(header, response))?;
         let bytes = response.total_bytes();
@@ -134,7 +140,7 @@ impl LargeReplies {
                 header.api
             );
             self.warn(context, &reason);
-            aside(move || drop(response)).await;
+            spawn_blocking(move || drop(response)).await;
             return None;
         }
         let mut held = None;
@@ -143,7 +149,7 @@ impl LargeReplies {
             held = Some(self.memory.reserve(bytes as u64, lags()).await);
         }
         let result = match bytes > INLINE_ENCODE_BYTES_MAX {
-            true => aside(move || response.encode()).await,
+            true => spawn_blocking(move || response.encode()).await,
             false => response.encode(),
         };
         context.admission.borrow_mut().release_working();

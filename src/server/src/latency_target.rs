@@ -10,16 +10,14 @@
 
 use std::time::Duration;
 
-use tailwater_shards::{
-    Acknowledged, FULL_SHARE, figures, set_background_share, shard, sleep, spawn,
-};
-use tailwater_storage::{Pressure, Storage};
+use tailwater_shards::{AckCounts, FULL_SHARE, metrics, set_background_share, shard, sleep, spawn};
+use tailwater_storage::{Storage, WalPressure};
 
 /// The interval between checks of whether the WAL is nearly full.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Checks per adjustment of the share, which makes one adjustment per second.
-const LOOKS_A_DECISION: u32 = 20;
+const CHECKS_PER_DECISION: u32 = 20;
 
 /// One in this many acknowledgements may be late: p99.9.
 const ONE_IN: u64 = 1000;
@@ -32,13 +30,13 @@ const SHARE_MIN: u32 = FULL_SHARE / 32;
 
 /// The feedback loop that sets the background's share of I/O.
 #[derive(Debug)]
-struct Controller {
+struct BackgroundIoThrottle {
     share: u32,
     /// The remaining budget of late acknowledgements, in thousandths. Each acknowledgement adds one thousandth.
     allowance: u64,
 }
 
-impl Controller {
+impl BackgroundIoThrottle {
     fn new() -> Self {
         Self {
             share: FULL_SHARE,
@@ -47,7 +45,7 @@ impl Controller {
     }
 
     /// Returns the share for the next second, given the last second's acknowledgements.
-    fn decide(&mut self, of_second: Acknowledged) -> u32 {
+    fn decide(&mut self, of_second: AckCounts) -> u32 {
         // Unused allowance carries over, capped at one late acknowledgement or one second's worth, so that a quiet hour
         // cannot hide a bad minute.
         let most = of_second.all.max(ONE_IN);
@@ -69,27 +67,27 @@ impl Controller {
 
 /// Runs the feedback loop on the current shard until its storage shuts down.
 pub(crate) fn start(target: Duration, storage: Storage) {
-    figures().acknowledgements.set_target(target);
+    metrics().acknowledgements.set_target(target);
     spawn("latency target", steer(move || storage.pressure())).detach();
 }
 
-async fn steer(pressure: impl Fn() -> Pressure) {
-    let acknowledgements = figures().acknowledgements;
-    let mut controller = Controller::new();
+async fn steer(pressure: impl Fn() -> WalPressure) {
+    let acknowledgements = metrics().acknowledgements;
+    let mut controller = BackgroundIoThrottle::new();
     let (mut before, mut looks) = (acknowledgements.total(), 0);
     loop {
         let is_freeing = match pressure() {
-            Pressure::Low => false,
-            Pressure::High => true,
-            Pressure::Stopping => break,
+            WalPressure::Low => false,
+            WalPressure::High => true,
+            WalPressure::Stopping => break,
         };
         set_background_share(controller.share, is_freeing);
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         looks += 1;
-        if looks == LOOKS_A_DECISION {
+        if looks == CHECKS_PER_DECISION {
             looks = 0;
             let now = acknowledgements.total();
-            let share = controller.decide(Acknowledged {
+            let share = controller.decide(AckCounts {
                 all: now.all - before.all,
                 late: now.late - before.late,
             });
@@ -114,13 +112,13 @@ mod tests {
 
     use super::*;
 
-    fn of(all: u64, late: u64) -> Acknowledged {
-        Acknowledged { all, late }
+    fn of(all: u64, late: u64) -> AckCounts {
+        AckCounts { all, late }
     }
 
     #[test]
-    fn a_share_is_halved_while_the_target_is_missed_and_rises_slowly_after_that() {
-        let mut controller = Controller::new();
+    fn share_halves_while_target_is_missed_then_recovers_slowly() {
+        let mut controller = BackgroundIoThrottle::new();
         assert_eq!(
             controller.decide(of(5000, 5)),
             FULL_SHARE,
@@ -133,12 +131,15 @@ mod tests {
         for _ in 0..20 {
             controller.decide(of(0, 0));
         }
-        assert_eq!(controller.share, FULL_SHARE, "no acknowledgements, so no throttling");
+        assert_eq!(
+            controller.share, FULL_SHARE,
+            "no acknowledgements, so no throttling"
+        );
     }
 
     #[test]
-    fn few_acknowledgements_are_held_against_the_same_part_of_them() {
-        let mut controller = Controller::new();
+    fn late_fraction_is_the_same_at_low_rates() {
+        let mut controller = BackgroundIoThrottle::new();
         // One in a thousand is late, over ten seconds.
         assert_eq!(controller.decide(of(100, 1)), FULL_SHARE);
         for _ in 0..8 {
@@ -149,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_used_is_not_kept_for_long() {
-        let mut controller = Controller::new();
+    fn unused_allowance_is_capped() {
+        let mut controller = BackgroundIoThrottle::new();
         for _ in 0..3600 {
             controller.decide(of(10_000, 0));
         }
@@ -159,7 +160,7 @@ mod tests {
 
     /// Runs a backfill reader beside a producer for twenty seconds. Returns the blocks read and the final background
     /// share. The producer's acknowledgement latency is its write latency.
-    fn backfilled(target: Duration, pressure: Pressure, class: IoClass) -> (u64, u32) {
+    fn backfilled(target: Duration, pressure: WalPressure, class: IoClass) -> (u64, u32) {
         const CREATE: OpenOptions = OpenOptions::CREATE;
         let (read, share) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
         let told = Rc::new(RefCell::new((Rc::clone(&read), Rc::clone(&share))));
@@ -167,11 +168,11 @@ mod tests {
         simulation.boot(1, move |me| {
             let (read, share) = told.borrow().clone();
             async move {
-                figures().acknowledgements.set_target(target);
+                metrics().acknowledgements.set_target(target);
                 spawn("steer", steer(move || pressure)).detach();
                 let block = DmaBuf::zeroed(tailwater_shards::BLOCK_BYTES).freeze();
                 let old = File::open(Path::new("/old"), CREATE).await.unwrap();
-                old.write(IoClass::Commit, 0, &block).await.unwrap();
+                old.write(IoClass::Wal, 0, &block).await.unwrap();
                 let log = File::open(Path::new("/log"), CREATE).await.unwrap();
                 spawn("backfill", async move {
                     loop {
@@ -183,13 +184,13 @@ mod tests {
                 let until = now() + Duration::from_secs(20);
                 while now() < until {
                     let began = now();
-                    log.write_durable(IoClass::Commit, 0, &block).await.unwrap();
+                    log.write_durable(IoClass::Wal, 0, &block).await.unwrap();
                     let took = now() - began;
                     record_acknowledgement(u64::try_from(took.as_nanos()).unwrap());
                     sleep(Duration::from_millis(1)).await;
                 }
                 read.set(io_stats().class(class).reads);
-                share.set(figures().acknowledgements.share(me));
+                share.set(metrics().acknowledgements.share(me));
             }
         });
         simulation.run(sleep(Duration::from_secs(30)));
@@ -197,25 +198,28 @@ mod tests {
     }
 
     #[test]
-    fn a_backfill_beside_a_producer_gets_less_when_the_target_is_missed() {
+    fn backfill_is_throttled_when_target_is_missed() {
         let (never, always) = (Duration::from_secs(1), Duration::from_nanos(1));
-        let (met, all) = backfilled(never, Pressure::Low, IoClass::ColdRead);
-        let (missed, least) = backfilled(always, Pressure::Low, IoClass::ColdRead);
+        let (met, all) = backfilled(never, WalPressure::Low, IoClass::ColdRead);
+        let (missed, least) = backfilled(always, WalPressure::Low, IoClass::ColdRead);
         assert_eq!((all, least), (FULL_SHARE, SHARE_MIN));
         assert!(met > 0 && missed < met / 4, "{missed} and {met}");
         assert!(missed > met / 200, "{missed}: it is slowed, not stopped");
     }
 
     #[test]
-    fn a_log_that_is_nearly_full_is_freed_at_full_speed() {
+    fn nearly_full_wal_is_flushed_at_full_speed() {
         let always = Duration::from_nanos(1);
         let read = |pressure| backfilled(always, pressure, IoClass::Maintenance).0;
-        let (held, lifted) = (read(Pressure::Low), read(Pressure::High));
+        let (held, lifted) = (read(WalPressure::Low), read(WalPressure::High));
         assert!(held < lifted / 2, "{held} and {lifted}");
         let never = Duration::from_secs(1);
-        let free = backfilled(never, Pressure::Low, IoClass::Maintenance).0;
+        let free = backfilled(never, WalPressure::Low, IoClass::Maintenance).0;
         assert!(lifted * 10 > free * 9, "{lifted} and {free}");
         let cold = |pressure| backfilled(always, pressure, IoClass::ColdRead).0;
-        assert!(cold(Pressure::High) < free / 4, "cold reads stay throttled when the WAL is nearly full");
+        assert!(
+            cold(WalPressure::High) < free / 4,
+            "cold reads stay throttled when the WAL is nearly full"
+        );
     }
 }

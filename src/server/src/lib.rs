@@ -20,19 +20,18 @@
 //! ```
 
 mod accept;
+mod acceptor;
 mod admission;
 mod apis;
+mod barrier;
 mod boot;
-mod census;
 mod config;
 mod connection;
-mod doors;
+mod connection_quotas;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod gate;
-mod hand_out;
 mod handlers;
 mod identity;
 mod large_replies;
@@ -40,31 +39,32 @@ mod latency_target;
 mod limits;
 mod memory;
 mod patterns;
-mod pressure;
+mod per_shard;
 mod program;
 mod registry;
 mod request_memory;
 mod router;
-mod seats;
 mod security;
 mod server;
 mod shard;
 mod shard_ports;
+mod shard_query;
+mod slow_clients;
+mod slow_request;
 mod stages;
 mod staging;
-mod whose;
 
-pub use census::{Census, Censuses, ConnectionInfo};
 pub use config::{
     Advertised, CONSOLE_USER, ConnectionLimits, ListenerConfig, SecurityConfig, ServerConfig,
     ShardDirect,
 };
 pub use error::{ServeError, StartError};
 pub use memory::MemoryPlan;
-pub use program::Program;
+pub use program::ServerContext;
 pub use security::{FirstUser, Mechanism, OAuth, Protocol, Sasl};
 pub use server::{ListenerInfo, RunningServer, Server, ShardInfo, StartInfo};
+pub use shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use stages::Stages;
-pub use tailwater_broker::PartitionFigures;
+pub use tailwater_broker::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};
-pub use tailwater_shards::{Engine, Poll};
+pub use tailwater_shards::{Engine, PollMode};

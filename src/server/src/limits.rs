@@ -34,20 +34,20 @@ pub(crate) const SMALL_FRAMES_DIVISOR: u64 = 16;
 pub(crate) const PARKED_DIVISOR: u64 = 16;
 
 /// The time after which a connection is closed if its incomplete frame has received less than [`SLOW_PROGRESS_BYTES`].
-pub(crate) const FRAME_STILL_MAX: Duration = Duration::from_secs(30);
+pub(crate) const FRAME_STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The timeout for the TLS handshake, and again for SASL authentication. On expiry the connection is closed.
-pub(crate) const LOGIN_MAX: Duration = Duration::from_secs(30);
+pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval between checks for stalled frames.
-pub(crate) const FRAME_LOOK_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const FRAME_STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cap on a fetch's `max_wait_ms`. A waiting fetch is exempt from the idle timeout, so without a cap it could
 /// outlive a client whose host has vanished.
 pub(crate) const FETCH_WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// The interval between checks for a disconnect when further requests are queued behind a waiting fetch.
-pub(crate) const GONE_LOOK: Duration = Duration::from_secs(1);
+pub(crate) const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum requests in flight per connection. At the limit the next frame stays unread in the socket.
 pub(crate) const IN_FLIGHT_COUNT_MAX: usize = 64;
@@ -99,29 +99,29 @@ pub(crate) const LAG_BYTES: usize = 64 * 1024;
 
 /// The stall timeout under memory pressure. While others wait for request or response memory, a connection that holds
 /// some is closed if it transfers less than [`SLOW_PROGRESS_BYTES`] for this long. The timeout shrinks when there are
-/// more than [`SLOW_WAITERS_PATIENTLY`] waiters, down to [`SLOW_PATIENCE_MIN`].
-pub(crate) const SLOW_PATIENCE_MAX: Duration = Duration::from_secs(1);
+/// more than [`STALL_TIMEOUT_WAITERS`] waiters, down to [`STALL_TIMEOUT_MIN`].
+pub(crate) const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// The shortest stall timeout under memory pressure.
-pub(crate) const SLOW_PATIENCE_MIN: Duration = Duration::from_millis(100);
+pub(crate) const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// The number of memory waiters above which the stall timeout shrinks in proportion.
-pub(crate) const SLOW_WAITERS_PATIENTLY: u32 = 8;
+pub(crate) const STALL_TIMEOUT_WAITERS: u32 = 8;
 
 /// The bytes that a peer must transfer to reset its stall timer.
 pub(crate) const SLOW_PROGRESS_BYTES: usize = 64 * 1024;
 
 /// The bytes that one poll must transfer for the preceding scheduling delay not to count as the peer's stall. A healthy
 /// peer transfers more than this during such a delay.
-pub(crate) const LINE_PROGRESS_BYTES: usize = 4 * 1024;
+pub(crate) const QUEUED_PROGRESS_BYTES: usize = 4 * 1024;
 
 /// The maximum age of a socket poll on which a stall decision is based. This is the scheduling delay allowed to a
-/// connection, which is woken every [`SLOW_LOOK_INTERVAL`] for the check. A connection that has not run by then is
+/// connection, which is woken every [`STALL_CHECK_INTERVAL`] for the check. A connection that has not run by then is
 /// checked later.
-pub(crate) const SEEN_MAX: Duration = Duration::from_millis(100);
+pub(crate) const STALL_OBSERVATION_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The interval between checks for stalled peers while others wait for memory.
-pub(crate) const SLOW_LOOK_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest interval between a shard's sweeps for idle connections.
 pub(crate) const IDLE_SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -144,7 +144,7 @@ pub(crate) const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub(crate) const DRAIN_MAX: Duration = Duration::from_millis(300);
 
 /// The maximum time that a drained shard waits for the other shards, which drain concurrently.
-pub(crate) const DRAIN_GATE_MAX: Duration = Duration::from_millis(100);
+pub(crate) const DRAIN_BARRIER_MAX: Duration = Duration::from_millis(100);
 
 /// The time that storage gets to flush and checkpoint after the connections have closed. On timeout the shard exits
 /// anyway, and the next startup recovers from the WAL.
@@ -160,7 +160,7 @@ pub(crate) const LISTEN_RETRY_MAX: Duration = Duration::from_secs(2);
 pub(crate) const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The interval between checks for changed certificates, stale JWKS keys and expired delegation tokens.
-pub(crate) const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
+pub(crate) const SECURITY_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The delay before reloading the JWKS after a failed load or a token with an unknown key.
 pub(crate) const PROVIDER_RETRY: Duration = Duration::from_secs(10);
@@ -191,14 +191,14 @@ pub(crate) const AUDIT_CHANGES_MAX: usize = 1_000;
 pub(crate) const AUDIT_WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The shortest interval between a shard's warnings about failed authentications.
-pub(crate) const MISTAKES_TOLD_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const AUTH_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum size of a SCRAM or PLAIN message, in bytes. Names and nonces are short.
-pub(crate) const LOGIN_MESSAGE_BYTES_MAX: usize = 4096;
+pub(crate) const SASL_MESSAGE_BYTES_MAX: usize = 4096;
 
 /// The maximum concurrent password or token verifications per shard. Others wait for as long as their clients stay
 /// connected.
-pub(crate) const LOGINS_MAX: u64 = 16;
+pub(crate) const CONCURRENT_AUTHS_MAX: u64 = 16;
 
 /// The maximum time that shutdown waits for the last audit log entries before it logs an error.
 pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);

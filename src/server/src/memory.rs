@@ -74,12 +74,12 @@ mod tests {
     use crate::config::tests::config;
 
     #[test]
-    fn the_sum_is_what_was_given_or_says_that_the_shards_need_more() {
+    fn total_is_configured_memory_or_per_shard_minimum() {
         let mut config = config(64 * MIB, None);
-        let told = "64 MiB = 24 caches and groups + 18 requests + 22 responses";
-        assert_eq!(MemoryPlan::of(&config).to_string(), told);
+        let summary = "64 MiB = 24 caches and groups + 18 requests + 22 responses";
+        assert_eq!(MemoryPlan::of(&config).to_string(), summary);
         config.cpus = (0..8).collect();
-        let told = "96 MiB = 24 caches and groups + 34 requests + 38 responses";
-        assert_eq!(MemoryPlan::of(&config).to_string(), told);
+        let summary = "96 MiB = 24 caches and groups + 34 requests + 38 responses";
+        assert_eq!(MemoryPlan::of(&config).to_string(), summary);
     }
 }

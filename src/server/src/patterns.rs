@@ -14,7 +14,7 @@ use std::task::Poll;
 use tailwater_group::{GroupError, Matcher};
 use tailwater_security::Principal;
 use tailwater_shards::sync::{Permit, Semaphore};
-use tailwater_shards::{aside, yield_now};
+use tailwater_shards::{spawn_blocking, yield_now};
 
 /// The most expressions that a shard compiles or matches at once. Each takes up to a few MiB.
 const ACTIVE_MAX: u64 = 2;
@@ -74,7 +74,7 @@ impl PatternQueue {
             self.active.acquire(1).await,
         ];
         let expression = expression.to_owned();
-        let matcher = aside(move || Matcher::compile(&expression).map(Box::new)).await?;
+        let matcher = spawn_blocking(move || Matcher::compile(&expression).map(Box::new)).await?;
         Ok(ActivePattern {
             matcher,
             _permits: permits,

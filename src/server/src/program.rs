@@ -15,23 +15,25 @@ use tailwater_broker::metadata::MetadataImage;
 use tailwater_broker::{Broker, BrokerMesh, BrokerMeshEnds, BrokerSettings};
 use tailwater_security::Buckets;
 use tailwater_shadow::Shadow;
-use tailwater_shards::{Accepted, Listener, Mesh, MeshEnds, ShardId, Shutdown, spawn, timeout};
+use tailwater_shards::{
+    Accepted, Listener, Mesh, ShardId, Shutdown, UnattachedMesh, spawn, timeout,
+};
 
-use crate::boot::{self, Booted, Seed};
-use crate::census::Censuses;
+use crate::acceptor::{Acceptor, bind, listen_at_shards};
+use crate::barrier::Barrier;
+use crate::boot::{self, Booted, ShardBootState};
 use crate::config::{ConnectionLimits, ServerConfig};
-use crate::doors::{Doors, bind, listen_at_shards};
+use crate::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
 use crate::error::StartError;
-use crate::gate::Gate;
-use crate::hand_out::HandOut;
 use crate::identity::Identity;
 use crate::latency_target;
-use crate::limits::{DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
+use crate::limits::{DRAIN_BARRIER_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
 use crate::memory::MemoryPlan;
-use crate::seats::{Seat, Seats, Turned};
-use crate::security::{AuditSink, Entrance, upkeep};
+use crate::per_shard::PerShard;
+use crate::security::{AuditSink, ListenerSecurity, refresh};
 use crate::server::StartInfo;
-use crate::shard::{Door, Shard};
+use crate::shard::{Shard, ShardListener};
+use crate::shard_query::ShardQueries;
 
 /// An index into the configured listeners.
 pub(crate) type ListenerIndex = usize;
@@ -39,9 +41,9 @@ pub(crate) type ListenerIndex = usize;
 /// A message between the shards' servers. Most are sent by shard 0.
 pub(crate) enum Message {
     /// The shard's recovered state. Sent once, before any connection.
-    Boot(Box<Seed>),
+    Boot(Box<ShardBootState>),
     /// A connection to serve.
-    Accepted(Accepted, Seat, ListenerIndex),
+    Accepted(Accepted, ConnectionPermit, ListenerIndex),
     /// Bind the shard's own ports, one per listener. Sent before `Boot`.
     Listen(Vec<SocketAddr>),
     /// Asks shard 0 to admit a connection from this address to the sender's own port.
@@ -49,7 +51,7 @@ pub(crate) enum Message {
 }
 
 /// The response to a message between the shards' servers.
-pub(crate) enum Answer {
+pub(crate) enum ShardResponse {
     /// Whether the started shard has a staging buffer, or the startup error.
     Booted(Result<bool, String>),
     /// The connection is being served, or was dropped.
@@ -57,38 +59,38 @@ pub(crate) enum Answer {
     /// The bound addresses, or the address that could not be bound.
     Listening(Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)>),
     /// A connection permit, or the reason for rejection.
-    Admitted(Result<Seat, Turned>),
+    Admitted(Result<ConnectionPermit, ConnectionRejected>),
 }
 
 /// State shared by all shards of one server, created before they start.
-pub struct Program {
+pub struct ServerContext {
     pub(crate) config: ServerConfig,
     pub(crate) settings: Arc<BrokerSettings>,
     pub(crate) shards: u16,
     shutdown: Shutdown,
     /// Triggered when all shards have started, so that their own ports may accept.
     pub(crate) opened: Shutdown,
-    pub(crate) censuses: Censuses,
-    drained: Gate,
-    quiet: Gate,
-    mesh: HandOut<MeshEnds<Message, Answer>>,
-    broker_mesh: HandOut<BrokerMeshEnds>,
+    pub(crate) shard_queries: ShardQueries,
+    drained: Barrier,
+    quiet: Barrier,
+    mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
+    broker_mesh: PerShard<BrokerMeshEnds>,
     /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
     pub(crate) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
     /// Each listener's advertised identity. Set before the first connection is accepted.
     identities: OnceLock<Vec<Identity>>,
     /// Each listener's security settings.
-    pub(crate) entrances: Vec<Arc<Entrance>>,
+    pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
     /// The token buckets of client quotas.
     pub(crate) buckets: Arc<Buckets>,
     /// The audit log's destination, if configured.
     pub(crate) audit: Option<Arc<AuditSink>>,
     /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
-    started: HandOut<SyncSender<Result<StartInfo, StartError>>>,
+    started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
 }
 
-impl Program {
+impl ServerContext {
     /// Creates the context for `config`, and a channel that receives the startup result. The channel disconnects
     /// without a result if shard 0 fails.
     ///
@@ -112,9 +114,9 @@ impl Program {
                 settings.with_batches_up_to(bytes_max)
             })
             .map_err(|error| StartError::Config(error.to_string()))?;
-        let entrances = config.listeners.iter().map(Entrance::new);
-        let entrances: Result<Vec<_>, String> = entrances.collect();
-        let entrances = entrances.map_err(StartError::Config)?;
+        let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
+        let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
+        let listener_securities = listener_securities.map_err(StartError::Config)?;
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
         let fetched_bytes = MemoryPlan::of(&config).shadow_bytes;
@@ -130,15 +132,15 @@ impl Program {
             shards,
             shutdown: Shutdown::new(),
             opened: Shutdown::new(),
-            drained: Gate::new(shards),
-            quiet: Gate::new(shards),
-            mesh: HandOut::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
-            broker_mesh: HandOut::new(tailwater_broker::broker_mesh(shards)),
-            censuses: Censuses::new(shards),
+            drained: Barrier::new(shards),
+            quiet: Barrier::new(shards),
+            mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
+            broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
+            shard_queries: ShardQueries::new(shards),
             shard_addrs: OnceLock::new(),
             identities: OnceLock::new(),
-            entrances: entrances.into_iter().map(Arc::new).collect(),
-            started: HandOut::new([sender]),
+            listener_securities: listener_securities.into_iter().map(Arc::new).collect(),
+            started: PerShard::new([sender]),
         };
         Ok((Arc::new(program), receiver))
     }
@@ -152,11 +154,11 @@ impl Program {
     pub async fn run(self: Arc<Self>, me: ShardId) {
         let mesh = self.mesh.take(me).expect("a shard runs once").attach();
         let ends = self.broker_mesh.take(me).expect("a shard runs once");
-        let node = Rc::new(Node {
+        let node = Rc::new(ShardMain {
             program: Arc::clone(&self),
             broker_mesh: ends.attach(),
-            doors: Doors::new(Seats::new(self.shards, &self.config.limits)),
-            standing: RefCell::new(None),
+            acceptor: Acceptor::new(ConnectionQuotas::new(self.shards, &self.config.limits)),
+            running: RefCell::new(None),
         });
         mesh.serve({
             let node = Rc::clone(&node);
@@ -184,15 +186,15 @@ impl Program {
 }
 
 /// The state of one shard's main task.
-pub(crate) struct Node {
-    pub(crate) program: Arc<Program>,
+pub(crate) struct ShardMain {
+    pub(crate) program: Arc<ServerContext>,
     broker_mesh: BrokerMesh,
-    pub(crate) doors: Doors,
+    pub(crate) acceptor: Acceptor,
     /// The shard's storage, broker and servers. `None` before startup and after shutdown.
-    standing: RefCell<Option<Standing>>,
+    running: RefCell<Option<RunningShard>>,
 }
 
-struct Standing {
+struct RunningShard {
     booted: Booted,
     /// One per listener. Empty until the first connection.
     servers: Vec<Servers>,
@@ -207,24 +209,29 @@ struct Servers {
     direct: Rc<Shard>,
 }
 
-impl Node {
-    fn handle(self: &Rc<Self>, from: ShardId, message: Message) -> LocalBoxFuture<'static, Answer> {
+impl ShardMain {
+    fn handle(
+        self: &Rc<Self>,
+        from: ShardId,
+        message: Message,
+    ) -> LocalBoxFuture<'static, ShardResponse> {
         let node = Rc::clone(self);
         match message {
             Message::Listen(addrs) => {
-                async move { Answer::Listening(node.listen(addrs).await) }.boxed_local()
+                async move { ShardResponse::Listening(node.listen(addrs).await) }.boxed_local()
             }
             Message::Admit(address) => {
-                async move { Answer::Admitted(node.admit(from, address).await) }.boxed_local()
+                async move { ShardResponse::Admitted(node.admit(from, address).await) }
+                    .boxed_local()
             }
             Message::Boot(seed) => async move {
                 let booted = node.boot(*seed).await;
-                Answer::Booted(booted.map_err(|error| error.to_string()))
+                ShardResponse::Booted(booted.map_err(|error| error.to_string()))
             }
             .boxed_local(),
-            Message::Accepted(accepted, seat, listener) => {
-                node.serve(accepted, seat, listener);
-                std::future::ready(Answer::Taken).boxed_local()
+            Message::Accepted(accepted, permit, listener) => {
+                node.serve(accepted, permit, listener);
+                std::future::ready(ShardResponse::Taken).boxed_local()
             }
         }
     }
@@ -238,13 +245,13 @@ impl Node {
     }
 
     /// Starts the shard's storage and broker. Returns whether the shard has a staging buffer.
-    async fn boot(&self, seed: Seed) -> Result<bool, StartError> {
+    async fn boot(&self, seed: ShardBootState) -> Result<bool, StartError> {
         let booted = boot::start(&self.program, self.broker_mesh.clone(), seed).await?;
         if let Some(target) = self.program.config.latency_target {
             latency_target::start(target, booted.storage.clone());
         }
         let is_staged = booted.storage.is_staged();
-        *self.standing.borrow_mut() = Some(Standing {
+        *self.running.borrow_mut() = Some(RunningShard {
             booted,
             servers: Vec::new(),
         });
@@ -254,18 +261,18 @@ impl Node {
     /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts every shard down.
     async fn lead(
         self: &Rc<Self>,
-        mesh: &Mesh<Message, Answer>,
+        mesh: &Mesh<Message, ShardResponse>,
         started: SyncSender<Result<StartInfo, StartError>>,
     ) {
         let (listeners, info) = match self.start(mesh).await {
-            Ok(standing) => standing,
+            Ok(running) => running,
             Err(error) => {
                 // The receiver may be gone; shut down regardless.
-                let _told = started.send(Err(error));
+                let _sent = started.send(Err(error));
                 return self.program.shutdown.trigger();
             }
         };
-        let _told = started.send(Ok(info));
+        let _sent = started.send(Ok(info));
         self.program.opened.trigger();
         let accepting = listeners.into_iter().enumerate();
         join_all(accepting.map(|(index, listener)| self.accept_for_all(index, listener, mesh)))
@@ -274,7 +281,7 @@ impl Node {
 
     async fn start(
         &self,
-        mesh: &Mesh<Message, Answer>,
+        mesh: &Mesh<Message, ShardResponse>,
     ) -> Result<(Vec<Listener>, StartInfo), StartError> {
         let program = &self.program;
         // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
@@ -291,7 +298,7 @@ impl Node {
         let shard_addrs = program.shard_addrs.get_or_init(|| shard_addrs);
         let boot::Recovery {
             cluster_id,
-            told,
+            summary,
             seeds,
         } = boot::recover(program).await?;
         let mut others = Vec::new();
@@ -310,8 +317,10 @@ impl Node {
         let mut staged = u16::from(self.boot(mine).await?);
         for other in others {
             match other.await {
-                Ok(Answer::Booted(Ok(is_staged))) => staged += u16::from(is_staged),
-                Ok(Answer::Booted(Err(sentence))) => return Err(StartError::Storage(sentence)),
+                Ok(ShardResponse::Booted(Ok(is_staged))) => staged += u16::from(is_staged),
+                Ok(ShardResponse::Booted(Err(error_message))) => {
+                    return Err(StartError::Storage(error_message));
+                }
                 _ => {
                     return Err(StartError::Engine(
                         "a shard exited during startup".to_owned(),
@@ -321,15 +330,15 @@ impl Node {
         }
         let broker = self.broker().expect("the broker has started");
         if let Some(first) = &program.config.security.first_user {
-            upkeep::let_in_first(&broker, first).await?;
+            refresh::create_first_user(&broker, first).await?;
         }
-        upkeep::renew_certificates(&broker, &program.entrances).await;
-        upkeep::renew_keys(&program.entrances).await;
-        let upkeep = upkeep::keep_up(broker, program.entrances.clone());
-        tailwater_shards::spawn("security refresh", upkeep).detach();
+        refresh::renew_certificates(&broker, &program.listener_securities).await;
+        refresh::renew_keys(&program.listener_securities).await;
+        let refresh = refresh::refresh_periodically(broker, program.listener_securities.clone());
+        tailwater_shards::spawn("security refresh", refresh).detach();
         let config = &program.config;
         let identities = config.identities(&addrs, shard_addrs, cluster_id);
-        let info = StartInfo::new(config, &addrs, shard_addrs, &identities, staged, told);
+        let info = StartInfo::new(config, &addrs, shard_addrs, &identities, staged, summary);
         program
             .identities
             .set(identities)
@@ -338,10 +347,10 @@ impl Node {
     }
 
     fn broker(&self) -> Option<Broker> {
-        let standing = self.standing.borrow();
-        standing
+        let running = self.running.borrow();
+        running
             .as_ref()
-            .map(|standing| standing.booted.broker.clone())
+            .map(|running| running.booted.broker.clone())
     }
 
     /// Returns this shard's metadata image, once its broker has started.
@@ -350,44 +359,54 @@ impl Node {
     }
 
     /// Serves a connection, or drops it if the shard is not running.
-    pub(crate) fn serve(&self, accepted: Accepted, seat: Seat, listener: ListenerIndex) {
+    pub(crate) fn serve(
+        &self,
+        accepted: Accepted,
+        permit: ConnectionPermit,
+        listener: ListenerIndex,
+    ) {
         if let Some(servers) = self.servers(listener) {
-            serve(&servers.of_all, accepted, seat);
+            serve(&servers.of_all, accepted, permit);
         }
     }
 
     /// Serves a connection that arrived on the shard's own port.
-    pub(crate) fn serve_direct(&self, accepted: Accepted, seat: Seat, listener: ListenerIndex) {
+    pub(crate) fn serve_direct(
+        &self,
+        accepted: Accepted,
+        permit: ConnectionPermit,
+        listener: ListenerIndex,
+    ) {
         if let Some(servers) = self.servers(listener) {
-            serve(&servers.direct, accepted, seat);
+            serve(&servers.direct, accepted, permit);
         }
     }
 
     /// Returns this shard's servers for `listener`. Creates those of all listeners on first use.
     fn servers(&self, listener: ListenerIndex) -> Option<Servers> {
         let identities = self.program.identities.get()?;
-        let mut standing = self.standing.borrow_mut();
-        let standing = standing.as_mut()?;
-        if standing.servers.is_empty() {
+        let mut running = self.running.borrow_mut();
+        let running = running.as_mut()?;
+        if running.servers.is_empty() {
             let config = &self.program.config;
-            let broker = standing.booted.broker.clone();
+            let broker = running.booted.broker.clone();
             let limits = ConnectionLimits {
                 request_bytes_max: config.request_bytes_max(),
                 ..config.limits.clone()
             };
-            let doors: Vec<Door> = identities
+            let acceptor: Vec<ShardListener> = identities
                 .iter()
-                .zip(&self.program.entrances)
-                .map(|(identity, entrance)| Door {
+                .zip(&self.program.listener_securities)
+                .map(|(identity, listener_security)| ShardListener {
                     identity: identity.clone(),
-                    entrance: Arc::clone(entrance),
+                    listener_security: Arc::clone(listener_security),
                 })
                 .collect();
 
-            let first = doors.first().expect("there is a listener").clone();
+            let first = acceptor.first().expect("there is a listener").clone();
             let shard = Shard::new(broker, first, &self.program, limits);
-            shard.start_sweeping(self.program.censuses.clone());
-            standing.servers = doors
+            shard.spawn_background_tasks(self.program.shard_queries.clone());
+            running.servers = acceptor
                 .into_iter()
                 .map(|door| Servers {
                     direct: Rc::new(shard.at(door.clone()).direct()),
@@ -395,12 +414,12 @@ impl Node {
                 })
                 .collect();
         }
-        standing.servers.get(listener).cloned()
+        running.servers.get(listener).cloned()
     }
 
     async fn stop(&self) {
-        let standing = self.standing.borrow_mut().take();
-        let servers = standing.as_ref().and_then(|s| s.servers.first().cloned());
+        let running = self.running.borrow_mut().take();
+        let servers = running.as_ref().and_then(|s| s.servers.first().cloned());
         if let Some(servers) = servers {
             // All of a shard's servers share one registry.
             servers.of_all.registry.drain(DRAIN_MAX).await;
@@ -409,26 +428,28 @@ impl Node {
             }
         }
         // Another shard's connections may still wait for this shard's storage.
-        self.program.drained.pass(DRAIN_GATE_MAX).await;
-        if let Some(standing) = &standing {
-            standing.booted.broker.shutdown().await;
+        self.program.drained.pass(DRAIN_BARRIER_MAX).await;
+        if let Some(running) = &running {
+            running.booted.broker.shutdown().await;
         }
-        self.program.quiet.pass(DRAIN_GATE_MAX).await;
-        let Some(Standing { booted, .. }) = standing else {
+        self.program.quiet.pass(DRAIN_BARRIER_MAX).await;
+        let Some(RunningShard { booted, .. }) = running else {
             return;
         };
         if timeout(STORAGE_SHUTDOWN_MAX, booted.storage.shutdown())
             .await
             .is_err()
         {
-            tracing::warn!("storage shutdown timed out; the WAL will be replayed at the next startup");
+            tracing::warn!(
+                "storage shutdown timed out; the WAL will be replayed at the next startup"
+            );
         }
     }
 }
 
-fn serve(shard: &Rc<Shard>, accepted: Accepted, seat: Seat) {
+fn serve(shard: &Rc<Shard>, accepted: Accepted, permit: ConnectionPermit) {
     match accepted.into_stream() {
-        Ok(stream) => shard.serve(stream, seat),
+        Ok(stream) => shard.serve(stream, permit),
         Err(error) => tracing::debug!(%error, "connection closed before it could be served"),
     }
 }

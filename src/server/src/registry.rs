@@ -9,14 +9,14 @@ use std::time::Duration;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Counter, count, now, sleep, timeout};
 
-use crate::connection::{Control, Order};
+use crate::connection::{ConnectionCommand, ConnectionControl};
 use crate::limits::{IDLE_SWEEP_INTERVAL_MAX, IDLE_SWEEP_INTERVAL_MIN};
 
 /// The shard's open connections.
 #[derive(Default)]
 pub(crate) struct Registry {
     next_id: Cell<u64>,
-    open: RefCell<BTreeMap<u64, Rc<Control>>>,
+    open: RefCell<BTreeMap<u64, Rc<ConnectionControl>>>,
     draining: Cell<bool>,
     emptied: Notify,
 }
@@ -25,11 +25,11 @@ pub(crate) struct Registry {
 pub(crate) struct Registered {
     registry: Rc<Registry>,
     id: u64,
-    control: Rc<Control>,
+    control: Rc<ConnectionControl>,
 }
 
 impl Registered {
-    pub(crate) fn control(&self) -> Rc<Control> {
+    pub(crate) fn control(&self) -> Rc<ConnectionControl> {
         Rc::clone(&self.control)
     }
 }
@@ -48,9 +48,9 @@ impl Registry {
     /// Registers a connection. During a drain it receives the drain command immediately.
     pub(crate) fn register(self: &Rc<Self>, peer: Option<SocketAddr>) -> Registered {
         let id = self.next_id.replace(self.next_id.get() + 1);
-        let control = Rc::new(Control::new(peer));
+        let control = Rc::new(ConnectionControl::new(peer));
         if self.draining.get() {
-            control.tell(Order::Drain);
+            control.send_command(ConnectionCommand::Drain);
         }
         self.open.borrow_mut().insert(id, Rc::clone(&control));
         Registered {
@@ -66,7 +66,7 @@ impl Registry {
     }
 
     /// Calls a function on every open connection. It may send commands, but must not register or remove connections.
-    pub(crate) fn each(&self, look: impl FnMut(&Rc<Control>)) {
+    pub(crate) fn each(&self, look: impl FnMut(&Rc<ConnectionControl>)) {
         self.open.borrow().values().for_each(look);
     }
 
@@ -80,7 +80,7 @@ impl Registry {
             for control in self.open.borrow().values() {
                 if control.idle_for(at).is_some_and(|idle| idle >= idle_max) {
                     count(Counter::ClosedIdle);
-                    control.tell(Order::Close);
+                    control.send_command(ConnectionCommand::Close);
                 }
             }
         }
@@ -89,13 +89,13 @@ impl Registry {
     /// Lets connections finish their in-flight requests for at most `within`, then closes them all.
     pub(crate) async fn drain(&self, within: Duration) {
         self.draining.set(true);
-        self.tell_all(Order::Drain);
+        self.broadcast(ConnectionCommand::Drain);
         if timeout(within, self.until_empty()).await.is_err() {
             tracing::info!(
                 connections = self.len(),
                 "drain timed out; closing connections with requests in flight"
             );
-            self.tell_all(Order::Close);
+            self.broadcast(ConnectionCommand::Close);
             self.until_empty().await;
         }
     }
@@ -110,9 +110,9 @@ impl Registry {
         }
     }
 
-    fn tell_all(&self, order: Order) {
+    fn broadcast(&self, order: ConnectionCommand) {
         for control in self.open.borrow().values() {
-            control.tell(order);
+            control.send_command(order);
         }
     }
 }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     /// Simulates a connection that closes on the command `ends_at` or a more severe one.
-    fn connection(registry: &Rc<Registry>, ends_at: Order) -> Rc<Control> {
+    fn connection(registry: &Rc<Registry>, ends_at: ConnectionCommand) -> Rc<ConnectionControl> {
         let registered = registry.register(None);
         let control = registered.control();
         spawn("connection", async move {
@@ -153,12 +153,12 @@ mod tests {
             let registry = Rc::<Registry>::default();
             let idle_max = Duration::from_secs(600);
             let _sweeps = spawn("sweep", Rc::clone(&registry).close_idle(idle_max));
-            let _idle = connection(&registry, Order::Close);
-            let active = connection(&registry, Order::Close);
-            let parked = connection(&registry, Order::Close);
+            let _idle = connection(&registry, ConnectionCommand::Close);
+            let active = connection(&registry, ConnectionCommand::Close);
+            let parked = connection(&registry, ConnectionCommand::Close);
             parked.set_busy(true);
             sleep(Duration::from_secs(500)).await;
-            active.came(0);
+            active.record_received(0);
             assert_eq!(registry.len(), 3);
             sleep(Duration::from_secs(500)).await;
             assert_eq!(registry.len(), 2);
@@ -168,25 +168,28 @@ mod tests {
     }
 
     #[test]
-    fn draining_ends_when_the_last_connection_has_and_is_bounded() {
+    fn drain_ends_with_last_connection_or_timeout() {
         Simulation::new(2).run(async {
             let registry = Rc::<Registry>::default();
             let within = Duration::from_millis(300);
             let begun = now();
-            let _obedient = connection(&registry, Order::Drain);
+            let _obedient = connection(&registry, ConnectionCommand::Drain);
             registry.drain(within).await;
             assert_eq!(registry.len(), 0);
             assert!(begun.elapsed() < within);
 
             let registry = Rc::<Registry>::default();
             let begun = now();
-            let _stubborn = connection(&registry, Order::Close);
+            let _stubborn = connection(&registry, ConnectionCommand::Close);
             registry.drain(within).await;
             assert_eq!(registry.len(), 0);
             let took = begun.elapsed();
             assert!(took >= within && took < within * 2, "{took:?}");
             // A connection that registers during a drain is drained immediately.
-            assert_eq!(connection(&registry, Order::Drain).order(), Order::Drain);
+            assert_eq!(
+                connection(&registry, ConnectionCommand::Drain).order(),
+                ConnectionCommand::Drain
+            );
         });
     }
 }

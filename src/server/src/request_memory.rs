@@ -14,7 +14,7 @@ use std::rc::Rc;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count};
 
-use crate::connection::Holding;
+use crate::connection::ConnectionUsage;
 use crate::limits::{
     PARKED_DIVISOR, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR, WORKING_BYTES_LIMIT,
     WORKING_BYTES_PER_PARTITION,
@@ -81,23 +81,23 @@ impl RequestMemory {
     }
 
     /// Reserves memory for a whole frame, or returns `None` if that would require waiting.
-    pub(crate) fn try_charge(&self, bytes: usize, holding: &Rc<Holding>) -> Option<Charge> {
+    pub(crate) fn try_charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Option<Charge> {
         [Pool::of(bytes), Pool::Large].into_iter().find_map(|pool| {
             let permit = self.budget.try_take(pool as usize, bytes as u64)?;
-            Some(Charge::new(pool, permit, holding))
+            Some(Charge::new(pool, permit, usage))
         })
     }
 
     /// Reserves memory for a whole frame, waiting without a timeout. The caller must not hold memory that another frame
     /// may wait for.
-    pub(crate) async fn charge(&self, bytes: usize, holding: &Rc<Holding>) -> Charge {
-        if let Some(charge) = self.try_charge(bytes, holding) {
+    pub(crate) async fn charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
+        if let Some(charge) = self.try_charge(bytes, usage) {
             return charge;
         }
-        count(Counter::WaitsForRequestMemory);
+        count(Counter::BackpressureRequestMemory);
         let pool = Pool::of(bytes);
         let permit = self.budget.take(pool as usize, bytes as u64).await;
-        Charge::new(pool, permit, holding)
+        Charge::new(pool, permit, usage)
     }
 
     /// Returns the most working memory that one request may need, in bytes, in a cluster with `partitions`
@@ -109,17 +109,17 @@ impl RequestMemory {
     }
 
     /// Waits for `bytes` of working memory. A request that needs more than the pool has takes all of it.
-    pub(crate) async fn charge_working(&self, bytes: usize, holding: &Rc<Holding>) -> Charge {
+    pub(crate) async fn charge_working(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
         let pool = Pool::Working as usize;
         let bytes = self.budget.total(pool).min(bytes as u64);
         let permit = match self.budget.try_take(pool, bytes) {
             Some(permit) => permit,
             None => {
-                count(Counter::WaitsForRequestMemory);
+                count(Counter::BackpressureRequestMemory);
                 self.budget.take(pool, bytes).await
             }
         };
-        Charge::new(Pool::Working, permit, holding)
+        Charge::new(Pool::Working, permit, usage)
     }
 
     /// Returns whether `bytes` may be read ahead: only while half of the pool for large frames is free and it has no
@@ -132,9 +132,13 @@ impl RequestMemory {
 
     /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::has_room_ahead`] returned `true`. Never
     /// waits, because holders of such memory could otherwise deadlock.
-    pub(crate) fn try_charge_ahead(&self, bytes: usize, holding: &Rc<Holding>) -> Option<Charge> {
+    pub(crate) fn try_charge_ahead(
+        &self,
+        bytes: usize,
+        usage: &Rc<ConnectionUsage>,
+    ) -> Option<Charge> {
         let permit = self.budget.try_take(Pool::Large as usize, bytes as u64)?;
-        Some(Charge::new(Pool::Large, permit, holding))
+        Some(Charge::new(Pool::Large, permit, usage))
     }
 
     /// Moves a charge to the long-poll pool, so that a request of unknown duration blocks no other. Returns `false` if
@@ -148,7 +152,7 @@ impl RequestMemory {
         let Some(permit) = self.budget.try_take(Pool::Parked as usize, bytes) else {
             return false;
         };
-        *charge = Charge::new(Pool::Parked, permit, &charge.holding);
+        *charge = Charge::new(Pool::Parked, permit, &charge.usage);
         true
     }
 
@@ -175,16 +179,16 @@ impl RequestMemory {
 pub(crate) struct Charge {
     pool: Pool,
     permit: Permit,
-    holding: Rc<Holding>,
+    usage: Rc<ConnectionUsage>,
 }
 
 impl Charge {
-    fn new(pool: Pool, permit: Permit, holding: &Rc<Holding>) -> Self {
-        holding.takes(pool, permit.count());
+    fn new(pool: Pool, permit: Permit, usage: &Rc<ConnectionUsage>) -> Self {
+        usage.takes(pool, permit.count());
         Self {
             pool,
             permit,
-            holding: Rc::clone(holding),
+            usage: Rc::clone(usage),
         }
     }
 
@@ -196,7 +200,7 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.holding.gives_back(self.pool, self.permit.count());
+        self.usage.release(self.pool, self.permit.count());
     }
 }
 
@@ -213,11 +217,11 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn small_frames_are_not_held_up_by_large_ones_and_take_their_room_while_there_is_some() {
+    fn small_frames_are_not_blocked_by_large_ones_and_can_borrow_their_pool() {
         Simulation::new(1).run(async {
             let memory = RequestMemory::new(8 * MIB as u64);
-            let holding = Rc::<Holding>::default();
-            let large = memory.charge(7 * MIB, &holding).await;
+            let usage = Rc::<ConnectionUsage>::default();
+            let large = memory.charge(7 * MIB, &usage).await;
             let served: Rc<RefCell<Vec<&str>>> = Rc::default();
             for (name, bytes) in [("large", 6 * MIB), ("small", SMALL_FRAME_BYTES_MAX)] {
                 let (memory, served) = (memory.clone(), Rc::clone(&served));
@@ -241,7 +245,7 @@ mod tests {
             let mut held = Vec::new();
             let parked = 8 * MIB / PARKED_DIVISOR as usize;
             for _ in 0..(8 * MIB - parked) / SMALL_FRAME_BYTES_MAX {
-                let next = memory.charge(SMALL_FRAME_BYTES_MAX, &holding);
+                let next = memory.charge(SMALL_FRAME_BYTES_MAX, &usage);
                 held.push(tailwater_shards::timeout(Duration::from_secs(1), next).await);
             }
             assert!(held.iter().all(Result::is_ok));
@@ -249,17 +253,17 @@ mod tests {
             // Parking one request frees its memory for the next.
             let mut parks = held.pop().unwrap().unwrap();
             assert!(memory.park(&mut parks));
-            assert_eq!(holding.held(Pool::Parked), SMALL_FRAME_BYTES_MAX as u64);
-            let next = memory.try_charge(SMALL_FRAME_BYTES_MAX, &holding);
+            assert_eq!(usage.held(Pool::Parked), SMALL_FRAME_BYTES_MAX as u64);
+            let next = memory.try_charge(SMALL_FRAME_BYTES_MAX, &usage);
             assert!(next.is_some());
             drop((held, parks, next));
             assert_eq!(memory.available(), 8 * MIB as u64);
-            assert_eq!(holding.held(Pool::Small) + holding.held(Pool::Large), 0);
+            assert_eq!(usage.held(Pool::Small) + usage.held(Pool::Large), 0);
         });
     }
 
     #[test]
-    fn a_crowd_that_announces_giants_holds_up_no_ordinary_large_frame() {
+    fn many_huge_frames_do_not_block_ordinary_large_frame() {
         Simulation::new(3).run(async {
             let memory = RequestMemory::new(8 * MIB as u64);
             let served = Rc::new(Cell::new(0));

@@ -8,29 +8,31 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
-use tailwater_broker::fetch::HeldReply;
+use tailwater_broker::fetch::ResponseReservation;
 use tailwater_broker::produce::Produce;
-use tailwater_shards::{Counter, aside, count, now};
+use tailwater_shards::{Counter, count, now, spawn_blocking};
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
-    Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response, skim,
+    Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
+    prevalidate,
 };
 
 use crate::admission::Admission;
-use crate::apis::{Answer, Api, dispatch};
+use crate::apis::{Api, ResponseClass, dispatch};
 use crate::connection::{
-    Begins, Control, Ending, Exchange, Frame, OrderedStage, Reply, Service, Transport,
+    CloseReason, ConnectionControl, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering,
+    Service, Transport,
 };
 use crate::handlers::{self, list_transactions, metadata, sasl_authenticate};
-use crate::limits::{INLINE_DECODE_BYTES_MAX, LOGIN_MAX};
-use crate::security::{Access, Login, Recorder, Usage};
+use crate::limits::{AUTH_TIMEOUT, INLINE_DECODE_BYTES_MAX};
+use crate::security::{Access, QuotaTracker, Recorder, SaslAuthenticator};
 use crate::shard::Shard;
+use crate::slow_request::{EXPLAINED_CLIENT, SlowRequestInfo};
 use crate::stages::Stages;
-use crate::whose::{EXPLAINED_CLIENT, Whose};
 
 /// State shared by all requests of a connection.
 pub(crate) struct Session {
-    pub(crate) control: Rc<Control>,
+    pub(crate) control: Rc<ConnectionControl>,
     /// The client ID of the latest request.
     client_id: RefCell<Option<Arc<str>>>,
     /// Whether the client ID asks for the timings of every request to be recorded.
@@ -40,14 +42,18 @@ pub(crate) struct Session {
     /// The principal and its cached authorization decisions.
     pub(crate) access: Access,
     /// The SASL authentication state.
-    pub(crate) login: Login,
+    pub(crate) login: SaslAuthenticator,
     /// The connection's quota accounting.
-    pub(crate) usage: Usage,
+    pub(crate) usage: QuotaTracker,
 }
 
 impl Session {
     /// Creates the session of a new connection.
-    pub(crate) fn new(control: Rc<Control>, access: Access, login: Login) -> Self {
+    pub(crate) fn new(
+        control: Rc<ConnectionControl>,
+        access: Access,
+        login: SaslAuthenticator,
+    ) -> Self {
         let session = Self {
             control,
             client_id: RefCell::default(),
@@ -55,26 +61,29 @@ impl Session {
             fetches_at: Cell::new(None),
             access,
             login,
-            usage: Usage::default(),
+            usage: QuotaTracker::default(),
         };
-        if session.login.is_in() {
-            session.is_in();
+        if session.login.is_authenticated() {
+            session.on_authenticated();
         } else {
-            session.control.login_due.set(Some(now() + LOGIN_MAX));
+            session
+                .control
+                .auth_deadline
+                .set(Some(now() + AUTH_TIMEOUT));
         }
         session
     }
 
     /// Applies the principal after authentication succeeds, or when none is required.
-    pub(crate) fn is_in(&self) {
+    pub(crate) fn on_authenticated(&self) {
         self.usage.forget();
         let principal = self.access.principal();
-        self.control.is_used_by(Arc::clone(principal.full()));
+        self.control.set_principal(Arc::clone(principal.full()));
     }
 
     /// Limits frames to `bytes` until the client has authenticated.
-    pub(crate) fn bound_frames(&self, bytes: usize) {
-        if !self.login.is_in() {
+    pub(crate) fn limit_frame_size(&self, bytes: usize) {
+        if !self.login.is_authenticated() {
             self.control.frame_bytes_max.set(bytes);
         }
     }
@@ -97,7 +106,7 @@ impl Session {
             *last = said.map(|said| String::from_utf8_lossy(said).into());
             let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT.as_bytes()));
             self.explains.set(explains);
-            self.control.calls_itself(last.clone().unwrap_or_default());
+            self.control.set_client_id(last.clone().unwrap_or_default());
         }
         last.clone()
     }
@@ -117,14 +126,18 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     /// Builds the reply and moves the request's resources into it. `held` is the response's memory reservation. Without
     /// a response, the connection is closed.
-    pub(crate) fn reply(&self, answer: Option<Encoded>, held: Option<HeldReply>) -> Reply {
+    pub(crate) fn reply(
+        &self,
+        answer: Option<Encoded>,
+        held: Option<ResponseReservation>,
+    ) -> Reply {
         let mut admission = self.admission.take();
         admission.answered(held);
         Reply {
             then_close: answer.is_none(),
             answer: answer.unwrap_or_default(),
             admission,
-            whose: None,
+            slow_request: None,
         }
     }
 }
@@ -143,7 +156,7 @@ pub(crate) struct Incoming {
 /// The encoded body of a large request.
 struct UndecodedBody {
     bytes: Bytes,
-    /// The estimate of [`skim::working_bytes`].
+    /// The estimate of [`prevalidate::working_bytes`].
     working_bytes: usize,
 }
 
@@ -167,7 +180,7 @@ impl Router {
 impl Service for Router {
     type Request = Incoming;
 
-    fn decode(&self, frame: Frame) -> Result<Box<Exchange<Incoming>>, Ending> {
+    fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Incoming>>, CloseReason> {
         let (session, mut bytes) = (&self.session, frame.bytes);
         let frame_bytes = bytes.len();
         // After SaslHandshake v0, SASL messages have no request header. Treat them as SaslAuthenticate requests.
@@ -179,7 +192,7 @@ impl Service for Router {
             session.login.admit(read.header.api)?;
             let (header, client_id) = (read.header, session.client_id(read.client_id));
             // Skip the header, leaving the body.
-            bytes.advance(read.body_at);
+            bytes.advance(read.body_offset);
             (header, client_id)
         };
         // Allocate first and decode the body last, so that the fields are written in place.
@@ -199,7 +212,8 @@ impl Service for Router {
             undecoded: None,
         };
         let stages = Stages::new(header.api, frame.began, frame.read);
-        let exchange = Exchange::new(request, Api::of(header.api).begins, frame_bytes, stages);
+        let exchange =
+            InFlightRequest::new(request, Api::of(header.api).ordering, frame_bytes, stages);
         let mut exchange = Box::write(room, exchange);
         let request = &mut exchange.request;
         if is_bare {
@@ -214,12 +228,15 @@ impl Service for Router {
         Ok(exchange)
     }
 
-    fn begin(&self, exchange: &mut Exchange<Incoming>) -> bool {
+    fn begin(&self, exchange: &mut InFlightRequest<Incoming>) -> bool {
         handlers::produce::begin(&self.shard, &mut exchange.request)
     }
 
     /// Boxes each kind of request's future separately, to keep it small: a fetch holds its future while it waits.
-    fn finish_ordering(&self, mut exchange: Box<Exchange<Incoming>>) -> OrderedStage<'_, Incoming> {
+    fn finish_ordering(
+        &self,
+        mut exchange: Box<InFlightRequest<Incoming>>,
+    ) -> OrderedStage<'_, Incoming> {
         match exchange.request.body {
             None => Box::pin(self.finish_large(exchange)),
             Some(Request::Produce(_)) => Box::pin(async move {
@@ -247,17 +264,17 @@ impl Service for Router {
 
     fn poll_reply(
         &self,
-        exchange: &mut Exchange<Incoming>,
+        exchange: &mut InFlightRequest<Incoming>,
         cx: &mut Context<'_>,
-        answers: &mut BytesMut,
+        pipelined_responses: &mut BytesMut,
     ) -> Poll<()> {
-        handlers::produce::poll_reply(&self.shard, exchange, cx, answers)
+        handlers::produce::poll_reply(&self.shard, exchange, cx, pipelined_responses)
     }
 }
 
 /// Runs `handler` on the request and stores its reply.
 fn stage_of_handler<'a>(
-    mut exchange: Box<Exchange<Incoming>>,
+    mut exchange: Box<InFlightRequest<Incoming>>,
     handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
 ) -> OrderedStage<'a, Incoming> {
     Box::pin(async move {
@@ -281,7 +298,7 @@ impl Router {
         let (shard, header) = (&self.shard, &context.header);
         let partitions = shard.broker.image().partition_count();
         let limit = shard.request_memory.working_bytes_max(partitions);
-        let estimate = skim::working_bytes(header.api, header.version, &bytes, limit);
+        let estimate = prevalidate::working_bytes(header.api, header.version, &bytes, limit);
         if let Err(error @ WireError::RequestTooLarge { .. }) = &estimate {
             shard.large_replies.warn(context, error);
         }
@@ -292,7 +309,10 @@ impl Router {
     }
 
     /// Runs the ordered stage of a large request: decodes it, then continues as for any other request.
-    async fn finish_large(&self, mut exchange: Box<Exchange<Incoming>>) -> Box<Exchange<Incoming>> {
+    async fn finish_large(
+        &self,
+        mut exchange: Box<InFlightRequest<Incoming>>,
+    ) -> Box<InFlightRequest<Incoming>> {
         let request = &mut exchange.request;
         let body = request.undecoded.take().expect("a request begins once");
         match self.decode_large(&request.context, *body).await {
@@ -321,27 +341,27 @@ impl Router {
         if self.transport.lags() {
             shard.large_replies.admit_lagging(context).await;
         }
-        let holding = &self.session.control.holding;
+        let usage = &self.session.control.usage;
         let working = shard
             .request_memory
-            .charge_working(body.working_bytes, holding)
+            .charge_working(body.working_bytes, usage)
             .await;
         context.admission.borrow_mut().take_working(working);
         match body.working_bytes > INLINE_DECODE_BYTES_MAX {
-            true => aside(move || Request::decode(&header, body.bytes)).await,
+            true => spawn_blocking(move || Request::decode(&header, body.bytes)).await,
             false => Request::decode(&header, body.bytes),
         }
     }
 
     /// Returns the response class, which selects the permit that `request` needs before its handler runs.
-    fn response_class(&self, context: &RequestContext, request: &Request) -> Answer {
+    fn response_class(&self, context: &RequestContext, request: &Request) -> ResponseClass {
         match request {
             Request::Metadata(request) if metadata::creates(&self.shard, request) => {
-                Answer::FromOthers
+                ResponseClass::FromOthers
             }
             // Matching may take seconds, so the handler acquires the permit afterwards.
             Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
-                Answer::Small
+                ResponseClass::Small
             }
             _ => Api::of(context.header.api).answer,
         }
@@ -363,14 +383,14 @@ impl Router {
             recorder.finish(&response).await;
         }
         stages.stamp_done();
-        match context.hold_up(&self.shard, None) {
+        match context.throttle(&self.shard, None) {
             0 => {}
             wait_ms => response.throttle(wait_ms),
         }
         let (encoded, held) = large.encode(context, response, lags).await.unzip();
         let mut reply = context.reply(encoded, held.flatten());
-        if Api::of(header.api).begins != Begins::AloneAndParks {
-            reply.whose = Whose::of(context, stages, String::new);
+        if Api::of(header.api).ordering != RequestOrdering::ExclusiveLongPoll {
+            reply.slow_request = SlowRequestInfo::of(context, stages, String::new);
         }
         reply
     }

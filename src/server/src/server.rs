@@ -5,15 +5,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tailwater_shadow::Shadow;
-use tailwater_shards::{BootError, Counters, Engine, Figures, Poll, RunConfig, Running, Shutdown};
+use tailwater_shards::{
+    BootError, Counters, Engine, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
+};
 
-use crate::census::Censuses;
 use crate::config::ServerConfig;
 use crate::error::{ServeError, StartError};
 use crate::identity::{Identity, Node};
 use crate::memory::MemoryPlan;
-use crate::program::Program;
+use crate::program::ServerContext;
 use crate::security::Protocol;
+use crate::shard_query::ShardQueries;
 use crate::staging;
 
 /// The entry point for starting a server.
@@ -32,9 +34,9 @@ impl Server {
         run.poll = config.poll;
         let directories = Directories::make(&config)?;
         run.probe_dirs = directories.all.clone();
-        let (program, started) = Program::new(config)?;
+        let (program, started) = ServerContext::new(config)?;
         let shutdown = program.shutdown();
-        let censuses = program.censuses.clone();
+        let shard_queries = program.shard_queries.clone();
         let shadow = program.shadow.clone();
         let main = move |me| Arc::clone(&program).run(me);
         let running = tailwater_shards::run(run, main)
@@ -45,7 +47,7 @@ impl Server {
                 Ok(RunningServer {
                     info,
                     shutdown,
-                    censuses,
+                    shard_queries,
                     shadow,
                     running,
                 })
@@ -59,9 +61,9 @@ impl Server {
             Err(_) => {
                 shutdown.trigger();
                 let ended = running.join().err().map(|error| error.to_string());
-                Err(StartError::Engine(
-                    ended.unwrap_or_else(|| "shard 0 exited during startup".to_owned()),
-                ))
+                Err(StartError::Engine(ended.unwrap_or_else(|| {
+                    "shard 0 exited during startup".to_owned()
+                })))
             }
         }
     }
@@ -73,10 +75,7 @@ struct Directories {
     made: Vec<PathBuf>,
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "runs before the shards start"
-)]
+#[expect(clippy::disallowed_methods, reason = "runs before the shards start")]
 impl Directories {
     fn make(config: &ServerConfig) -> Result<Self, StartError> {
         let mut directories = Self {
@@ -89,7 +88,10 @@ impl Directories {
         {
             if !dir.exists() {
                 std::fs::create_dir_all(dir).map_err(|error| {
-                    StartError::Storage(format!("cannot create directory {}: {error}", dir.display()))
+                    StartError::Storage(format!(
+                        "cannot create directory {}: {error}",
+                        dir.display()
+                    ))
                 })?;
                 directories.made.push(dir.clone());
             }
@@ -150,7 +152,7 @@ pub struct StartInfo {
     /// The CPU of each shard, in shard order.
     pub cpus: Vec<usize>,
     /// Whether idle shards sleep or busy-poll.
-    pub poll: Poll,
+    pub poll: PollMode,
     /// The data directory.
     pub data_dir: PathBuf,
     /// The cluster ID in Kafka's 22-character format.
@@ -199,7 +201,7 @@ impl StartInfo {
             poll: config.poll,
             data_dir: config.data_dir.clone(),
             cluster_id: identity.cluster_id.to_string(),
-            staging: staging::told(config, staged),
+            staging: staging::summary(config, staged),
             memory: MemoryPlan::of(config),
             recovery,
         }
@@ -211,7 +213,7 @@ impl StartInfo {
 pub struct RunningServer {
     info: StartInfo,
     shutdown: Shutdown,
-    censuses: Censuses,
+    shard_queries: ShardQueries,
     shadow: Option<Arc<Shadow>>,
     running: Running,
 }
@@ -234,8 +236,8 @@ impl RunningServer {
     }
 
     /// Returns the error of a preferred engine, if automatic selection fell back to another.
-    pub fn passed_over(&self) -> Option<&BootError> {
-        self.running.passed_over()
+    pub fn fallback_reason(&self) -> Option<&BootError> {
+        self.running.fallback_reason()
     }
 
     /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops accepting, finishes
@@ -245,8 +247,8 @@ impl RunningServer {
     }
 
     /// Returns the queries that list connections and partitions.
-    pub fn censuses(&self) -> Censuses {
-        self.censuses.clone()
+    pub fn shard_queries(&self) -> ShardQueries {
+        self.shard_queries.clone()
     }
 
     /// Returns the mirroring of another cluster's topics, if configured.
@@ -260,8 +262,8 @@ impl RunningServer {
     }
 
     /// Returns all metrics of the shards, including the counters.
-    pub fn figures(&self) -> Figures {
-        self.running.figures()
+    pub fn metrics(&self) -> ShardMetrics {
+        self.running.metrics()
     }
 
     /// Waits until the server has stopped.

@@ -6,42 +6,43 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::fetch::ReplyMemory;
+use tailwater_broker::fetch::ResponseMemory;
 use tailwater_security::tls::Secret;
 use tailwater_security::{Buckets, Principal};
 use tailwater_shadow::Shadow;
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Counter, Instant, Stream, aside, count, now, timeout};
+use tailwater_shards::{Counter, Instant, Stream, count, now, spawn_blocking, timeout};
 
-use crate::census::Censuses;
 use crate::config::ConnectionLimits;
-use crate::connection::{self, Ending, FrameError, Resources, Scratch, Transport};
+use crate::connection::{self, CloseReason, FrameError, Resources, Scratch, Transport};
+use crate::connection_quotas::ConnectionPermit;
 use crate::identity::Identity;
 use crate::large_replies::LargeReplies;
-use crate::limits::{LOGIN_MAX, LOGINS_MAX, MISTAKES_TOLD_EVERY};
+use crate::limits::{AUTH_TIMEOUT, AUTH_WARNING_INTERVAL, CONCURRENT_AUTHS_MAX};
 use crate::memory::MemoryPlan;
 use crate::patterns::PatternQueue;
-use crate::pressure::{self, Pressure};
-use crate::program::Program;
+use crate::program::ServerContext;
 use crate::registry::Registry;
 use crate::request_memory::RequestMemory;
 use crate::router::{Router, Session};
-use crate::seats::Seat;
 use crate::security::{
-    Access, Action, Audit, Entrance, Event, HandshakeError, Handshakes, Login, Tls,
+    Access, Action, Audit, Event, HandshakeError, ListenerSecurity, SaslAuthenticator, Tls,
+    TlsShared,
 };
+use crate::shard_query::ShardQueries;
+use crate::slow_clients::{self, SlowClientEvictor};
 
 /// One shard's view of a listener.
 #[derive(Clone)]
-pub(crate) struct Door {
+pub(crate) struct ShardListener {
     /// The advertised brokers and cluster ID.
     pub(crate) identity: Identity,
     /// The listener's TLS and SASL state.
-    pub(crate) entrance: Arc<Entrance>,
+    pub(crate) listener_security: Arc<ListenerSecurity>,
 }
 
 /// Authentication, quota and audit state shared by a shard's connections.
-pub(crate) struct Guard {
+pub(crate) struct ShardSecurity {
     /// `delegation.token.secret.key`.
     pub(crate) token_secret: Option<Secret>,
     /// The web console's password.
@@ -51,15 +52,15 @@ pub(crate) struct Guard {
     /// This shard's part of the audit log, if there is one.
     pub(crate) audit: Option<Rc<Audit>>,
     /// The security state of all listeners.
-    pub(crate) entrances: Vec<Arc<Entrance>>,
-    handshakes: Rc<Handshakes>,
+    pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
+    handshakes: Rc<TlsShared>,
     logins: Semaphore,
     /// When a failed authentication was last logged as a warning.
-    told_at: Cell<Option<Instant>>,
+    warned_at: Cell<Option<Instant>>,
 }
 
-impl Guard {
-    pub(crate) fn new(program: &Program) -> Self {
+impl ShardSecurity {
+    pub(crate) fn new(program: &ServerContext) -> Self {
         let audit = program.audit.clone();
         let token_secret = program.config.security.token_secret.clone();
         Self {
@@ -68,10 +69,10 @@ impl Guard {
             console: program.config.security.console.clone(),
             buckets: Arc::clone(&program.buckets),
             audit: audit.map(|sink| Rc::new(Audit::new(sink))),
-            entrances: program.entrances.clone(),
+            listener_securities: program.listener_securities.clone(),
             handshakes: Rc::default(),
-            logins: Semaphore::new(LOGINS_MAX),
-            told_at: Cell::new(None),
+            logins: Semaphore::new(CONCURRENT_AUTHS_MAX),
+            warned_at: Cell::new(None),
         }
     }
 
@@ -81,20 +82,20 @@ impl Guard {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         let _turn = self.logins.acquire(1).await;
-        aside(work).await
+        spawn_blocking(work).await
     }
 
-    /// Logs a failed authentication: as a warning at most once per [`MISTAKES_TOLD_EVERY`], otherwise at debug level.
-    pub(crate) fn tell(
+    /// Logs a failed authentication: as a warning at most once per [`AUTH_WARNING_INTERVAL`], otherwise at debug level.
+    pub(crate) fn log_auth_failure(
         &self,
         peer: Option<SocketAddr>,
         listener: &str,
         why: &dyn std::fmt::Display,
     ) {
-        let is_due = |told: Instant| now() - told >= MISTAKES_TOLD_EVERY;
+        let is_due = |info: Instant| now() - info >= AUTH_WARNING_INTERVAL;
         let peer = peer.map(tracing::field::display);
-        if self.told_at.get().is_none_or(is_due) {
-            self.told_at.set(Some(now()));
+        if self.warned_at.get().is_none_or(is_due) {
+            self.warned_at.set(Some(now()));
             tracing::warn!(peer, listener, error = %why, "authentication failed");
         } else {
             tracing::debug!(peer, listener, error = %why, "authentication failed");
@@ -107,13 +108,13 @@ impl Guard {
 pub(crate) struct Shard {
     pub(crate) broker: Broker,
     pub(crate) identity: Identity,
-    pub(crate) entrance: Arc<Entrance>,
-    pub(crate) guard: Rc<Guard>,
+    pub(crate) listener_security: Arc<ListenerSecurity>,
+    pub(crate) guard: Rc<ShardSecurity>,
     /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
     pub(crate) patterns: Rc<PatternQueue>,
     pub(crate) registry: Rc<Registry>,
-    replies: ReplyMemory,
+    replies: ResponseMemory,
     pub(crate) large_replies: Rc<LargeReplies>,
     pub(crate) request_memory: RequestMemory,
     scratch: Scratch,
@@ -124,17 +125,17 @@ impl Shard {
     /// Creates a server on top of `broker`.
     pub(crate) fn new(
         broker: Broker,
-        door: Door,
-        program: &Program,
+        door: ShardListener,
+        program: &ServerContext,
         limits: ConnectionLimits,
     ) -> Rc<Self> {
         let memory = MemoryPlan::of(&program.config);
-        let replies = broker.bound_replies(memory.replies_bytes);
+        let replies = broker.set_response_memory_limit(memory.replies_bytes);
         Rc::new(Self {
             broker,
             identity: door.identity,
-            entrance: door.entrance,
-            guard: Rc::new(Guard::new(program)),
+            listener_security: door.listener_security,
+            guard: Rc::new(ShardSecurity::new(program)),
             shadow: program.shadow.clone(),
             patterns: Rc::new(PatternQueue::new()),
             registry: Rc::new(Registry::default()),
@@ -153,10 +154,10 @@ impl Shard {
     }
 
     /// Returns a view of this server for another listener.
-    pub(crate) fn at(&self, door: Door) -> Self {
+    pub(crate) fn at(&self, door: ShardListener) -> Self {
         Self {
             identity: door.identity,
-            entrance: door.entrance,
+            listener_security: door.listener_security,
             ..self.clone()
         }
     }
@@ -170,34 +171,34 @@ impl Shard {
     }
 
     /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and idle connections.
-    pub(crate) fn start_sweeping(&self, censuses: Censuses) {
+    pub(crate) fn spawn_background_tasks(&self, shard_queries: ShardQueries) {
         let shard = tailwater_shards::shard().0;
         let registry = Rc::clone(&self.registry);
         let connections = move || {
             let (at, mut all) = (now(), Vec::new());
-            registry.each(|control| all.push(control.told(shard, at)));
+            registry.each(|control| all.push(control.info(shard, at)));
             all
         };
-        let answers = censuses.connections.answer(shard, connections);
+        let answers = shard_queries.connections.answer(shard, connections);
         tailwater_shards::spawn("admin query", answers).detach();
         let broker = self.broker.clone();
         let partitions = move || {
-            let all = broker.partition_figures().into_iter();
+            let all = broker.partition_stats().into_iter();
             all.map(|of| (shard, of)).collect()
         };
-        let answers = censuses.partitions.answer(shard, partitions);
+        let answers = shard_queries.partitions.answer(shard, partitions);
         tailwater_shards::spawn("admin query", answers).detach();
         if let Some(audit) = &self.guard.audit {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
-        let pressure = Pressure {
+        let pressure = SlowClientEvictor {
             registry: Rc::clone(&self.registry),
             requests: self.request_memory.clone(),
             replies: self.replies.clone(),
         };
         tailwater_shards::spawn("slow client evictor", pressure.watch()).detach();
-        let unfinished = pressure::close_unfinished(Rc::clone(&self.registry));
+        let unfinished = slow_clients::close_unfinished(Rc::clone(&self.registry));
         tailwater_shards::spawn("unfinished frames", unfinished).detach();
         if let Some(idle_max) = self.limits.idle_max {
             let registry = Rc::clone(&self.registry);
@@ -206,13 +207,13 @@ impl Shard {
     }
 
     /// Spawns a task that serves a connection until it closes.
-    pub(crate) fn serve(self: &Rc<Self>, stream: Stream, seat: Seat) {
+    pub(crate) fn serve(self: &Rc<Self>, stream: Stream, permit: ConnectionPermit) {
         let shard = Rc::clone(self);
         // The address is unavailable only if the client has already disconnected.
         let peer = stream.peer_addr().ok();
         let address = peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip());
         let connection = async move {
-            let _seat = seat;
+            let _permit = permit;
             let registered = shard.registry.register(peer);
             let control = registered.control();
             let resources = Resources {
@@ -224,8 +225,8 @@ impl Shard {
             let (transport, principal) = match shard.open(stream).await {
                 Ok(open) => open,
                 Err(error) => {
-                    count(Counter::FailedHandshakes);
-                    if !matches!(error, HandshakeError::Gone) {
+                    count(Counter::TlsHandshakeFailures);
+                    if !matches!(error, HandshakeError::Disconnected) {
                         shard.report_failed_handshake(peer, address, &error);
                     }
                     return;
@@ -239,17 +240,19 @@ impl Shard {
             let session = Session::new(
                 Rc::clone(&control),
                 access,
-                Login::new(Arc::clone(&shard.entrance)),
+                SaslAuthenticator::new(Arc::clone(&shard.listener_security)),
             );
-            session.bound_frames(shard.broker.image().settings().login_bytes_max);
+            session.limit_frame_size(shard.broker.image().settings().sasl_message_bytes_max);
             let router = Router::new(Rc::clone(&shard), session, Rc::clone(&transport));
             let ending = connection::serve(transport, control, resources, &router).await;
             match ending {
-                Ending::ByPeer | Ending::Drained => {
+                CloseReason::ByPeer | CloseReason::Drained => {
                     tracing::trace!(peer = shown, reason = %ending, "connection closed");
                 }
-                Ending::Frame(FrameError::SpeaksTls) | Ending::Login(_) => {
-                    shard.guard.tell(peer, &shard.entrance.name, &ending);
+                CloseReason::Frame(FrameError::SpeaksTls) | CloseReason::SaslAuthenticator(_) => {
+                    shard
+                        .guard
+                        .log_auth_failure(peer, &shard.listener_security.name, &ending);
                 }
                 _ => tracing::debug!(peer = shown, reason = %ending, "connection closed"),
             }
@@ -264,7 +267,8 @@ impl Shard {
         host: IpAddr,
         error: &HandshakeError,
     ) {
-        self.guard.tell(peer, &self.entrance.name, error);
+        self.guard
+            .log_auth_failure(peer, &self.listener_security.name, error);
         if let Some(audit) = &self.guard.audit {
             audit.record(&Event {
                 user: "",
@@ -279,18 +283,20 @@ impl Shard {
     /// Performs the TLS handshake if the listener requires it. Returns the transport and the certificate's principal,
     /// or the anonymous one.
     async fn open(&self, stream: Stream) -> Result<(Transport, Principal), HandshakeError> {
-        let Some(config) = self.entrance.tls() else {
+        let Some(config) = self.listener_security.tls() else {
             return Ok((Transport::new(stream, None), Principal::anonymous()));
         };
         let accepting = Tls::accept(&stream, config, Rc::clone(&self.guard.handshakes));
-        let tls = timeout(LOGIN_MAX, Box::pin(accepting)).await;
+        let tls = timeout(AUTH_TIMEOUT, Box::pin(accepting)).await;
         let tls = tls.unwrap_or(Err(HandshakeError::TooSlow))?;
-        count(Counter::Handshakes);
+        count(Counter::TlsHandshakeSuccesses);
         let certificate = tls.peer_certificate();
-        let principal = match certificate.map(|der| self.entrance.owner_of(&der)) {
+        let principal = match certificate.map(|der| self.listener_security.owner_of(&der)) {
             Some(Some(principal)) => principal,
             // With SASL, the principal does not come from the certificate, so no mapping rule has to match.
-            Some(None) if self.entrance.sasl.is_none() => return Err(HandshakeError::Nobody),
+            Some(None) if self.listener_security.sasl.is_none() => {
+                return Err(HandshakeError::NoPrincipal);
+            }
             _ => Principal::anonymous(),
         };
         Ok((Transport::new(stream, Some(tls)), principal))

@@ -136,7 +136,11 @@ impl ServerConfig {
         });
         let all = Nodes::each_shard(self.node_id, configs.collect());
         for (index, node) in (0_u16..).zip(nodes.iter().flatten().take(shards.len())) {
-            assert_eq!(all.id(ShardId(index)), node.id, "the server and the broker derive the same broker IDs");
+            assert_eq!(
+                all.id(ShardId(index)),
+                node.id,
+                "the server and the broker derive the same broker IDs"
+            );
         }
         all
     }
@@ -154,7 +158,7 @@ impl ListenerConfig {
     }
 
     fn check(&self, shards: usize) -> Result<(), StartError> {
-        let refuse = |sentence: String| Err(StartError::Config(sentence));
+        let refuse = |error_message: String| Err(StartError::Config(error_message));
         let Some(direct) = &self.shard_direct else {
             if self.listen.ip().to_canonical().is_unspecified() && self.advertise.is_none() {
                 return refuse(format!(
@@ -232,12 +236,12 @@ fn shard_configs(
         named.collect::<Vec<_>>().join(",")
     };
     let listens = listed(addrs.iter().map(SocketAddr::to_string).collect());
-    let told = listed(nodes.iter().map(|node| node.address()).collect());
+    let advertised_listeners = listed(nodes.iter().map(|node| node.address()).collect());
     [
         ("broker.id", id.clone()),
         ("node.id", id),
         ("listeners", listens),
-        ("advertised.listeners", told),
+        ("advertised.listeners", advertised_listeners),
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .to_vec()
@@ -283,37 +287,43 @@ mod tests {
         let shards = config.shard_addrs();
         let ports: Vec<u16> = shards.iter().map(|own| own[0].port()).collect();
         assert_eq!(ports, [9100, 9101, 9102]);
-        let told = |config: &ServerConfig| -> Vec<(i32, String, u16)> {
+        let advertised_listeners = |config: &ServerConfig| -> Vec<(i32, String, u16)> {
             let nodes = nodes(config);
             let node = |node: Node| (node.id, node.host.to_string(), node.port);
             nodes.into_iter().map(node).collect()
         };
         let here = |id, port| (id, "127.0.0.1".to_owned(), port);
         assert_eq!(
-            told(&config),
+            advertised_listeners(&config),
             [here(7000, 9100), here(7001, 9101), here(7002, 9102)]
         );
         if let Some(direct) = &mut config.listeners[0].shard_direct {
             direct.advertise = advertised("outside", 19_000);
         }
         config.check_addresses().unwrap();
-        assert_eq!(told(&config)[2], (7002, "outside".to_owned(), 19_002));
+        assert_eq!(
+            advertised_listeners(&config)[2],
+            (7002, "outside".to_owned(), 19_002)
+        );
         let nodes = config.broker_nodes(&shards);
         assert!(nodes.has(7002) && !nodes.has(7));
     }
 
     #[test]
-    fn ports_that_overlap_or_end_too_high_are_refused() {
-        let said = refusal(&config(9090, 3));
+    fn rejects_overlapping_or_out_of_range_ports() {
+        let message = refusal(&config(9090, 3));
         assert!(
-            said.contains("9090 to 9092") && said.contains("9092"),
-            "{said}"
+            message.contains("9090 to 9092") && message.contains("9092"),
+            "{message}"
         );
         config(9090, 2).check_addresses().unwrap();
         config(9093, 3).check_addresses().unwrap();
         config(65_534, 2).check_addresses().unwrap();
-        let said = refusal(&config(65_534, 3));
-        assert!(said.contains("65534") && said.contains("65535"), "{said}");
+        let message = refusal(&config(65_534, 3));
+        assert!(
+            message.contains("65534") && message.contains("65535"),
+            "{message}"
+        );
         let mut advertising = config(9100, 3);
         if let Some(direct) = &mut advertising.listeners[0].shard_direct {
             direct.advertise = advertised("h", 65_534);
@@ -328,16 +338,16 @@ mod tests {
     }
 
     #[test]
-    fn a_node_id_is_refused_when_its_shards_would_have_none() {
+    fn rejects_node_id_that_overflows_shard_broker_ids() {
         let mut config = config(9100, 3);
         config.node_id = i32::MAX / SHARD_IDS;
         config.check_addresses().unwrap();
         assert_eq!(nodes(&config)[2].id, 2_147_483_002);
         config.node_id += 1;
-        let said = refusal(&config);
+        let message = refusal(&config);
         assert!(
-            said.contains("node-id=2147484") && said.contains("2147483"),
-            "{said}"
+            message.contains("node-id=2147484") && message.contains("2147483"),
+            "{message}"
         );
         config.cpus = vec![0; 700];
         config.node_id -= 1;
@@ -345,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_is_told_bare_to_clients_and_in_brackets_to_people() {
+    fn ipv6_host_is_bare_in_metadata_and_bracketed_in_addresses() {
         let mut config = config(9100, 1);
         config.listeners[0]
             .listen
@@ -363,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_must_be_told_addresses_that_they_can_connect_to() {
+    fn wildcard_listener_requires_advertised_address() {
         let mut config = config(9100, 2);
         config.listeners[0].listen.set_ip([0, 0, 0, 0].into());
         assert!(refusal(&config).contains("advertise-shards"));
@@ -386,8 +396,11 @@ mod tests {
             direct.port_base = 9101;
         }
         config.listeners.push(inside);
-        let said = refusal(&config);
-        assert!(said.contains("INSIDE") && said.contains("9101"), "{said}");
+        let message = refusal(&config);
+        assert!(
+            message.contains("INSIDE") && message.contains("9101"),
+            "{message}"
+        );
         if let Some(direct) = &mut config.listeners[1].shard_direct {
             direct.port_base = 9102;
         }

@@ -11,7 +11,7 @@ use tailwater_shards::{Instant, Stage, StageTimes, now, record_acknowledgement, 
 use tailwater_wire::ApiKey;
 
 /// The timestamps of one request, non-decreasing in field order. Those in `produce` lie between `begun_ns` and
-/// `done_ns`. `away_ns` is a duration, not a timestamp.
+/// `done_ns`. `cross_shard_ns` is a duration, not a timestamp.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stages {
     /// The request's API; `None` only in the default value.
@@ -27,7 +27,7 @@ pub struct Stages {
     /// For a produce: the timestamps of validation, cross-shard forwarding, append and WAL write.
     pub produce: ProduceTimes,
     /// For a fetch: the time spent waiting for other shards, between `begun_ns` and `done_ns`.
-    pub away_ns: u64,
+    pub cross_shard_ns: u64,
     /// When the request completed: appended, durable, or enough bytes found.
     pub done_ns: u64,
     /// When the response was written to the socket.
@@ -62,8 +62,8 @@ impl Stages {
     }
 
     /// Records how long a fetch waited for other shards.
-    pub(crate) fn note_away(&mut self, away: Duration) {
-        self.away_ns = u64::try_from(away.as_nanos()).unwrap_or(u64::MAX);
+    pub(crate) fn record_cross_shard_time(&mut self, away: Duration) {
+        self.cross_shard_ns = u64::try_from(away.as_nanos()).unwrap_or(u64::MAX);
     }
 
     /// Records a completed produce. A local one reuses the broker's completion time instead of reading the clock.
@@ -82,7 +82,7 @@ impl Stages {
             let times = self.times();
             record_latency(kind, &times);
             // The request waited for an fsync, so this is a durable acknowledgement.
-            if times.of(Stage::Sync).is_some() {
+            if times.of(Stage::WalFsync).is_some() {
                 record_acknowledgement(times.total());
             }
         }
@@ -96,33 +96,33 @@ impl Stages {
 
     /// Returns the time spent in each stage.
     pub fn times(&self) -> StageTimes {
-        let mut way = Way {
+        let mut way = StageWalker {
             at: self.began_ns,
             times: StageTimes::default(),
         };
         way.until(Stage::Read, self.read_ns);
-        way.until(Stage::Check, self.decoded_ns);
-        way.until(Stage::Order, self.begun_ns);
+        way.until(Stage::Validate, self.decoded_ns);
+        way.until(Stage::RequestQueue, self.begun_ns);
         if self.produce.taken_ns > 0 {
             way.produce(&self.produce);
             if self.produce.sent_ns > 0 {
-                way.until(Stage::Mesh, self.done_ns);
+                way.until(Stage::CrossShard, self.done_ns);
             }
         } else {
-            way.handled(self.away_ns, self.done_ns);
+            way.handled(self.cross_shard_ns, self.done_ns);
         }
-        way.until(Stage::Reply, self.replied_ns);
+        way.until(Stage::ResponseSend, self.replied_ns);
         way.times
     }
 }
 
 /// Converts successive timestamps into stage durations.
-struct Way {
+struct StageWalker {
     at: u64,
     times: StageTimes,
 }
 
-impl Way {
+impl StageWalker {
     /// Attributes the time up to `stamp` to `stage`, unless the stage was skipped.
     fn until(&mut self, stage: Stage, stamp: u64) {
         if stamp > 0 {
@@ -133,27 +133,27 @@ impl Way {
     }
 
     /// Splits the time up to `done_ns` into cross-shard waiting and handling.
-    fn handled(&mut self, away_ns: u64, done_ns: u64) {
-        if away_ns > 0 && done_ns > 0 {
-            let away_ns = away_ns.min(done_ns.saturating_sub(self.at));
-            self.times.add(Stage::Mesh, away_ns);
-            self.at += away_ns;
+    fn handled(&mut self, cross_shard_ns: u64, done_ns: u64) {
+        if cross_shard_ns > 0 && done_ns > 0 {
+            let cross_shard_ns = cross_shard_ns.min(done_ns.saturating_sub(self.at));
+            self.times.add(Stage::CrossShard, cross_shard_ns);
+            self.at += cross_shard_ns;
         }
         self.until(Stage::Handle, done_ns);
     }
 
     fn produce(&mut self, produce: &ProduceTimes) {
-        self.until(Stage::Check, produce.sent_ns);
+        self.until(Stage::Validate, produce.sent_ns);
         let taken = match produce.sent_ns > 0 {
-            true => Stage::Mesh,
-            false => Stage::Check,
+            true => Stage::CrossShard,
+            false => Stage::Validate,
         };
         self.until(taken, produce.taken_ns);
         self.until(Stage::Append, produce.appended_ns);
-        self.until(Stage::Queue, produce.commit.built_ns);
-        self.until(Stage::Write, produce.commit.written_ns);
-        self.until(Stage::Sync, produce.commit.durable_ns);
-        self.until(Stage::Wake, produce.done_ns);
+        self.until(Stage::WalQueue, produce.commit.built_ns);
+        self.until(Stage::WalWrite, produce.commit.written_ns);
+        self.until(Stage::WalFsync, produce.commit.durable_ns);
+        self.until(Stage::Wakeup, produce.done_ns);
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
             decoded_ns: 110,
             begun_ns: 130,
             produce,
-            away_ns: 0,
+            cross_shard_ns: 0,
             done_ns: 1_000,
             replied_ns: 1_010,
         }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stages_of_a_produce_follow_its_stamps_and_sum_up_to_all_of_it() {
+    fn produce_stages_match_timestamps_and_sum_to_total() {
         let times = stages(produce(0)).times();
         let expected = [
             ("read", 5),
@@ -214,50 +214,50 @@ mod tests {
     }
 
     #[test]
-    fn a_produce_for_another_shard_is_in_the_mesh_twice() {
+    fn cross_shard_produce_counts_both_hops() {
         let mut crossing = stages(produce(140));
         crossing.done_ns = 1_200;
         crossing.replied_ns = 1_300;
         let times = crossing.times();
-        assert_eq!(times.of(Stage::Check), Some(5 + 10));
-        assert_eq!(times.of(Stage::Mesh), Some(10 + 200));
-        assert_eq!(times.of(Stage::Wake), Some(100));
+        assert_eq!(times.of(Stage::Validate), Some(5 + 10));
+        assert_eq!(times.of(Stage::CrossShard), Some(10 + 200));
+        assert_eq!(times.of(Stage::Wakeup), Some(100));
         assert_eq!(times.total(), 1_200);
     }
 
     #[test]
-    fn a_fetch_of_another_shard_is_in_the_mesh_for_as_long_as_that_took() {
+    fn cross_shard_fetch_records_its_wait() {
         let mut fetch = stages(ProduceTimes::default());
-        fetch.away_ns = 70;
+        fetch.cross_shard_ns = 70;
         let times = fetch.times();
-        assert_eq!(times.of(Stage::Mesh), Some(70));
+        assert_eq!(times.of(Stage::CrossShard), Some(70));
         assert_eq!(times.of(Stage::Handle), Some(800));
         assert_eq!(times.total(), 910);
         // Cross-shard time is capped at the handling time.
-        fetch.away_ns = 5_000;
+        fetch.cross_shard_ns = 5_000;
         assert_eq!(fetch.times().total(), 910);
     }
 
     #[test]
-    fn what_waits_for_no_commit_has_no_stages_of_one() {
+    fn wal_stages_are_absent_without_wal_wait() {
         let mut unsynced = produce(0);
         unsynced.commit.durable_ns = 0;
         let times = stages(unsynced).times();
-        assert_eq!(times.of(Stage::Sync), None);
-        assert_eq!(times.of(Stage::Wake), Some(500));
+        assert_eq!(times.of(Stage::WalFsync), None);
+        assert_eq!(times.of(Stage::Wakeup), Some(500));
         let times = stages(ProduceTimes::default()).times();
-        assert_eq!(times.of(Stage::Write), None);
+        assert_eq!(times.of(Stage::WalWrite), None);
         assert_eq!(times.of(Stage::Handle), Some(870));
         assert_eq!(times.total(), 910);
     }
 
     #[test]
-    fn a_stamp_that_is_out_of_order_takes_no_time_and_nothing_from_others() {
+    fn out_of_order_timestamp_yields_zero_duration() {
         let mut early = produce(0);
         early.commit.built_ns = 120;
         let times = stages(early).times();
-        assert_eq!(times.of(Stage::Queue), Some(0));
-        assert_eq!(times.of(Stage::Write), Some(340));
+        assert_eq!(times.of(Stage::WalQueue), Some(0));
+        assert_eq!(times.of(Stage::WalWrite), Some(340));
         assert_eq!(times.total(), 910);
     }
 }

@@ -21,9 +21,13 @@ pub(crate) fn settle(config: &mut ServerConfig) {
             .as_ref()
             .is_some_and(|dir| dir.is_absolute())
         {
-            true => tracing::warn!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write"),
+            true => {
+                tracing::warn!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write")
+            }
             // A relative path is the default, not a user's choice, so do not warn.
-            false => tracing::debug!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write"),
+            false => {
+                tracing::debug!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write")
+            }
         }
         config.staging_dir = None;
     }
@@ -36,13 +40,14 @@ fn dir(config: &ServerConfig) -> Option<PathBuf> {
 }
 
 /// Formats the banner line, given the number of shards that have a staging buffer.
-pub(crate) fn told(config: &ServerConfig, staged: u16) -> String {
+pub(crate) fn summary(config: &ServerConfig, staged: u16) -> String {
     let shards = config.cpus.len();
     let Some(dir) = dir(config).filter(|_| staged > 0) else {
         return "none: acks=1 waits for the WAL write".to_owned();
     };
     let dir = dir.display();
-    let kept = "acks=1 records are buffered in memory that survives a process crash, but not a reboot";
+    let kept =
+        "acks=1 records are buffered in memory that survives a process crash, but not a reboot";
     match usize::from(staged) == shards {
         true => format!("{dir}: {kept}"),
         false => format!("{dir}: {kept} (on {staged} of {shards} shards; no space for more)"),
@@ -59,14 +64,14 @@ mod tests {
     use crate::config::tests::config;
 
     #[test]
-    fn what_is_told_is_what_the_shards_have() {
+    fn summary_reflects_shards_with_staging() {
         let mut config = config(1 << 30, None);
         config.cpus = vec![0, 1];
         config.staging_dir = Some("/dev/shm".into());
-        assert!(told(&config, 2).ends_with("not a reboot"));
-        assert!(told(&config, 1).contains("on 1 of 2 shards"));
-        assert!(told(&config, 0).starts_with("none"));
+        assert!(summary(&config, 2).ends_with("not a reboot"));
+        assert!(summary(&config, 1).contains("on 1 of 2 shards"));
+        assert!(summary(&config, 0).starts_with("none"));
         config.staging_dir = None;
-        assert!(told(&config, 0).starts_with("none"));
+        assert!(summary(&config, 0).starts_with("none"));
     }
 }

@@ -9,7 +9,7 @@ use tailwater_broker::metadata::check_topic_name;
 use tailwater_client::{Client, Config, Error, OnShard};
 
 /// The retry timeout for requests to the source. After it, the failure is reported and the next sync tries again.
-const TRY_MAX: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration for mirroring a source cluster.
 #[derive(Debug, Clone)]
@@ -38,20 +38,20 @@ impl ShadowConfig {
         brokers.join(",")
     }
 
-    /// Returns the client cached in `kept`, connecting first if there is none.
+    /// Returns the client cached in `cached`, connecting first if there is none.
     pub(crate) async fn client<'a>(
         &self,
-        kept: &'a mut Option<Client<OnShard>>,
+        cached: &'a mut Option<Client<OnShard>>,
     ) -> Result<&'a mut Client<OnShard>, Error> {
-        let client = match kept.take() {
+        let client = match cached.take() {
             Some(client) => client,
             None => {
                 let mut config = self.source.clone();
-                config.timeout = TRY_MAX;
+                config.timeout = RETRY_TIMEOUT;
                 Client::connect(OnShard, config).await?
             }
         };
-        Ok(kept.insert(client))
+        Ok(cached.insert(client))
     }
 }
 

@@ -12,28 +12,28 @@
 //! - Records are truncated only in response to a leader whose epoch is at least the highest seen so far.
 //! - A topic is deleted only if every source broker confirms its deletion.
 
-mod board;
+mod backoff;
 mod config;
+mod error;
+mod fetch_state;
 mod fetcher;
-mod follower;
+mod metadata_sync;
 mod offsets;
-mod pace;
-mod problem;
+mod rate_limiter;
 mod session;
 mod shard;
+mod shared_state;
 mod status;
-mod survey;
-mod trouble;
-mod vet;
+mod validate;
 
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
 use tailwater_shards::{ShardId, Task, spawn};
 
-use board::Board;
 pub use config::{Pattern, ShadowConfig};
-use pace::Pace;
+use rate_limiter::RateLimiter;
+use shared_state::SharedState;
 pub use status::{STATUS_CONFIG, Status, TopicState, TopicStatus};
 
 /// The shadow's process-wide state, shared by all shards.
@@ -42,8 +42,8 @@ pub struct Shadow {
     config: ShadowConfig,
     /// The limit in bytes on the combined size of one shard's fetch responses.
     shard_bytes_max: u64,
-    board: Board,
-    pace: Pace,
+    shared_state: SharedState,
+    rate_limiter: RateLimiter,
 }
 
 impl Shadow {
@@ -51,10 +51,10 @@ impl Shadow {
     /// total.
     pub fn new(config: ShadowConfig, shards: u16, shard_bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
-            pace: Pace::new(config.bytes_per_s),
+            rate_limiter: RateLimiter::new(config.bytes_per_s),
             config,
             shard_bytes_max,
-            board: Board::new(shards),
+            shared_state: SharedState::new(shards),
         })
     }
 
@@ -63,8 +63,8 @@ impl Shadow {
         let follow = shard::run(Arc::clone(self), broker.clone());
         let mut tasks = vec![spawn("shadow", follow)];
         if tailwater_shards::shard() == ShardId(0) {
-            let survey = survey::run(Arc::clone(self), broker.clone());
-            tasks.push(spawn("shadow-metadata", survey));
+            let metadata_sync = metadata_sync::run(Arc::clone(self), broker.clone());
+            tasks.push(spawn("shadow-metadata", metadata_sync));
             let offsets = offsets::run(Arc::clone(self), broker.clone());
             tasks.push(spawn("shadow-offsets", offsets));
         }
@@ -73,7 +73,7 @@ impl Shadow {
 
     /// Returns the mirroring status of each topic, up to 100 ms old. Can be called from any thread.
     pub fn status(&self) -> Status {
-        match &*self.board.image.load() {
+        match &*self.shared_state.image.load() {
             Some(image) => Status::of(image, Some(self)),
             None => Status::default(),
         }

@@ -13,14 +13,14 @@ use tailwater_broker::metadata::{Phase, Topic, TopicTarget};
 use tailwater_broker::offsets::{Isolation, OffsetQuery};
 use tailwater_client::{Client, Commit, OnShard};
 use tailwater_group::{
-    CommitOffsets, FetchOffsets, GroupError, OffsetToCommit, Reply, Request, TopicRef,
-    WantedOffsets,
+    CommitOffsets, FetchOffsets, GroupError, OffsetSelection, OffsetToCommit, Reply, Request,
+    TopicRef,
 };
 use tailwater_shards::{now, sleep};
 use uuid::Uuid;
 
-use crate::board::{GroupFindings, TICK};
-use crate::problem::Problem;
+use crate::error::ShadowError;
+use crate::shared_state::{OffsetSyncReport, TICK};
 use crate::{Pattern, Shadow};
 
 /// The ListOffsets timestamp that selects the high watermark.
@@ -31,7 +31,7 @@ type Partition = (Arc<str>, i32);
 
 /// The end of the mirrored data in a partition.
 #[derive(Debug, Clone, Copy)]
-struct Copied {
+struct MirroredEnd {
     /// The id of the local topic, which may be deleted and re-created during a pass.
     topic: Uuid,
     end: i64,
@@ -40,29 +40,29 @@ struct Copied {
 
 /// A group's committed offset at the source, and the same offset clamped to the end of the mirrored data.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
-    there: i64,
+struct SourceOffset {
+    at_source: i64,
     clamped: i64,
 }
 
-impl Seen {
-    /// Returns whether to commit this offset locally. `before` is the offset seen by the previous sync, and `here` is
+impl SourceOffset {
+    /// Returns whether to commit this offset locally. `before` is the offset seen by the previous sync, and `local` is
     /// the local group's offset.
     fn is_due(
         self,
-        before: Option<Seen>,
-        here: Option<i64>,
-        copied: Copied,
+        before: Option<SourceOffset>,
+        local: Option<i64>,
+        copied: MirroredEnd,
         had_members: bool,
     ) -> bool {
-        let is_ahead = here.is_none_or(|here| self.clamped > here);
+        let is_ahead = local.is_none_or(|local| self.clamped > local);
         if copied.is_promoted {
             return is_ahead && before.is_none_or(|before| self.clamped > before.clamped);
         }
         // On the first sync, a local offset above the source's means that the source was rewound, unless local members
         // committed it.
-        let went_back = before.map_or(!had_members, |before| self.there < before.there);
-        is_ahead || (went_back && here != Some(self.clamped))
+        let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
+        is_ahead || (was_rewound && local != Some(self.clamped))
     }
 }
 
@@ -72,7 +72,7 @@ struct Offsets {
     /// The topics that have been mirrored since this process started.
     topics: BTreeSet<Uuid>,
     /// The offsets seen by the previous sync, by group. Limited by the number of groups at the source.
-    seen: BTreeMap<String, BTreeMap<Partition, Seen>>,
+    seen: BTreeMap<String, BTreeMap<Partition, SourceOffset>>,
 }
 
 /// Runs the offset sync until shutdown. Returns immediately if no groups are configured.
@@ -86,7 +86,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
         topics: BTreeSet::new(),
         seen: BTreeMap::new(),
     };
-    let (mut client, mut due, mut passed) = (None, now(), (0, BTreeSet::new()));
+    let (mut client, mut due, mut last_synced) = (None, now(), (0, BTreeSet::new()));
     loop {
         let topics = offsets.topics();
         let promoted = topics
@@ -94,12 +94,12 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
             .filter(|topic| topic.shadow().is_none())
             .map(|topic| topic.id);
         let state = (topics.len(), promoted.collect());
-        if !topics.is_empty() && (now() >= due || state != passed) {
-            let problem = Box::pin(offsets.pass(&mut client, &groups, &topics))
+        if !topics.is_empty() && (now() >= due || state != last_synced) {
+            let problem = Box::pin(offsets.sync_groups(&mut client, &groups, &topics))
                 .await
                 .err();
             offsets.publish(problem, &state.1);
-            (due, passed) = (now() + offsets.shadow.config.refresh, state);
+            (due, last_synced) = (now() + offsets.shadow.config.refresh, state);
         }
         sleep(TICK).await;
     }
@@ -108,7 +108,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
 impl Offsets {
     /// Returns the topics whose offsets are currently synced.
     fn topics(&mut self) -> Vec<Arc<Topic>> {
-        let (image, routes) = (self.broker.image(), self.shadow.board.routes.load());
+        let (image, routes) = (self.broker.image(), self.shadow.shared_state.routes.load());
         self.topics.extend(
             image
                 .topics()
@@ -125,20 +125,20 @@ impl Offsets {
             .collect()
     }
 
-    fn publish(&self, problem: Option<Problem>, promoted: &BTreeSet<Uuid>) {
-        let told = &self.shadow.board.groups;
+    fn publish(&self, problem: Option<ShadowError>, promoted: &BTreeSet<Uuid>) {
+        let report = &self.shadow.shared_state.groups;
         let problem = problem.map(|problem| problem.to_string());
-        if let Some(news) = &problem
-            && told.load().problem != problem
+        if let Some(message) = &problem
+            && report.load().problem != problem
         {
-            tracing::warn!(error = %news, "shadow: cannot sync group offsets");
+            tracing::warn!(error = %message, "shadow: cannot sync group offsets");
         }
         let settled = if problem.is_none() {
             promoted.clone()
         } else {
-            &told.load().settled & promoted
+            &report.load().settled & promoted
         };
-        told.store(GroupFindings {
+        report.store(OffsetSyncReport {
             count: self.seen.len(),
             problem,
             settled,
@@ -146,13 +146,13 @@ impl Offsets {
     }
 
     /// Syncs all matching groups, continuing after failures. Returns the first error.
-    async fn pass(
+    async fn sync_groups(
         &mut self,
-        kept: &mut Option<Client<OnShard>>,
+        cached: &mut Option<Client<OnShard>>,
         groups: &Pattern,
         topics: &[Arc<Topic>],
-    ) -> Result<(), Problem> {
-        let client = self.shadow.config.client(kept).await?;
+    ) -> Result<(), ShadowError> {
+        let client = self.shadow.config.client(cached).await?;
         let listed = client
             .list_groups()
             .await?
@@ -174,7 +174,7 @@ impl Offsets {
         outcome
     }
 
-    async fn copied(&self, topics: &[Arc<Topic>]) -> BTreeMap<Partition, Copied> {
+    async fn copied(&self, topics: &[Arc<Topic>]) -> BTreeMap<Partition, MirroredEnd> {
         let mut all = BTreeMap::new();
         for topic in topics {
             let (ends, is_promoted): (Vec<_>, _) =
@@ -186,7 +186,7 @@ impl Offsets {
                 };
             for (index, end) in (0..).zip(ends) {
                 let Some(end) = end else { continue };
-                let copied = Copied {
+                let copied = MirroredEnd {
                     topic: topic.id,
                     end,
                     is_promoted,
@@ -226,32 +226,33 @@ impl Offsets {
         &mut self,
         group: &str,
         mut commits: BTreeMap<Partition, Commit>,
-        copied: &BTreeMap<Partition, Copied>,
-    ) -> Result<(), Problem> {
+        copied: &BTreeMap<Partition, MirroredEnd>,
+    ) -> Result<(), ShadowError> {
         commits.retain(|partition, _| copied.contains_key(partition));
         if commits.is_empty() {
             return Ok(());
         }
         self.broker.ensure_group_coordinators().await?;
-        let failed = |error| Problem::Group {
+        let failed = |error| ShadowError::Group {
             group: group.to_owned(),
             error,
         };
-        let here = self.committed_here(group).await.map_err(failed)?;
+        let local = self.fetch_local_offsets(group).await.map_err(failed)?;
         let (mut all, mut due) = (BTreeMap::new(), Vec::new());
         let had_members = self.had_members(group).await.map_err(failed)?;
         for (partition, commit) in commits {
-            let copied @ Copied { end, .. } = copied[&partition];
-            let seen = Seen {
-                there: commit.offset,
+            let copied @ MirroredEnd { end, .. } = copied[&partition];
+            let seen = SourceOffset {
+                at_source: commit.offset,
                 clamped: commit.offset.min(end),
             };
             let before = self.seen.get(group).and_then(|all| all.get(&partition));
-            let committed = here.get(&partition).copied();
+            let committed = local.get(&partition).copied();
             if seen.is_due(before.copied(), committed, copied, had_members) {
                 // A consumer waits until metadata reaches the leader epoch committed with its offset, so omit an epoch
                 // that is not known locally.
-                let has_epoch = seen.there <= end && self.knows(&partition, commit.leader_epoch);
+                let has_epoch = seen.at_source <= end
+                    && self.has_reached_epoch(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {
                     topic: TopicRef::Id(copied.topic),
                     partition: partition.1,
@@ -262,9 +263,11 @@ impl Offsets {
             }
             all.insert(partition, seen);
         }
-        match self.commit_here(group, due).await {
+        match self.commit_local_offsets(group, due).await {
             Ok(()) => {}
-            Err(GroupError::UnknownMemberId) => return Err(Problem::GroupInUse(group.to_owned())),
+            Err(GroupError::UnknownMemberId) => {
+                return Err(ShadowError::GroupInUse(group.to_owned()));
+            }
             Err(error) => return Err(failed(error)),
         }
         // Keep earlier entries: a partition can be missing from one sync, for example during a truncation.
@@ -276,26 +279,32 @@ impl Offsets {
     }
 
     /// Returns whether the local partition has reached the source's leader epoch `epoch`.
-    fn knows(&self, (topic, index): &Partition, epoch: i32) -> bool {
+    fn has_reached_epoch(&self, (topic, index): &Partition, epoch: i32) -> bool {
         let image = self.broker.image();
         let origin = image.topic(topic).and_then(|topic| topic.origin.as_ref());
         origin.is_some_and(|origin| epoch <= origin.epoch(*index))
     }
 
     /// Sends a request to the local group coordinator, waiting at most `refresh` for it to load.
-    async fn ask(&self, group: &str, request: Request) -> Result<Reply, GroupError> {
+    async fn call_coordinator(&self, group: &str, request: Request) -> Result<Reply, GroupError> {
         let due = now() + self.shadow.config.refresh;
         loop {
-            match self.broker.ask_group(group.into(), request.clone()).await {
+            match self
+                .broker
+                .call_group_coordinator(group.into(), request.clone())
+                .await
+            {
                 Err(GroupError::CoordinatorLoadInProgress) if now() < due => sleep(TICK).await,
-                answer => return answer,
+                result => return result,
             }
         }
     }
 
     /// Returns whether any member has ever joined the local group.
     async fn had_members(&self, group: &str) -> Result<bool, GroupError> {
-        let Reply::Described(described) = self.ask(group, Request::Describe(group.into())).await?
+        let Reply::Described(described) = self
+            .call_coordinator(group, Request::Describe(group.into()))
+            .await?
         else {
             unreachable!("reply type does not match the request")
         };
@@ -303,32 +312,36 @@ impl Offsets {
         Ok(!described.is_ok_and(|group| group.protocol_type.is_empty()))
     }
 
-    async fn committed_here(&self, group: &str) -> Result<BTreeMap<Partition, i64>, GroupError> {
+    async fn fetch_local_offsets(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<Partition, i64>, GroupError> {
         let all = FetchOffsets {
             group: group.into(),
             member: None,
             member_epoch: -1,
-            wanted: WantedOffsets::All,
+            wanted: OffsetSelection::All,
             require_stable: false,
         };
-        let Reply::Fetched(fetched) = self.ask(group, Request::Fetch(all)).await? else {
+        let Reply::Fetched(fetched) = self.call_coordinator(group, Request::Fetch(all)).await?
+        else {
             unreachable!("reply type does not match the request")
         };
-        let mut here = BTreeMap::new();
+        let mut local = BTreeMap::new();
         for (topic, offsets) in fetched?.topics {
             let TopicRef::Name(name) = topic else {
                 continue;
             };
-            here.extend(
+            local.extend(
                 offsets
                     .iter()
                     .map(|of| ((Arc::clone(&name), of.partition), of.offset)),
             );
         }
-        Ok(here)
+        Ok(local)
     }
 
-    async fn commit_here(
+    async fn commit_local_offsets(
         &self,
         group: &str,
         offsets: Vec<OffsetToCommit>,
@@ -342,11 +355,14 @@ impl Offsets {
             member: "".into(),
             instance: None,
             retention_ms: None,
-            knows_epochs: true,
+            supports_member_epochs: true,
             transaction: None,
             offsets,
         };
-        let Reply::Committed(outcomes) = self.ask(group, Request::Commit(commit)).await? else {
+        let Reply::Committed(outcomes) = self
+            .call_coordinator(group, Request::Commit(commit))
+            .await?
+        else {
             unreachable!("reply type does not match the request")
         };
         let deleted = Err(GroupError::UnknownTopicId);
@@ -358,26 +374,26 @@ impl Offsets {
 mod tests {
     use super::*;
 
-    const FOLLOWS: Copied = Copied {
+    const FOLLOWS: MirroredEnd = MirroredEnd {
         topic: Uuid::nil(),
         end: 10,
         is_promoted: false,
     };
-    const PROMOTED: Copied = Copied {
+    const PROMOTED: MirroredEnd = MirroredEnd {
         topic: Uuid::nil(),
         end: 10,
         is_promoted: true,
     };
 
-    fn at(offset: i64) -> Seen {
-        Seen {
-            there: offset,
+    fn at(offset: i64) -> SourceOffset {
+        SourceOffset {
+            at_source: offset,
             clamped: offset,
         }
     }
 
     #[test]
-    fn a_group_goes_back_here_only_when_it_has_at_the_source() {
+    fn local_offset_rewinds_only_if_source_rewound() {
         assert!(at(5).is_due(None, None, FOLLOWS, true));
         assert!(
             at(5).is_due(None, Some(9), FOLLOWS, false),
@@ -390,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_promotion_only_new_progress_at_the_source_moves_a_group() {
+    fn after_promotion_only_new_source_commits_are_synced() {
         assert!(at(6).is_due(Some(at(5)), Some(5), PROMOTED, true));
         assert!(!at(2).is_due(Some(at(5)), Some(5), PROMOTED, true));
         assert!(

@@ -7,13 +7,13 @@ use std::time::Duration;
 use tailwater_client::kafka_protocol::messages::FetchRequest;
 use tailwater_client::kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use tailwater_client::topic_name;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::TopicPartition;
 
-use crate::follower::{Ask, Position};
+use crate::fetch_state::{PartitionFetch, Position};
 
 /// The `max_wait_ms` of fetch requests to the source.
-pub(crate) const WAIT: Duration = Duration::from_millis(500);
+pub(crate) const FETCH_MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// The first Fetch versions with, in order: sessions, leader epoch checks, diverging epochs (KIP-595), and topic IDs.
 const SESSIONS_FROM: i16 = 7;
@@ -27,43 +27,58 @@ pub(crate) struct Session {
     id: i32,
     epoch: i32,
     /// The partitions and positions last sent to the source.
-    told: Vec<(TopicPartition, Position)>,
+    sent_positions: Vec<(TopicPartition, Position)>,
     /// The index of the first partition in a full request. It rotates because the source fills its response in request
     /// order.
     turn: usize,
 }
 
 impl Session {
-    /// Builds the next fetch request. `asks` must not be empty.
-    pub(crate) fn request(&mut self, asks: &[Ask], version: i16, bytes_max: i32) -> FetchRequest {
-        let wanted = asks
+    /// Builds the next fetch request. `fetches` must not be empty.
+    pub(crate) fn request(
+        &mut self,
+        fetches: &[PartitionFetch],
+        version: i16,
+        bytes_max: i32,
+    ) -> FetchRequest {
+        let wanted = fetches
             .iter()
-            .map(|ask| (ask.follower.replica.topic_partition(), ask.position));
-        let before = std::mem::replace(&mut self.told, wanted.collect());
+            .map(|fetch| (fetch.fetch_state.replica.topic_partition(), fetch.position));
+        let before = std::mem::replace(&mut self.sent_positions, wanted.collect());
         let member = |(tp, position): &(TopicPartition, Position)| (*tp, position.leader);
-        let goes_on = self.id != 0 && before.iter().map(member).eq(self.told.iter().map(member));
-        let named: Vec<&Ask> = if goes_on {
+        let continues = self.id != 0
+            && before
+                .iter()
+                .map(member)
+                .eq(self.sent_positions.iter().map(member));
+        let named: Vec<&PartitionFetch> = if continues {
             self.epoch = self.epoch.checked_add(1).unwrap_or(1);
-            asks.iter()
+            fetches
+                .iter()
                 .zip(before)
-                .filter(|(ask, (_, told))| ask.position != *told)
-                .map(|(ask, _)| ask)
+                .filter(|(fetch, (_, sent_positions))| fetch.position != *sent_positions)
+                .map(|(fetch, _)| fetch)
                 .collect()
         } else {
             self.epoch = 0;
-            self.turn = (self.turn + 1) % asks.len();
-            asks.iter()
+            self.turn = (self.turn + 1) % fetches.len();
+            fetches
+                .iter()
                 .cycle()
                 .skip(self.turn)
-                .take(asks.len())
+                .take(fetches.len())
                 .collect()
         };
-        let topics = named.chunk_by(|a, b| a.follower.topic == b.follower.topic);
+        let topics = named.chunk_by(|a, b| a.fetch_state.topic == b.fetch_state.topic);
         let request = FetchRequest::default()
-            .with_max_wait_ms(WAIT.as_millis() as i32)
+            .with_max_wait_ms(FETCH_MAX_WAIT.as_millis() as i32)
             .with_min_bytes(1)
             .with_max_bytes(bytes_max)
-            .with_topics(topics.map(|asks| topic(asks, version, bytes_max)).collect());
+            .with_topics(
+                topics
+                    .map(|fetches| topic(fetches, version, bytes_max))
+                    .collect(),
+            );
         match version >= SESSIONS_FROM {
             true => request
                 .with_session_id(self.id)
@@ -78,23 +93,27 @@ impl Session {
     }
 
     /// Stores the session ID from a fetch response.
-    pub(crate) fn answered(&mut self, id: i32) {
+    pub(crate) fn set_session_id(&mut self, id: i32) {
         self.id = id;
     }
 
     /// Makes the next request a full fetch. Needed when response data may have been discarded, because the source would
     /// not send it again in the same session.
-    pub(crate) fn begin_anew(&mut self) {
-        self.told.clear();
+    pub(crate) fn reset(&mut self) {
+        self.sent_positions.clear();
     }
 }
 
-fn topic(asks: &[&Ask], version: i16, bytes_max: i32) -> FetchTopic {
-    let tells_history = version >= DIVERGENCE_FROM;
-    let tells_history = planted::twist(Planted::DivergenceIgnored, tells_history, |_| false);
-    let partition = |Ask { follower, position }: &Ask| {
+fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopic {
+    let reports_divergence = version >= DIVERGENCE_FROM;
+    let reports_divergence =
+        mutant::mutate(Mutant::DivergenceIgnored, reports_divergence, |_| false);
+    let partition = |PartitionFetch {
+                         fetch_state,
+                         position,
+                     }: &PartitionFetch| {
         FetchPartition::default()
-            .with_partition(follower.index())
+            .with_partition(fetch_state.index())
             .with_fetch_offset(position.offset)
             .with_partition_max_bytes(bytes_max)
             .with_current_leader_epoch(if version >= EPOCHS_FROM {
@@ -102,16 +121,16 @@ fn topic(asks: &[&Ask], version: i16, bytes_max: i32) -> FetchTopic {
             } else {
                 -1
             })
-            .with_last_fetched_epoch(if tells_history {
+            .with_last_fetched_epoch(if reports_divergence {
                 position.last_epoch
             } else {
                 -1
             })
     };
     let topic =
-        FetchTopic::default().with_partitions(asks.iter().copied().map(partition).collect());
+        FetchTopic::default().with_partitions(fetches.iter().copied().map(partition).collect());
     match version >= IDS_FROM {
-        true => topic.with_topic_id(asks[0].follower.source_id),
-        false => topic.with_topic(topic_name(&asks[0].follower.topic)),
+        true => topic.with_topic_id(fetches[0].fetch_state.source_id),
+        false => topic.with_topic(topic_name(&fetches[0].fetch_state.topic)),
     }
 }

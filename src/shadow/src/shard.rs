@@ -11,8 +11,8 @@ use tailwater_broker::Broker;
 use tailwater_shards::{ShardId, Task, shard, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
-use crate::board::{Progress, Routes, TICK};
-use crate::follower::{Follower, Leader};
+use crate::fetch_state::{Leader, ShadowFetchState};
+use crate::shared_state::{Progress, Routes, TICK};
 use crate::{Shadow, fetcher};
 
 /// The upper and lower limits on the bytes requested by one fetch.
@@ -24,10 +24,10 @@ pub(crate) struct ShardShadow {
     pub(crate) shadow: Arc<Shadow>,
     pub(crate) broker: Broker,
     /// The partitions by source leader ID, sorted by topic and partition.
-    led_by: RefCell<BTreeMap<i32, Vec<Rc<Follower>>>>,
+    led_by: RefCell<BTreeMap<i32, Vec<Rc<ShadowFetchState>>>>,
 }
 
-type Followers = BTreeMap<TopicPartition, Rc<Follower>>;
+type FetchStates = BTreeMap<TopicPartition, Rc<ShadowFetchState>>;
 
 /// Applies leader changes, starts fetchers and publishes progress until shutdown.
 pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
@@ -36,15 +36,15 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
         broker,
         led_by: RefCell::default(),
     });
-    let (mut routes, mut followers) = (Arc::default(), Followers::new());
+    let (mut routes, mut fetch_states) = (Arc::default(), FetchStates::new());
     // Fetchers are never cancelled, because one may be in the middle of a truncation. Each exits when its broker leads
     // no partition.
     let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
     loop {
-        let latest = own.shadow.board.routes.load();
+        let latest = own.shadow.shared_state.routes.load();
         if !Arc::ptr_eq(&routes, &latest) {
             routes = latest;
-            own.route(&routes, &mut followers);
+            own.route(&routes, &mut fetch_states);
         }
         // Remove the fetchers that have exited.
         fetchers.retain(|_, task| task.now_or_never().is_none());
@@ -53,14 +53,14 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
                 .entry(*node)
                 .or_insert_with(|| spawn("shadow-fetcher", fetcher::run(Rc::clone(&own), *node)));
         }
-        own.publish(&routes, &followers);
+        own.publish(&routes, &fetch_states);
         sleep(TICK).await;
     }
 }
 
 impl ShardShadow {
     /// Returns this shard's partitions that the source broker `node` leads, or `None` if there are none.
-    pub(crate) fn led_by(&self, node: i32) -> Option<Vec<Rc<Follower>>> {
+    pub(crate) fn led_by(&self, node: i32) -> Option<Vec<Rc<ShadowFetchState>>> {
         self.led_by.borrow().get(&node).cloned()
     }
 
@@ -68,13 +68,13 @@ impl ShardShadow {
     /// single batch that exceeds it.
     pub(crate) fn fetch_bytes_max(&self) -> i32 {
         let part = self.shadow.shard_bytes_max / self.led_by.borrow().len().max(1) as u64;
-        part.min(self.shadow.pace.fetch_bytes_max())
+        part.min(self.shadow.rate_limiter.fetch_bytes_max())
             .clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX) as i32
     }
 
-    fn route(&self, routes: &Routes, followers: &mut Followers) {
+    fn route(&self, routes: &Routes, fetch_states: &mut FetchStates) {
         // Keep the fetch state as long as its partition is mirrored, so that a partition never has two.
-        followers.retain(|tp, _| self.broker.replica(*tp).is_some());
+        fetch_states.retain(|tp, _| self.broker.replica(*tp).is_some());
         let mut leaders = BTreeMap::new();
         for (id, topic) in &routes.topics {
             for partition in &topic.partitions {
@@ -82,27 +82,27 @@ impl ShardShadow {
                 let Some(replica) = self.broker.replica(tp) else {
                     continue;
                 };
-                followers
+                fetch_states
                     .entry(tp)
-                    .or_insert_with(|| Rc::new(Follower::new(replica, topic)));
+                    .or_insert_with(|| Rc::new(ShadowFetchState::new(replica, topic)));
                 let epoch = partition.leader_epoch;
                 leaders.extend(partition.leader.map(|node| (tp, Leader { node, epoch })));
             }
         }
         let mut led_by = self.led_by.borrow_mut();
         led_by.clear();
-        for (tp, follower) in followers {
-            follower.route(leaders.get(tp).copied());
+        for (tp, fetch_state) in fetch_states {
+            fetch_state.route(leaders.get(tp).copied());
             if let Some(leader) = leaders.get(tp) {
                 led_by
                     .entry(leader.node)
                     .or_default()
-                    .push(Rc::clone(follower));
+                    .push(Rc::clone(fetch_state));
             }
         }
     }
 
-    fn publish(&self, routes: &Routes, followers: &Followers) {
+    fn publish(&self, routes: &Routes, fetch_states: &FetchStates) {
         let silent_ms = routes
             .complete_at
             .map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
@@ -111,16 +111,16 @@ impl ShardShadow {
             ..Progress::default()
         };
         let mut topics: BTreeMap<_, Progress> = BTreeMap::new();
-        for (tp, follower) in followers {
+        for (tp, fetch_state) in fetch_states {
             topics
                 .entry(tp.topic)
                 .or_insert_with(none)
-                .add(&follower.progress());
+                .add(&fetch_state.progress());
         }
-        let board = &self.shadow.board;
-        board.progress[usize::from(shard().0)].store(topics);
+        let shared_state = &self.shadow.shared_state;
+        shared_state.progress[usize::from(shard().0)].store(topics);
         if shard() == ShardId(0) {
-            board.image.store(Some(self.broker.image()));
+            shared_state.image.store(Some(self.broker.image()));
         }
     }
 }

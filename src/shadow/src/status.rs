@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_broker::metadata::{MetadataImage, Origin, Phase, Topic};
 
 use crate::Shadow;
-use crate::board::{Findings, Progress};
+use crate::shared_state::{Progress, SyncReport};
 
 /// The cluster-wide configuration key whose value is the [`Status`] as JSON. DescribeConfigs returns it only if it is
 /// the only key requested.
@@ -31,7 +31,7 @@ pub struct Status {
 pub enum TopicState {
     /// The topic could not be mirrored and has no local copy.
     #[default]
-    Refused,
+    Rejected,
     /// The topic is being mirrored.
     Following,
     /// The topic is a shadow topic, but the broker is not currently configured to mirror it.
@@ -56,10 +56,10 @@ pub struct TopicStatus {
     /// The sum of the source's high watermarks.
     pub source_end: Option<i64>,
     /// The number of source offsets that have not been mirrored yet.
-    pub behind_records: Option<i64>,
+    pub lag_records: Option<i64>,
     /// The largest time lag of any partition in milliseconds: the age of its newest local record, or the time since the
     /// source last responded. 0 if all partitions are caught up.
-    pub behind_ms: Option<u64>,
+    pub lag_ms: Option<u64>,
     /// The maximum age in milliseconds of the source data behind the offsets, lag and partition count.
     pub silent_ms: Option<u64>,
     /// Whether the topic has an open transaction.
@@ -89,13 +89,13 @@ impl Status {
             ..Self::default()
         };
         if let Some(shadow) = shadow
-            && let Some(findings) = &*shadow.board.findings.load()
+            && let Some(sync_report) = &*shadow.shared_state.sync_report.load()
         {
-            let groups = shadow.board.groups.load();
+            let groups = shadow.shared_state.groups.load();
             status.source = Some(shadow.config.source_name());
             status.groups = shadow.config.groups.as_ref().map(|_| groups.count);
             status.groups_problem.clone_from(&groups.problem);
-            status.add_findings(findings);
+            status.add_sync_report(sync_report);
         }
         status
     }
@@ -104,25 +104,25 @@ impl Status {
     pub fn is_complete(&self) -> bool {
         let is_told = |topic: &TopicStatus| {
             topic.state != TopicState::Following
-                || topic.behind_records.is_some()
+                || topic.lag_records.is_some()
                 || topic.problem.is_some()
         };
         self.source.is_some() && self.topics.iter().all(is_told)
     }
 
-    fn add_findings(&mut self, findings: &Findings) {
-        self.problem = findings.problem.as_ref().map(ToString::to_string);
+    fn add_sync_report(&mut self, sync_report: &SyncReport) {
+        self.problem = sync_report.problem.as_ref().map(ToString::to_string);
         for topic in self
             .topics
             .iter_mut()
             .filter(|topic| topic.state == TopicState::Following)
         {
-            topic.note = findings.notes.get(&*topic.topic).cloned();
-            if topic.behind_records.is_none() && topic.problem.is_none() {
+            topic.note = sync_report.notes.get(&*topic.topic).cloned();
+            if topic.lag_records.is_none() && topic.problem.is_none() {
                 topic.problem.clone_from(&self.problem);
             }
         }
-        for (name, problem) in &findings.refused {
+        for (name, problem) in &sync_report.refused {
             let problem = Some(problem.to_string());
             match self
                 .topics
@@ -154,7 +154,7 @@ impl TopicStatus {
         match (&origin.phase, shadow) {
             (Phase::Following, Some(shadow)) => {
                 let mut all = Progress::default();
-                for shard in &shadow.board.progress {
+                for shard in &shadow.shared_state.progress {
                     if let Some(own) = shard.load().get(&topic.id) {
                         all.add(own);
                     }
@@ -163,8 +163,8 @@ impl TopicStatus {
                 Self {
                     state: TopicState::Following,
                     source_end: is_known.then_some(all.source_end),
-                    behind_records: is_known.then_some(all.behind_records),
-                    behind_ms: is_known.then_some(all.behind_ms),
+                    lag_records: is_known.then_some(all.lag_records),
+                    lag_ms: is_known.then_some(all.lag_ms),
                     silent_ms: is_known.then_some(all.silent_ms),
                     in_transaction: all.in_transaction,
                     problem: all.problem,
@@ -181,15 +181,22 @@ impl TopicStatus {
             (Phase::Promoting { .. }, _) => Self {
                 state: TopicState::Promoting,
                 problem: Some(
-                    "promotion is incomplete; run `tailwater shadow promote` to finish it".to_owned(),
+                    "promotion is incomplete; run `tailwater shadow promote` to finish it"
+                        .to_owned(),
                 ),
                 ..known
             },
             (Phase::Promoted { handovers, .. }, _) => Self {
                 state: TopicState::Promoted,
                 promoted_at: handovers.iter().map(|at| (at.offset, at.aborted)).collect(),
-                offsets_settled: shadow
-                    .is_some_and(|shadow| shadow.board.groups.load().settled.contains(&topic.id)),
+                offsets_settled: shadow.is_some_and(|shadow| {
+                    shadow
+                        .shared_state
+                        .groups
+                        .load()
+                        .settled
+                        .contains(&topic.id)
+                }),
                 ..known
             },
         }

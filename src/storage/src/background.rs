@@ -9,17 +9,17 @@ use futures_util::future::{Either, select};
 use tailwater_shards::{dir, timeout, wall_clock_ms, yield_now};
 
 use crate::log::Log;
-use crate::segment::writer::shorten;
-use crate::storage::{Shared, free_bytes};
+use crate::segment::writer::shrink_before_delete;
+use crate::storage::{StorageShard, free_bytes};
 
 /// Interval between free space checks. A check also runs when half of the shard's disk budget is used.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum disk budget at which appends resume after the disk was full.
-const LEAST_ROOM_BYTES: u64 = 64 << 10;
+const RESUME_BYTES_MIN: u64 = 64 << 10;
 
 /// Sleeps for `duration`. Returns `false` immediately if the shard shuts down.
-pub(crate) async fn pause(shared: &Shared, duration: Duration) -> bool {
+pub(crate) async fn pause(shared: &StorageShard, duration: Duration) -> bool {
     if shared.stopping.get() {
         return false;
     }
@@ -28,13 +28,13 @@ pub(crate) async fn pause(shared: &Shared, duration: Duration) -> bool {
 }
 
 /// Enforces `retention.ms` and `retention.bytes` by deleting whole segments.
-pub(crate) async fn retain(shared: Rc<Shared>) {
+pub(crate) async fn retain(shared: Rc<StorageShard>) {
     let interval = Duration::from_millis(shared.config.retention_interval_ms.max(1));
     while pause(&shared, interval).await {
         let logs: Vec<_> = shared.logs.borrow().values().cloned().collect();
         for log in logs {
             let now_ms = wall_clock_ms();
-            if let Some(newest_ms) = log.kept_by_future(now_ms) {
+            if let Some(newest_ms) = log.future_timestamp_blocking_retention(now_ms) {
                 let partition = log.topic_partition();
                 tracing::warn!(%partition, newest_ms, "a record timestamp in the future prevents retention.ms from deleting a segment");
             }
@@ -50,32 +50,40 @@ pub(crate) async fn retain(shared: Rc<Shared>) {
 
 /// Monitors free disk space, rejecting appends before the disk is full and accepting them again once space is
 /// available.
-pub(crate) async fn watch_disk(shared: Rc<Shared>) {
+pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     let mut was_full = false;
     loop {
         if let Some(free) = free_bytes(&shared.config).await {
             let reserve = shared.config.disk_reserve_bytes;
             // Without space for another WAL file, appends would block waiting for one instead of being rejected.
             let short = free < reserve + shared.wal.file_bytes();
-            let outstanding = shared.logs.borrow().values().map(Log::outstanding).sum();
+            let unflushed = shared.logs.borrow().values().map(Log::unflushed).sum();
             shared
-                .disk_room
-                .looked(free.saturating_sub(reserve), outstanding);
-            let stays = shared.is_full() && shared.disk_room.left() < LEAST_ROOM_BYTES;
+                .disk_budget
+                .refresh(free.saturating_sub(reserve), unflushed);
+            let stays = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
             let full = free < reserve || (short && shared.wal.is_starved()) || stays;
             if full != was_full {
                 match full {
-                    true => tracing::warn!(free, reserve, "free disk space is too low for --disk-reserve; rejecting produce requests"),
-                    false => tracing::info!(free, reserve, "free disk space recovered; accepting produce requests"),
+                    true => tracing::warn!(
+                        free,
+                        reserve,
+                        "free disk space is too low for --disk-reserve; rejecting produce requests"
+                    ),
+                    false => tracing::info!(
+                        free,
+                        reserve,
+                        "free disk space recovered; accepting produce requests"
+                    ),
                 }
             }
             was_full = full;
             shared.set_full(full);
             shared.wal.set_growth_stopped(short);
         }
-        let look = pin!(shared.disk_room.look.notified());
+        let refresh_requested = pin!(shared.disk_budget.refresh_requested.notified());
         let paused = pin!(pause(&shared, WATCH_INTERVAL));
-        if let Either::Left((false, _)) = select(paused, look).await {
+        if let Either::Left((false, _)) = select(paused, refresh_requested).await {
             break;
         }
     }
@@ -91,7 +99,7 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
                 if entry.is_dir {
                     pending.push(child);
                 } else {
-                    shorten(&child).await;
+                    shrink_before_delete(&child).await;
                 }
             }
         }

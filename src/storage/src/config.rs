@@ -33,9 +33,9 @@ pub struct StorageConfig {
     /// Size of all later WAL files, which are zero-filled in the background.
     pub wal_file_bytes: u64,
     /// Maximum size of a WAL batch. A larger record batch gets a WAL batch of its own.
-    pub commit_bytes_max: usize,
+    pub wal_batch_bytes_max: usize,
     /// Maximum number of concurrent WAL writes.
-    pub commits_in_flight_max: usize,
+    pub wal_in_flight_max: usize,
     /// Limit on appended bytes that are not yet in a WAL batch. At the limit, [`crate::Storage::room`] waits.
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
@@ -43,18 +43,18 @@ pub struct StorageConfig {
     /// Per-shard memory budget for the tail cache, the read cache and the staging ring.
     pub memory_bytes: usize,
     /// Unflushed bytes at which a partition's data is flushed from the WAL to its segment in the background.
-    pub write_behind_bytes: u64,
+    pub segment_flush_bytes: u64,
     /// When a WAL file is freed, partitions with fewer unflushed bytes than this are relocated to the head of the WAL.
     /// The others are flushed to their segments.
-    pub carry_below_bytes: u64,
+    pub relocate_below_bytes: u64,
     /// Interval between retention checks.
     pub retention_interval_ms: u64,
     /// Interval between checks for logs that need compaction.
     pub cleaner_interval_ms: u64,
     /// Idle time after which the flusher writes an empty WAL batch, which records that the previous batch is durable.
-    pub idle_cover_ms: u64,
+    pub idle_noop_ms: u64,
     /// Interval at which a busy WAL updates its end marker file with the durable LSN and the logs' end offsets.
-    pub witness_interval_ms: u64,
+    pub end_marker_interval_ms: u64,
     /// Maximum time to wait for another process's file locks before failing.
     pub lock_wait_ms: u64,
 }
@@ -71,17 +71,17 @@ impl StorageConfig {
             wal_bytes: 512 << 20,
             wal_first_file_bytes: 8 << 20,
             wal_file_bytes: 64 << 20,
-            commit_bytes_max: 512 << 10,
-            commits_in_flight_max: 2,
+            wal_batch_bytes_max: 512 << 10,
+            wal_in_flight_max: 2,
             pending_bytes_max: 8 << 20,
             disk_reserve_bytes: 256 << 20,
             memory_bytes: 64 << 20,
-            write_behind_bytes: 1 << 20,
-            carry_below_bytes: 64 << 10,
+            segment_flush_bytes: 1 << 20,
+            relocate_below_bytes: 64 << 10,
             retention_interval_ms: 60_000,
             cleaner_interval_ms: 15_000,
-            idle_cover_ms: 20,
-            witness_interval_ms: 1_000,
+            idle_noop_ms: 20,
+            end_marker_interval_ms: 1_000,
             lock_wait_ms: 5_000,
         }
     }

@@ -10,7 +10,7 @@ use std::ops::{Index, IndexMut, Range};
 const PAGE_ITEMS: usize = 32;
 
 /// Appends to a queue that usually holds one item, starting with a capacity of one instead of four.
-pub(crate) fn push_sparingly<T>(queue: &mut VecDeque<T>, item: T) {
+pub(crate) fn push_minimal_growth<T>(queue: &mut VecDeque<T>, item: T) {
     if queue.len() == queue.capacity() {
         queue.reserve_exact(queue.len().max(1));
     }
@@ -81,11 +81,11 @@ impl<T> PagedDeque<T> {
     pub(crate) fn push_back(&mut self, item: T) {
         self.len += 1;
         match self.pages.back_mut() {
-            Some(last) if last.len() < PAGE_ITEMS => push_sparingly(last, item),
+            Some(last) if last.len() < PAGE_ITEMS => push_minimal_growth(last, item),
             last => {
                 let mut page = VecDeque::with_capacity(last.map_or(1, |_| PAGE_ITEMS));
                 page.push_back(item);
-                push_sparingly(&mut self.pages, page);
+                push_minimal_growth(&mut self.pages, page);
             }
         }
     }
@@ -105,7 +105,8 @@ impl<T> PagedDeque<T> {
     /// Removes the first `count` items.
     pub(crate) fn drop_front(&mut self, count: usize) {
         for _ in 0..count {
-            self.pop_front_if(|_| true).expect("count is at most the length");
+            self.pop_front_if(|_| true)
+                .expect("count is at most the length");
         }
     }
 
@@ -144,7 +145,10 @@ impl<T> PagedDeque<T> {
 
     fn drop_last(&mut self) {
         self.len -= 1;
-        self.pages.back_mut().expect("queue is not empty").pop_back();
+        self.pages
+            .back_mut()
+            .expect("queue is not empty")
+            .pop_back();
         self.pages.pop_back_if(|last| last.is_empty());
     }
 
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn items_are_found_wherever_the_pages_begin_and_end() {
+    fn finds_items_across_page_boundaries() {
         for pushed in 0..4 * PAGE_ITEMS {
             for dropped in 0..=pushed {
                 let mut queue = filled(0..pushed);
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn one_item_takes_the_place_of_any_range() {
+    fn replaces_any_range_with_one_item() {
         let len = 2 * PAGE_ITEMS + 9;
         for begin in 0..len {
             for end in begin + 1..=len {
@@ -228,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_near_one_end_leaves_the_other_alone() {
+    fn replace_moves_only_the_shorter_side() {
         let mut queue = filled(0..1000);
         let middle = std::ptr::from_ref(&queue[500]);
         queue.replace(990..995, 990);
@@ -237,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_stays_where_it_is_however_many_follow() {
+    fn push_never_moves_full_pages() {
         let mut queue = filled(0..PAGE_ITEMS);
         let first = std::ptr::from_ref(&queue[0]);
         (0..100_000).for_each(|item| queue.push_back(item));
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn one_item_takes_room_for_one_and_none_takes_none() {
+    fn allocates_minimally_for_zero_or_one_item() {
         let mut queue = filled(0..1);
         assert_eq!(queue.pages.capacity() * queue.pages[0].capacity(), 1);
         queue.drop_front(1);

@@ -62,7 +62,9 @@ pub enum StorageError {
     #[error("free space on the disk is below the reserve; delete data or lower --disk-reserve")]
     DiskFull,
     /// The record batch does not fit in a WAL file.
-    #[error("record batch of {bytes} bytes exceeds the limit of {limit} bytes that fit in a WAL file")]
+    #[error(
+        "record batch of {bytes} bytes exceeds the limit of {limit} bytes that fit in a WAL file"
+    )]
     BatchTooLarge {
         /// Size of the batch in bytes.
         bytes: usize,
@@ -71,7 +73,7 @@ pub enum StorageError {
     },
     /// The log is offline because corruption was found in it.
     #[error("the partition is offline: {0}")]
-    OutOfService(Corrupt),
+    Offline(Corrupt),
     /// The log was dropped.
     #[error("the log was deleted")]
     Dropped,
@@ -89,7 +91,7 @@ pub enum StorageError {
     #[error(
         "cannot append at offset {offset} with leader epoch {epoch}: the log ends at offset {end} in epoch {last_epoch}"
     )]
-    Misplaced {
+    OutOfOrderAppend {
         /// Start offset of the batch or epoch.
         offset: i64,
         /// Leader epoch that was appended.
@@ -129,7 +131,7 @@ impl StorageError {
 
     /// Wraps a failure to remove a file that must not coexist with its replacement. The error kind is erased so that it
     /// is never retried as a full disk.
-    pub(crate) fn unmade(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn removal_failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot remove", path);
         move |source| failed(io::Error::other(source))
     }

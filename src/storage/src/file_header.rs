@@ -13,7 +13,7 @@ use uuid::Uuid;
 use crate::error::StorageError;
 use crate::fields::{Reader, Writer, crc};
 use crate::ids::Generation;
-use crate::patience::Patience;
+use crate::read_retry::ReadRetry;
 
 const VERSION: u16 = 1;
 /// Checkpoint feature bit: the checkpoint may reference compacted segments.
@@ -24,42 +24,42 @@ const CRC_AT: usize = BLOCK_BYTES - 4;
 
 /// File kinds, each with its own magic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Root,
+pub(crate) enum FileKind {
+    DataDirMeta,
     WalDir,
     Wal,
-    Witness,
+    EndMarkerFile,
     Checkpoint,
     Index,
     Snapshot,
     Aborted,
 }
 
-impl Kind {
+impl FileKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            Kind::Root => b"TWroot\r\n",
-            Kind::WalDir => b"TWwald\r\n",
-            Kind::Wal => b"TWwal.\r\n",
-            Kind::Witness => b"TWends\r\n",
-            Kind::Checkpoint => b"TWckpt\r\n",
-            Kind::Index => b"TWindx\r\n",
-            Kind::Snapshot => b"TWsnap\r\n",
-            Kind::Aborted => b"TWabor\r\n",
+            FileKind::DataDirMeta => b"TWroot\r\n",
+            FileKind::WalDir => b"TWwald\r\n",
+            FileKind::Wal => b"TWwal.\r\n",
+            FileKind::EndMarkerFile => b"TWends\r\n",
+            FileKind::Checkpoint => b"TWckpt\r\n",
+            FileKind::Index => b"TWindx\r\n",
+            FileKind::Snapshot => b"TWsnap\r\n",
+            FileKind::Aborted => b"TWabor\r\n",
         }
     }
 
     /// Returns the incompatible feature bits supported for this kind of file. New files set all of them.
     fn incompatible(self) -> u32 {
         match self {
-            Kind::Checkpoint => CLEANED_SEGMENTS,
-            Kind::Root => STAGING_RINGS,
-            Kind::WalDir
-            | Kind::Wal
-            | Kind::Witness
-            | Kind::Index
-            | Kind::Snapshot
-            | Kind::Aborted => 0,
+            FileKind::Checkpoint => CLEANED_SEGMENTS,
+            FileKind::DataDirMeta => STAGING_RINGS,
+            FileKind::WalDir
+            | FileKind::Wal
+            | FileKind::EndMarkerFile
+            | FileKind::Index
+            | FileKind::Snapshot
+            | FileKind::Aborted => 0,
         }
     }
 }
@@ -67,7 +67,7 @@ impl Kind {
 /// The decoded first block of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileHeader {
-    pub(crate) kind: Kind,
+    pub(crate) kind: FileKind,
     pub(crate) cluster_id: Uuid,
     pub(crate) generation: Generation,
     /// Fields specific to the file kind.
@@ -80,7 +80,7 @@ pub(crate) enum HeaderProblem {
     /// The block is too short or has a wrong magic or checksum: the file is torn, corrupt or not a storage file.
     Invalid(&'static str),
     /// The header is valid, but this version does not support the file.
-    Refused(StorageError),
+    Unsupported(StorageError),
 }
 
 impl FileHeader {
@@ -110,8 +110,8 @@ impl FileHeader {
     }
 
     /// Decodes the header at the start of `bytes`. `path` is used only in error messages.
-    pub(crate) fn decode(kind: Kind, path: &Path, bytes: &[u8]) -> Result<Self, HeaderProblem> {
-        use HeaderProblem::{Invalid, Refused};
+    pub(crate) fn decode(kind: FileKind, path: &Path, bytes: &[u8]) -> Result<Self, HeaderProblem> {
+        use HeaderProblem::{Invalid, Unsupported};
         let block = bytes
             .get(..BLOCK_BYTES)
             .ok_or(Invalid("file is shorter than its header"))?;
@@ -131,7 +131,7 @@ impl FileHeader {
         let unknown = incompatible & !kind.incompatible();
         if unknown != 0 || version > VERSION {
             let bit = unknown.trailing_zeros();
-            return Err(Refused(StorageError::UnknownFeature {
+            return Err(Unsupported(StorageError::UnknownFeature {
                 path: path.into(),
                 bit,
                 version,
@@ -149,10 +149,10 @@ impl FileHeader {
     }
 
     /// Decodes like [`Self::decode`], but reports an invalid header as corruption.
-    pub(crate) fn require(kind: Kind, path: &Path, bytes: &[u8]) -> Result<Self, StorageError> {
+    pub(crate) fn require(kind: FileKind, path: &Path, bytes: &[u8]) -> Result<Self, StorageError> {
         Self::decode(kind, path, bytes).map_err(|problem| match problem {
             HeaderProblem::Invalid(what) => StorageError::corrupt(path, 0, what),
-            HeaderProblem::Refused(error) => error,
+            HeaderProblem::Unsupported(error) => error,
         })
     }
 }
@@ -163,8 +163,8 @@ pub(crate) async fn read_first_block(path: &Path) -> Result<Bytes, StorageError>
     let file = File::open(path, OpenOptions::READ)
         .await
         .map_err(StorageError::io("cannot open", path))?;
-    let mut patience = Patience::default();
-    let bytes = patience.read(&file, path, 0, BLOCK_BYTES).await;
+    let mut read_retry = ReadRetry::default();
+    let bytes = read_retry.read(&file, path, 0, BLOCK_BYTES).await;
     let bytes = bytes.unwrap_or_default();
     file.close().await;
     Ok(bytes)
@@ -176,7 +176,7 @@ mod tests {
 
     fn header() -> FileHeader {
         FileHeader {
-            kind: Kind::Wal,
+            kind: FileKind::Wal,
             cluster_id: Uuid::from_u128(7),
             generation: Generation(3),
             body: vec![1, 2, 3],
@@ -184,35 +184,35 @@ mod tests {
     }
 
     #[test]
-    fn a_header_reads_as_it_was_written() {
+    fn header_round_trips() {
         let block = header().encode();
-        let read = FileHeader::decode(Kind::Wal, Path::new("x"), &block).unwrap();
+        let read = FileHeader::decode(FileKind::Wal, Path::new("x"), &block).unwrap();
         assert_eq!(read, header());
     }
 
     #[test]
-    fn every_flipped_bit_of_a_header_is_noticed() {
+    fn detects_bit_flips_in_header() {
         for at in [0, 9, 20, 40, 49, 2000, BLOCK_BYTES - 1] {
             let mut block = header().encode();
             block[at] ^= 0x10;
             assert!(
-                FileHeader::decode(Kind::Wal, Path::new("x"), &block).is_err(),
+                FileHeader::decode(FileKind::Wal, Path::new("x"), &block).is_err(),
                 "byte {at}"
             );
         }
     }
 
     #[test]
-    fn an_unknown_incompatible_bit_is_refused_by_name() {
+    fn rejects_unknown_incompatible_feature_bit() {
         let mut block = header().encode();
         block[16] = 0b100;
         let sum = crc(&block[..CRC_AT]).to_le_bytes();
         block[CRC_AT..].copy_from_slice(&sum);
-        let problem = FileHeader::decode(Kind::Wal, Path::new("x"), &block).unwrap_err();
+        let problem = FileHeader::decode(FileKind::Wal, Path::new("x"), &block).unwrap_err();
         assert!(
             matches!(
                 problem,
-                HeaderProblem::Refused(StorageError::UnknownFeature { bit: 2, .. })
+                HeaderProblem::Unsupported(StorageError::UnknownFeature { bit: 2, .. })
             ),
             "{problem:?}"
         );

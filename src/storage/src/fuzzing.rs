@@ -7,15 +7,15 @@ use std::path::Path;
 use tailwater_shards::BLOCK_BYTES;
 use uuid::Uuid;
 
-use crate::checkpoint::format::{GROUP_HEADER_BYTES, GroupHeader};
+use crate::checkpoint::format::{CHECKPOINT_HEADER_BYTES, CheckpointHeader};
 use crate::checkpoint::reader::parse_name;
 use crate::config::BLOCK;
 use crate::fields::{Reader, Writer, crc};
-use crate::file_header::{FileHeader, Kind};
+use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
+use crate::wal::end_marker;
 use crate::wal::file::{WalFileHeader, WalName};
-use crate::wal::format::{COMMIT_HEADER_BYTES, CommitHeader, ENTRY_HEADER_BYTES, EntryHeader};
-use crate::wal::witness;
+use crate::wal::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 
 /// Options for fixing up a mutated file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,24 +31,24 @@ pub fn forge(name: &Path, bytes: &mut [u8], forgery: Forgery) {
     let file = name.file_name().and_then(|name| name.to_str());
     let file = file.unwrap_or_default();
     if file == "root" {
-        forge_header(Kind::Root, None, None, bytes);
+        forge_header(FileKind::DataDirMeta, None, None, bytes);
     } else if file.ends_with(".index") {
-        forge_header(Kind::Index, None, None, bytes);
+        forge_header(FileKind::Index, None, None, bytes);
         forge_index(bytes);
     } else if let Some(name) = WalName::parse(file) {
         let id = Some(forgery.cluster_id);
-        forge_header(Kind::Wal, id, Some(name.generation), bytes);
+        forge_header(FileKind::Wal, id, Some(name.generation), bytes);
         forge_wal(name, bytes, forgery);
-    } else if let Some(key) = witness::parse_name(file) {
+    } else if let Some(key) = end_marker::parse_name(file) {
         let id = Some(forgery.cluster_id);
-        forge_header(Kind::Witness, id, Some(key.0), bytes);
+        forge_header(FileKind::EndMarkerFile, id, Some(key.0), bytes);
         let slots = bytes.get_mut(BLOCK_BYTES..).unwrap_or_default();
-        for slot in slots.chunks_mut(witness::SLOT_BYTES) {
-            witness::forge_slot(slot, forgery.cluster_id, key);
+        for slot in slots.chunks_mut(end_marker::SLOT_BYTES) {
+            end_marker::forge_slot(slot, forgery.cluster_id, key);
         }
     } else if let Some((generation, shard)) = parse_name(file) {
         let id = Some(forgery.cluster_id);
-        forge_header(Kind::Checkpoint, id, Some(generation), bytes);
+        forge_header(FileKind::Checkpoint, id, Some(generation), bytes);
         forge_checkpoint(generation, shard, bytes, forgery);
     }
 }
@@ -56,13 +56,13 @@ pub fn forge(name: &Path, bytes: &mut [u8], forgery: Forgery) {
 /// Returns up to `count_max` topic IDs referenced by the batches of a WAL file.
 pub fn topics(bytes: &[u8], count_max: usize) -> BTreeSet<Uuid> {
     let mut found = BTreeSet::new();
-    for commit in (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES) {
-        let commit = bytes.get(commit..).unwrap_or_default();
-        let Some((header, _)) = CommitHeader::decode(commit) else {
+    for wal_batch in (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES) {
+        let wal_batch = bytes.get(wal_batch..).unwrap_or_default();
+        let Some((header, _)) = WalBatchHeader::decode(wal_batch) else {
             continue;
         };
-        let entries = crate::wal::format::entry_headers(&header, commit).flatten();
-        for entry in entries.filter(|entry| entry.kind.is_run()) {
+        let entries = crate::wal::format::entry_headers(&header, wal_batch).flatten();
+        for entry in entries.filter(|entry| entry.kind.is_extent()) {
             if found.len() < count_max {
                 found.insert(entry.tp.topic);
             }
@@ -85,7 +85,7 @@ fn put_sum(bytes: &mut [u8], at: usize) {
 
 /// Fixes the magic, cluster ID, generation and checksum, leaving the kind-specific body unchanged.
 fn forge_header(
-    kind: Kind,
+    kind: FileKind,
     cluster_id: Option<Uuid>,
     generation: Option<Generation>,
     bytes: &mut [u8],
@@ -115,27 +115,27 @@ fn forge_header(
 }
 
 /// Byte position of the kind-specific body in a file header.
-const OWN_AT: usize = 48;
+const BODY_POSITION: usize = 48;
 
 fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
-    let own = bytes.get(OWN_AT..).and_then(WalFileHeader::decode);
+    let own = bytes.get(BODY_POSITION..).and_then(WalFileHeader::decode);
     let Some(own) = own else { return };
     let mut fields = Writer::default();
     fields.u32(26);
     fields.u16(name.shard);
     fields.u64(name.seq);
-    put(bytes, OWN_AT - 4, &fields.0);
+    put(bytes, BODY_POSITION - 4, &fields.0);
     if let Some(block) = bytes.get_mut(..BLOCK_BYTES) {
         put_sum(block, BLOCK_BYTES - 4);
     }
     let mut before = None;
     let mut at = BLOCK_BYTES;
-    while let Some(commit) = bytes.get_mut(at..) {
-        if commit.len() < COMMIT_HEADER_BYTES {
+    while let Some(wal_batch) = bytes.get_mut(at..) {
+        if wal_batch.len() < WAL_BATCH_HEADER_BYTES {
             break;
         }
         let lsn = own.start_lsn.wrapping_add(at as u64).wrapping_sub(BLOCK);
-        let found = forge_commit(name, commit, lsn, before, forgery.chain);
+        let found = forge_wal_batch(name, wal_batch, lsn, before, forgery.chain);
         at += BLOCK_BYTES;
         if let (Some((header, sum)), true) = (found, forgery.chain) {
             before = Some((lsn, sum));
@@ -144,17 +144,17 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
     }
 }
 
-fn forge_commit(
+fn forge_wal_batch(
     name: WalName,
-    commit: &mut [u8],
+    wal_batch: &mut [u8],
     lsn: u64,
     before: Option<(u64, u32)>,
     chain: bool,
-) -> Option<(CommitHeader, u32)> {
-    let sum_at = COMMIT_HEADER_BYTES - 4;
-    let mut read = commit.to_vec();
+) -> Option<(WalBatchHeader, u32)> {
+    let sum_at = WAL_BATCH_HEADER_BYTES - 4;
+    let mut read = wal_batch.to_vec();
     put_sum(&mut read, sum_at);
-    let (mut header, _) = CommitHeader::decode(&read)?;
+    let (mut header, _) = WalBatchHeader::decode(&read)?;
     header.generation = name.generation;
     header.shard = name.shard;
     if chain {
@@ -163,22 +163,22 @@ fn forge_commit(
         (header.prev_lsn, header.prev_crc) =
             before.unwrap_or((header.prev_lsn.min(lsn), header.prev_crc));
     }
-    let sum = header.encode_into(commit);
-    let headers = COMMIT_HEADER_BYTES..COMMIT_HEADER_BYTES + header.entries as usize * 96;
+    let sum = header.encode_into(wal_batch);
+    let headers = WAL_BATCH_HEADER_BYTES..WAL_BATCH_HEADER_BYTES + header.entries as usize * 96;
     for at in headers.step_by(ENTRY_HEADER_BYTES) {
-        forge_entry(commit, at);
+        forge_entry(wal_batch, at);
     }
     Some((header, sum))
 }
 
 /// Fixes the checksums of an entry's body and header, if the body lies within the WAL batch.
-fn forge_entry(commit: &mut [u8], at: usize) -> Option<()> {
-    let mut header = commit.get(at..at + ENTRY_HEADER_BYTES)?.to_vec();
+fn forge_entry(wal_batch: &mut [u8], at: usize) -> Option<()> {
+    let mut header = wal_batch.get(at..at + ENTRY_HEADER_BYTES)?.to_vec();
     put_sum(&mut header, ENTRY_HEADER_BYTES - 4);
     let mut entry = EntryHeader::decode(&header)?;
-    let body = commit.get(entry.body_offset as usize..)?;
+    let body = wal_batch.get(entry.body_offset as usize..)?;
     entry.body_crc = crc(body.get(..entry.body_len as usize)?);
-    entry.encode_into(commit.get_mut(at..at + ENTRY_HEADER_BYTES)?);
+    entry.encode_into(wal_batch.get_mut(at..at + ENTRY_HEADER_BYTES)?);
     Some(())
 }
 
@@ -188,29 +188,32 @@ fn forge_checkpoint(
     bytes: &mut [u8],
     forgery: Forgery,
 ) -> Option<()> {
-    let mut own = Reader(bytes.get(OWN_AT..)?);
+    let mut own = Reader(bytes.get(BODY_POSITION..)?);
     let (_, counter) = (own.u16()?, own.u62()?);
-    put(bytes, OWN_AT - 4, &10_u32.to_le_bytes());
-    put(bytes, OWN_AT, &shard.to_le_bytes());
+    put(bytes, BODY_POSITION - 4, &10_u32.to_le_bytes());
+    put(bytes, BODY_POSITION, &shard.to_le_bytes());
     let id = Some(forgery.cluster_id);
-    forge_header(Kind::Checkpoint, id, Some(generation), bytes);
+    forge_header(FileKind::Checkpoint, id, Some(generation), bytes);
     let (mut at, mut seq) = (BLOCK_BYTES, 0_u64);
-    while let Some(group) = bytes.get_mut(at..) {
-        if group.len() < GROUP_HEADER_BYTES {
+    while let Some(checkpoint_record) = bytes.get_mut(at..) {
+        if checkpoint_record.len() < CHECKPOINT_HEADER_BYTES {
             break;
         }
         if forgery.chain {
-            put(group, 8, &counter.to_le_bytes());
-            put(group, 16, &seq.to_le_bytes());
+            put(checkpoint_record, 8, &counter.to_le_bytes());
+            put(checkpoint_record, 16, &seq.to_le_bytes());
         }
-        let mut length = Reader(group.get(24..)?);
+        let mut length = Reader(checkpoint_record.get(24..)?);
         let body_len = length.u32()? as usize;
-        let body = group.get(GROUP_HEADER_BYTES..)?.get(..body_len);
+        let body = checkpoint_record
+            .get(CHECKPOINT_HEADER_BYTES..)?
+            .get(..body_len);
         if let Some(sum) = body.map(crc) {
-            put(group, 28, &sum.to_le_bytes());
+            put(checkpoint_record, 28, &sum.to_le_bytes());
         }
-        put_sum(group, GROUP_HEADER_BYTES - 4);
-        at += GroupHeader::decode(group).map_or(BLOCK_BYTES, |header| header.total());
+        put_sum(checkpoint_record, CHECKPOINT_HEADER_BYTES - 4);
+        at += CheckpointHeader::decode(checkpoint_record)
+            .map_or(BLOCK_BYTES, |header| header.total());
         seq += 1;
     }
     Some(())
@@ -218,11 +221,11 @@ fn forge_checkpoint(
 
 fn forge_index(bytes: &mut [u8]) -> Option<()> {
     // The base offset, length, largest timestamp and interval precede the entry count and checksum.
-    let mut count = Reader(bytes.get(OWN_AT + 32..)?);
+    let mut count = Reader(bytes.get(BODY_POSITION + 32..)?);
     let count = count.u32()? as usize;
     let entries = bytes.get(BLOCK_BYTES..)?.get(..count.checked_mul(16)?)?;
     let sum = crc(entries);
-    put(bytes, OWN_AT + 36, &sum.to_le_bytes());
+    put(bytes, BODY_POSITION + 36, &sum.to_le_bytes());
     put_sum(bytes.get_mut(..BLOCK_BYTES)?, BLOCK_BYTES - 4);
     Some(())
 }

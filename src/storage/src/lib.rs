@@ -5,7 +5,7 @@
 //!
 //! Startup has two phases. [`recover`] runs on shard 0, reads the data directory and makes the new generation durable.
 //! [`Storage::start`] then runs on each shard with that shard's recovered state. An append assigns offsets
-//! synchronously and returns a [`Ticket`], with which the caller waits separately until the data is written or durable.
+//! synchronously and returns a [`WalSeq`], with which the caller waits separately until the data is written or durable.
 //!
 //! # Terms
 //!
@@ -27,7 +27,8 @@ mod checkpoint;
 mod compaction;
 mod config;
 mod deque;
-mod disk_room;
+mod dir_meta;
+mod disk_budget;
 mod error;
 mod fields;
 mod file_header;
@@ -37,28 +38,29 @@ pub mod fuzzing;
 mod ids;
 mod log;
 mod offsets;
-mod patience;
+mod pacing;
+mod read_retry;
 mod recovery;
-mod root;
 mod segment;
+mod segment_flush;
 mod snapshot;
-mod steps;
 mod storage;
 mod verify;
 mod wal;
-mod write_behind;
 
 pub use config::{Compaction, LogConfig, StorageConfig};
+pub use dir_meta::{SECURE_DIR_NAME, STAGING_DIR_NAME};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, Log, LogObserver, Read, RecoveredProducers, Sync,
-    TimestampHit,
+    AbortedTransaction, Appended, BatchSummary, Durability, Log, LogObserver, Read,
+    RecoveredProducers, TimestampHit,
 };
-pub use offsets::{AppendedEnd, DurableEnd, WrittenEnd};
-pub use recovery::{MetadataReplay, Recovered, RecoveryReport, ShardSeed, TopicEra, recover};
-pub use root::{SECURE_DIR_NAME, STAGING_DIR_NAME};
+pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
+pub use recovery::{
+    MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,
+};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
-pub use storage::{Pressure, Storage};
+pub use storage::{Storage, WalPressure};
 pub use verify::{VerifyReport, verify, verify_known};
-pub use wal::{CommitTimes, Reached, Ticket};
+pub use wal::{WalBatchTimes, WalSeq, WalWait};

@@ -19,13 +19,13 @@ macro_rules! end {
 
 end! {
     /// The log end offset: the next offset to be assigned. The order of all records below it is fixed.
-    AppendedEnd
+    LogEndOffset
 }
 end! {
-    /// The offset below which all data survives a process crash. Never exceeds [`AppendedEnd`].
-    WrittenEnd
+    /// The offset below which all data survives a process crash. Never exceeds [`LogEndOffset`].
+    WrittenOffset
 }
 end! {
-    /// The offset below which all data is fsynced and survives power loss. Never exceeds [`WrittenEnd`].
-    DurableEnd
+    /// The offset below which all data is fsynced and survives power loss. Never exceeds [`WrittenOffset`].
+    DurableOffset
 }

@@ -22,17 +22,17 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
 use crate::error::StorageError;
 use crate::fields::{Reader, Writer, blocks, crc};
-use crate::file_header::{FileHeader, Kind};
+use crate::file_header::{FileHeader, FileKind};
 use crate::ids::TopicPartition;
 use crate::log::Log;
 use crate::segment::writer::{create_all, sync_upwards};
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 const NAME: &str = "snapshot";
 /// Name of a snapshot that is being written. A leftover from an earlier process is replaced.
@@ -46,7 +46,7 @@ const READ_ONLY: OpenOptions = OpenOptions::READ;
 
 /// The log range that a snapshot was taken over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Span {
+struct SnapshotRange {
     from: i64,
     upto: i64,
     /// Leader epochs of the records just before `from` and `upto`; -1 if there is no such record.
@@ -55,7 +55,7 @@ struct Span {
 
 /// Writer of a snapshot. If it is dropped before it is finished, no snapshot is created.
 pub struct SnapshotWriter {
-    shared: Rc<Shared>,
+    shared: Rc<StorageShard>,
     log: Log,
     file: File,
     from: i64,
@@ -100,7 +100,7 @@ async fn read_pieces(file: &File, path: &Path, tp: TopicPartition) -> Result<(),
     Ok(())
 }
 
-fn directory(shared: &Shared, tp: TopicPartition) -> PathBuf {
+fn directory(shared: &StorageShard, tp: TopicPartition) -> PathBuf {
     tp.directory(&shared.config.data_dir)
 }
 
@@ -153,10 +153,10 @@ impl Log {
     }
 
     /// Creates an empty file for a new snapshot.
-    async fn create(&self, shared: &Shared) -> Result<File, StorageError> {
+    async fn create(&self, shared: &StorageShard) -> Result<File, StorageError> {
         let directory = directory(shared, self.topic_partition());
         // Dropping the log waits for this permit before it removes the directory.
-        let _writing = shared.no_writers().await;
+        let _writing = shared.lock_all_flushes().await;
         if self.is_dropped() {
             return Err(StorageError::ShuttingDown);
         }
@@ -195,7 +195,7 @@ impl Log {
 
     async fn read_header(
         &self,
-        shared: &Shared,
+        shared: &StorageShard,
         file: &File,
         path: &Path,
     ) -> Result<SnapshotReader, String> {
@@ -209,14 +209,14 @@ impl Log {
     }
 
     /// Checks that the log still matches the snapshot's range.
-    fn check(&self, span: Span) -> Result<(), &'static str> {
+    fn check(&self, span: SnapshotRange) -> Result<(), &'static str> {
         if span.from < self.log_start() {
             return Err("snapshot is below the log start offset");
         }
-        if planted::is(Planted::SnapshotAheadOfLog) {
+        if mutant::is(Mutant::SnapshotAheadOfLog) {
             return Ok(());
         }
-        if span.upto > self.durable_end().0 || span.from > span.upto {
+        if span.upto > self.durable_offset().0 || span.from > span.upto {
             return Err("snapshot is ahead of the log");
         }
         // Compaction may have removed a tombstone for a key that the snapshot still contains.
@@ -232,12 +232,12 @@ impl Log {
 }
 
 /// Header body of a snapshot: partition, log range, number of pieces, file size, and checksum of all pieces.
-type Body = ((Uuid, i32), Span, u64, u64, u32);
+type Body = ((Uuid, i32), SnapshotRange, u64, u64, u32);
 
 fn decode_body(body: &[u8]) -> Option<Body> {
     let mut r = Reader(body);
     let named = (r.uuid()?, r.i32()?);
-    let span = Span {
+    let span = SnapshotRange {
         from: r.i64()?,
         upto: r.i64()?,
         epochs: (r.i32()?, r.i32()?),
@@ -272,7 +272,7 @@ impl SnapshotWriter {
             "snapshot piece must be between 1 byte and 64 MiB"
         );
         let len = blocks(PIECE_HEADER_BYTES + piece.len());
-        if self.log.is_dropped() || !self.shared.disk_room.take_ahead(len as u64) {
+        if self.log.is_dropped() || !self.shared.disk_budget.try_take_optional(len as u64) {
             return Err(StorageError::ShuttingDown);
         }
         let sum = piece_crc(self.pieces, piece);
@@ -305,13 +305,13 @@ impl SnapshotWriter {
     /// Fails on an I/O error, in which case the previous snapshot remains in use.
     pub fn finish(mut self) -> LocalBoxFuture<'static, Result<u64, StorageError>> {
         Box::pin(async move {
-            let upto = self.log.appended_end().0;
-            if planted::is(Planted::SnapshotSkipsRecords) {
+            let upto = self.log.log_end_offset().0;
+            if mutant::is(Mutant::SnapshotSkipsRecords) {
                 self.from = upto;
             }
-            let ticket = self.log.ticket_of(upto - 1);
-            if let Some(ticket) = planted::twist(Planted::SnapshotAheadOfLog, ticket, |_| None) {
-                self.shared.wal.durable(ticket).await?;
+            let wal_seq = self.log.wal_seq_of(upto - 1);
+            if let Some(wal_seq) = mutant::mutate(Mutant::SnapshotAheadOfLog, wal_seq, |_| None) {
+                self.shared.wal.durable(wal_seq).await?;
             }
             let tp = self.log.topic_partition();
             let mut body = Writer::default();
@@ -325,7 +325,7 @@ impl SnapshotWriter {
             body.u64(self.end);
             body.u32(self.chain);
             let header = FileHeader {
-                kind: Kind::Snapshot,
+                kind: FileKind::Snapshot,
                 cluster_id: self.shared.cluster_id,
                 generation: self.shared.generation,
                 body: body.0,
@@ -364,15 +364,16 @@ impl SnapshotReader {
         file: &File,
         path: &Path,
         tp: TopicPartition,
-    ) -> Result<(Uuid, Span, Self), StorageError> {
+    ) -> Result<(Uuid, SnapshotRange, Self), StorageError> {
         let block = file.read(IoClass::Maintenance, 0, BLOCK_BYTES).await;
         let block = block.map_err(StorageError::io("cannot read", path))?;
-        let header = FileHeader::require(Kind::Snapshot, path, &block)?;
-        let damaged = |what| StorageError::corrupt(path, 0, what);
-        let body = decode_body(&header.body).ok_or_else(|| damaged("file header is too short"))?;
+        let header = FileHeader::require(FileKind::Snapshot, path, &block)?;
+        let corrupted = |what| StorageError::corrupt(path, 0, what);
+        let body =
+            decode_body(&header.body).ok_or_else(|| corrupted("file header is too short"))?;
         let (named, span, pieces, end, expected) = body;
         if named != (tp.topic, tp.partition) {
-            return Err(damaged("snapshot belongs to another partition"));
+            return Err(corrupted("snapshot belongs to another partition"));
         }
         let reader = Self {
             file: file.clone(),
@@ -407,18 +408,18 @@ impl SnapshotReader {
     pub async fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
         if self.read == self.pieces {
             if self.chain != self.expected || self.at != self.end {
-                return Err(self.damaged("snapshot contents do not match its header"));
+                return Err(self.corrupted("snapshot contents do not match its header"));
             }
             return Ok(None);
         }
         let first = self.read_at(self.at, BLOCK_BYTES).await?;
         let mut r = Reader(&first);
         let (Some(number), Some(len), Some(sum)) = (r.u62(), r.u32(), r.u32()) else {
-            return Err(self.damaged("unexpected end of file"));
+            return Err(self.corrupted("unexpected end of file"));
         };
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         if number != self.read || len == 0 || len > PIECE_BYTES_MAX {
-            return Err(self.damaged("invalid snapshot piece header"));
+            return Err(self.corrupted("invalid snapshot piece header"));
         }
         let total = blocks(PIECE_HEADER_BYTES + len);
         let whole = if total == BLOCK_BYTES {
@@ -428,12 +429,12 @@ impl SnapshotReader {
         };
         let end = PIECE_HEADER_BYTES + len;
         if whole.len() < end {
-            return Err(self.damaged("unexpected end of file"));
+            return Err(self.corrupted("unexpected end of file"));
         }
         let piece = whole.slice(PIECE_HEADER_BYTES..end);
-        let trusts = planted::is(Planted::DamagedSnapshotTrusted);
+        let trusts = mutant::is(Mutant::CorruptSnapshotTrusted);
         if piece_crc(number, &piece) != sum && !trusts {
-            return Err(self.damaged("snapshot piece checksum mismatch"));
+            return Err(self.corrupted("snapshot piece checksum mismatch"));
         }
         self.chain = chained(self.chain, sum);
         self.at += total as u64;
@@ -448,7 +449,7 @@ impl SnapshotReader {
             .map_err(StorageError::io("cannot read", &self.path))
     }
 
-    fn damaged(&self, what: &str) -> StorageError {
+    fn corrupted(&self, what: &str) -> StorageError {
         StorageError::corrupt(&self.path, self.at, what)
     }
 }

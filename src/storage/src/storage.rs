@@ -12,21 +12,21 @@ use tailwater_shards::sync::{Notify, Permit, Semaphore};
 use tailwater_shards::{Task, dir, now, spawn, timeout};
 use uuid::Uuid;
 
-use crate::checkpoint::take::Checkpointer;
+use crate::checkpoint::checkpointer::Checkpointer;
 use crate::checkpoint::writer::CheckpointWriter;
 use crate::compaction::Cleaner;
 use crate::config::{LogConfig, StorageConfig};
-use crate::disk_room::DiskRoom;
+use crate::disk_budget::DiskBudget;
 use crate::error::StorageError;
 use crate::ids::{Generation, TopicPartition};
-use crate::log::{Log, SeedLog};
-use crate::recovery::{OldFileInfo, ShardSeed};
+use crate::log::{Log, RecoveredLog};
+use crate::pacing::WriteStep;
+use crate::recovery::{OldFileInfo, RecoveredShard};
 use crate::segment::cache::ReadCache;
-use crate::steps::Step;
+use crate::segment_flush::{PreviousGenerations, WRITERS};
 use crate::wal::file::WalFile;
-use crate::wal::ring::HURRY_FROM_PERCENT;
-use crate::wal::{CommitTimes, Reached, Ticket, Wal};
-use crate::write_behind::{Past, WRITERS};
+use crate::wal::ring::URGENT_FROM_PERCENT;
+use crate::wal::{Wal, WalBatchTimes, WalSeq, WalWait};
 
 /// Timeout for each step of a clean shutdown. Unfinished work is recovered from the WAL.
 const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
@@ -34,23 +34,23 @@ const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
 const SHUTDOWN_TAILS: Duration = Duration::from_millis(400);
 
 /// State shared by a shard's logs and background tasks.
-pub(crate) struct Shared {
+pub(crate) struct StorageShard {
     pub(crate) config: StorageConfig,
     pub(crate) generation: Generation,
     pub(crate) cluster_id: Uuid,
     pub(crate) wal: Rc<Wal>,
     pub(crate) cache: ReadCache,
     pub(crate) logs: RefCell<BTreeMap<TopicPartition, Log>>,
-    /// Whether free disk space is below the reserve. Set with [`Shared::set_full`].
+    /// Whether free disk space is below the reserve. Set with [`StorageShard::set_full`].
     full: Cell<bool>,
     /// Disk space that appends may use until free space is next sampled.
-    pub(crate) disk_room: DiskRoom,
+    pub(crate) disk_budget: DiskBudget,
     /// Logs with enough unflushed data to need a segment flush.
-    pub(crate) behind: RefCell<BTreeSet<TopicPartition>>,
+    pub(crate) needs_segment_flush: RefCell<BTreeSet<TopicPartition>>,
     /// Logs whose log start offset has durably advanced, so that the segments below it can be deleted.
     pub(crate) trim_wanted: RefCell<BTreeSet<TopicPartition>>,
     pub(crate) checkpoints: Checkpointer,
-    pub(crate) past: Past,
+    pub(crate) previous: PreviousGenerations,
     /// One permit per concurrent segment flush.
     writers: Semaphore,
     pub(crate) cleaner: Cleaner,
@@ -58,9 +58,9 @@ pub(crate) struct Shared {
     pub(crate) stop: Notify,
 }
 
-impl Shared {
+impl StorageShard {
     /// Installs the recovered logs. `old` are the previous generations' WAL files, which hold their unflushed extents.
-    fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, SeedLog)>, old: &[Rc<WalFile>]) {
+    fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, RecoveredLog)>, old: &[Rc<WalFile>]) {
         let config = Rc::default();
         for (tp, log) in logs {
             let log = Log::new(tp, Rc::downgrade(self), Rc::clone(&config), log, old);
@@ -73,25 +73,26 @@ impl Shared {
     }
 
     /// Returns how urgently the WAL needs background work to free its files.
-    fn pressure(&self) -> Pressure {
+    fn pressure(&self) -> WalPressure {
         if self.stopping.get() {
-            Pressure::Stopping
-        } else if self.wal.is_starved() || self.wal.used_percent() >= HURRY_FROM_PERCENT {
-            Pressure::High
+            WalPressure::Stopping
+        } else if self.wal.is_starved() || self.wal.used_percent() >= URGENT_FROM_PERCENT {
+            WalPressure::High
         } else {
-            Pressure::Low
+            WalPressure::Low
         }
     }
 
-    /// Returns the pacing for a segment flush with a backlog of `behind` bytes. Accounts for other logs that need a
+    /// Returns the pacing for a segment flush with a backlog of `needs_segment_flush` bytes. Accounts for other logs that need a
     /// flush, and disables pacing if a task is waiting for the flush permits.
-    pub(crate) fn next_step(&self, behind: u64) -> Step {
-        let others = self.behind.borrow().len() as u64 * self.config.write_behind_bytes;
+    pub(crate) fn next_step(&self, needs_segment_flush: u64) -> WriteStep {
+        let others =
+            self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
-            Pressure::Low if self.writers.waiters() == 0 => {
-                Step::of(behind + others, self.wal.left_for_appends())
+            WalPressure::Low if self.writers.waiters() == 0 => {
+                WriteStep::of(needs_segment_flush + others, self.wal.left_for_appends())
             }
-            Pressure::Low | Pressure::High | Pressure::Stopping => Step::URGENT,
+            WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteStep::URGENT,
         }
     }
 
@@ -101,7 +102,7 @@ impl Shared {
     }
 
     /// Waits until no segment flush is running, and blocks new ones while the permit is held.
-    pub(crate) async fn no_writers(&self) -> Permit {
+    pub(crate) async fn lock_all_flushes(&self) -> Permit {
         self.writers.acquire(WRITERS as u64).await
     }
 
@@ -110,7 +111,7 @@ impl Shared {
     }
 
     /// Starts the cleaner task if it is not running yet.
-    pub(crate) fn compacts(self: &Rc<Self>) {
+    pub(crate) fn ensure_cleaner_started(self: &Rc<Self>) {
         let mut task = self.cleaner.task.borrow_mut();
         if task.is_none() && !self.stopping.get() {
             *task = Some(spawn("compaction", crate::compaction::run(Rc::clone(self))));
@@ -122,14 +123,14 @@ impl Shared {
     pub(crate) fn set_full(&self, full: bool) {
         self.full.set(full);
         if full {
-            self.wal.let_through();
+            self.wal.admit_pending();
         }
     }
 }
 
 /// Urgency of freeing WAL files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pressure {
+pub enum WalPressure {
     /// The WAL has enough free space.
     Low,
     /// At least 75% of the space available to appends is used, or appends are already waiting for a file.
@@ -141,7 +142,7 @@ pub enum Pressure {
 /// One shard's storage. Clones are handles to the same storage.
 #[derive(Clone)]
 pub struct Storage {
-    shared: Rc<Shared>,
+    shared: Rc<StorageShard>,
     tasks: Rc<RefCell<Vec<Task<()>>>>,
 }
 
@@ -152,20 +153,23 @@ impl Storage {
     /// # Errors
     /// Fails on an I/O error.
     pub fn start(
-        seed: ShardSeed,
+        recovered: RecoveredShard,
         config: &StorageConfig,
     ) -> LocalBoxFuture<'_, Result<Self, StorageError>> {
-        Box::pin(Self::begin(seed, config))
+        Box::pin(Self::begin(recovered, config))
     }
 
-    async fn begin(seed: ShardSeed, config: &StorageConfig) -> Result<Self, StorageError> {
-        let ShardSeed {
+    async fn begin(
+        recovered: RecoveredShard,
+        config: &StorageConfig,
+    ) -> Result<Self, StorageError> {
+        let RecoveredShard {
             generation,
             cluster_id,
             shard,
             ..
-        } = seed;
-        let (stream, metadata_next) = (seed.stream, seed.metadata_next);
+        } = recovered;
+        let (stream, metadata_next) = (recovered.stream, recovered.metadata_next);
         let wal = Wal::start(
             config,
             cluster_id,
@@ -173,17 +177,17 @@ impl Storage {
             shard,
             stream,
             metadata_next,
-            seed.staging,
+            recovered.staging,
         );
         let wal = wal.await?;
         // Record that a WAL exists before serving anything. From now on, an empty WAL directory means data loss.
-        if let Some(root) = seed.mark {
-            root.store(&config.data_dir).await?;
+        if let Some(dir_meta) = recovered.mark {
+            dir_meta.store(&config.data_dir).await?;
         }
-        wal.keep_from(seed.handoff.all_started.clone());
-        seed.handoff.started();
+        wal.start_preallocator(recovered.handoff.all_started.clone());
+        recovered.handoff.started();
         let checkpoints = CheckpointWriter::new(&config.data_dir, cluster_id, generation, shard);
-        let shared = Rc::new(Shared {
+        let shared = Rc::new(StorageShard {
             config: config.clone(),
             generation,
             cluster_id,
@@ -191,11 +195,11 @@ impl Storage {
             cache: ReadCache::new(config.read_cache_bytes()),
             logs: RefCell::default(),
             full: Cell::new(false),
-            disk_room: DiskRoom::new(seed.handoff.shards()),
-            behind: RefCell::default(),
+            disk_budget: DiskBudget::new(recovered.handoff.shards()),
+            needs_segment_flush: RefCell::default(),
             trim_wanted: RefCell::default(),
-            checkpoints: Checkpointer::new(checkpoints, seed.seals),
-            past: Past::new(seed.has_past, seed.handoff),
+            checkpoints: Checkpointer::new(checkpoints, recovered.seals),
+            previous: PreviousGenerations::new(recovered.has_previous, recovered.handoff),
             writers: Semaphore::new(WRITERS as u64),
             cleaner: Cleaner::new(),
             stopping: Cell::new(false),
@@ -204,20 +208,23 @@ impl Storage {
         let wal_path = config.wal_path();
         let old =
             |file: &OldFileInfo| WalFile::old(&wal_path, file.name, file.bytes, file.start_lsn);
-        let old: Vec<_> = seed.old_files.iter().map(old).collect();
-        shared.take_logs(seed.logs, &old);
+        let old: Vec<_> = recovered.old_files.iter().map(old).collect();
+        shared.take_logs(recovered.logs, &old);
         let storage = Self {
             shared: Rc::clone(&shared),
             tasks: Rc::default(),
         };
-        storage.spawn_tasks(seed.remove);
+        storage.spawn_tasks(recovered.remove);
         Ok(storage)
     }
 
     fn spawn_tasks(&self, remove: Vec<std::path::PathBuf>) {
         let shared = || Rc::clone(&self.shared);
         let mut tasks = self.tasks.borrow_mut();
-        tasks.push(spawn("segment-flush", crate::write_behind::run(shared())));
+        tasks.push(spawn(
+            "segment-flush",
+            crate::segment_flush::run_flush_task(shared()),
+        ));
         tasks.push(spawn("retention", crate::background::retain(shared())));
         tasks.push(spawn("disk-watch", crate::background::watch_disk(shared())));
         if !remove.is_empty() {
@@ -242,13 +249,13 @@ impl Storage {
         if self.shared.stopping.get() {
             return Err(StorageError::ShuttingDown);
         }
-        let weak: Weak<Shared> = Rc::downgrade(&self.shared);
+        let weak: Weak<StorageShard> = Rc::downgrade(&self.shared);
         let log = self
             .shared
             .logs
             .borrow_mut()
             .entry(tp)
-            .or_insert_with(|| Log::new(tp, weak, Rc::default(), SeedLog::default(), &[]))
+            .or_insert_with(|| Log::new(tp, weak, Rc::default(), RecoveredLog::default(), &[]))
             .clone();
         log.open(config.into(), leader_epoch);
         Ok(log)
@@ -269,7 +276,7 @@ impl Storage {
         log.set_dropped();
         self.shared.checkpoints.dropped.borrow_mut().push(tp);
         log.observe();
-        let writing = self.shared.no_writers().await;
+        let writing = self.shared.lock_all_flushes().await;
         drop(writing);
         let cleaning = self.shared.cleaner.writing.acquire(1).await;
         drop(cleaning);
@@ -283,8 +290,11 @@ impl Storage {
     }
 
     /// Appends a cluster metadata entry. Must be called on shard 0.
-    pub fn append_metadata(&self, entry: Bytes) -> Ticket {
-        assert_eq!(self.shared.wal.shard, 0, "metadata must be appended on shard 0");
+    pub fn append_metadata(&self, entry: Bytes) -> WalSeq {
+        assert_eq!(
+            self.shared.wal.shard, 0,
+            "metadata must be appended on shard 0"
+        );
         self.shared.wal.push_metadata(entry)
     }
 
@@ -296,56 +306,59 @@ impl Storage {
 
     /// Returns a WAL sequence number that covers the metadata entries below `end`, or `None` if they are durable.
     #[must_use]
-    pub fn ticket_of_metadata(&self, end: u64) -> Option<Ticket> {
-        self.shared.wal.ticket_of_metadata(end)
+    pub fn wal_seq_of_metadata(&self, end: u64) -> Option<WalSeq> {
+        self.shared.wal.wal_seq_of_metadata(end)
     }
 
     /// Sets the callback that checkpoints use to snapshot the metadata, including all appended entries. Until it is
     /// set, WAL files that contain metadata are not freed.
     pub fn set_metadata_snapshot(&self, snapshot: Rc<dyn Fn() -> Bytes>) {
         self.shared.checkpoints.metadata.borrow_mut().snapshot = Some(snapshot);
-        self.shared.wal.bells.behind.notify_one();
+        self.shared.wal.signals.needs_segment_flush.notify_one();
     }
 
     /// Waits until this WAL batch and all earlier ones survive a process crash, as `acks=1` requires.
     ///
     /// # Errors
     /// Fails only if the shard shuts down.
-    pub fn written(&self, ticket: Ticket) -> Reached {
-        self.shared.wal.written(ticket)
+    pub fn written(&self, wal_seq: WalSeq) -> WalWait {
+        self.shared.wal.written(wal_seq)
     }
 
     /// Waits until this WAL batch and all earlier ones are durable, forcing an fsync of write-cached data.
     ///
     /// # Errors
     /// Fails only if the shard shuts down.
-    pub fn durable(&self, ticket: Ticket) -> Reached {
-        self.shared.wal.durable(ticket)
+    pub fn durable(&self, wal_seq: WalSeq) -> WalWait {
+        self.shared.wal.durable(wal_seq)
     }
 
     /// Returns when the WAL batch was built, written and made durable. The times are zero if the batch is no longer in
     /// the recent history.
     #[must_use]
-    pub fn commit_times(&self, ticket: Ticket) -> CommitTimes {
-        self.shared.wal.times_of(ticket)
+    pub fn wal_batch_times(&self, wal_seq: WalSeq) -> WalBatchTimes {
+        self.shared.wal.times_of(wal_seq)
     }
 
     /// Waits until the queue of appends not yet in a WAL batch is below its limit. Await this before appending; it
     /// blocks only when the WAL is full or slow. It does not wait on a full disk, because appends are rejected then.
-    pub async fn room(&self) {
-        self.shared.wal.has_room(|| self.shared.is_full()).await;
+    pub async fn wait_for_capacity(&self) {
+        self.shared
+            .wal
+            .wait_for_capacity(|| self.shared.is_full())
+            .await;
     }
 
-    /// Returns whether [`Self::room`] would return immediately.
+    /// Returns whether [`Self::wait_for_capacity`] would return immediately.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         !self.shared.wal.is_pending_full() || self.shared.is_full()
     }
 
-    /// Returns how many times [`Self::room`] had to wait.
+    /// Returns how many times [`Self::wait_for_capacity`] had to wait.
     #[must_use]
-    pub fn room_waits(&self) -> u64 {
-        self.shared.wal.room_waits()
+    pub fn backpressure_waits(&self) -> u64 {
+        self.shared.wal.backpressure_waits()
     }
 
     /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads and deletions
@@ -361,7 +374,7 @@ impl Storage {
     /// # Errors
     /// Fails on an I/O error or if the shard shuts down.
     pub async fn checkpoint_now(&self) -> Result<bool, StorageError> {
-        crate::checkpoint::take::checkpoint(&self.shared, None, false).await
+        crate::checkpoint::checkpointer::checkpoint(&self.shared, None, false).await
     }
 
     /// Makes all data durable, flushes segments as far as time allows, takes a checkpoint and closes the WAL. Each step
@@ -376,7 +389,7 @@ impl Storage {
             return;
         }
         shared.stop.notify_all();
-        shared.wal.bells.behind.notify_all();
+        shared.wal.signals.needs_segment_flush.notify_all();
         let mut tasks: VecDeque<_> = self.tasks.borrow_mut().drain(..).collect();
         tasks.extend(shared.cleaner.task.borrow_mut().take());
         for task in tasks {
@@ -385,7 +398,7 @@ impl Storage {
         }
         drop(timeout(SHUTDOWN_STEP, shared.wal.drain()).await);
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
-        let checkpoint = crate::checkpoint::take::checkpoint(shared, None, false);
+        let checkpoint = crate::checkpoint::checkpointer::checkpoint(shared, None, false);
         if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
             tracing::warn!(%error, "shutdown checkpoint failed; the next startup will replay more of the WAL");
         }
@@ -397,12 +410,12 @@ impl Storage {
     async fn write_tails(&self) {
         let until = now() + SHUTDOWN_TAILS;
         let logs: Vec<_> = self.shared.logs.borrow().values().cloned().collect();
-        for log in logs.into_iter().filter(|log| log.outstanding() > 0) {
+        for log in logs.into_iter().filter(|log| log.unflushed() > 0) {
             if now() >= until {
                 break;
             }
             log.close_active();
-            if let Err(error) = crate::segment::writer::write_behind(&self.shared, &log).await {
+            if let Err(error) = crate::segment::writer::flush_segments(&self.shared, &log).await {
                 tracing::warn!(%error, "segment flush at shutdown failed; the data remains in the WAL");
                 break;
             }
@@ -436,14 +449,14 @@ impl Storage {
         self.shared.wal.pending_bytes()
     }
 
-    /// Returns the queue size at which [`Self::room`] waits. Callers that were already admitted may exceed it once.
+    /// Returns the queue size at which [`Self::wait_for_capacity`] waits. Callers that were already admitted may exceed it once.
     #[must_use]
     pub fn pending_bytes_max(&self) -> usize {
         self.shared.wal.limits.pending_bytes_max
     }
 
     /// Returns how urgently the WAL needs background work to free its files.
-    pub fn pressure(&self) -> Pressure {
+    pub fn pressure(&self) -> WalPressure {
         self.shared.pressure()
     }
 
@@ -467,8 +480,14 @@ impl std::fmt::Debug for Storage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Storage")
             .field("wal", &self.shared.wal)
-            .field("needs_previous_generations", &self.shared.past.is_needed.get())
-            .field("logs_to_flush", &self.shared.behind.borrow().len())
+            .field(
+                "needs_previous_generations",
+                &self.shared.previous.is_needed.get(),
+            )
+            .field(
+                "logs_to_flush",
+                &self.shared.needs_segment_flush.borrow().len(),
+            )
             .finish()
     }
 }

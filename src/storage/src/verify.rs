@@ -11,11 +11,11 @@ use uuid::Uuid;
 use crate::config::StorageConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
-use crate::log::SeedLog;
-use crate::log::{SegmentRecord, read_aborted};
-use crate::patience::read_whole;
-use crate::recovery::{KnownTopics, MetadataReplay, TopicEra, inspect};
-use crate::segment::index::{CHANGED_CHUNK, MemIndex};
+use crate::log::RecoveredLog;
+use crate::log::{SegmentMetadata, read_aborted};
+use crate::read_retry::read_whole;
+use crate::recovery::{KnownTopics, MetadataReplay, RecoveryTopicInfo, inspect};
+use crate::segment::index::{CHUNK_CRC_MISMATCH, MemIndex};
 use crate::segment::{aborted_path, index_path, log_path};
 use crate::snapshot;
 
@@ -28,7 +28,7 @@ pub struct VerifyReport {
     /// WAL files with a valid header.
     pub wal_files: u64,
     /// Valid WAL batches from the replay start LSN onwards.
-    pub commits: u64,
+    pub wal_batches: u64,
     /// Segment files read.
     pub segments: u64,
     /// Record batches in segments whose checksum, offset and position were verified.
@@ -58,7 +58,7 @@ pub async fn verify(dir_path: &Path, wal_dir: Option<&Path>) -> VerifyReport {
 pub async fn verify_known(
     dir_path: &Path,
     wal_dir: Option<&Path>,
-    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, TopicEra>, String>,
+    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
 ) -> VerifyReport {
     verify_topics(dir_path, wal_dir, Some(Box::new(known_topics))).await
 }
@@ -79,9 +79,9 @@ async fn verify_topics(
         }
     };
     report.wal_files = found.wal_files as u64;
-    report.commits = found.commits;
+    report.wal_batches = found.wal_batches;
     report.checkpoints = found.checkpoints as u64;
-    report.problems.extend(found.damage);
+    report.problems.extend(found.corruption);
     for (tp, log) in found.logs {
         let topic = tp.directory(dir_path).parent().map(Path::to_path_buf);
         let exists = match &topic {
@@ -89,7 +89,7 @@ async fn verify_topics(
             None => false,
         };
         let in_segments = log.segments.iter().any(|segment| segment.durable_len > 0);
-        if in_segments && !exists && !found.knows_topics {
+        if in_segments && !exists && !found.topics_known {
             continue;
         }
         report.partitions += 1;
@@ -100,7 +100,7 @@ async fn verify_topics(
 
 fn problem(path: &Path, error: StorageError) -> Corrupt {
     match error {
-        StorageError::Corrupt(damage) => damage,
+        StorageError::Corrupt(corruption) => corruption,
         error => Corrupt {
             file: path.into(),
             position: 0,
@@ -109,9 +109,14 @@ fn problem(path: &Path, error: StorageError) -> Corrupt {
     }
 }
 
-async fn verify_log(dir_path: &Path, tp: TopicPartition, log: SeedLog, report: &mut VerifyReport) {
-    report.problems.extend_from_slice(&log.noticed);
-    report.problems.extend(log.damage.clone());
+async fn verify_log(
+    dir_path: &Path,
+    tp: TopicPartition,
+    log: RecoveredLog,
+    report: &mut VerifyReport,
+) {
+    report.problems.extend_from_slice(&log.harmless_corruption);
+    report.problems.extend(log.corruption.clone());
     match Box::pin(snapshot::verify(dir_path, tp)).await {
         Ok(there) => report.snapshots += u64::from(there),
         Err(error) => {
@@ -144,11 +149,11 @@ async fn verify_log(dir_path: &Path, tp: TopicPartition, log: SeedLog, report: &
                     let path = index_path(dir_path, tp, segment.name());
                     match verify_index(&path, segment, &index).await {
                         Ok(there) => report.indexes += u64::from(there),
-                        Err(damage) => report.problems.push(damage),
+                        Err(corruption) => report.problems.push(corruption),
                     }
                 }
             }
-            Err(damage) => report.problems.push(damage),
+            Err(corruption) => report.problems.push(corruption),
         }
     }
 }
@@ -203,7 +208,7 @@ impl<'a> Window<'a> {
             }
             let index = self.index.as_ref();
             if let Some(at) = index.and_then(|index| index.changed_chunk(at, durable)) {
-                return Err((at, CHANGED_CHUNK.to_owned()));
+                return Err((at, CHUNK_CRC_MISMATCH.to_owned()));
             }
             self.bytes.extend_from_slice(durable);
             self.read_upto += durable.len() as u64;
@@ -213,7 +218,7 @@ impl<'a> Window<'a> {
 }
 
 /// Loads the segment's index if the segment is compacted.
-async fn cleaned_index(path: &Path, segment: &SegmentRecord) -> Option<MemIndex> {
+async fn cleaned_index(path: &Path, segment: &SegmentMetadata) -> Option<MemIndex> {
     if segment.version == 0 {
         return None;
     }
@@ -224,18 +229,18 @@ async fn cleaned_index(path: &Path, segment: &SegmentRecord) -> Option<MemIndex>
 /// Verifies the batches in a segment's durable range. Returns their base offsets and positions.
 async fn verify_segment(
     path: &Path,
-    segment: &SegmentRecord,
-    log: &SeedLog,
+    segment: &SegmentMetadata,
+    log: &RecoveredLog,
     report: &mut VerifyReport,
 ) -> Result<Vec<(i64, u64)>, Corrupt> {
-    let damaged = |position: u64, what: &str| Corrupt {
+    let corrupted = |position: u64, what: &str| Corrupt {
         file: path.into(),
         position,
         what: what.to_owned(),
     };
     let file = File::open(path, OpenOptions::READ)
         .await
-        .map_err(|error| damaged(0, &error.to_string()))?;
+        .map_err(|error| corrupted(0, &error.to_string()))?;
     let mut batches = Vec::new();
     let mut window = Window::new(
         &file,
@@ -245,7 +250,7 @@ async fn verify_segment(
     let (mut position, mut offset) = (0, segment.base);
     let complete = segment.closed && segment.durable_len == segment.len;
     while position < segment.durable_len {
-        let unread = |(at, what): (u64, String)| damaged(at, &what);
+        let unread = |(at, what): (u64, String)| corrupted(at, &what);
         window.fill(HEADER_BYTES).await.map_err(unread)?;
         let header = BatchHeader::parse(window.bytes());
         if let Ok(header) = &header {
@@ -256,7 +261,7 @@ async fn verify_segment(
         let Some((batch, header)) = header.as_ref().ok().copied().and_then(whole) else {
             // The last batch of an incomplete segment may be only partly flushed.
             if complete || window.bytes().len() >= HEADER_BYTES && header.is_err() {
-                return Err(damaged(position, "invalid or incomplete record batch"));
+                return Err(corrupted(position, "invalid or incomplete record batch"));
             }
             break;
         };
@@ -264,17 +269,17 @@ async fn verify_segment(
             .name()
             .follows(offset, header.base_offset, log.gaps_upto);
         if !follows || header.last_offset_delta < 0 {
-            return Err(damaged(
+            return Err(corrupted(
                 position,
                 "record batch has an unexpected base offset",
             ));
         }
         if !crc_is_valid(batch) {
-            return Err(damaged(position, "record batch CRC mismatch"));
+            return Err(corrupted(position, "record batch CRC mismatch"));
         }
         let epoch = log.epochs.at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
-            return Err(damaged(
+            return Err(corrupted(
                 position,
                 "record batch leader epoch does not match the log's epoch history",
             ));
@@ -288,7 +293,10 @@ async fn verify_segment(
     let size = file.size().await.unwrap_or_default();
     file.close().await;
     if complete && size != segment.len {
-        return Err(damaged(size, "size of closed segment does not match the checkpoint"));
+        return Err(corrupted(
+            size,
+            "size of closed segment does not match the checkpoint",
+        ));
     }
     Ok(batches)
 }
@@ -296,10 +304,10 @@ async fn verify_segment(
 /// Checks that every index entry points to a batch. Returns whether the index file exists.
 async fn verify_index(
     path: &Path,
-    segment: &SegmentRecord,
+    segment: &SegmentMetadata,
     batches: &[(i64, u64)],
 ) -> Result<bool, Corrupt> {
-    let damaged = |what: &str| Corrupt {
+    let corrupted = |what: &str| Corrupt {
         file: path.into(),
         position: 0,
         what: what.to_owned(),
@@ -311,7 +319,7 @@ async fn verify_index(
         .await
         .map_err(|error| problem(path, error))?;
     let index = MemIndex::decode(&bytes, segment.base, segment.len)
-        .ok_or_else(|| damaged("index is invalid; it will be rebuilt on demand"))?;
+        .ok_or_else(|| corrupted("index is invalid; it will be rebuilt on demand"))?;
     let fits = index.entries().iter().all(|entry| {
         let offset = segment.base + i64::from(entry.relative);
         let found = batches.binary_search_by_key(&offset, |(offset, _)| *offset);
@@ -323,6 +331,6 @@ async fn verify_index(
     if fits {
         Ok(true)
     } else {
-        Err(damaged("index entry does not point to a record batch"))
+        Err(corrupted("index entry does not point to a record batch"))
     }
 }

@@ -3,7 +3,7 @@
 //! Invariants: every reply follows from records that have already been emitted. While a transaction's markers are being
 //! written, the only possible change to its transactional ID is the completion of that transaction.
 //!
-//! Limits: at most [`HELD_MAX`] requests per transactional ID are deferred, for at most [`HOLD_MAX`]. Others fail with
+//! Limits: at most [`DEFERRED_REQUESTS_MAX`] requests per transactional ID are deferred, for at most [`DEFER_TIMEOUT`]. Others fail with
 //! `CONCURRENT_TRANSACTIONS`, and their clients retry. The number of IDs is limited by memory, and an ID expires when
 //! it has been unused for `transactional.id.expiration.ms`.
 
@@ -12,70 +12,71 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Moment, ReplyTo, TimerId, Timers};
+use tailwater_coordinator::{ReplyTo, StepContext, TimerId, Timers};
 
 use crate::error::TransactionError;
-use crate::metadata::{Metadata, State};
+use crate::metadata::{State, TransactionMetadata};
 use crate::records;
 use crate::request::{
-    AddPartitions, Added, Described, EndTransaction, Filters, Listed, Partitions, Reply, Request,
-    TransactionConfig,
+    AddPartitions, Added, Described, Filters, Listed, Partitions, Reply, Request,
+    TransactionConfig, TxnMarkerRequest,
 };
 
-mod machine;
+mod state_machine;
 
 /// The maximum number of requests per transactional ID that wait for its transaction to complete. Further requests fail
 /// with `CONCURRENT_TRANSACTIONS`.
-pub const HELD_MAX: usize = 64;
+pub const DEFERRED_REQUESTS_MAX: usize = 64;
 /// The maximum time that a request waits for the previous transaction to complete.
-pub const HOLD_MAX: Duration = Duration::from_secs(5);
+pub const DEFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of transactional IDs that one step of a full scan visits. The next step is scheduled immediately.
-const LOOKED_A_STEP_MAX: usize = 1_000;
+const SCAN_PER_STEP_MAX: usize = 1_000;
 
 /// The result of one state machine step.
-pub(crate) type Outcome = tailwater_coordinator::Outcome<Reply, EndTransaction>;
+pub(crate) type CoordinatorResult =
+    tailwater_coordinator::CoordinatorResult<Reply, TxnMarkerRequest>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Timer {
     /// An open transaction has reached its timeout.
     Timeout(Arc<str>),
     /// Deferred requests have reached their maximum wait.
-    Hold(Arc<str>),
+    DeferTimeout(Arc<str>),
     /// The periodic check for expired transactional IDs is due.
     Expiry,
 }
 
 /// The in-memory state of one transactional ID.
 #[derive(Debug)]
-pub(crate) struct Entry {
-    pub(crate) metadata: Metadata,
+pub(crate) struct TxnEntry {
+    pub(crate) metadata: TransactionMetadata,
     /// The guard value that identifies the current transaction.
-    token: u64,
+    txn_guard: u64,
     /// The log offset after the last record that added partitions to the transaction.
     recorded: i64,
     timeout: Option<TimerId>,
     /// Deferred requests, which resume when the transaction completes.
-    held: Vec<(ReplyTo, Request)>,
-    hold: Option<TimerId>,
+    deferred: Vec<(ReplyTo, Request)>,
+    defer: Option<TimerId>,
 }
 
-impl Entry {
-    pub(crate) fn new(metadata: Metadata) -> Self {
+impl TxnEntry {
+    pub(crate) fn new(metadata: TransactionMetadata) -> Self {
         Self {
             metadata,
-            token: 0,
+            txn_guard: 0,
             recorded: 0,
             timeout: None,
-            held: Vec::new(),
-            hold: None,
+            deferred: Vec::new(),
+            defer: None,
         }
     }
 }
 
 /// The progress of an incremental scan over all transactional IDs.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum Looked {
+enum ScanPosition {
     #[default]
     None,
     Upto(Arc<str>),
@@ -84,23 +85,23 @@ enum Looked {
 
 /// The transaction coordinator's state machine for one `__transaction_state` partition.
 #[derive(Debug)]
-pub struct Transactions {
+pub struct TransactionCoordinatorShard {
     pub(crate) config: Arc<TransactionConfig>,
-    pub(crate) ids: BTreeMap<Arc<str>, Entry>,
+    pub(crate) ids: BTreeMap<Arc<str>, TxnEntry>,
     timers: Timers<Timer>,
     /// Transactional IDs whose markers must be written once loading finishes.
     ending: Vec<Arc<str>>,
     /// Transactional IDs that have deferred requests.
-    holding: BTreeSet<Arc<str>>,
+    ids_with_deferred: BTreeSet<Arc<str>>,
     expiry: Option<TimerId>,
     /// The position of the current scan over all transactional IDs.
-    looked: Looked,
-    last_token: u64,
+    scan_position: ScanPosition,
+    last_txn_guard: u64,
     bytes: u64,
 }
 
 /// Returns the estimated memory usage of a transactional ID in bytes.
-pub(crate) fn bytes_of(id: &str, metadata: &Metadata) -> u64 {
+pub(crate) fn estimated_bytes(id: &str, metadata: &TransactionMetadata) -> u64 {
     let partitions = metadata.partitions.iter();
     let partitions = partitions.map(|(topic, own)| topic.len() + 128 + 48 * own.len());
     (640 + 2 * id.len() + partitions.sum::<usize>()) as u64
@@ -108,7 +109,7 @@ pub(crate) fn bytes_of(id: &str, metadata: &Metadata) -> u64 {
 
 /// Checks that the producer ID and epoch are the current ones for a transactional ID.
 pub(crate) fn check_producer(
-    metadata: &Metadata,
+    metadata: &TransactionMetadata,
     producer_id: i64,
     epoch: i16,
 ) -> Result<(), TransactionError> {
@@ -121,44 +122,44 @@ pub(crate) fn check_producer(
     }
 }
 
-impl Transactions {
+impl TransactionCoordinatorShard {
     /// Modifies a transactional ID's metadata, updates the memory accounting and emits a record.
     pub(crate) fn change<R>(
         &mut self,
-        outcome: &mut Outcome,
+        outcome: &mut CoordinatorResult,
         id: &Arc<str>,
-        change: impl FnOnce(&mut Metadata) -> R,
+        change: impl FnOnce(&mut TransactionMetadata) -> R,
     ) -> Option<R> {
         let entry = self.ids.get_mut(id)?;
-        let before = bytes_of(id, &entry.metadata);
+        let before = estimated_bytes(id, &entry.metadata);
         let result = change(&mut entry.metadata);
-        self.bytes = self.bytes - before + bytes_of(id, &entry.metadata);
+        self.bytes = self.bytes - before + estimated_bytes(id, &entry.metadata);
         outcome.records.push(records::record(id, &entry.metadata));
         Some(result)
     }
 
     /// Inserts or replaces a transactional ID.
-    pub(crate) fn insert(&mut self, id: &Arc<str>, entry: Entry) {
-        self.bytes += bytes_of(id, &entry.metadata);
+    pub(crate) fn insert(&mut self, id: &Arc<str>, entry: TxnEntry) {
+        self.bytes += estimated_bytes(id, &entry.metadata);
         if let Some(old) = self.ids.insert(id.clone(), entry) {
-            self.bytes -= bytes_of(id, &old.metadata);
+            self.bytes -= estimated_bytes(id, &old.metadata);
         }
     }
 
     fn remove(&mut self, id: &str) {
         if let Some(old) = self.ids.remove(id) {
-            self.bytes -= bytes_of(id, &old.metadata);
-            for timer in old.timeout.into_iter().chain(old.hold) {
+            self.bytes -= estimated_bytes(id, &old.metadata);
+            for timer in old.timeout.into_iter().chain(old.defer) {
                 self.timers.cancel(timer);
             }
         }
     }
 
     /// Handles a request, or defers it while the markers of its transactional ID are being written.
-    pub(crate) fn ask(
+    pub(crate) fn handle_request(
         &mut self,
-        outcome: &mut Outcome,
-        moment: &Moment,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
         to: ReplyTo,
         request: Request,
     ) {
@@ -171,37 +172,39 @@ impl Transactions {
                 return outcome.replies.push((to, described));
             }
             Request::List(filters) => {
-                let listed = Reply::Listed(self.list(filters, moment.wall_ms));
+                let listed = Reply::Listed(self.list(filters, inputs.wall_ms));
                 return outcome.replies.push((to, listed));
             }
         };
         let entry = self.ids.get(id);
         if entry.is_some_and(|entry| entry.metadata.state.is_ending()) {
             let id = id.clone();
-            return self.hold(outcome, moment, &id, to, request);
+            return self.defer(outcome, inputs, &id, to, request);
         }
         let reply = match &request {
-            Request::Init(init) => match self.init(outcome, moment, init) {
+            Request::Init(init) => match self.init(outcome, inputs, init) {
                 Some(result) => Reply::Initialised(result),
                 // The open transaction is now being aborted, so the request must wait.
                 None => {
                     let id = init.id.clone();
-                    return self.ask_again(outcome, moment, &id, to, request);
+                    return self.resubmit(outcome, inputs, &id, to, request);
                 }
             },
-            Request::Add(add) => Reply::Added(self.add(outcome, moment, add)),
+            Request::Add(add) => Reply::Added(self.add(outcome, inputs, add)),
             Request::Verify(add) => Reply::Added(self.verify(add)),
-            Request::End(end) => Reply::Ended(self.end(outcome, moment, end)),
-            Request::Describe(_) | Request::List(_) => unreachable!("read-only requests are handled above"),
+            Request::End(end) => Reply::Ended(self.end(outcome, inputs, end)),
+            Request::Describe(_) | Request::List(_) => {
+                unreachable!("read-only requests are handled above")
+            }
         };
         outcome.replies.push((to, reply));
     }
 
     /// Resubmits a request that had to abort the open transaction first.
-    fn ask_again(
+    fn resubmit(
         &mut self,
-        outcome: &mut Outcome,
-        moment: &Moment,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
         id: &Arc<str>,
         to: ReplyTo,
         request: Request,
@@ -211,13 +214,13 @@ impl Transactions {
             entry.is_some_and(|entry| entry.metadata.state != State::Ongoing),
             "the open transaction must be aborted before the request is resubmitted"
         );
-        self.ask(outcome, moment, to, request);
+        self.handle_request(outcome, inputs, to, request);
     }
 
-    fn hold(
+    fn defer(
         &mut self,
-        outcome: &mut Outcome,
-        moment: &Moment,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
         id: &Arc<str>,
         to: ReplyTo,
         request: Request,
@@ -225,34 +228,34 @@ impl Transactions {
         let Some(entry) = self.ids.get_mut(id) else {
             return;
         };
-        if entry.held.len() >= HELD_MAX {
-            outcome.replies.push((to, refused(&request)));
+        if entry.deferred.len() >= DEFERRED_REQUESTS_MAX {
+            outcome.replies.push((to, concurrent_txn_reply(&request)));
             return;
         }
-        entry.held.push((to, request));
-        self.holding.insert(id.clone());
-        if entry.hold.is_none() {
-            let at = moment.now + HOLD_MAX;
-            entry.hold = Some(self.timers.set(at, Timer::Hold(id.clone())));
+        entry.deferred.push((to, request));
+        self.ids_with_deferred.insert(id.clone());
+        if entry.defer.is_none() {
+            let at = inputs.now + DEFER_TIMEOUT;
+            entry.defer = Some(self.timers.set(at, Timer::DeferTimeout(id.clone())));
         }
     }
 
     /// Removes and returns the deferred requests of a transactional ID, in arrival order.
     fn release(&mut self, id: &str) -> Vec<(ReplyTo, Request)> {
-        self.holding.remove(id);
+        self.ids_with_deferred.remove(id);
         let Some(entry) = self.ids.get_mut(id) else {
             return Vec::new();
         };
-        if let Some(timer) = entry.hold.take() {
+        if let Some(timer) = entry.defer.take() {
             self.timers.cancel(timer);
         }
-        std::mem::take(&mut entry.held)
+        std::mem::take(&mut entry.deferred)
     }
 
     fn add(
         &mut self,
-        outcome: &mut Outcome,
-        moment: &Moment,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
         add: &AddPartitions,
     ) -> Result<Added, TransactionError> {
         if add.id.is_empty() {
@@ -264,42 +267,42 @@ impl Transactions {
         let has_begun = entry.metadata.state == State::Ongoing;
         if !entry.metadata.has(&add.partitions) {
             let mut grown = entry.metadata.clone();
-            grown.add(add, moment.wall_ms);
+            grown.add(add, inputs.wall_ms);
             let (before, after) = (
-                bytes_of(&add.id, &entry.metadata),
-                bytes_of(&add.id, &grown),
+                estimated_bytes(&add.id, &entry.metadata),
+                estimated_bytes(&add.id, &grown),
             );
             // The transaction's record must fit in one batch.
             if after > self.config.batch_bytes_max {
                 return Err(TransactionError::LimitReached);
             }
-            let mut room = moment.room;
-            room.take_old(after.saturating_sub(before))?;
+            let mut memory_budget = inputs.memory_budget;
+            memory_budget.reserve_growth(after.saturating_sub(before))?;
             self.change(outcome, &add.id, |metadata| *metadata = grown);
-            let recorded = moment.log_end + i64::try_from(outcome.records.len()).unwrap_or(0);
+            let recorded = inputs.log_end + i64::try_from(outcome.records.len()).unwrap_or(0);
             if let Some(entry) = self.ids.get_mut(&add.id) {
                 entry.recorded = recorded;
             }
         }
         if !has_begun {
-            self.begin(moment, &add.id);
+            self.begin(inputs, &add.id);
         }
         let entry = self.ids.get(&add.id);
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
         Ok(Added {
-            token: entry.token,
+            txn_guard: entry.txn_guard,
             missing: Partitions::new(),
             recorded: entry.recorded,
         })
     }
 
     /// Assigns a guard value to a new transaction and starts its timeout.
-    fn begin(&mut self, moment: &Moment, id: &Arc<str>) {
-        let token = self.next_token(moment);
+    fn begin(&mut self, inputs: &StepContext, id: &Arc<str>) {
+        let txn_guard = self.next_txn_guard(inputs);
         if let Some(entry) = self.ids.get_mut(id) {
-            entry.token = token;
+            entry.txn_guard = txn_guard;
             let timeout = u64::try_from(entry.metadata.timeout_ms).unwrap_or(0);
-            let at = moment.now + Duration::from_millis(timeout);
+            let at = inputs.now + Duration::from_millis(timeout);
             let timer = self.timers.set(at, Timer::Timeout(id.clone()));
             if let Some(old) = entry.timeout.replace(timer) {
                 self.timers.cancel(old);
@@ -308,10 +311,10 @@ impl Transactions {
     }
 
     /// Returns a new transaction guard value. Values increase across reloads of a partition within one process.
-    pub(crate) fn next_token(&mut self, moment: &Moment) -> u64 {
-        let now = u64::try_from(moment.now.as_nanos()).unwrap_or(u64::MAX);
-        self.last_token = now.max(self.last_token + 1);
-        self.last_token
+    pub(crate) fn next_txn_guard(&mut self, inputs: &StepContext) -> u64 {
+        let now = u64::try_from(inputs.now.as_nanos()).unwrap_or(u64::MAX);
+        self.last_txn_guard = now.max(self.last_txn_guard + 1);
+        self.last_txn_guard
     }
 
     fn verify(&self, add: &AddPartitions) -> Result<Added, TransactionError> {
@@ -322,7 +325,7 @@ impl Transactions {
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
         check_producer(&entry.metadata, add.producer_id, add.epoch)?;
         Ok(Added {
-            token: entry.token,
+            txn_guard: entry.txn_guard,
             missing: entry.metadata.missing(&add.partitions),
             recorded: entry.recorded,
         })
@@ -332,8 +335,8 @@ impl Transactions {
     /// afterwards, or -1 to keep the current one.
     pub(crate) fn decide(
         &mut self,
-        outcome: &mut Outcome,
-        moment: &Moment,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
         id: &Arc<str>,
         commits: bool,
         version: i16,
@@ -345,25 +348,25 @@ impl Transactions {
         if let Some(timer) = entry.timeout.take() {
             self.timers.cancel(timer);
         }
-        let touches_nothing = entry.metadata.partitions.is_empty();
+        let has_no_partitions = entry.metadata.partitions.is_empty();
         self.change(outcome, id, |metadata| {
-            metadata.decide(commits, version, next_id, moment.wall_ms);
-            if touches_nothing {
-                metadata.complete(moment.wall_ms);
+            metadata.decide(commits, version, next_id, inputs.wall_ms);
+            if has_no_partitions {
+                metadata.complete(inputs.wall_ms);
             }
         });
-        if !touches_nothing {
-            outcome.work.extend(self.work_of(id));
+        if !has_no_partitions {
+            outcome.work.extend(self.pending_markers(id));
         }
     }
 
     /// Returns the markers to write, if the transaction is in a prepare state.
-    fn work_of(&self, id: &Arc<str>) -> Option<EndTransaction> {
+    fn pending_markers(&self, id: &Arc<str>) -> Option<TxnMarkerRequest> {
         let entry = self.ids.get(id)?;
         let metadata = &entry.metadata;
-        metadata.state.is_ending().then(|| EndTransaction {
+        metadata.state.is_ending().then(|| TxnMarkerRequest {
             id: id.clone(),
-            token: entry.token,
+            txn_guard: entry.txn_guard,
             producer_id: metadata.producer_id,
             epoch: metadata.epoch,
             version: metadata.version,
@@ -373,15 +376,21 @@ impl Transactions {
     }
 
     /// Completes a transaction after its markers have been written to all partitions, and resumes deferred requests.
-    pub fn ended(&mut self, moment: &Moment, id: &Arc<str>, token: u64) -> Outcome {
-        let mut outcome = Outcome::default();
-        let is_own = |entry: &Entry| entry.token == token && entry.metadata.state.is_ending();
+    pub fn ended(
+        &mut self,
+        inputs: &StepContext,
+        id: &Arc<str>,
+        txn_guard: u64,
+    ) -> CoordinatorResult {
+        let mut outcome = CoordinatorResult::default();
+        let is_own =
+            |entry: &TxnEntry| entry.txn_guard == txn_guard && entry.metadata.state.is_ending();
         if self.ids.get(id).is_some_and(is_own) {
             self.change(&mut outcome, id, |metadata| {
-                metadata.complete(moment.wall_ms);
+                metadata.complete(inputs.wall_ms);
             });
             for (to, request) in self.release(id) {
-                self.ask(&mut outcome, moment, to, request);
+                self.handle_request(&mut outcome, inputs, to, request);
             }
         }
         outcome
@@ -405,7 +414,7 @@ impl Transactions {
     }
 
     fn list(&self, filters: &Filters, now_ms: i64) -> Vec<Listed> {
-        let shows = |metadata: &Metadata| {
+        let shows = |metadata: &TransactionMetadata| {
             let age_ms = now_ms.saturating_sub(metadata.started_ms);
             (filters.states.is_empty() || filters.states.contains(&metadata.state))
                 && (filters.producer_ids.is_empty()
@@ -423,39 +432,39 @@ impl Transactions {
     }
 
     /// Returns the next slice of transactional IDs in a full scan, and the scan position after it.
-    fn look_on(&self) -> (Vec<Arc<str>>, Looked) {
-        let from = match &self.looked {
-            Looked::Upto(id) => Bound::Excluded(&**id),
-            Looked::None | Looked::All => Bound::Unbounded,
+    fn next_scan_slice(&self) -> (Vec<Arc<str>>, ScanPosition) {
+        let from = match &self.scan_position {
+            ScanPosition::Upto(id) => Bound::Excluded(&**id),
+            ScanPosition::None | ScanPosition::All => Bound::Unbounded,
         };
         let next = self.ids.range::<str, _>((from, Bound::Unbounded));
         let next: Vec<Arc<str>> = next
             .map(|(id, _)| id.clone())
-            .take(LOOKED_A_STEP_MAX)
+            .take(SCAN_PER_STEP_MAX)
             .collect();
-        let looked = match next.last() {
-            Some(last) if next.len() == LOOKED_A_STEP_MAX => Looked::Upto(last.clone()),
-            _ => Looked::All,
+        let scan_position = match next.last() {
+            Some(last) if next.len() == SCAN_PER_STEP_MAX => ScanPosition::Upto(last.clone()),
+            _ => ScanPosition::All,
         };
-        (next, looked)
+        (next, scan_position)
     }
 
-    fn set_expiry(&mut self, moment: &Moment, after_ms: i32) {
+    fn set_expiry(&mut self, inputs: &StepContext, after_ms: i32) {
         let after = Duration::from_millis(u64::try_from(after_ms).unwrap_or(0));
-        self.expiry = Some(self.timers.set(moment.now + after, Timer::Expiry));
+        self.expiry = Some(self.timers.set(inputs.now + after, Timer::Expiry));
     }
 
     /// Removes transactional IDs that have been unused for longer than the expiration time.
-    fn expire(&mut self, outcome: &mut Outcome, moment: &Moment) {
-        let until_ms = moment.wall_ms.saturating_sub(self.config.expiration_ms);
-        let is_expired = |metadata: &Metadata| {
+    fn expire(&mut self, outcome: &mut CoordinatorResult, inputs: &StepContext) {
+        let until_ms = inputs.wall_ms.saturating_sub(self.config.expiration_ms);
+        let is_expired = |metadata: &TransactionMetadata| {
             metadata.state != State::Ongoing
                 && !metadata.state.is_ending()
                 && metadata.updated_ms <= until_ms
         };
-        let (looked, next) = self.look_on();
-        self.looked = next;
-        for id in looked {
+        let (scan_position, next) = self.next_scan_slice();
+        self.scan_position = next;
+        for id in scan_position {
             if self
                 .ids
                 .get(&id)
@@ -465,16 +474,16 @@ impl Transactions {
                 self.remove(&id);
             }
         }
-        let check_ms = match self.looked {
-            Looked::All => self.config.expiration_check_ms.max(1),
+        let check_ms = match self.scan_position {
+            ScanPosition::All => self.config.expiration_check_ms.max(1),
             _ => 0,
         };
-        self.set_expiry(moment, check_ms);
+        self.set_expiry(inputs, check_ms);
     }
 }
 
 /// Builds the `CONCURRENT_TRANSACTIONS` reply for a request that cannot be deferred any longer.
-fn refused(request: &Request) -> Reply {
+fn concurrent_txn_reply(request: &Request) -> Reply {
     let error = TransactionError::ConcurrentTransactions;
     match request {
         Request::Init(_) => Reply::Initialised(Err(error)),

@@ -1,6 +1,6 @@
 //! Transaction coordinator errors and their Kafka error codes.
 
-use tailwater_coordinator::{NoRoom, Trouble};
+use tailwater_coordinator::{CoordinatorError, MemoryLimitExceeded};
 use thiserror::Error;
 
 /// An error returned by the transaction coordinator.
@@ -74,19 +74,21 @@ impl TransactionError {
     }
 }
 
-impl From<Trouble> for TransactionError {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::Loading => Self::CoordinatorLoadInProgress,
-            Trouble::NotAvailable | Trouble::TooLarge => Self::CoordinatorNotAvailable,
-            Trouble::ResponseTooLarge => Self::LimitReached,
-            Trouble::NotCoordinator => Self::NotCoordinator,
+impl From<CoordinatorError> for TransactionError {
+    fn from(error: CoordinatorError) -> Self {
+        match error {
+            CoordinatorError::Loading => Self::CoordinatorLoadInProgress,
+            CoordinatorError::NotAvailable | CoordinatorError::TooLarge => {
+                Self::CoordinatorNotAvailable
+            }
+            CoordinatorError::ResponseTooLarge => Self::LimitReached,
+            CoordinatorError::NotCoordinator => Self::NotCoordinator,
         }
     }
 }
 
-impl From<NoRoom> for TransactionError {
-    fn from(_: NoRoom) -> Self {
+impl From<MemoryLimitExceeded> for TransactionError {
+    fn from(_: MemoryLimitExceeded) -> Self {
         Self::LimitReached
     }
 }

@@ -6,10 +6,10 @@ use crate::request::{AddPartitions, Partitions};
 pub(crate) const NONE: i16 = -1;
 
 /// The first `transaction.version` in which every commit or abort bumps the producer epoch (KIP-890).
-pub(crate) const EPOCH_RISES_FROM: i16 = 2;
+pub(crate) const EPOCH_BUMP_MIN_VERSION: i16 = 2;
 
 /// The `transaction.version` used for aborts that the coordinator initiates.
-pub(crate) const OWN_VERSION: i16 = 2;
+pub(crate) const COORDINATOR_TXN_VERSION: i16 = 2;
 
 /// The state of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +72,7 @@ impl State {
 
 /// The metadata of one transactional ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Metadata {
+pub(crate) struct TransactionMetadata {
     pub(crate) producer_id: i64,
     /// The producer ID before the last transition.
     pub(crate) previous_id: i64,
@@ -91,7 +91,7 @@ pub(crate) struct Metadata {
     pub(crate) version: i16,
 }
 
-impl Metadata {
+impl TransactionMetadata {
     /// Creates the metadata of a new transactional ID.
     pub(crate) fn new(producer_id: i64, timeout_ms: i32) -> Self {
         Self {
@@ -166,7 +166,7 @@ impl Metadata {
     /// Moves to `PrepareCommit` or `PrepareAbort`. `next_id` is the producer ID to use afterwards, or -1 to keep the
     /// current one.
     pub(crate) fn decide(&mut self, commits: bool, version: i16, next_id: i64, now_ms: i64) {
-        if version >= EPOCH_RISES_FROM {
+        if version >= EPOCH_BUMP_MIN_VERSION {
             self.last_epoch = self.epoch;
             self.epoch = self.epoch.saturating_add(1);
         }
@@ -185,7 +185,7 @@ impl Metadata {
     }
 
     /// Returns the producer ID and epoch that the client uses after the commit or abort.
-    pub(crate) fn following(&self) -> (i64, i16) {
+    pub(crate) fn next_producer(&self) -> (i64, i16) {
         if self.next_id >= 0 {
             (self.next_id, 0)
         } else {
@@ -195,7 +195,7 @@ impl Metadata {
 
     /// Completes the transaction after all markers have been written.
     pub(crate) fn complete(&mut self, now_ms: i64) {
-        let (producer_id, epoch) = self.following();
+        let (producer_id, epoch) = self.next_producer();
         self.previous_id = self.producer_id;
         (self.producer_id, self.epoch) = (producer_id, epoch);
         self.next_id = NONE.into();

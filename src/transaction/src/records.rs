@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_coordinator::{Reader, Record, RecordError, Writer};
 
-use crate::metadata::{Metadata, NONE, State};
+use crate::metadata::{NONE, State, TransactionMetadata};
 use crate::request::Partitions;
 
 const KEY_VERSION: i16 = 0;
@@ -33,7 +33,7 @@ pub(crate) fn tombstone(id: &str) -> Record {
 }
 
 /// Encodes the metadata of a transactional ID as a record.
-pub(crate) fn record(id: &str, metadata: &Metadata) -> Record {
+pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
     let mut w = Writer::new(VALUE_VERSION);
     w.i64(metadata.producer_id);
     w.i16(metadata.epoch);
@@ -81,7 +81,7 @@ pub(crate) fn id_of(key: &[u8]) -> Result<Option<Arc<str>>, RecordError> {
     }
 }
 
-pub(crate) fn decode(value: &[u8]) -> Result<Metadata, RecordError> {
+pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
     let mut r = Reader::new(value);
     let version = r.i16()?;
     if !(0..=VALUE_VERSION).contains(&version) {
@@ -90,12 +90,14 @@ pub(crate) fn decode(value: &[u8]) -> Result<Metadata, RecordError> {
     }
     let (producer_id, epoch, timeout_ms) = (r.i64()?, r.i16()?, r.i32()?);
     let state = State::from_code(r.i8()?);
-    let state = state.ok_or(RecordError::Malformed { what: "transaction state" })?;
-    let mut metadata = Metadata {
+    let state = state.ok_or(RecordError::Malformed {
+        what: "transaction state",
+    })?;
+    let mut metadata = TransactionMetadata {
         epoch,
         state,
         partitions: partitions(&mut r, version)?,
-        ..Metadata::new(producer_id, timeout_ms)
+        ..TransactionMetadata::new(producer_id, timeout_ms)
     };
     (metadata.updated_ms, metadata.started_ms) = (r.i64()?, r.i64()?);
     if version >= 1 {

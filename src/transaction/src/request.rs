@@ -51,7 +51,7 @@ pub struct Init {
     /// The current producer ID and epoch of a producer that is recovering from an error (KIP-360).
     pub expected: Option<(i64, i16)>,
     /// An unused producer ID, in case a new one is needed.
-    pub fresh: i64,
+    pub new_producer_id: i64,
 }
 
 /// A request to add partitions to a transaction, or to verify them.
@@ -83,7 +83,7 @@ pub struct EndRequest {
     /// `true` to commit, `false` to abort.
     pub commits: bool,
     /// An unused producer ID, in case the epochs of the current one are exhausted.
-    pub fresh: i64,
+    pub new_producer_id: i64,
 }
 
 /// The filters of ListTransactions. An empty filter matches everything.
@@ -117,7 +117,7 @@ pub enum Reply {
 pub struct Added {
     /// The guard value that identifies the transaction. Its writes carry the value, so that a partition can reject
     /// those that arrive after the marker.
-    pub token: u64,
+    pub txn_guard: u64,
     /// For `Verify`, the partitions that are not part of the transaction.
     pub missing: Partitions,
     /// The coordinator log offset that must be durable before anything is written to the added partitions.
@@ -153,13 +153,13 @@ pub struct Listed {
 }
 
 /// A request to the broker to write a commit or abort marker to each partition of a transaction, and then to call
-/// [`Transactions::ended`](crate::Transactions::ended).
+/// [`TransactionCoordinatorShard::ended`](crate::TransactionCoordinatorShard::ended).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EndTransaction {
+pub struct TxnMarkerRequest {
     /// The transactional id.
     pub id: Arc<str>,
     /// The guard value that identifies the transaction.
-    pub token: u64,
+    pub txn_guard: u64,
     /// The producer ID.
     pub producer_id: i64,
     /// The producer epoch to write in the markers.

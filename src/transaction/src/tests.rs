@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Machine, Moment, Record, ReplyTo, Room, TopicInfo, Topics};
+use tailwater_coordinator::{
+    CoordinatorShard, MemoryBudget, Record, ReplyTo, StepContext, TopicInfo, Topics,
+};
 use uuid::Uuid;
 
-use crate::coordinator::Outcome;
-use crate::metadata::Metadata;
+use crate::coordinator::CoordinatorResult;
+use crate::metadata::TransactionMetadata;
 use crate::records;
 use crate::{
-    AddPartitions, Added, EndRequest, EndTransaction, HELD_MAX, HOLD_MAX, Init, Partitions, Reply,
-    Request, State, TransactionConfig, TransactionError, Transactions,
+    AddPartitions, Added, DEFER_TIMEOUT, DEFERRED_REQUESTS_MAX, EndRequest, Init, Partitions,
+    Reply, Request, State, TransactionConfig, TransactionCoordinatorShard, TransactionError,
+    TxnMarkerRequest,
 };
 
 struct NoTopics;
@@ -30,13 +33,13 @@ impl Topics for NoTopics {
     }
 }
 
-struct Rig {
-    machine: Transactions,
+struct Harness {
+    machine: TransactionCoordinatorShard,
     log: Vec<Record>,
     now: Duration,
     replies: BTreeMap<u64, Reply>,
-    work: Vec<EndTransaction>,
-    asked: u64,
+    work: Vec<TxnMarkerRequest>,
+    request_id: u64,
     ids: i64,
     /// The amount by which the wall clock has been set back, in milliseconds.
     behind_ms: i64,
@@ -59,48 +62,51 @@ fn partitions(numbers: &[i32]) -> Partitions {
     Partitions::from([(Arc::from("t"), numbers)])
 }
 
-impl Rig {
+impl Harness {
     fn new() -> Self {
-        let mut rig = Self {
-            machine: Transactions::new(config()),
+        let mut harness = Self {
+            machine: TransactionCoordinatorShard::new(config()),
             log: Vec::new(),
             now: Duration::from_secs(1),
             replies: BTreeMap::new(),
             work: Vec::new(),
-            asked: 0,
+            request_id: 0,
             ids: 100,
             behind_ms: 0,
         };
-        let outcome = rig.machine.loaded(&rig.moment(), &NoTopics);
-        rig.take(outcome);
-        rig
+        let outcome = harness.machine.loaded(&harness.inputs(), &NoTopics);
+        harness.take(outcome);
+        harness
     }
 
-    fn moment(&self) -> Moment {
-        Moment {
+    fn inputs(&self) -> StepContext {
+        StepContext {
             log_end: i64::try_from(self.log.len()).unwrap(),
             now: self.now,
             wall_ms: 1_700_000_000_000 + i64::try_from(self.now.as_millis()).unwrap()
                 - self.behind_ms,
-            fresh: Uuid::nil(),
-            room: Room::UNBOUNDED,
-            is_full: false,
+            new_id: Uuid::nil(),
+            memory_budget: MemoryBudget::UNBOUNDED,
+            is_disk_full: false,
         }
     }
 
-    fn take(&mut self, outcome: Outcome) {
+    fn take(&mut self, outcome: CoordinatorResult) {
         self.log.extend(outcome.records);
         self.work.extend(outcome.work);
         for (to, reply) in outcome.replies {
-            assert!(self.replies.insert(to.0, reply).is_none(), "duplicate reply to one request");
+            assert!(
+                self.replies.insert(to.0, reply).is_none(),
+                "duplicate reply to one request"
+            );
         }
         self.machine.check_invariants();
         let rebuilt = self.rebuilt().snapshot_after(None, usize::MAX);
         assert_eq!(rebuilt, self.machine.snapshot_after(None, usize::MAX));
     }
 
-    fn rebuilt(&self) -> Transactions {
-        let mut machine = Transactions::new(config());
+    fn rebuilt(&self) -> TransactionCoordinatorShard {
+        let mut machine = TransactionCoordinatorShard::new(config());
         for record in &self.log {
             machine.replay(record, None).unwrap();
         }
@@ -112,21 +118,23 @@ impl Rig {
         self.now += Duration::from_millis(1);
         self.machine = self.rebuilt();
         self.work.clear();
-        let outcome = self.machine.loaded(&self.moment(), &NoTopics);
+        let outcome = self.machine.loaded(&self.inputs(), &NoTopics);
         self.take(outcome);
     }
 
-    fn ask(&mut self, request: Request) -> u64 {
-        self.asked += 1;
-        let to = ReplyTo(self.asked);
-        let outcome = self.machine.handle(&self.moment(), &NoTopics, to, request);
+    fn send(&mut self, request: Request) -> u64 {
+        self.request_id += 1;
+        let to = ReplyTo(self.request_id);
+        let outcome = self.machine.handle(&self.inputs(), &NoTopics, to, request);
         self.take(outcome);
-        self.asked
+        self.request_id
     }
 
-    fn answered(&mut self, request: Request) -> Reply {
-        let asked = self.ask(request);
-        self.replies.remove(&asked).expect("expected an immediate reply")
+    fn call(&mut self, request: Request) -> Reply {
+        let request_id = self.send(request);
+        self.replies
+            .remove(&request_id)
+            .expect("expected an immediate reply")
     }
 
     fn init_request(&mut self, expected: Option<(i64, i16)>) -> Request {
@@ -135,20 +143,20 @@ impl Rig {
             id: Arc::from("id"),
             timeout_ms: MINUTE_MS,
             expected,
-            fresh: self.ids,
+            new_producer_id: self.ids,
         })
     }
 
     fn init(&mut self, expected: Option<(i64, i16)>) -> Result<(i64, i16), TransactionError> {
         let request = self.init_request(expected);
-        match self.answered(request) {
+        match self.call(request) {
             Reply::Initialised(result) => result,
             other => panic!("{other:?}"),
         }
     }
 
     fn add(&mut self, producer: (i64, i16), numbers: &[i32]) -> Result<Added, TransactionError> {
-        match self.answered(Request::Add(adding(producer, numbers))) {
+        match self.call(Request::Add(adding(producer, numbers))) {
             Reply::Added(result) => result,
             other => panic!("{other:?}"),
         }
@@ -161,7 +169,7 @@ impl Rig {
         version: i16,
     ) -> Result<(i64, i16), TransactionError> {
         let request = self.ending(producer, commits, version);
-        match self.answered(request) {
+        match self.call(request) {
             Reply::Ended(result) => result,
             other => panic!("{other:?}"),
         }
@@ -175,22 +183,22 @@ impl Rig {
             epoch: producer.1,
             version,
             commits,
-            fresh: self.ids,
+            new_producer_id: self.ids,
         })
     }
 
     /// Simulates writing the markers of the latest decision.
-    fn carry_out(&mut self) -> EndTransaction {
+    fn write_markers(&mut self) -> TxnMarkerRequest {
         let work = self.work.pop().expect("expected markers to write");
-        let moment = self.moment();
-        let outcome = self.machine.ended(&moment, &work.id, work.token);
+        let inputs = self.inputs();
+        let outcome = self.machine.ended(&inputs, &work.id, work.txn_guard);
         self.take(outcome);
         work
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         self.now += time;
-        let outcome = self.machine.tick(&self.moment(), &NoTopics);
+        let outcome = self.machine.tick(&self.inputs(), &NoTopics);
         self.take(outcome);
     }
 
@@ -210,276 +218,308 @@ fn adding(producer: (i64, i16), numbers: &[i32]) -> AddPartitions {
 }
 
 #[test]
-fn the_epoch_rises_with_each_end_and_the_next_transaction_waits_for_it() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
+fn end_txn_bumps_epoch_and_defers_next_transaction() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
     assert_eq!(producer, (101, 0));
-    let first = rig.add(producer, &[0, 1]).unwrap().token;
-    let records = rig.log.len();
-    assert_eq!(rig.add(producer, &[1]).unwrap().token, first);
-    assert_eq!(rig.log.len(), records, "adding a partition again must not write a record");
-    assert_eq!(rig.end(producer, true, 2), Ok((101, 1)));
-    let next = rig.ask(Request::Add(adding((101, 1), &[2])));
+    let first = harness.add(producer, &[0, 1]).unwrap().txn_guard;
+    let records = harness.log.len();
+    assert_eq!(harness.add(producer, &[1]).unwrap().txn_guard, first);
+    assert_eq!(
+        harness.log.len(),
+        records,
+        "adding a partition again must not write a record"
+    );
+    assert_eq!(harness.end(producer, true, 2), Ok((101, 1)));
+    let next = harness.send(Request::Add(adding((101, 1), &[2])));
     assert!(
-        !rig.replies.contains_key(&next),
+        !harness.replies.contains_key(&next),
         "request must wait for the previous transaction's markers"
     );
-    let work = rig.carry_out();
+    let work = harness.write_markers();
     assert_eq!(
         (work.commits, work.epoch, work.partitions),
         (true, 1, partitions(&[0, 1]))
     );
-    let Some(Reply::Added(Ok(added))) = rig.replies.remove(&next) else {
+    let Some(Reply::Added(Ok(added))) = harness.replies.remove(&next) else {
         panic!("deferred request did not resume");
     };
-    assert!(added.token > first);
+    assert!(added.txn_guard > first);
     assert_eq!(
-        rig.end(producer, true, 2),
+        harness.end(producer, true, 2),
         Err(TransactionError::ProducerFenced)
     );
-    assert_eq!(rig.end((101, 1), false, 2), Ok((101, 2)));
-    assert!(!rig.carry_out().commits);
+    assert_eq!(harness.end((101, 1), false, 2), Ok((101, 2)));
+    assert!(!harness.write_markers().commits);
     assert_eq!(
-        rig.end((101, 1), false, 2),
+        harness.end((101, 1), false, 2),
         Ok((101, 2)),
         "a retried EndTxn must succeed"
     );
     assert_eq!(
-        rig.end((101, 2), true, 2),
+        harness.end((101, 2), true, 2),
         Err(TransactionError::InvalidTxnState)
     );
     assert_eq!(
-        rig.end((101, 2), false, 2),
+        harness.end((101, 2), false, 2),
         Ok((101, 3)),
         "aborting without an open transaction must bump the epoch"
     );
-    assert!(rig.work.is_empty());
+    assert!(harness.work.is_empty());
 }
 
 #[test]
-fn clients_of_old_keep_their_epoch() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
+fn older_clients_keep_their_epoch() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
     assert_eq!(
-        rig.end(producer, true, 0),
+        harness.end(producer, true, 0),
         Err(TransactionError::InvalidTxnState)
     );
-    let first = rig.add(producer, &[0]).unwrap().token;
+    let first = harness.add(producer, &[0]).unwrap().txn_guard;
     let verify = Request::Verify(adding(producer, &[0, 5]));
     let expected = Added {
-        token: first,
+        txn_guard: first,
         missing: partitions(&[5]),
         recorded: 2,
     };
-    assert_eq!(rig.answered(verify), Reply::Added(Ok(expected)));
-    assert_eq!(rig.end(producer, true, 0), Ok((-1, -1)));
-    assert_eq!(rig.carry_out().epoch, 0);
+    assert_eq!(harness.call(verify), Reply::Added(Ok(expected)));
+    assert_eq!(harness.end(producer, true, 0), Ok((-1, -1)));
+    assert_eq!(harness.write_markers().epoch, 0);
     assert_eq!(
-        rig.end(producer, true, 0),
+        harness.end(producer, true, 0),
         Ok((-1, -1)),
         "a retried EndTxn must succeed"
     );
     assert_eq!(
-        rig.end(producer, false, 0),
+        harness.end(producer, false, 0),
         Err(TransactionError::InvalidTxnState)
     );
-    let Reply::Added(Ok(late)) = rig.answered(Request::Verify(adding(producer, &[0]))) else {
+    let Reply::Added(Ok(late)) = harness.call(Request::Verify(adding(producer, &[0]))) else {
         panic!("verification failed for the current producer");
     };
-    assert_eq!(late.missing, partitions(&[0]), "a completed transaction has no partitions");
-    assert!(rig.add(producer, &[0]).unwrap().token > first);
+    assert_eq!(
+        late.missing,
+        partitions(&[0]),
+        "a completed transaction has no partitions"
+    );
+    assert!(harness.add(producer, &[0]).unwrap().txn_guard > first);
 }
 
 #[test]
-fn a_second_producer_aborts_what_the_first_has_open_and_fences_it() {
-    let mut rig = Rig::new();
-    let first = rig.init(None).unwrap();
-    rig.add(first, &[0]).unwrap();
-    let request = rig.init_request(None);
-    let second = rig.ask(request);
-    assert!(!rig.replies.contains_key(&second));
-    let work = rig.carry_out();
+fn new_producer_aborts_open_transaction_and_fences_previous() {
+    let mut harness = Harness::new();
+    let first = harness.init(None).unwrap();
+    harness.add(first, &[0]).unwrap();
+    let request = harness.init_request(None);
+    let second = harness.send(request);
+    assert!(!harness.replies.contains_key(&second));
+    let work = harness.write_markers();
     assert_eq!((work.commits, work.epoch), (false, 1));
     assert_eq!(
-        rig.replies.remove(&second),
+        harness.replies.remove(&second),
         Some(Reply::Initialised(Ok((101, 2))))
     );
-    assert_eq!(rig.add(first, &[0]), Err(TransactionError::ProducerFenced));
     assert_eq!(
-        rig.end(first, true, 2),
+        harness.add(first, &[0]),
         Err(TransactionError::ProducerFenced)
     );
-    assert_eq!(rig.init(Some(first)), Err(TransactionError::ProducerFenced));
-    assert_eq!(rig.init(Some((101, 2))), Ok((101, 3)), "recovery must bump the epoch");
-    assert_eq!(rig.init(Some((101, 2))), Ok((101, 3)), "a retry must return the same epoch");
     assert_eq!(
-        rig.add((7, 0), &[0]),
+        harness.end(first, true, 2),
+        Err(TransactionError::ProducerFenced)
+    );
+    assert_eq!(
+        harness.init(Some(first)),
+        Err(TransactionError::ProducerFenced)
+    );
+    assert_eq!(
+        harness.init(Some((101, 2))),
+        Ok((101, 3)),
+        "recovery must bump the epoch"
+    );
+    assert_eq!(
+        harness.init(Some((101, 2))),
+        Ok((101, 3)),
+        "a retry must return the same epoch"
+    );
+    assert_eq!(
+        harness.add((7, 0), &[0]),
         Err(TransactionError::InvalidProducerIdMapping)
     );
 }
 
 #[test]
-fn a_transaction_that_is_open_for_too_long_is_aborted() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
-    rig.add(producer, &[0]).unwrap();
-    rig.pass(Duration::from_secs(59));
-    assert!(rig.work.is_empty());
-    rig.restart();
-    rig.pass(Duration::from_secs(1));
-    assert!(!rig.carry_out().commits);
+fn aborts_transaction_on_timeout() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
+    harness.add(producer, &[0]).unwrap();
+    harness.advance(Duration::from_secs(59));
+    assert!(harness.work.is_empty());
+    harness.restart();
+    harness.advance(Duration::from_secs(1));
+    assert!(!harness.write_markers().commits);
     assert_eq!(
-        rig.end(producer, true, 2),
+        harness.end(producer, true, 2),
         Err(TransactionError::InvalidTxnState)
     );
     assert_eq!(
-        rig.end(producer, true, 0),
+        harness.end(producer, true, 0),
         Err(TransactionError::ProducerFenced)
     );
 }
 
 #[test]
-fn a_clock_that_is_put_back_does_not_keep_a_transaction_open() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
-    rig.add(producer, &[0]).unwrap();
-    rig.behind_ms = 3_600_000;
-    rig.restart();
-    rig.pass(Duration::from_secs(60));
-    assert!(!rig.carry_out().commits);
+fn clock_rollback_does_not_extend_transaction_timeout() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
+    harness.add(producer, &[0]).unwrap();
+    harness.behind_ms = 3_600_000;
+    harness.restart();
+    harness.advance(Duration::from_secs(60));
+    assert!(!harness.write_markers().commits);
 }
 
 #[test]
-fn a_timeout_while_it_commits_changes_nothing() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
-    rig.add(producer, &[0]).unwrap();
-    rig.end(producer, true, 2).unwrap();
-    rig.pass(Duration::from_secs(61));
-    assert_eq!((rig.state(), rig.work.len()), (State::PrepareCommit, 1));
-    assert!(rig.carry_out().commits);
-}
-
-#[test]
-fn a_decision_is_carried_out_after_a_restart() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
-    rig.add(producer, &[0, 3]).unwrap();
-    rig.end(producer, true, 2).unwrap();
-    let before = rig.work[0].clone();
-    rig.restart();
-    let again = rig.carry_out();
-    assert!(again.token != before.token);
+fn timeout_during_prepare_commit_is_ignored() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
+    harness.add(producer, &[0]).unwrap();
+    harness.end(producer, true, 2).unwrap();
+    harness.advance(Duration::from_secs(61));
     assert_eq!(
-        EndTransaction { token: 0, ..again },
-        EndTransaction {
-            token: 0,
+        (harness.state(), harness.work.len()),
+        (State::PrepareCommit, 1)
+    );
+    assert!(harness.write_markers().commits);
+}
+
+#[test]
+fn rewrites_markers_after_restart() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
+    harness.add(producer, &[0, 3]).unwrap();
+    harness.end(producer, true, 2).unwrap();
+    let before = harness.work[0].clone();
+    harness.restart();
+    let again = harness.write_markers();
+    assert!(again.txn_guard != before.txn_guard);
+    assert_eq!(
+        TxnMarkerRequest {
+            txn_guard: 0,
+            ..again
+        },
+        TxnMarkerRequest {
+            txn_guard: 0,
             ..before.clone()
         }
     );
-    let outcome = rig.machine.ended(&rig.moment(), &before.id, before.token);
+    let outcome = harness
+        .machine
+        .ended(&harness.inputs(), &before.id, before.txn_guard);
     assert!(
         outcome.records.is_empty(),
         "a completion from before the restart must be ignored"
     );
-    assert_eq!(rig.state(), State::CompleteCommit);
+    assert_eq!(harness.state(), State::CompleteCommit);
 }
 
 #[test]
-fn when_the_epochs_are_used_up_there_is_another_producer_id() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
+fn epoch_exhaustion_assigns_new_producer_id() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
     let last = i16::MAX - 1;
-    rig.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
-    rig.add((producer.0, last), &[0]).unwrap();
-    let next = rig.end((producer.0, last), true, 2).unwrap();
+    harness.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
+    harness.add((producer.0, last), &[0]).unwrap();
+    let next = harness.end((producer.0, last), true, 2).unwrap();
     assert!(next.0 > producer.0 && next.1 == 0);
-    let early = rig.ask(Request::Add(adding(next, &[1])));
-    assert_eq!(rig.carry_out().epoch, i16::MAX);
-    assert!(matches!(rig.replies[&early], Reply::Added(Ok(_))));
-    rig.end(next, false, 2).unwrap();
-    rig.carry_out();
+    let early = harness.send(Request::Add(adding(next, &[1])));
+    assert_eq!(harness.write_markers().epoch, i16::MAX);
+    assert!(matches!(harness.replies[&early], Reply::Added(Ok(_))));
+    harness.end(next, false, 2).unwrap();
+    harness.write_markers();
     // Exhaust the epochs with a timeout abort, which has no new producer ID available.
-    rig.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
-    rig.add((next.0, last), &[0]).unwrap();
-    rig.pass(Duration::from_secs(60));
-    assert_eq!(rig.carry_out().epoch, i16::MAX);
-    let recovered = rig.init(Some((next.0, last))).unwrap();
+    harness.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
+    harness.add((next.0, last), &[0]).unwrap();
+    harness.advance(Duration::from_secs(60));
+    assert_eq!(harness.write_markers().epoch, i16::MAX);
+    let recovered = harness.init(Some((next.0, last))).unwrap();
     assert!(recovered.0 > next.0 && recovered.1 == 0);
 }
 
 #[test]
-fn no_more_are_held_than_may_be_and_none_for_longer() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
-    rig.add(producer, &[0]).unwrap();
-    let (_, epoch) = rig.end(producer, true, 2).unwrap();
+fn deferred_requests_are_limited_in_count_and_time() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
+    harness.add(producer, &[0]).unwrap();
+    let (_, epoch) = harness.end(producer, true, 2).unwrap();
     let add = || Request::Add(adding((producer.0, epoch), &[1]));
-    let held: Vec<u64> = (0..HELD_MAX).map(|_| rig.ask(add())).collect();
-    let refused = Reply::Added(Err(TransactionError::ConcurrentTransactions));
-    assert_eq!(rig.answered(add()), refused);
-    rig.machine.cancel(ReplyTo(held[0]));
-    rig.pass(HOLD_MAX);
-    assert_eq!(rig.replies.len(), HELD_MAX - 1);
-    assert!(rig.replies.values().all(|reply| *reply == refused));
+    let deferred: Vec<u64> = (0..DEFERRED_REQUESTS_MAX)
+        .map(|_| harness.send(add()))
+        .collect();
+    let rejected = Reply::Added(Err(TransactionError::ConcurrentTransactions));
+    assert_eq!(harness.call(add()), rejected);
+    harness.machine.cancel(ReplyTo(deferred[0]));
+    harness.advance(DEFER_TIMEOUT);
+    assert_eq!(harness.replies.len(), DEFERRED_REQUESTS_MAX - 1);
+    assert!(harness.replies.values().all(|reply| *reply == rejected));
 }
 
 #[test]
-fn what_nobody_uses_is_forgotten() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
-    rig.pass(Duration::from_hours(7 * 24 - 1));
-    assert!(!rig.machine.ids.is_empty());
-    rig.pass(Duration::from_hours(1));
-    assert!(rig.machine.ids.is_empty());
+fn unused_transactional_id_expires() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
+    harness.advance(Duration::from_hours(7 * 24 - 1));
+    assert!(!harness.machine.ids.is_empty());
+    harness.advance(Duration::from_hours(1));
+    assert!(harness.machine.ids.is_empty());
     assert_eq!(
-        rig.add(producer, &[0]),
+        harness.add(producer, &[0]),
         Err(TransactionError::InvalidProducerIdMapping)
     );
 }
 
 #[test]
-fn what_would_not_fit_the_log_is_refused_and_changes_nothing() {
-    let mut rig = Rig::new();
-    let producer = rig.init(None).unwrap();
+fn rejects_oversized_transaction_without_side_effects() {
+    let mut harness = Harness::new();
+    let producer = harness.init(None).unwrap();
     let many: Vec<i32> = (0..30_000).collect();
     assert_eq!(
-        rig.add(producer, &many),
+        harness.add(producer, &many),
         Err(TransactionError::LimitReached)
     );
-    assert_eq!(rig.state(), State::Empty);
-    assert!(rig.add(producer, &[0]).is_ok());
+    assert_eq!(harness.state(), State::Empty);
+    assert!(harness.add(producer, &[0]).is_ok());
 }
 
 #[test]
-fn thousands_of_ids_are_read_and_forgotten_step_by_step() {
-    let mut machine = Transactions::new(config());
+fn loads_and_expires_ids_incrementally() {
+    let mut machine = TransactionCoordinatorShard::new(config());
     for id in 0..2_500 {
-        let mut metadata = Metadata::new(id, MINUTE_MS);
+        let mut metadata = TransactionMetadata::new(id, MINUTE_MS);
         metadata.updated_ms = 0;
         let record = records::record(&format!("id {id}"), &metadata);
         machine.replay(&record, None).unwrap();
     }
-    let mut rig = Rig::new();
-    let moment = rig.moment();
-    let steps = (1..).find(|_| !machine.prepare(&moment, &NoTopics));
+    let mut harness = Harness::new();
+    let inputs = harness.inputs();
+    let steps = (1..).find(|_| !machine.prepare(&inputs, &NoTopics));
     assert_eq!(steps, Some(3));
-    rig.machine = machine;
-    rig.machine.loaded(&moment, &NoTopics);
-    rig.now += Duration::from_hours(1);
+    harness.machine = machine;
+    harness.machine.loaded(&inputs, &NoTopics);
+    harness.now += Duration::from_hours(1);
     for left in [1_500, 500, 0] {
-        let moment = rig.moment();
-        let outcome = rig.machine.tick(&moment, &NoTopics);
-        rig.machine.check_invariants();
+        let inputs = harness.inputs();
+        let outcome = harness.machine.tick(&inputs, &NoTopics);
+        harness.machine.check_invariants();
         assert!(outcome.records.len() <= 1_000);
-        assert_eq!(rig.machine.ids.len(), left);
-        rig.now += Duration::from_millis(1);
+        assert_eq!(harness.machine.ids.len(), left);
+        harness.now += Duration::from_millis(1);
     }
 }
 
 #[test]
-fn timeouts_and_ids_that_make_no_sense_are_refused() {
-    let mut rig = Rig::new();
+fn rejects_invalid_timeout_and_empty_id() {
+    let mut harness = Harness::new();
     for (id, timeout_ms, error) in [
         ("", 1, TransactionError::InvalidRequest),
         ("id", 0, TransactionError::InvalidTransactionTimeout),
@@ -493,18 +533,18 @@ fn timeouts_and_ids_that_make_no_sense_are_refused() {
             id: Arc::from(id),
             timeout_ms,
             expected: None,
-            fresh: 1,
+            new_producer_id: 1,
         };
         assert_eq!(
-            rig.answered(Request::Init(init)),
+            harness.call(Request::Init(init)),
             Reply::Initialised(Err(error))
         );
     }
 }
 
 #[test]
-fn a_record_reads_as_it_was_written() {
-    let mut metadata = Metadata::new(7, 5);
+fn transaction_record_round_trips() {
+    let mut metadata = TransactionMetadata::new(7, 5);
     for state in [State::Empty, State::Ongoing, State::PrepareAbort] {
         metadata.state = state;
         if state != State::Empty {

@@ -47,18 +47,18 @@ pub struct Api {
 
 /// Expands to the first argument: a table row's override if there is one, otherwise the default.
 macro_rules! given_or_default {
-    ($said:expr $(, $usual:expr)?) => {
-        $said
+    ($given:expr $(, $usual:expr)?) => {
+        $given
     };
 }
 
 /// Sets a response's throttle time, unless the API has no such field.
 macro_rules! throttle {
-    ($answer:ident, $ms:ident) => {
-        $answer.throttle_time_ms = $ms
+    ($message:ident, $ms:ident) => {
+        $message.throttle_time_ms = $ms
     };
-    ($answer:ident, $ms:ident, never) => {
-        _ = $answer
+    ($message:ident, $ms:ident, never) => {
+        _ = $message
     };
 }
 
@@ -149,7 +149,7 @@ macro_rules! api_table {
             /// Sets the response's `throttle_time_ms`. Versions without that field omit it.
             pub fn throttle(&mut self, throttle_time_ms: i32) {
                 match self {
-                    $(Response::$name(answer) => throttle!(answer, throttle_time_ms $(, $never)?),)*
+                    $(Response::$name(message) => throttle!(message, throttle_time_ms $(, $never)?),)*
                 }
             }
 
@@ -163,7 +163,7 @@ macro_rules! api_table {
             /// Encodes a response that has already been downgraded to the request's version.
             pub(crate) fn write(self, header: &RequestHeader) -> Result<Encoded, WireError> {
                 match self {
-                    $(Response::$name(answer) => given_or_default!($($write,)? response::by_codec)(answer, header),)*
+                    $(Response::$name(message) => given_or_default!($($write,)? response::by_codec)(message, header),)*
                 }
             }
         }
@@ -173,11 +173,11 @@ macro_rules! api_table {
 api_table! {
     Produce(ProduceRequest, ProduceResponse) = 0: 0-13, flexible from 9, served from 3,
         read by |header: &RequestHeader, body| m::ProduceRequest::decode(header.version, &body),
-        written by |answer: m::ProduceResponse, header| Ok(answer.encode(header)),
+        written by |message: m::ProduceResponse, header| Ok(message.encode(header)),
         measured by |response: &m::ProduceResponse, header| Ok(response.clone().encode(header).total_bytes);
     Fetch(FetchRequest, FetchResponse) = 1: 4-18, flexible from 12,
         read by |header: &RequestHeader, body| m::FetchRequest::decode(header.version, &body),
-        written by |answer: m::FetchResponse, header| answer.encode(header),
+        written by |message: m::FetchResponse, header| message.encode(header),
         measured by |response: &m::FetchResponse, header| Ok(response.clone().encode(header)?.total_bytes);
     ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-10, flexible from 6;
     Metadata(MetadataRequest, MetadataResponse) = 3: 0-13, flexible from 9;
@@ -319,7 +319,7 @@ mod tests {
     ];
 
     #[test]
-    fn nothing_is_advertised_that_a_broker_does_not_advertise() {
+    fn advertised_versions_are_a_subset_of_kafkas() {
         assert_eq!(KAFKA.len(), ApiKey::ALL.len());
         for (api, (key, min, max)) in ApiKey::ALL.iter().zip(KAFKA) {
             let row = api.row();
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn only_produce_is_advertised_below_what_is_served() {
+    fn only_produce_advertises_unsupported_versions() {
         for api in ApiKey::ALL {
             let row = api.row();
             let expected = if *api == ApiKey::Produce {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_apis_map_both_ways() {
+    fn api_keys_round_trip() {
         for key in i16::MIN..=i16::MAX {
             match ApiKey::try_from(key) {
                 Ok(api) => assert_eq!(api.key(), key),
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_as_the_codec_has_them() {
+    fn header_versions_match_kafka_protocol() {
         for api in ApiKey::ALL {
             let codec = kafka_protocol::messages::ApiKey::try_from(api.key()).unwrap();
             let (served, known) = (api.row().served, codec.valid_versions());
@@ -363,7 +363,7 @@ mod tests {
             assert!(is_ours || (known.min <= served.min && served.max <= known.max));
             for version in served.iter() {
                 let request = if api.is_flexible(version) { 2 } else { 1 };
-                let answer = i16::from(api.response_header_is_flexible(version));
+                let response = i16::from(api.response_header_is_flexible(version));
                 assert_eq!(
                     codec.request_header_version(version),
                     request,
@@ -371,7 +371,7 @@ mod tests {
                 );
                 assert_eq!(
                     codec.response_header_version(version),
-                    answer,
+                    response,
                     "{api:?} {version}"
                 );
             }

@@ -47,22 +47,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_told_in_each_version() {
+    fn every_version_lists_the_api_table() {
         for version in ApiKey::ApiVersions.row().served.iter() {
             let header = RequestHeader {
                 api: ApiKey::ApiVersions,
                 version,
                 correlation_id: 1,
             };
-            let answer = response();
-            let encoded = encode_response(&header, Response::ApiVersions(answer.clone())).unwrap();
+            let expected = response();
+            let encoded =
+                encode_response(&header, Response::ApiVersions(expected.clone())).unwrap();
             let mut body = encoded.pieces[0].slice(8..);
             assert_eq!(
                 ApiVersionsResponse::decode(&mut body, version).unwrap(),
-                answer
+                expected
             );
             assert!(body.is_empty());
-            let told = answer
+            let advertised = expected
                 .api_keys
                 .iter()
                 .map(|key| (key.api_key, key.min_version, key.max_version));
@@ -73,12 +74,12 @@ mod tests {
                     api.row().advertised.max,
                 )
             });
-            assert!(told.eq(table));
+            assert!(advertised.eq(table));
         }
     }
 
     #[test]
-    fn an_unknown_version_is_answered_byte_for_byte_as_a_broker_does() {
+    fn unsupported_version_response_matches_kafka_bytes() {
         let header = RequestHeader {
             api: ApiKey::ApiVersions,
             version: 9,

@@ -53,7 +53,7 @@ pub enum WireError {
         /// The byte position of the error, relative to the frame for a header and to the body for a body.
         at: usize,
         /// The kind of malformation.
-        problem: Problem,
+        problem: MalformedReason,
     },
     /// The `kafka-protocol` crate rejected a body that passed prevalidation.
     #[error("cannot decode {api:?} version {version}: {reason}")]
@@ -79,7 +79,7 @@ pub enum WireError {
 
 /// The reason that a message is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Problem {
+pub enum MalformedReason {
     /// The message ends in the middle of a field.
     #[error("truncated field: {needed} bytes needed, {remaining} remaining")]
     Truncated {
@@ -92,12 +92,14 @@ pub enum Problem {
     #[error("null in a non-nullable field")]
     UnexpectedNull,
     /// An array declares more elements than can fit in the rest of the message.
-    #[error("{count} elements of at least {least_bytes} bytes each exceed the remaining {remaining} bytes")]
+    #[error(
+        "{count} elements of at least {min_bytes_each} bytes each exceed the remaining {remaining} bytes"
+    )]
     CountTooLarge {
         /// The declared number of elements.
         count: usize,
         /// The minimum encoded size of one element, in bytes.
-        least_bytes: usize,
+        min_bytes_each: usize,
         /// The number of bytes left in the message.
         remaining: usize,
     },
@@ -115,7 +117,7 @@ pub enum Problem {
     },
 }
 
-impl Problem {
+impl MalformedReason {
     pub(crate) fn at(self, at: usize) -> WireError {
         WireError::Malformed { at, problem: self }
     }

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_that_are_not_positive_or_exceed_the_limit_are_refused() {
+    fn rejects_non_positive_or_oversized_length() {
         for got in [0, -1, i32::MIN] {
             let error = WireError::FrameLengthNotPositive { got };
             assert_eq!(parse_length(got.to_be_bytes(), 100), Err(error));

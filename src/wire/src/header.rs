@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 
 use crate::api::ApiKey;
 use crate::error::WireError;
-use crate::primitives::{Lengths, Reader};
+use crate::primitives::{LengthEncoding, Reader};
 
 /// The request header fields that are needed to encode the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct RequestFrame<'a> {
     /// The raw client ID, which may be invalid UTF-8.
     pub client_id: Option<&'a [u8]>,
     /// The byte position of the body in the frame.
-    pub body_at: usize,
+    pub body_offset: usize,
 }
 
 impl<'a> RequestFrame<'a> {
@@ -36,7 +36,7 @@ impl<'a> RequestFrame<'a> {
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
         // The header allocates nothing; the limit caps the number of its tagged fields.
-        let mut reader = Reader::new(frame, crate::skim::DECODED_BYTES_FLOOR);
+        let mut reader = Reader::new(frame, crate::prevalidate::DECODED_BYTES_FLOOR);
         let api = ApiKey::try_from(reader.i16()?)?;
         let version = reader.i16()?;
         let correlation_id = reader.i32()?;
@@ -44,7 +44,7 @@ impl<'a> RequestFrame<'a> {
             return Err(WireError::UnsupportedVersion { api, version });
         }
         // The client ID has a 16-bit length in every header version, including the flexible one.
-        let client_id = reader.nullable_str_bytes(Lengths::Fixed)?;
+        let client_id = reader.nullable_str_bytes(LengthEncoding::Fixed)?;
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
         }
@@ -55,14 +55,14 @@ impl<'a> RequestFrame<'a> {
                 correlation_id,
             },
             client_id,
-            body_at: reader.at(),
+            body_offset: reader.at(),
         })
     }
 }
 
 impl RequestHeader {
     /// Writes a zero placeholder for the length prefix, followed by the response header.
-    pub(crate) fn begin_answer(&self, buffer: &mut BytesMut) {
+    pub(crate) fn begin_response(&self, buffer: &mut BytesMut) {
         // Write both fields at once: the upper 32 bits are the length placeholder.
         buffer.put_u64(self.correlation_id.cast_unsigned().into());
         if self.api.response_header_is_flexible(self.version) {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_each_version_are_read_as_the_codec_writes_them() {
+    fn decodes_kafka_protocol_headers_in_every_version() {
         for (api, version) in rows() {
             for client_id in [None, Some(StrBytes::from_static_str("a client"))] {
                 let mut bytes = BytesMut::new();
@@ -115,13 +115,13 @@ mod tests {
                     }
                 );
                 assert_eq!(frame.client_id, client_id.as_deref().map(str::as_bytes));
-                assert_eq!(whole.slice(frame.body_at..), "body");
+                assert_eq!(whole.slice(frame.body_offset..), "body");
             }
         }
     }
 
     #[test]
-    fn a_client_id_that_is_not_utf8_passes_and_one_of_negative_length_is_null() {
+    fn accepts_client_id_with_invalid_utf8_or_negative_length() {
         let whole = frame(18, 0, b"\0\x02\xff\xfe");
         let decoded = RequestFrame::decode(&whole).unwrap();
         assert_eq!(decoded.client_id, Some(&b"\xff\xfe"[..]));
@@ -131,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn unknown_apis_and_versions_are_refused_by_name() {
-        let refused = |api_key, version| {
+    fn rejects_unknown_api_and_unsupported_version() {
+        let rejected = |api_key, version| {
             RequestFrame::decode(&frame(api_key, version, b"\xff\xff\0")).unwrap_err()
         };
-        assert_eq!(refused(999, 0), WireError::UnknownApi { api_key: 999 });
-        assert_eq!(refused(-1, 0), WireError::UnknownApi { api_key: -1 });
+        assert_eq!(rejected(999, 0), WireError::UnknownApi { api_key: 999 });
+        assert_eq!(rejected(-1, 0), WireError::UnknownApi { api_key: -1 });
         for (api, version) in [
             (ApiKey::Produce, 2),
             (ApiKey::Produce, 14),
@@ -144,14 +144,14 @@ mod tests {
             (ApiKey::Metadata, -1),
         ] {
             assert_eq!(
-                refused(api.key(), version),
+                rejected(api.key(), version),
                 WireError::UnsupportedVersion { api, version }
             );
         }
     }
 
     #[test]
-    fn an_unknown_version_of_api_versions_is_no_error() {
+    fn accepts_any_version_of_api_versions() {
         for version in [-1, 5, 99, i16::MAX] {
             let whole = frame(18, version, b"\xff\xff\0junk");
             let decoded = RequestFrame::decode(&whole).unwrap();

@@ -7,7 +7,7 @@
 //! [`Request::decode`] prevalidates the body (so that an unchecked count never causes an allocation) and decodes it. A
 //! handler builds a [`Response`], and [`encode_response`] turns it into buffers for one vectored write.
 //!
-//! Invariants: decoding allocates at most [`skim::decoded_bytes_max`] of the body's length. Record bytes are never
+//! Invariants: decoding allocates at most [`prevalidate::decoded_bytes_max`] of the body's length. Record bytes are never
 //! copied, in requests or in responses.
 //!
 //! The decoder tolerates the same irregularities as Kafka's (trailing bytes, any negative length as null, invalid
@@ -18,26 +18,26 @@
 
 pub mod api;
 pub mod api_versions;
+mod downgrade;
 pub mod error;
 pub mod fetch;
-mod fit;
 pub mod frame;
 pub mod header;
 pub mod markers;
 mod offsets;
+pub mod prevalidate;
 mod primitives;
 pub mod produce;
 mod request;
 pub mod response;
-pub mod skim;
 
 #[cfg(test)]
 mod testing;
 
 pub use api::{ApiKey, Request, Response};
-pub use error::{Problem, WireError};
+pub use error::{MalformedReason, WireError};
 pub use header::{RequestFrame, RequestHeader};
-pub use primitives::{NodeEndpoint, TopicNamed, TopicRef};
+pub use primitives::{BorrowedTopicRef, NodeEndpoint, TopicRef};
 
 pub use response::{Encoded, MeasuredResponse, encode_response};
 

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use crate::error::WireError;
 use crate::header::RequestHeader;
 use crate::messages::WriteTxnMarkersResponse;
-use crate::primitives::{Lengths, Reader};
+use crate::prevalidate;
+use crate::primitives::{LengthEncoding, Reader};
 use crate::response::{self, Encoded};
-use crate::skim;
 use kafka_protocol::protocol::StrBytes;
 
 /// The first WriteTxnMarkers version that includes the client's `transaction.version`.
-const VERSION_FROM: i16 = 2;
+const TRANSACTION_VERSION_FROM: i16 = 2;
 
 /// A WriteTxnMarkers request, versions 1 and 2.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -42,8 +42,8 @@ pub(crate) fn write_txn_markers(
     header: &RequestHeader,
     body: Bytes,
 ) -> Result<WriteTxnMarkersRequest, WireError> {
-    let body = skim::check(header.api, header.version, body)?;
-    let lengths = Lengths::Compact;
+    let body = prevalidate::check(header.api, header.version, body)?;
+    let lengths = LengthEncoding::Compact;
     // Prevalidation has already limited the decoded size.
     let mut reader = Reader::new(&body, usize::MAX);
     let count = reader.count(lengths, 1, 0)?;
@@ -62,7 +62,7 @@ pub(crate) fn write_txn_markers(
             topics.push((name, partitions));
         }
         let coordinator_epoch = reader.i32()?;
-        let transaction_version = match header.version >= VERSION_FROM {
+        let transaction_version = match header.version >= TRANSACTION_VERSION_FROM {
             true => reader.i8()?,
             false => 0,
         };
@@ -81,11 +81,11 @@ pub(crate) fn write_txn_markers(
 
 /// Encodes the response as version 1. Version 2 has the same layout but is unknown to `kafka-protocol`.
 pub(crate) fn encode(
-    answer: WriteTxnMarkersResponse,
+    response: WriteTxnMarkersResponse,
     header: &RequestHeader,
 ) -> Result<Encoded, WireError> {
     let version = 1;
-    response::by_codec(answer, &RequestHeader { version, ..*header })
+    response::by_codec(response, &RequestHeader { version, ..*header })
 }
 
 /// Returns the size of what [`encode`] writes, in bytes.
@@ -104,7 +104,7 @@ mod tests {
     use crate::testing::header;
 
     #[test]
-    fn both_versions_are_read() {
+    fn decodes_versions_1_and_2() {
         for version in [1, 2] {
             let mut body = vec![
                 2, 0, 0, 0, 0, 0, 0, 0, 7, 0, 3, 1, 2, 2, b't', 2, 0, 0, 0, 5, 0,

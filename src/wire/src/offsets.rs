@@ -11,14 +11,14 @@ use crate::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use crate::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
-use crate::primitives::{Lengths, Reader};
+use crate::prevalidate::{self, decoded_bytes_max};
+use crate::primitives::{LengthEncoding, Reader};
 use crate::request::by_codec;
-use crate::skim::{self, decoded_bytes_max};
 
 /// The first version that identifies topics by ID.
 const IDS_FROM: i16 = 10;
 
-const COMPACT: Lengths = Lengths::Compact;
+const COMPACT: LengthEncoding = LengthEncoding::Compact;
 
 /// The minimum encoded size of a committed partition: index, offset, leader epoch, metadata and tagged fields.
 const COMMIT_PARTITION_BYTES_MIN: usize = 4 + 8 + 4 + 1 + 1;
@@ -35,7 +35,7 @@ pub(crate) fn offset_commit(
     if header.version < IDS_FROM {
         return by_codec(header, body);
     }
-    let body = skim::check(header.api, header.version, body)?;
+    let body = prevalidate::check(header.api, header.version, body)?;
     let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
     let request = m::OffsetCommitRequest::default()
         .with_group_id(reader.str(COMPACT, &body)?.into())
@@ -69,7 +69,7 @@ pub(crate) fn offset_fetch(
     if header.version < IDS_FROM {
         return by_codec(header, body);
     }
-    let body = skim::check(header.api, header.version, body)?;
+    let body = prevalidate::check(header.api, header.version, body)?;
     let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
     let groups = array(&mut reader, FETCH_GROUP_BYTES_MIN, |reader| {
         let group = OffsetFetchRequestGroup::default()
@@ -96,10 +96,10 @@ pub(crate) fn offset_fetch(
 /// Reads a nullable array. Prevalidation has already rejected null in non-nullable fields.
 fn array<'a, T>(
     reader: &mut Reader<'a>,
-    least_bytes: usize,
+    min_bytes_each: usize,
     mut element: impl FnMut(&mut Reader<'a>) -> Result<T, WireError>,
 ) -> Result<Option<Vec<T>>, WireError> {
-    let Some(count) = reader.nullable_count(COMPACT, least_bytes, size_of::<T>())? else {
+    let Some(count) = reader.nullable_count(COMPACT, min_bytes_each, size_of::<T>())? else {
         return Ok(None);
     };
     let mut elements = Vec::with_capacity(count);
@@ -119,7 +119,7 @@ mod tests {
     const ID: [u8; 16] = *b"0123456789abcdef";
 
     #[test]
-    fn commits_by_id_are_read_field_by_field() {
+    fn decodes_offset_commit_with_topic_ids() {
         let mut body = b"\x02g\0\0\0\x05\x02m\x02i\x02".to_vec();
         body.extend(ID);
         // Partition 3 at offset 9, leader epoch 4, metadata "x".
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn fetches_by_id_are_read_field_by_field() {
+    fn decodes_offset_fetch_with_topic_ids() {
         let mut body = b"\x03\x02g\x02m\0\0\0\x07\x02".to_vec();
         body.extend(ID);
         body.extend(b"\x03\0\0\0\x01\0\0\0\x02\0\0");

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
-use crate::error::{Problem, WireError};
+use crate::error::{MalformedReason, WireError};
 
 /// The longest string that the protocol allows, compact or not.
 pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
@@ -46,18 +46,18 @@ impl TopicRef {
 
 /// A borrowed topic name or a topic ID, for encoding a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TopicNamed<'a> {
+pub enum BorrowedTopicRef<'a> {
     /// A topic name.
     Name(&'a str),
     /// A topic ID.
     Id(Uuid),
 }
 
-impl<'a> From<&'a TopicRef> for TopicNamed<'a> {
+impl<'a> From<&'a TopicRef> for BorrowedTopicRef<'a> {
     fn from(topic: &'a TopicRef) -> Self {
         match topic {
-            TopicRef::Name(name) => TopicNamed::Name(name),
-            TopicRef::Id(id) => TopicNamed::Id(*id),
+            TopicRef::Name(name) => BorrowedTopicRef::Name(name),
+            TopicRef::Id(id) => BorrowedTopicRef::Id(*id),
         }
     }
 }
@@ -77,36 +77,36 @@ pub struct NodeEndpoint {
 
 /// The wire encoding of lengths and array counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lengths {
+pub(crate) enum LengthEncoding {
     /// 16 bits for a string, 32 for bytes and counts; -1 is null.
     Fixed,
     /// An unsigned varint of the length plus one; 0 is null.
     Compact,
 }
 
-impl Lengths {
+impl LengthEncoding {
     /// Returns the compact encoding for a flexible version and the fixed-width encoding otherwise.
-    pub(crate) const fn of(flexible: bool) -> Lengths {
+    pub(crate) const fn of(flexible: bool) -> LengthEncoding {
         if flexible {
-            Lengths::Compact
+            LengthEncoding::Compact
         } else {
-            Lengths::Fixed
+            LengthEncoding::Fixed
         }
     }
 
     /// Returns the minimum encoded size of a string, in bytes.
     pub(crate) const fn string_bytes_min(self) -> usize {
         match self {
-            Lengths::Fixed => 2,
-            Lengths::Compact => 1,
+            LengthEncoding::Fixed => 2,
+            LengthEncoding::Compact => 1,
         }
     }
 
     /// Returns the minimum encoded size of an array or a bytes field, in bytes.
     pub(crate) const fn array_bytes_min(self) -> usize {
         match self {
-            Lengths::Fixed => 4,
-            Lengths::Compact => 1,
+            LengthEncoding::Fixed => 4,
+            LengthEncoding::Compact => 1,
         }
     }
 }
@@ -142,7 +142,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a malformed-message error at the current position.
-    pub(crate) fn error(&self, problem: Problem) -> WireError {
+    pub(crate) fn error(&self, problem: MalformedReason) -> WireError {
         problem.at(self.at())
     }
 
@@ -155,7 +155,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn charge(&mut self, decoded_bytes: usize) -> Result<(), WireError> {
         self.decoded_bytes = self.decoded_bytes.saturating_add(decoded_bytes);
         if self.decoded_bytes > self.decoded_bytes_max {
-            return Err(self.error(Problem::DecodedTooLarge {
+            return Err(self.error(MalformedReason::DecodedTooLarge {
                 limit: self.decoded_bytes_max,
             }));
         }
@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
                 self.rest = rest;
                 Ok(taken)
             }
-            None => Err(self.error(Problem::Truncated {
+            None => Err(self.error(MalformedReason::Truncated {
                 needed: count,
                 remaining: self.rest.len(),
             })),
@@ -182,7 +182,7 @@ impl<'a> Reader<'a> {
                 self.rest = rest;
                 Ok(*taken)
             }
-            None => Err(self.error(Problem::Truncated {
+            None => Err(self.error(MalformedReason::Truncated {
                 needed: N,
                 remaining: self.rest.len(),
             })),
@@ -220,29 +220,29 @@ impl<'a> Reader<'a> {
                 return Ok(value);
             }
         }
-        Err(Problem::VarintTooLong.at(start))
+        Err(MalformedReason::VarintTooLong.at(start))
     }
 
     /// Reads a length or count. Returns `None` for null, which is any negative value.
     fn length(
         &mut self,
         fixed: impl FnOnce(&mut Self) -> Result<i32, WireError>,
-        lengths: Lengths,
+        lengths: LengthEncoding,
     ) -> Result<Option<usize>, WireError> {
         Ok(match lengths {
-            Lengths::Fixed => usize::try_from(fixed(self)?).ok(),
-            Lengths::Compact => (self.varint()? as usize).checked_sub(1),
+            LengthEncoding::Fixed => usize::try_from(fixed(self)?).ok(),
+            LengthEncoding::Compact => (self.varint()? as usize).checked_sub(1),
         })
     }
 
     /// Reads a nullable string without validating its UTF-8.
     pub(crate) fn nullable_str_bytes(
         &mut self,
-        lengths: Lengths,
+        lengths: LengthEncoding,
     ) -> Result<Option<&'a [u8]>, WireError> {
         match self.length(|r| Ok(i32::from(r.i16()?)), lengths)? {
             Some(length) if length > STRING_BYTES_MAX => {
-                Err(self.error(Problem::StringTooLong(length)))
+                Err(self.error(MalformedReason::StringTooLong(length)))
             }
             Some(length) => self.take(length).map(Some),
             None => Ok(None),
@@ -252,7 +252,7 @@ impl<'a> Reader<'a> {
     /// Reads a nullable string as a slice of `frame`, which must be the buffer being read.
     pub(crate) fn nullable_str(
         &mut self,
-        lengths: Lengths,
+        lengths: LengthEncoding,
         frame: &Bytes,
     ) -> Result<Option<StrBytes>, WireError> {
         let Some(bytes) = self.nullable_str_bytes(lengths)? else {
@@ -267,16 +267,20 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a non-nullable string as a slice of `frame`.
-    pub(crate) fn str(&mut self, lengths: Lengths, frame: &Bytes) -> Result<StrBytes, WireError> {
+    pub(crate) fn str(
+        &mut self,
+        lengths: LengthEncoding,
+        frame: &Bytes,
+    ) -> Result<StrBytes, WireError> {
         let start = self.at();
         self.nullable_str(lengths, frame)?
-            .ok_or_else(|| Problem::UnexpectedNull.at(start))
+            .ok_or_else(|| MalformedReason::UnexpectedNull.at(start))
     }
 
     /// Reads a nullable bytes field.
     pub(crate) fn nullable_bytes(
         &mut self,
-        lengths: Lengths,
+        lengths: LengthEncoding,
     ) -> Result<Option<&'a [u8]>, WireError> {
         match self.length(Self::i32, lengths)? {
             Some(length) => self.take(length).map(Some),
@@ -284,21 +288,21 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the element count of a nullable array. Each element takes at least `least_bytes` (non-zero) on the wire,
+    /// Reads the element count of a nullable array. Each element takes at least `min_bytes_each` (non-zero) on the wire,
     /// and is charged `element_bytes` of memory.
     pub(crate) fn nullable_count(
         &mut self,
-        lengths: Lengths,
-        least_bytes: usize,
+        lengths: LengthEncoding,
+        min_bytes_each: usize,
         element_bytes: usize,
     ) -> Result<Option<usize>, WireError> {
         let Some(count) = self.length(Self::i32, lengths)? else {
             return Ok(None);
         };
-        if count.saturating_mul(least_bytes) > self.rest.len() {
-            return Err(self.error(Problem::CountTooLarge {
+        if count.saturating_mul(min_bytes_each) > self.rest.len() {
+            return Err(self.error(MalformedReason::CountTooLarge {
                 count,
-                least_bytes,
+                min_bytes_each,
                 remaining: self.rest.len(),
             }));
         }
@@ -309,13 +313,13 @@ impl<'a> Reader<'a> {
     /// Reads the element count of a non-nullable array.
     pub(crate) fn count(
         &mut self,
-        lengths: Lengths,
-        least_bytes: usize,
+        lengths: LengthEncoding,
+        min_bytes_each: usize,
         element_bytes: usize,
     ) -> Result<usize, WireError> {
         let start = self.at();
-        self.nullable_count(lengths, least_bytes, element_bytes)?
-            .ok_or_else(|| Problem::UnexpectedNull.at(start))
+        self.nullable_count(lengths, min_bytes_each, element_bytes)?
+            .ok_or_else(|| MalformedReason::UnexpectedNull.at(start))
     }
 
     /// Reads a tagged-field section. `known` reads the value of a tag that it recognizes and returns true; other tags
@@ -343,9 +347,9 @@ impl<'a> Reader<'a> {
     /// Rejects a tagged-field count that exceeds the remaining bytes. Each field needs at least a tag and a size.
     pub(crate) fn check_tagged_count(&self, count: u32) -> Result<(), WireError> {
         if count as usize > self.rest.len() / 2 {
-            return Err(self.error(Problem::CountTooLarge {
+            return Err(self.error(MalformedReason::CountTooLarge {
                 count: count as usize,
-                least_bytes: 2,
+                min_bytes_each: 2,
                 remaining: self.rest.len(),
             }));
         }
@@ -353,10 +357,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips the tagged-field section, if the message version has one.
-    pub(crate) fn skip_tagged(&mut self, lengths: Lengths) -> Result<(), WireError> {
+    pub(crate) fn skip_tagged(&mut self, lengths: LengthEncoding) -> Result<(), WireError> {
         match lengths {
-            Lengths::Fixed => Ok(()),
-            Lengths::Compact => self.tagged(|_, _| Ok(false)),
+            LengthEncoding::Fixed => Ok(()),
+            LengthEncoding::Compact => self.tagged(|_, _| Ok(false)),
         }
     }
 }
@@ -364,12 +368,12 @@ impl<'a> Reader<'a> {
 /// Encoding of the protocol's primitive types. Panics on lengths that no valid response can have.
 pub(crate) trait Write {
     fn put_varint(&mut self, value: u32);
-    fn put_count(&mut self, lengths: Lengths, count: usize);
-    fn put_null_array(&mut self, lengths: Lengths);
-    fn put_str(&mut self, lengths: Lengths, text: &str);
-    fn put_nullable_str(&mut self, lengths: Lengths, text: Option<&str>);
-    fn put_topic(&mut self, lengths: Lengths, by_id: bool, topic: TopicNamed<'_>);
-    fn put_no_tags(&mut self, lengths: Lengths);
+    fn put_count(&mut self, lengths: LengthEncoding, count: usize);
+    fn put_null_array(&mut self, lengths: LengthEncoding);
+    fn put_str(&mut self, lengths: LengthEncoding, text: &str);
+    fn put_nullable_str(&mut self, lengths: LengthEncoding, text: Option<&str>);
+    fn put_topic(&mut self, lengths: LengthEncoding, by_id: bool, topic: BorrowedTopicRef<'_>);
+    fn put_no_tags(&mut self, lengths: LengthEncoding);
 }
 
 impl Write for BytesMut {
@@ -381,50 +385,53 @@ impl Write for BytesMut {
         self.put_u8(value as u8);
     }
 
-    fn put_count(&mut self, lengths: Lengths, count: usize) {
+    fn put_count(&mut self, lengths: LengthEncoding, count: usize) {
         let count = i32::try_from(count).expect("response counts and lengths fit in 31 bits");
         match lengths {
-            Lengths::Fixed => self.put_i32(count),
-            Lengths::Compact => self.put_varint(count as u32 + 1),
+            LengthEncoding::Fixed => self.put_i32(count),
+            LengthEncoding::Compact => self.put_varint(count as u32 + 1),
         }
     }
 
-    fn put_null_array(&mut self, lengths: Lengths) {
+    fn put_null_array(&mut self, lengths: LengthEncoding) {
         match lengths {
-            Lengths::Fixed => self.put_i32(-1),
-            Lengths::Compact => self.put_u8(0),
+            LengthEncoding::Fixed => self.put_i32(-1),
+            LengthEncoding::Compact => self.put_u8(0),
         }
     }
 
-    fn put_str(&mut self, lengths: Lengths, text: &str) {
+    fn put_str(&mut self, lengths: LengthEncoding, text: &str) {
         // Truncate an overlong string (such as an error message that quotes its input) at a character boundary.
         let text = &text[..text.floor_char_boundary(STRING_BYTES_MAX)];
         match lengths {
-            Lengths::Fixed => self.put_i16(text.len() as i16),
-            Lengths::Compact => self.put_varint(text.len() as u32 + 1),
+            LengthEncoding::Fixed => self.put_i16(text.len() as i16),
+            LengthEncoding::Compact => self.put_varint(text.len() as u32 + 1),
         }
         self.put_slice(text.as_bytes());
     }
 
-    fn put_nullable_str(&mut self, lengths: Lengths, text: Option<&str>) {
+    fn put_nullable_str(&mut self, lengths: LengthEncoding, text: Option<&str>) {
         match (text, lengths) {
             (Some(text), _) => self.put_str(lengths, text),
-            (None, Lengths::Fixed) => self.put_i16(-1),
-            (None, Lengths::Compact) => self.put_u8(0),
+            (None, LengthEncoding::Fixed) => self.put_i16(-1),
+            (None, LengthEncoding::Compact) => self.put_u8(0),
         }
     }
 
-    fn put_topic(&mut self, lengths: Lengths, by_id: bool, topic: TopicNamed<'_>) {
-        let is_id = matches!(topic, TopicNamed::Id(_));
-        assert_eq!(is_id, by_id, "topic must be identified by name or ID as the API version requires");
+    fn put_topic(&mut self, lengths: LengthEncoding, by_id: bool, topic: BorrowedTopicRef<'_>) {
+        let is_id = matches!(topic, BorrowedTopicRef::Id(_));
+        assert_eq!(
+            is_id, by_id,
+            "topic must be identified by name or ID as the API version requires"
+        );
         match topic {
-            TopicNamed::Name(name) => self.put_str(lengths, name),
-            TopicNamed::Id(id) => self.put_slice(id.as_bytes()),
+            BorrowedTopicRef::Name(name) => self.put_str(lengths, name),
+            BorrowedTopicRef::Id(id) => self.put_slice(id.as_bytes()),
         }
     }
 
-    fn put_no_tags(&mut self, lengths: Lengths) {
-        if lengths == Lengths::Compact {
+    fn put_no_tags(&mut self, lengths: LengthEncoding) {
+        if lengths == LengthEncoding::Compact {
             self.put_u8(0);
         }
     }
@@ -433,7 +440,7 @@ impl Write for BytesMut {
 /// Reads a topic ID if `by_id` is set, otherwise a topic name.
 pub(crate) fn topic(
     reader: &mut Reader<'_>,
-    lengths: Lengths,
+    lengths: LengthEncoding,
     by_id: bool,
     frame: &Bytes,
 ) -> Result<TopicRef, WireError> {
@@ -460,12 +467,12 @@ pub(crate) fn put_current_leader(
 /// Writes the broker endpoints as tagged field 0.
 pub(crate) fn put_node_endpoints(buffer: &mut BytesMut, endpoints: &[NodeEndpoint]) {
     let mut value = BytesMut::with_capacity(endpoints.len() * 64);
-    value.put_count(Lengths::Compact, endpoints.len());
+    value.put_count(LengthEncoding::Compact, endpoints.len());
     for endpoint in endpoints {
         value.put_i32(endpoint.node_id);
-        value.put_str(Lengths::Compact, &endpoint.host);
+        value.put_str(LengthEncoding::Compact, &endpoint.host);
         value.put_i32(endpoint.port);
-        value.put_nullable_str(Lengths::Compact, endpoint.rack.as_deref());
+        value.put_nullable_str(LengthEncoding::Compact, endpoint.rack.as_deref());
         value.put_varint(0);
     }
     buffer.put_varint(0);

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use kafka_protocol::protocol::Decodable;
 
 use crate::api::{ApiKey, Request};
-use crate::error::{Problem, WireError};
+use crate::error::{MalformedReason, WireError};
 use crate::header::RequestHeader;
+use crate::prevalidate;
 use crate::produce::ProduceRequest;
-use crate::skim;
 
 /// The largest body of a small request other than Produce, in bytes.
 const SMALL_BODY_BYTES_MAX: usize = 4 * 1024;
@@ -31,11 +31,11 @@ impl Request {
         let is_small = match api {
             _ if !api.row().served.contains(version) => true,
             ApiKey::Produce => {
-                let limit = skim::DECODED_BYTES_FLOOR;
+                let limit = prevalidate::DECODED_BYTES_FLOOR;
                 return match ProduceRequest::decode_within(version, body, limit) {
                     Ok(request) => Ok(Some(Request::Produce(request))),
                     Err(WireError::Malformed {
-                        problem: Problem::DecodedTooLarge { .. },
+                        problem: MalformedReason::DecodedTooLarge { .. },
                         ..
                     }) => Ok(None),
                     Err(error) => Err(error),
@@ -43,7 +43,7 @@ impl Request {
             }
             _ if body.len() > SMALL_BODY_BYTES_MAX => false,
             ApiKey::Fetch => true,
-            _ => skim::working_bytes(api, version, body, SMALL_WORKING_BYTES_MAX).is_ok(),
+            _ => prevalidate::working_bytes(api, version, body, SMALL_WORKING_BYTES_MAX).is_ok(),
         };
         let decoded = is_small.then(|| Request::decode(header, body.clone()));
         decoded.transpose()
@@ -67,7 +67,7 @@ impl Request {
 /// Prevalidates a body and decodes it with `kafka-protocol`. That crate allocates whatever an array count declares, so
 /// it must never see an unvalidated body.
 pub(crate) fn by_codec<T: Decodable>(header: &RequestHeader, body: Bytes) -> Result<T, WireError> {
-    let mut body = skim::check(header.api, header.version, body)?;
+    let mut body = prevalidate::check(header.api, header.version, body)?;
     T::decode(&mut body, header.version).map_err(|error| WireError::Decode {
         api: header.api,
         version: header.version,

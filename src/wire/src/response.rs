@@ -5,8 +5,8 @@ use kafka_protocol::protocol::Encodable;
 use smallvec::{SmallVec, smallvec};
 
 use crate::api::Response;
+use crate::downgrade;
 use crate::error::WireError;
-use crate::fit;
 use crate::header::RequestHeader;
 
 /// An encoded response, ready to be written to the socket: length prefix, header and body.
@@ -23,8 +23,12 @@ pub struct Encoded {
 /// Fields that handlers set regardless of version are omitted if the version lacks them. An error means that some other
 /// field cannot be encoded, which is a bug in the broker.
 pub fn encode_response(header: &RequestHeader, response: Response) -> Result<Encoded, WireError> {
-    assert_eq!(header.api, response.api(), "response API does not match request API");
-    fit::fit(header.version, response).write(header)
+    assert_eq!(
+        header.api,
+        response.api(),
+        "response API does not match request API"
+    );
+    downgrade::downgrade(header.version, response).write(header)
 }
 
 /// A response whose encoded size is known, so that memory can be reserved for it before it is encoded.
@@ -41,8 +45,12 @@ impl MeasuredResponse {
     /// # Errors
     /// Those of [`encode_response`].
     pub fn new(header: &RequestHeader, response: Response) -> Result<Self, WireError> {
-        assert_eq!(header.api, response.api(), "response API does not match request API");
-        let response = fit::fit(header.version, response);
+        assert_eq!(
+            header.api,
+            response.api(),
+            "response API does not match request API"
+        );
+        let response = downgrade::downgrade(header.version, response);
         Ok(Self {
             header: *header,
             total_bytes: response.measure(header)?,
@@ -77,7 +85,7 @@ pub(crate) fn by_codec<T: Encodable>(
     header: &RequestHeader,
 ) -> Result<Encoded, WireError> {
     let mut buffer = BytesMut::with_capacity(measure(&response, header)?);
-    header.begin_answer(&mut buffer);
+    header.begin_response(&mut buffer);
     response
         .encode(&mut buffer, header.version)
         .map_err(|error| encode_error(header, &error))?;
@@ -203,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn each_api_and_version_can_be_answered() {
+    fn encodes_response_for_every_api_and_version() {
         for (api, version) in rows() {
             assert_eq!(empty(api).api(), api);
             assert!(!encoded_body(api, version, empty(api)).is_empty());
@@ -212,12 +220,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "response API does not match request API")]
-    fn an_answer_to_another_api_is_a_mistake() {
+    fn response_for_wrong_api_panics() {
         let _ = encode_response(&header(ApiKey::Fetch, 4), empty(ApiKey::Produce));
     }
 
     #[test]
-    fn handlers_need_not_know_which_version_has_which_field() {
+    fn fields_missing_from_a_version_are_cleared() {
         let partition = m::list_offsets_response::ListOffsetsPartitionResponse::default()
             .with_offset(5)
             .with_leader_epoch(3);

@@ -8,9 +8,9 @@ use crate::api::ApiKey;
 use crate::header::RequestHeader;
 
 /// A small seeded random number generator, so that one seed reproduces a failing case.
-pub(crate) struct Numbers(pub(crate) u64);
+pub(crate) struct TestRng(pub(crate) u64);
 
-impl Numbers {
+impl TestRng {
     /// Returns the next random number (splitmix64).
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -43,12 +43,12 @@ pub(crate) fn header(api: ApiKey, version: i16) -> RequestHeader {
 }
 
 /// Corrupts `body` at random by truncating it, changing or duplicating bytes, or inserting large counts.
-pub(crate) fn mutate(body: &mut Vec<u8>, numbers: &mut Numbers) {
-    for _ in 0..=numbers.below(3) {
-        let at = numbers.below(body.len() + 1);
-        match numbers.below(7) {
+pub(crate) fn mutate(body: &mut Vec<u8>, rng: &mut TestRng) {
+    for _ in 0..=rng.below(3) {
+        let at = rng.below(body.len() + 1);
+        match rng.below(7) {
             0 => body.truncate(at),
-            1 => body.insert(at, numbers.next() as u8),
+            1 => body.insert(at, rng.next() as u8),
             2 => {
                 let piece = body[at..].to_vec();
                 body.splice(at..at, piece);
@@ -60,7 +60,7 @@ pub(crate) fn mutate(body: &mut Vec<u8>, numbers: &mut Numbers) {
                     [0x80, 0, 0, 0],
                     [0, 1, 0, 0],
                 ];
-                let count = count[numbers.below(4)];
+                let count = count[rng.below(4)];
                 body.splice(at..(at + 4).min(body.len()), count);
             }
             4 => {
@@ -71,7 +71,7 @@ pub(crate) fn mutate(body: &mut Vec<u8>, numbers: &mut Numbers) {
             }
             _ => {
                 if let Some(byte) = body.get_mut(at) {
-                    *byte = numbers.next() as u8;
+                    *byte = rng.next() as u8;
                 }
             }
         }

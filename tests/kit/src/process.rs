@@ -60,7 +60,7 @@ pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
 pub fn counted(log: &str, name: &str) -> Option<u64> {
     let (_, block) = log.rsplit_once("counters since startup:\n")?;
     let mut lines = block.lines().map(|line| line.split_once(' '));
-    let number = lines.find_map(|line| line.filter(|(said, _)| *said == name))?;
+    let number = lines.find_map(|line| line.filter(|(text, _)| *text == name))?;
     number.1.parse().ok()
 }
 
@@ -73,8 +73,8 @@ pub struct Broker {
 }
 
 /// Returns the log lines without reactor stall warnings, which other processes can cause by taking the CPU.
-pub fn said_by_itself(said: &str) -> Vec<&str> {
-    let lines = said.lines();
+pub fn lines_without_stall_warnings(text: &str) -> Vec<&str> {
+    let lines = text.lines();
     lines
         .filter(|line| !line.contains("engine::stall"))
         .collect()
@@ -195,7 +195,12 @@ impl Options {
             .skip_while(|word| *word != "on")
             .nth(1)
             .and_then(|addr| addr.parse().ok())
-            .unwrap_or_else(|| panic!("no address in the startup banner: {block:?} ({:?})", child.wait()));
+            .unwrap_or_else(|| {
+                panic!(
+                    "no address in the startup banner: {block:?} ({:?})",
+                    child.wait()
+                )
+            });
         Broker { child, addr, block }
     }
 
@@ -213,9 +218,9 @@ pub fn finish(mut command: Command) -> (ExitStatus, String) {
         .spawn()
         .expect("starts");
     let mut stderr = child.stderr.take().expect("piped");
-    let said = std::thread::spawn(move || {
-        let mut said = String::new();
-        stderr.read_to_string(&mut said).map(|_| said)
+    let text = std::thread::spawn(move || {
+        let mut text = String::new();
+        stderr.read_to_string(&mut text).map(|_| text)
     });
     let started = Instant::now();
     let status = loop {
@@ -223,18 +228,18 @@ pub fn finish(mut command: Command) -> (ExitStatus, String) {
             break Some(status);
         }
         if started.elapsed() > DEADLINE / 2 {
-            child.kill().and_then(|()| child.wait()).expect("the process exits");
+            child
+                .kill()
+                .and_then(|()| child.wait())
+                .expect("the process exits");
             break None;
         }
         std::thread::park_timeout(Duration::from_millis(2));
     };
-    let said = said
-        .join()
-        .expect("no panic")
-        .expect("stderr is UTF-8");
+    let text = text.join().expect("no panic").expect("stderr is UTF-8");
     (
-        status.unwrap_or_else(|| panic!("the process did not exit in time: {said}")),
-        said,
+        status.unwrap_or_else(|| panic!("the process did not exit in time: {text}")),
+        text,
     )
 }
 
@@ -248,7 +253,8 @@ impl Broker {
     }
 
     pub fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect_timeout(&self.addr, DEADLINE).expect("the broker accepts the connection");
+        let stream = TcpStream::connect_timeout(&self.addr, DEADLINE)
+            .expect("the broker accepts the connection");
         stream.set_read_timeout(Some(DEADLINE)).expect("a timeout");
         stream.set_nodelay(true).expect("no delay");
         stream
@@ -269,7 +275,10 @@ impl Broker {
     pub fn stop_by(mut self, signal: Signal) -> (ExitStatus, Duration) {
         let asked = Instant::now();
         kill_process(self.pid(), signal).expect("the broker is running");
-        (self.child.wait().expect("the process exits"), asked.elapsed())
+        (
+            self.child.wait().expect("the process exits"),
+            asked.elapsed(),
+        )
     }
 
     /// Stops the broker and asserts that it exits successfully.
@@ -313,18 +322,18 @@ impl Drop for Broker {
 }
 
 /// Runs `tailwater verify` and returns its exit status and output.
-pub fn verified(data_dir: &Path) -> (ExitStatus, String) {
+pub fn run_verify(data_dir: &Path) -> (ExitStatus, String) {
     let done = Command::new(binary())
         .arg("verify")
         .arg(data_dir)
         .output()
         .expect("the broker is running");
-    let said = [done.stdout, done.stderr].concat();
-    (done.status, String::from_utf8_lossy(&said).into_owned())
+    let text = [done.stdout, done.stderr].concat();
+    (done.status, String::from_utf8_lossy(&text).into_owned())
 }
 
 /// Asserts that `tailwater verify` succeeds.
 pub fn verify(data_dir: &Path) {
-    let (status, said) = verified(data_dir);
-    assert!(status.success(), "{said}");
+    let (status, text) = run_verify(data_dir);
+    assert!(status.success(), "{text}");
 }

@@ -72,8 +72,8 @@ pub fn send_and_finish(mut stream: TcpStream, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the correlation id of a response.
-pub fn correlation(answer: &[u8]) -> i32 {
-    i32::from_be_bytes(*answer.first_chunk().expect("a correlation id"))
+pub fn correlation(response: &[u8]) -> i32 {
+    i32::from_be_bytes(*response.first_chunk().expect("a correlation id"))
 }
 
 pub fn i16_at(bytes: &[u8], at: usize) -> i16 {
@@ -81,16 +81,16 @@ pub fn i16_at(bytes: &[u8], at: usize) -> i16 {
 }
 
 /// Parses an ApiVersions v0 response into its error code and a list of (API key, min version, max version).
-pub fn api_versions(answer: &[u8]) -> (i16, Vec<(i16, i16, i16)>) {
-    let error = i16_at(answer, 4);
+pub fn api_versions(response: &[u8]) -> (i16, Vec<(i16, i16, i16)>) {
+    let error = i16_at(response, 4);
     let of = |at| {
         (
-            i16_at(answer, at),
-            i16_at(answer, at + 2),
-            i16_at(answer, at + 4),
+            i16_at(response, at),
+            i16_at(response, at + 2),
+            i16_at(response, at + 4),
         )
     };
-    (error, (10..answer.len()).step_by(6).map(of).collect())
+    (error, (10..response.len()).step_by(6).map(of).collect())
 }
 
 /// Encodes a Produce v7 request for one partition.
@@ -101,9 +101,9 @@ pub fn produce(topic: &str, partition: i32, acks: i16, records: &[u8]) -> Vec<u8
 }
 
 /// Returns the error code in the response to [`produce`].
-pub fn produce_error(answer: &[u8], topic: &str) -> i16 {
+pub fn produce_error(response: &[u8], topic: &str) -> i16 {
     // Skip the correlation id, topic count, topic name, partition count and partition index.
-    i16_at(answer, 4 + 4 + 2 + topic.len() + 4 + 4)
+    i16_at(response, 4 + 4 + 2 + topic.len() + 4 + 4)
 }
 
 /// Encodes a Fetch v4 request for one partition.
@@ -119,9 +119,9 @@ pub fn fetch(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> Vec<u8> 
 }
 
 /// Returns the error code in the response to [`fetch`].
-pub fn fetch_error(answer: &[u8], topic: &str) -> i16 {
+pub fn fetch_error(response: &[u8], topic: &str) -> i16 {
     // Skip the correlation id, throttle time, topic count, topic name, partition count and partition index.
-    i16_at(answer, 4 + 4 + 4 + 2 + topic.len() + 4 + 4)
+    i16_at(response, 4 + 4 + 4 + 2 + topic.len() + 4 + 4)
 }
 
 /// Builds a batch with one record.

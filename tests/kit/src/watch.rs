@@ -8,12 +8,12 @@ use std::time::Duration;
 use crate::{Broker, resident_bytes_of};
 
 /// A background thread that samples a broker's resident memory and keeps the peak.
-pub struct Watched {
+pub struct PeakMemoryMonitor {
     stop: Arc<AtomicBool>,
     peak: Arc<AtomicU64>,
 }
 
-impl Watched {
+impl PeakMemoryMonitor {
     pub fn new(broker: &Broker) -> Self {
         let (stop, peak) = (
             Arc::new(AtomicBool::new(false)),
@@ -38,7 +38,7 @@ impl Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for PeakMemoryMonitor {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }

@@ -1,5 +1,9 @@
 //! The mesh's source files compiled against loom's primitives, and their models.
 
+#[path = "../../../shards/src/mesh/builder.rs"]
+mod builder;
+#[path = "../../../shards/src/mesh/busy_poll.rs"]
+mod busy_poll;
 #[path = "../../../shards/src/mesh/cache_line.rs"]
 mod cache_line;
 #[path = "../../../shards/src/mesh/credits.rs"]
@@ -8,14 +12,10 @@ mod credits;
 mod drain;
 #[path = "../../../shards/src/mesh/endpoint.rs"]
 mod endpoint;
-#[path = "../../../shards/src/mesh/ends.rs"]
-mod ends;
 #[path = "../../../shards/src/mesh/handle.rs"]
 mod handle;
 #[path = "../../../shards/src/mesh/link.rs"]
 mod link;
-#[path = "../../../shards/src/mesh/look_on.rs"]
-mod look_on;
 #[path = "../../../shards/src/mesh/ready_set.rs"]
 mod ready_set;
 #[path = "../../../shards/src/mesh/reply.rs"]

@@ -19,7 +19,7 @@ impl std::fmt::Display for ShardId {
 
 /// A stand-in for `tailwater_shards::PollMode`.
 #[derive(Clone, Copy)]
-pub(crate) enum Poll {
+pub(crate) enum PollMode {
     Park,
     Adaptive { spin: Duration },
     Spin,
@@ -90,16 +90,16 @@ pub(crate) mod task {
     }
 
     /// Always parks, because the models check sleeping and waking.
-    pub(crate) fn idle_poll() -> super::Poll {
-        super::Poll::Park
+    pub(crate) fn poll_mode() -> super::PollMode {
+        super::PollMode::Park
     }
 
-    pub(crate) fn may_look_on() -> bool {
+    pub(crate) fn may_busy_poll() -> bool {
         true
     }
 
     /// Does nothing, because models do not track busy time.
-    pub(crate) fn looked_on() {}
+    pub(crate) fn mark_idle_poll() {}
 
     pub(crate) fn wake_after_io(cx: &mut Context<'_>) {
         cx.waker().wake_by_ref();

@@ -8,17 +8,17 @@ use tailwater_broker::offsets::{EpochQuery, Isolation, OffsetQuery};
 use tailwater_shards::wall_clock_ms;
 
 use crate::clients::{name, parse, scan};
-use crate::event::{Event, Found, FullRead, Tp};
+use crate::event::{Event, FetchedBatch, FullRead, Tp};
 use crate::groups;
 use crate::history::KEYED;
 use crate::transactions;
-use crate::world::Shared;
+use crate::world::World;
 
 /// The number of timestamp lookups to sample per partition.
 const TIMES_MAX: usize = 4;
 
 /// Reads every partition of every topic.
-pub(crate) async fn read_everything(broker: &Broker, world: &Rc<Shared>) {
+pub(crate) async fn read_everything(broker: &Broker, world: &Rc<World>) {
     let image = broker.image();
     if image.topic(OFFSETS_TOPIC).is_some() {
         groups::read_all(broker, world).await;
@@ -38,7 +38,7 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<Shared>) {
             if *topic.name == *name(KEYED) {
                 if let Some(mut read) = scan(broker, world, tp, 0, 1 << 20).await {
                     read.is_full = true;
-                    world.tell(Event::KeyedRead(Box::new(read)));
+                    world.report(Event::KeyedRead(Box::new(read)));
                 }
                 continue;
             }
@@ -46,8 +46,8 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<Shared>) {
                 // Refresh the model's clock: on a slow disk the read can take longer than any step, and records may
                 // have expired meanwhile.
                 let wall_ms = wall_clock_ms();
-                world.tell(Event::Clock { wall_ms });
-                world.tell(Event::FullRead(Box::new(read)));
+                world.report(Event::Clock { wall_ms });
+                world.report(Event::FullRead(Box::new(read)));
             }
         }
     }
@@ -61,7 +61,7 @@ const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// describe one state. Terminates because no client is appending.
 async fn read_undisturbed(
     broker: &Broker,
-    world: &Shared,
+    world: &World,
     topic: &Topic,
     tp: Tp,
 ) -> Option<FullRead> {
@@ -75,7 +75,7 @@ async fn read_undisturbed(
     }
 }
 
-async fn read(broker: &Broker, world: &Shared, topic: &Topic, tp: Tp) -> Option<FullRead> {
+async fn read(broker: &Broker, world: &World, topic: &Topic, tp: Tp) -> Option<FullRead> {
     let mut read = FullRead {
         tp,
         error: None,
@@ -105,10 +105,10 @@ async fn read(broker: &Broker, world: &Shared, topic: &Topic, tp: Tp) -> Option<
         }
         read.high_watermark = part.high_watermark;
         read.last_stable = part.last_stable_offset;
-        let found = match parse(&world.facts.borrow(), tp, &part.records) {
+        let found = match parse(&world.model.borrow(), tp, &part.records) {
             Ok(found) => found,
             Err(message) => {
-                world.tell(Event::Garbled { message });
+                world.report(Event::InvalidData { message });
                 return None;
             }
         };
@@ -124,12 +124,12 @@ async fn read(broker: &Broker, world: &Shared, topic: &Topic, tp: Tp) -> Option<
 }
 
 /// Samples timestamp lookups and fetches from the middle of batches, and queries the end offset of every leader epoch.
-async fn probe(broker: &Broker, world: &Shared, read: &mut FullRead) {
+async fn probe(broker: &Broker, world: &World, read: &mut FullRead) {
     let tp = read.tp;
     let step = (read.batches.len() / TIMES_MAX).max(1);
-    let chosen: Vec<Found> = read.batches.iter().step_by(step).cloned().collect();
+    let chosen: Vec<FetchedBatch> = read.batches.iter().step_by(step).cloned().collect();
     for found in chosen {
-        let time = world.facts.borrow().time_of(&found, 0);
+        let time = world.model.borrow().time_of(&found, 0);
         if let Ok(hit) = offset(broker, tp, time).await {
             read.times.push((time, hit));
         }
@@ -140,7 +140,7 @@ async fn probe(broker: &Broker, world: &Shared, read: &mut FullRead) {
             .first()
             .filter(|part| part.error.is_none())
         {
-            let parsed = parse(&world.facts.borrow(), tp, &part.records);
+            let parsed = parse(&world.model.borrow(), tp, &part.records);
             let base = parsed
                 .ok()
                 .and_then(|found| found.first().map(|found| found.base));

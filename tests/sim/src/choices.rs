@@ -2,9 +2,9 @@
 
 /// A deterministic generator (SplitMix64).
 #[derive(Clone, Debug)]
-pub(crate) struct Choices(u64);
+pub(crate) struct Rng(u64);
 
-impl Choices {
+impl Rng {
     /// Creates a generator from `seed`. Its sequence is independent of the simulator's own generator.
     pub(crate) fn new(seed: u64) -> Self {
         let mut choices = Self(seed ^ 0x5851_f42d_4c95_7f2d);

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use tailwater_broker::metadata::Topic;
 use uuid::Uuid;
 
+use crate::corruption::InjectedCorruption;
 use crate::groups::Protocol;
 use crate::history::End;
-use crate::rot::Rotten;
 
 /// A topic ID and a partition index.
 pub(crate) type Tp = (Uuid, i32);
 
-/// An index into `Facts::batches`.
+/// An index into `Model::batches`.
 pub(crate) type BatchId = usize;
 
 /// A fetched batch, matched by content to the batch that was produced.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct FetchedBatch {
     pub(crate) batch: BatchId,
     pub(crate) base: i64,
     pub(crate) end: i64,
@@ -41,7 +41,7 @@ pub(crate) struct Fetched {
     pub(crate) last_stable: i64,
     pub(crate) log_start: i64,
     pub(crate) diverging: Option<(i32, i64)>,
-    pub(crate) batches: Vec<Found>,
+    pub(crate) batches: Vec<FetchedBatch>,
 }
 
 /// The complete contents of a partition, read while the clients were idle.
@@ -53,7 +53,7 @@ pub(crate) struct FullRead {
     pub(crate) high_watermark: i64,
     pub(crate) last_stable: i64,
     pub(crate) leader_epoch: i32,
-    pub(crate) batches: Vec<Found>,
+    pub(crate) batches: Vec<FetchedBatch>,
     /// Timestamp lookups: the target timestamp and the resulting (offset, timestamp, epoch).
     pub(crate) times: Vec<(i64, (i64, i64, i32))>,
     /// Leader epoch lookups: the requested epoch and the resulting (epoch, end offset).
@@ -144,7 +144,7 @@ pub(crate) enum Event {
         held: u64,
     },
     /// A client found a topic in its shard's metadata image.
-    Met(Arc<Topic>),
+    TopicSeen(Arc<Topic>),
     /// A batch is about to be submitted, possibly as a retry.
     Sent {
         batch: BatchId,
@@ -202,7 +202,7 @@ pub(crate) enum Event {
         name: &'static str,
         value: &'static str,
     },
-    LogStartAsked {
+    LogStartRequested {
         tp: Tp,
         offset: i64,
     },
@@ -234,12 +234,12 @@ pub(crate) enum Event {
     },
     KeyedRead(Box<KeyedRead>),
     Started(Started),
-    StartRefused {
+    StartupFailed {
         reason: String,
     },
     FullRead(Box<FullRead>),
     /// Fetched data does not match anything produced to that partition.
-    Garbled {
+    InvalidData {
         message: String,
     },
     /// A client is still waiting for a response although all faults have been cleared.
@@ -274,7 +274,7 @@ pub(crate) enum Event {
     },
     OffsetsRead(Box<OffsetsRead>),
     /// A producer initialized a transactional ID, fencing the previous owner.
-    TransactionalIdTaken {
+    TransactionalIdInitialized {
         id: u8,
         given: (i64, i16),
     },
@@ -295,7 +295,7 @@ pub(crate) enum Event {
         transaction: u64,
     },
     /// A producer is about to request a transaction commit.
-    TransactionAsked {
+    CommitRequested {
         transaction: u64,
     },
     /// A transaction commit was acknowledged.
@@ -308,26 +308,26 @@ pub(crate) enum Event {
         took_ns: u64,
     },
     /// A file was corrupted while the broker was down.
-    Rotted(Rotten),
+    Corrupted(InjectedCorruption),
     /// The most recent corruption was repaired.
-    Healed,
+    Repaired,
     /// The current wall-clock time.
     Clock {
         wall_ms: i64,
     },
-    Disturbed(Disturbance),
+    FaultChanged(FaultChange),
 }
 
 /// A change in the injected faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disturbance {
+pub(crate) enum FaultChange {
     Slow {
         until_ns: u64,
     },
     /// Disk errors are scheduled from now on.
     Failing,
     /// All scheduled disk errors have occurred, and the affected process has exited.
-    FailsNoMore,
+    FailuresCleared,
     Full(bool),
 }
 

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_group::{FetchOffsets, GroupError, Reply, Request, TopicRef, WantedOffsets};
+use tailwater_group::{FetchOffsets, GroupError, OffsetSelection, Reply, Request, TopicRef};
 use tailwater_shards::sleep;
 
-use crate::choices::Choices;
+use crate::choices::Rng;
 use crate::clients::name;
+use crate::corruption::{Corruption, CorruptionTarget};
 use crate::event::{Event, OffsetsRead};
-use crate::history::{ADMIN, CONSUMERS, Command, KEYED, PRODUCERS, Step, What};
-use crate::rot::{Rot, Victim};
-use crate::world::Shared;
+use crate::history::{ADMIN, Action, CONSUMERS, Command, KEYED, PRODUCERS, Step};
+use crate::world::World;
 
 /// The topic that the groups consume. It is never deleted.
 pub(crate) const TOPIC: u8 = KEYED + 1;
@@ -25,9 +25,9 @@ const PARTITIONS: u8 = 3;
 /// One in this many histories has groups.
 const ONE_IN: u64 = 4;
 /// One in this many restarts corrupts a group snapshot, if one exists.
-const ROT_ONE_IN: u64 = 5;
+const CORRUPT_ONE_IN: u64 = 5;
 /// The maximum number of attempts while waiting for a coordinator to load.
-const LOOKS_MAX: u32 = 200;
+const LOAD_ATTEMPTS_MAX: u32 = 200;
 
 /// The protocol of a group; there is one group of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,9 +50,9 @@ impl Protocol {
 
 /// An action of a group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum GroupAction {
     /// Joins the group, or sends a heartbeat and acts on the response.
-    Beat,
+    Heartbeat,
     /// Commits an offset for an owned partition.
     Commit,
     /// Commits an offset with a stale generation.
@@ -71,22 +71,22 @@ pub struct GroupStep {
     /// The protocol, which identifies the group.
     pub protocol: Protocol,
     /// The action to perform.
-    pub act: Act,
+    pub act: GroupAction,
 }
 
 /// The offsets sent by members, and the offsets and epochs acknowledged to them, per group.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct GroupModel {
     last: i64,
     begun: BTreeSet<(Protocol, i32, i64)>,
     committed: BTreeMap<(Protocol, i32), i64>,
     epochs: BTreeMap<Protocol, i32>,
 }
 
-impl Told {
+impl GroupModel {
     /// Forgets acknowledged offsets and epochs after data loss of unknown extent. Keeps the set of offsets that were
     /// sent.
-    pub(crate) fn lose_unknown(&mut self) {
+    pub(crate) fn reset_after_unknown_loss(&mut self) {
         self.committed.clear();
         self.epochs.clear();
     }
@@ -129,8 +129,8 @@ impl Told {
 
 /// In some histories, interleaves group member steps with `steps` and schedules snapshot corruption. A coordinator that
 /// cannot read its log returns errors and is not checked.
-pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
-    let mut choices = Choices::new(seed ^ 0x6d65_6d62_6572_7321);
+pub(crate) fn interleave(seed: u64, steps: &mut Vec<Step>) {
+    let mut choices = Rng::new(seed ^ 0x6d65_6d62_6572_7321);
     if !choices.one_in(ONE_IN) {
         return;
     }
@@ -140,36 +140,36 @@ pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
         configs: Vec::new(),
     };
     let created = Step {
-        what: What::Client(ADMIN, create),
+        what: Action::Client(ADMIN, create),
         then_us: 3_000,
     };
-    let mut woven = vec![created];
+    let mut interleaved = vec![created];
     for mut step in steps.drain(..) {
-        if let What::Ends(restart) = &mut step.what {
-            let of_groups = choices.one_in(ROT_ONE_IN).then(|| Rot {
+        if let Action::Ends(restart) = &mut step.what {
+            let of_groups = choices.one_in(CORRUPT_ONE_IN).then(|| Corruption {
                 at: choices.next(),
                 unreadable: choices.one_in(4),
-                victim: Victim::Snapshot,
+                target: CorruptionTarget::Snapshot,
             });
-            restart.rot = restart.rot.or(of_groups);
+            restart.corruption = restart.corruption.or(of_groups);
         }
-        woven.push(step);
+        interleaved.push(step);
         for _ in 0..choices.below(3) {
-            woven.push(draw(&mut choices));
+            interleaved.push(draw(&mut choices));
         }
     }
-    *steps = woven;
+    *steps = interleaved;
 }
 
-fn draw(choices: &mut Choices) -> Step {
+fn draw(choices: &mut Rng) -> Step {
     let protocol = choices.pick(&[Protocol::Classic, Protocol::Consumer]);
     let act = match choices.below(24) {
-        0..11 => Act::Beat,
-        11..18 => Act::Commit,
-        18..20 => Act::CommitLate,
-        20..22 => Act::Read,
-        22 => Act::Leave,
-        _ => Act::Vanish,
+        0..11 => GroupAction::Heartbeat,
+        11..18 => GroupAction::Commit,
+        18..20 => GroupAction::CommitLate,
+        20..22 => GroupAction::Read,
+        22 => GroupAction::Leave,
+        _ => GroupAction::Vanish,
     };
     let client = PRODUCERS + choices.u8(CONSUMERS);
     let then_us = if choices.one_in(3) {
@@ -178,7 +178,7 @@ fn draw(choices: &mut Choices) -> Step {
         0
     };
     Step {
-        what: What::Client(client, Command::Group(GroupStep { protocol, act })),
+        what: Action::Client(client, Command::Group(GroupStep { protocol, act })),
         then_us,
     }
 }
@@ -186,18 +186,20 @@ fn draw(choices: &mut Choices) -> Step {
 /// Fetches all committed offsets of a group and reports them to the model.
 pub(crate) async fn read_offsets(
     broker: &Broker,
-    world: &Shared,
+    world: &World,
     protocol: Protocol,
 ) -> Result<(), GroupError> {
-    let floor = world.told.borrow().floor(protocol);
+    let floor = world.group_model.borrow().floor(protocol);
     let request = Request::Fetch(FetchOffsets {
         group: protocol.group(),
         member: None,
         member_epoch: -1,
-        wanted: WantedOffsets::All,
+        wanted: OffsetSelection::All,
         require_stable: true,
     });
-    let reply = broker.ask_group(protocol.group(), request).await?;
+    let reply = broker
+        .call_group_coordinator(protocol.group(), request)
+        .await?;
     let Reply::Fetched(Ok(fetched)) = reply else {
         return Ok(());
     };
@@ -209,17 +211,17 @@ pub(crate) async fn read_offsets(
     let found = of_topic.flat_map(|(_, offsets)| offsets);
     let found: BTreeMap<i32, i64> = found.map(|it| (it.partition, it.offset)).collect();
     let sent = |(partition, offset): (&i32, &i64)| {
-        let told = world.told.borrow();
-        !told.was_sent(protocol, *partition, *offset)
+        let group_model = world.group_model.borrow();
+        !group_model.was_sent(protocol, *partition, *offset)
     };
     let never_sent = found.iter().any(sent);
     for (partition, offset) in &found {
         world
-            .told
+            .group_model
             .borrow_mut()
             .commit(protocol, *partition, *offset);
     }
-    world.tell(Event::OffsetsRead(Box::new(OffsetsRead {
+    world.report(Event::OffsetsRead(Box::new(OffsetsRead {
         protocol,
         floor,
         found,
@@ -229,9 +231,9 @@ pub(crate) async fn read_offsets(
 }
 
 /// Reads the offsets of all groups once their coordinators have been loaded.
-pub(crate) async fn read_all(broker: &Broker, world: &Shared) {
+pub(crate) async fn read_all(broker: &Broker, world: &World) {
     for protocol in [Protocol::Classic, Protocol::Consumer] {
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..LOAD_ATTEMPTS_MAX {
             match read_offsets(broker, world, protocol).await {
                 Err(GroupError::CoordinatorLoadInProgress) => {
                     sleep(Duration::from_millis(1)).await;

@@ -1,11 +1,11 @@
 //! Histories: sequences of client commands and faults, generated from a seed before the run. Steps are self-contained,
 //! so a history can be shrunk by removing steps.
 
-use crate::choices::Choices;
+use crate::choices::Rng;
+use crate::corruption::{self, Corruption, CorruptionTarget};
 use crate::disk_faults::{Failing, Operation, Slowed};
 use crate::groups::{self, GroupStep};
 use crate::keyed::{self, ProduceKeyed, ReadKeyed};
-use crate::rot::{self, Rot, Victim};
 use crate::transactions::{self, Transact};
 
 /// The number of topic names used by the basic workload.
@@ -36,14 +36,14 @@ pub struct History {
 #[derive(Clone, Debug)]
 pub struct Step {
     /// The action to perform.
-    pub what: What,
+    pub what: Action,
     /// The microseconds to run before the next step.
     pub then_us: u32,
 }
 
 /// The action of a step.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum Action {
     /// Queues a command for the client with this index.
     Client(u8, Command),
     /// The wall clock jumps.
@@ -78,7 +78,7 @@ pub enum Command {
     /// not.
     SendAgain,
     /// Requests a producer ID.
-    AskProducerId,
+    RequestProducerId,
     /// Makes an idempotent producer skip a sequence number.
     LeaveGap {
         /// The topic index.
@@ -126,7 +126,7 @@ pub enum Command {
         upto: u8,
     },
     /// Looks up an offset by timestamp.
-    AskOffsets {
+    ListOffsets {
         /// The topic index.
         topic: u8,
         /// The partition, modulo the partition count.
@@ -208,7 +208,7 @@ pub enum End {
 
 /// The point at which the process is terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum CrashPoint {
     /// Immediately.
     Now,
     /// When the nth mutating disk operation from now is submitted.
@@ -223,14 +223,14 @@ pub struct Restart {
     /// The type of termination.
     pub end: End,
     /// The point of termination.
-    pub moment: Moment,
+    pub moment: CrashPoint,
     /// The number of shards after the restart.
     pub shards: u16,
     /// Further crashes during the following recoveries.
-    pub again: Vec<(End, Moment)>,
+    pub again: Vec<(End, CrashPoint)>,
     /// The corruption to inject while the broker is down. The broker is then terminated while idle, unless the
     /// corruption targets the last WAL batches.
-    pub rot: Option<Rot>,
+    pub corruption: Option<Corruption>,
 }
 
 /// The limit on the sum of all forward clock jumps. It is below the one-day producer ID expiration, after which the
@@ -265,20 +265,20 @@ const CHANGES: [(&str, &str); 8] = [
 ];
 
 impl History {
-    /// Generates the history for `seed`. One in `rot_one_in` restarts corrupts a file.
-    pub fn of_seed(seed: u64, rot_one_in: u64) -> History {
-        let mut choices = Choices::new(seed);
+    /// Generates the history for `seed`. One in `corrupt_one_in` restarts corrupts a file.
+    pub fn of_seed(seed: u64, corrupt_one_in: u64) -> History {
+        let mut choices = Rng::new(seed);
         let shards = choices.u16(2, 3);
-        let mut draw = Draw {
+        let mut draw = StepGenerator {
             steady: choices.one_in(3),
             disk_faults: choices.one_in(2),
             choices,
             jumps_left_s: JUMPS_MAX_S,
-            rot_one_in,
+            corrupt_one_in,
         };
         let mut steps = Vec::new();
         for topic in 0..u8::try_from(draw.choices.between(2, 3)).expect("value fits") {
-            let what = What::Client(ADMIN, draw.create(topic));
+            let what = Action::Client(ADMIN, draw.create(topic));
             steps.push(Step { what, then_us: 300 });
         }
         let ends = draw.choices.between(2, 4);
@@ -297,10 +297,10 @@ impl History {
         for _ in 0..draw.choices.between(8, 20) {
             steps.push(draw.step());
         }
-        keyed::weave(seed, &mut steps);
-        groups::weave(seed, &mut steps);
-        transactions::weave(seed, &mut steps);
-        rot::weave(seed, &mut steps);
+        keyed::interleave(seed, &mut steps);
+        groups::interleave(seed, &mut steps);
+        transactions::interleave(seed, &mut steps);
+        corruption::interleave(seed, &mut steps);
         History {
             seed,
             shards,
@@ -310,7 +310,7 @@ impl History {
 
     /// Returns whether the history has steps that `property` checks. Not every history has groups, a compacted topic or
     /// transactions.
-    pub fn bears_on(&self, property: &str) -> bool {
+    pub fn exercises(&self, property: &str) -> bool {
         self.commands().any(|command| match property {
             "transactions" => matches!(command, Command::Transact(_)),
             "compacted" => matches!(command, Command::ProduceKeyed(_)),
@@ -320,24 +320,24 @@ impl History {
 
     fn commands(&self) -> impl Iterator<Item = &Command> {
         self.steps.iter().filter_map(|step| match &step.what {
-            What::Client(_, command) => Some(command),
+            Action::Client(_, command) => Some(command),
             _ => None,
         })
     }
 }
 
-struct Draw {
-    choices: Choices,
+struct StepGenerator {
+    choices: Rng,
     /// Whether the disk is never delayed, so that latency can be checked.
     steady: bool,
     /// Whether to inject disk errors and full disks.
     disk_faults: bool,
     /// The remaining budget for forward clock jumps.
     jumps_left_s: i32,
-    rot_one_in: u64,
+    corrupt_one_in: u64,
 }
 
-impl Draw {
+impl StepGenerator {
     fn step(&mut self) -> Step {
         let what = self.what();
         let then_us = match self.choices.below(12) {
@@ -350,38 +350,39 @@ impl Draw {
         Step { what, then_us }
     }
 
-    fn what(&mut self) -> What {
+    fn what(&mut self) -> Action {
         match self.choices.below(1000) {
             0..480 => self.produce(),
             480..790 => self.fetch(),
-            790..950 => What::Client(ADMIN, self.admin()),
+            790..950 => Action::Client(ADMIN, self.admin()),
             950..960 => {
-                let seconds = i32::try_from(self.choices.below(7 * 3600)).expect("value fits") - 3600;
+                let seconds =
+                    i32::try_from(self.choices.below(7 * 3600)).expect("value fits") - 3600;
                 let seconds = seconds.min(self.jumps_left_s);
                 self.jumps_left_s -= seconds.max(0);
-                What::ClockJumps { seconds }
+                Action::ClockJumps { seconds }
             }
-            960..980 if !self.steady => What::Slow(Slowed {
+            960..980 if !self.steady => Action::Slow(Slowed {
                 operation: self.operation(),
                 times: 1 + self.choices.u8(8),
                 ms: u32::from(self.choices.u16(1, 40)),
             }),
-            980..984 if !self.steady => What::Slow(Slowed {
+            980..984 if !self.steady => Action::Slow(Slowed {
                 operation: self.operation(),
                 times: 1 + self.choices.u8(3),
                 ms: u32::from(self.choices.u16(500, 3000)),
             }),
             984..988 if self.disk_faults => self.failing(),
-            988..992 if self.disk_faults => What::DiskFills {
+            988..992 if self.disk_faults => Action::DiskFills {
                 left_kib: u32::from(self.choices.u16(0, 1024)),
             },
-            992..997 => What::Reconnects(self.choices.u8(PRODUCERS / 2)),
-            _ => What::DiskFreed,
+            992..997 => Action::Reconnects(self.choices.u8(PRODUCERS / 2)),
+            _ => Action::DiskFreed,
         }
     }
 
     /// Generates a disk error. The broker retries reads, so they may be failed several times in a row.
-    fn failing(&mut self) -> What {
+    fn failing(&mut self) -> Action {
         let operation = self.choices.pick(&[
             Operation::Read,
             Operation::Read,
@@ -396,7 +397,7 @@ impl Draw {
             Operation::Rename,
             Operation::RemoveFile,
         ]);
-        What::Fails(Failing {
+        Action::Fails(Failing {
             operation,
             skip: self.choices.u8(12),
             times: match operation {
@@ -417,14 +418,14 @@ impl Draw {
         self.choices.u8(TOPICS).min(self.choices.u8(TOPICS))
     }
 
-    fn produce(&mut self) -> What {
+    fn produce(&mut self) -> Action {
         let client = self.choices.u8(PRODUCERS);
         let topic = self.topic();
         let partition = self.choices.u8(3);
         let command = match self.choices.below(40) {
             0..3 => Command::SendAgain,
             3 => Command::LeaveGap { topic, partition },
-            4 => Command::AskProducerId,
+            4 => Command::RequestProducerId,
             _ => Command::Produce(Produce {
                 topic,
                 partition,
@@ -443,17 +444,17 @@ impl Draw {
                 },
             }),
         };
-        What::Client(client, command)
+        Action::Client(client, command)
     }
 
-    fn fetch(&mut self) -> What {
+    fn fetch(&mut self) -> Action {
         let client = PRODUCERS + self.choices.u8(CONSUMERS);
         let from = match self.choices.below(8) {
             0 => From::Start,
             1..3 => From::Before(self.choices.u8(255)),
             _ => From::Next,
         };
-        What::Client(
+        Action::Client(
             client,
             Command::Fetch(Fetch {
                 topic: self.topic(),
@@ -498,7 +499,7 @@ impl Draw {
                 partition,
                 upto: self.choices.u8(255),
             },
-            _ => Command::AskOffsets { topic, partition },
+            _ => Command::ListOffsets { topic, partition },
         }
     }
 
@@ -512,17 +513,17 @@ impl Draw {
         let topic = self.topic();
         let partition = self.choices.u8(3);
         let what = match self.choices.below(12) {
-            0..2 => What::Client(self.choices.u8(PRODUCERS), Command::AskProducerId),
-            2..4 => What::Client(ADMIN, self.create(topic)),
-            4..6 => What::Client(ADMIN, Command::Delete { topic }),
-            6..8 => What::Client(ADMIN, Command::Grow { topic }),
+            0..2 => Action::Client(self.choices.u8(PRODUCERS), Command::RequestProducerId),
+            2..4 => Action::Client(ADMIN, self.create(topic)),
+            4..6 => Action::Client(ADMIN, Command::Delete { topic }),
+            6..8 => Action::Client(ADMIN, Command::Grow { topic }),
             8..10 => {
                 let (name, value) = self.choices.pick(&CHANGES);
-                What::Client(ADMIN, Command::Configure { topic, name, value })
+                Action::Client(ADMIN, Command::Configure { topic, name, value })
             }
             _ => {
                 let upto = self.choices.u8(255);
-                What::Client(
+                Action::Client(
                     ADMIN,
                     Command::DeleteRecords {
                         topic,
@@ -537,7 +538,7 @@ impl Draw {
         vec![Step { what, then_us }, self.end(moment)]
     }
 
-    fn end(&mut self, moment: Moment) -> Step {
+    fn end(&mut self, moment: CrashPoint) -> Step {
         let mut again = Vec::new();
         while again.len() < 3 && self.choices.one_in(3) {
             let end = self.choices.pick(&[End::Kill, End::PowerCut]);
@@ -552,7 +553,7 @@ impl Draw {
             End::Stop,
         ]);
         let moment = if end == End::Stop {
-            Moment::Now
+            CrashPoint::Now
         } else {
             moment
         };
@@ -561,23 +562,26 @@ impl Draw {
             moment,
             shards: self.choices.u16(1, 3),
             again,
-            rot: self.choices.one_in(self.rot_one_in).then(|| Rot {
-                at: self.choices.next(),
-                unreadable: self.choices.one_in(4),
-                victim: Victim::AnyFile,
-            }),
+            corruption: self
+                .choices
+                .one_in(self.corrupt_one_in)
+                .then(|| Corruption {
+                    at: self.choices.next(),
+                    unreadable: self.choices.one_in(4),
+                    target: CorruptionTarget::AnyFile,
+                }),
         };
         Step {
-            what: What::Ends(restart),
+            what: Action::Ends(restart),
             then_us: 0,
         }
     }
 
-    fn moment(&mut self, changes: u16) -> Moment {
+    fn moment(&mut self, changes: u16) -> CrashPoint {
         match self.choices.below(4) {
-            0 => Moment::Now,
-            1 | 2 => Moment::Submitted(self.choices.u16(1, changes)),
-            _ => Moment::Completed(self.choices.u16(1, changes)),
+            0 => CrashPoint::Now,
+            1 | 2 => CrashPoint::Submitted(self.choices.u16(1, changes)),
+            _ => CrashPoint::Completed(self.choices.u16(1, changes)),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The compacted topic workload. It uses its own random generator and is interleaved with the other steps, so it does
 //! not change histories without a compacted topic.
 
-use crate::choices::Choices;
-use crate::history::{ADMIN, Command, KEYED, PRODUCERS, Step, What};
+use crate::choices::Rng;
+use crate::history::{ADMIN, Action, Command, KEYED, PRODUCERS, Step};
 
 /// One in this many histories has a compacted topic.
 const ONE_IN: u64 = 3;
@@ -62,8 +62,8 @@ const CHANGES: [(&str, &str); 5] = [
 ];
 
 /// In some histories, interleaves steps for a compacted topic with `steps`.
-pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
-    let mut choices = Choices::new(seed ^ 0xc0c0_a5a5_1f2e_3d4c);
+pub(crate) fn interleave(seed: u64, steps: &mut Vec<Step>) {
+    let mut choices = Rng::new(seed ^ 0xc0c0_a5a5_1f2e_3d4c);
     if !choices.one_in(ONE_IN) {
         return;
     }
@@ -74,24 +74,24 @@ pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
         partitions: 1 + choices.u8(2),
         configs,
     };
-    let mut woven = vec![client(ADMIN, create)];
+    let mut interleaved = vec![client(ADMIN, create)];
     for step in steps.drain(..) {
-        woven.push(step);
+        interleaved.push(step);
         if choices.one_in(2) {
-            woven.push(draw(&mut choices));
+            interleaved.push(draw(&mut choices));
         }
     }
-    *steps = woven;
+    *steps = interleaved;
 }
 
 fn client(client: u8, command: Command) -> Step {
     Step {
-        what: What::Client(client, command),
+        what: Action::Client(client, command),
         then_us: 0,
     }
 }
 
-fn draw(choices: &mut Choices) -> Step {
+fn draw(choices: &mut Rng) -> Step {
     let partition = choices.u8(2);
     let mut step = match choices.below(20) {
         0 => {
@@ -127,7 +127,7 @@ fn draw(choices: &mut Choices) -> Step {
     step
 }
 
-fn key(choices: &mut Choices) -> u16 {
+fn key(choices: &mut Rng) -> u16 {
     let keys = choices.pick(&[HOT_KEYS, HOT_KEYS, KEYS]);
     u16::try_from(choices.below(keys)).expect("value fits")
 }

@@ -9,22 +9,22 @@
 mod checker;
 mod choices;
 mod clients;
+mod corruption;
 mod disk_faults;
 mod event;
-mod facts;
 mod groups;
 mod history;
 mod keyed;
 mod machine;
+mod model;
 mod print;
 mod properties;
-mod rot;
 mod runner;
 mod shrink;
 mod transactions;
 mod world;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
 pub use history::History;
 pub use shrink::{Shrunk, shrink};
@@ -33,22 +33,22 @@ pub use shrink::{Shrunk, shrink};
 #[derive(Clone, Debug)]
 pub struct Options {
     /// A deliberate bug to enable (requires the `planted` feature).
-    pub planted: Option<Planted>,
+    pub planted: Option<Mutant>,
     /// Whether to print every event.
     pub print: bool,
     /// One in this many restarts corrupts a file.
-    pub rot_one_in: u64,
+    pub corrupt_one_in: u64,
 }
 
 /// The default corruption rate: one in this many restarts.
-pub const ROT_ONE_IN: u64 = 40;
+pub const CORRUPT_ONE_IN: u64 = 40;
 
 impl Default for Options {
     fn default() -> Self {
         Self {
             planted: None,
             print: false,
-            rot_one_in: ROT_ONE_IN,
+            corrupt_one_in: CORRUPT_ONE_IN,
         }
     }
 }
@@ -65,7 +65,7 @@ pub struct Stats {
     /// The number of successful startups, excluding the first and the last.
     pub recoveries: u64,
     /// The number of startups that reported data loss of unknown extent.
-    pub doubts: u64,
+    pub unknown_loss_startups: u64,
     /// The number of shards at the first startup.
     pub shards: u16,
     /// The number of clients that were given a command.
@@ -115,7 +115,7 @@ impl std::fmt::Display for Violation {
 /// # Errors
 /// The first property violation.
 pub fn run(seed: u64, options: &Options) -> Result<Stats, Violation> {
-    run_history(&History::of_seed(seed, options.rot_one_in), options)
+    run_history(&History::of_seed(seed, options.corrupt_one_in), options)
 }
 
 /// Runs a history.
@@ -123,8 +123,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Stats, Violation> {
 /// # Errors
 /// The first property violation.
 pub fn run_history(history: &History, options: &Options) -> Result<Stats, Violation> {
-    planted::set(options.planted);
+    mutant::set(options.planted);
     let result = runner::run(history, options);
-    planted::set(None);
+    mutant::set(None);
     result
 }

@@ -9,21 +9,21 @@ use std::time::Duration;
 
 use tailwater_broker::metadata::MetadataState;
 use tailwater_broker::{
-    Broker, BrokerConfig, BrokerMeshEnds, BrokerSeed, BrokerSettings, Nodes, broker_mesh,
+    Broker, BrokerConfig, BrokerMeshEnds, BrokerSettings, Nodes, RecoveredMetadata, broker_mesh,
 };
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, sleep, spawn};
 use tailwater_storage::{
-    MetadataReplay, STAGING_DIR_NAME, ShardSeed, Storage, StorageConfig, TopicEra, recover,
-    verify_known,
+    MetadataReplay, RecoveredShard, RecoveryTopicInfo, STAGING_DIR_NAME, Storage, StorageConfig,
+    recover, verify_known,
 };
 use uuid::Uuid;
 
 use crate::checker;
 use crate::clients::{self, Client};
 use crate::event::{Event, Started};
-use crate::world::Shared;
+use crate::world::World;
 
 pub(crate) const DATA: &str = "/data";
 /// The disk space that the broker keeps free.
@@ -42,21 +42,21 @@ const SETTINGS: [(&str, &str); 3] = [
 
 /// Returns a configuration with small files, so that every history recycles WAL files, relocates unflushed tails and
 /// writes segments. The staging buffer has only two blocks, so WAL batches often do not fit in it.
-fn storage_config(staging: Option<&str>, commits_in_flight_max: usize) -> StorageConfig {
+fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageConfig {
     StorageConfig {
-        commits_in_flight_max,
+        wal_in_flight_max,
         staging_dir: staging.map(PathBuf::from),
         wal_bytes: 256 << 10,
         wal_first_file_bytes: 32 << 10,
         wal_file_bytes: 32 << 10,
         // Keep all in-flight WAL batches within about one file, because recovery does not scan past a file without
         // batches.
-        commit_bytes_max: (32 << 10) / commits_in_flight_max.max(2),
+        wal_batch_bytes_max: (32 << 10) / wal_in_flight_max.max(2),
         pending_bytes_max: 32 << 10,
         disk_reserve_bytes: RESERVE_BYTES,
         memory_bytes: 64 << 10,
-        write_behind_bytes: 8 << 10,
-        carry_below_bytes: 2 << 10,
+        segment_flush_bytes: 8 << 10,
+        relocate_below_bytes: 2 << 10,
         retention_interval_ms: 50,
         cleaner_interval_ms: 5,
         ..StorageConfig::new(DATA)
@@ -77,19 +77,19 @@ pub(crate) struct Boot {
     pub(crate) shards: u16,
     /// The directory for staging buffers, if any.
     staging: Option<&'static str>,
-    commits_in_flight_max: usize,
-    pub(crate) shared: Rc<Shared>,
+    wal_in_flight_max: usize,
+    pub(crate) shared: Rc<World>,
     ends: RefCell<BTreeMap<u16, BrokerMeshEnds>>,
-    seeds: RefCell<BTreeMap<u16, (ShardSeed, BrokerSeed)>>,
+    seeds: RefCell<BTreeMap<u16, (RecoveredShard, RecoveredMetadata)>>,
     /// The recovery result, until it is reported to the model.
     found: RefCell<Option<Started>>,
-    standing: RefCell<BTreeMap<u16, Weak<(Broker, Storage)>>>,
+    running_shards: RefCell<BTreeMap<u16, Weak<(Broker, Storage)>>>,
     /// Whether the checker has read everything after startup, so that clients may resume.
     pub(crate) is_open: Cell<bool>,
     refused: Cell<bool>,
     stopping: Cell<bool>,
     stopped: Cell<u16>,
-    bell: Notify,
+    wakeup: Notify,
     /// The peak usage of each memory component on any shard.
     peaks: RefCell<BTreeMap<&'static str, usize>>,
 }
@@ -99,26 +99,26 @@ impl Boot {
     pub(crate) fn begin(
         sim: &mut Simulation,
         shards: u16,
-        shared: &Rc<Shared>,
+        shared: &Rc<World>,
     ) -> (Process, Rc<Boot>) {
         let places = [None, None, Some("/memory"), Some(STAGING_DIR_NAME)];
         let staging = shared.flags.borrow_mut().pick(&places);
         // Usually the default of two.
-        let commits_in_flight_max = shared.flags.borrow_mut().pick(&[2, 2, 2, 1, 4]);
+        let wal_in_flight_max = shared.flags.borrow_mut().pick(&[2, 2, 2, 1, 4]);
         let boot = Rc::new(Boot {
             shards,
             staging,
-            commits_in_flight_max,
+            wal_in_flight_max,
             shared: shared.clone(),
             ends: RefCell::new((0..).zip(broker_mesh(shards)).collect()),
             seeds: RefCell::default(),
             found: RefCell::default(),
-            standing: RefCell::default(),
+            running_shards: RefCell::default(),
             is_open: Cell::new(false),
             refused: Cell::new(false),
             stopping: Cell::new(false),
             stopped: Cell::new(0),
-            bell: Notify::new(),
+            wakeup: Notify::new(),
             peaks: RefCell::default(),
         });
         let mine = boot.clone();
@@ -129,21 +129,25 @@ impl Boot {
     /// Requests a graceful shutdown.
     pub(crate) fn stop(&self) {
         self.stopping.set(true);
-        self.bell.notify_all();
+        self.wakeup.notify_all();
     }
 
     /// Wakes the shards to reconnect clients whose connection broke.
     pub(crate) fn call_for_connections(&self) {
-        self.bell.notify_all();
+        self.wakeup.notify_all();
     }
 
     /// Checks the shard's invariants, panicking on a violation, and samples its memory usage.
     pub(crate) fn check_invariants(&self, shard: u16) {
-        let standing = self.standing.borrow().get(&shard).and_then(Weak::upgrade);
-        if let Some(standing) = standing {
-            standing.0.check_invariants();
-            standing.1.check_invariants();
-            let storage = &standing.1;
+        let running_shards = self
+            .running_shards
+            .borrow()
+            .get(&shard)
+            .and_then(Weak::upgrade);
+        if let Some(running_shards) = running_shards {
+            running_shards.0.check_invariants();
+            running_shards.1.check_invariants();
+            let storage = &running_shards.1;
             let cached = storage.cached_bytes();
             self.measure(shard, "caches", cached, || storage.cached_bytes_max());
             let pending = storage.pending_bytes();
@@ -158,7 +162,7 @@ impl Boot {
         if bytes > *peak {
             *peak = bytes;
             let bytes_max = bytes_max();
-            self.shared.tell(Event::Memory {
+            self.shared.report(Event::Memory {
                 shard,
                 part,
                 bytes,
@@ -171,7 +175,7 @@ impl Boot {
         if me == ShardId(0)
             && let Err(reason) = Box::pin(self.recover()).await
         {
-            self.shared.tell(Event::StartRefused { reason });
+            self.shared.report(Event::StartupFailed { reason });
             self.refused.set(true);
         }
         let (storage_seed, seed) = loop {
@@ -184,12 +188,12 @@ impl Boot {
                 None => sleep(Duration::from_micros(500)).await,
             }
         };
-        let config = storage_config(self.staging, self.commits_in_flight_max);
+        let config = storage_config(self.staging, self.wal_in_flight_max);
         let storage = match Storage::start(storage_seed, &config).await {
             Ok(storage) => storage,
             Err(error) => {
                 let reason = error.to_string();
-                self.shared.tell(Event::StartRefused { reason });
+                self.shared.report(Event::StartupFailed { reason });
                 self.refused.set(true);
                 return;
             }
@@ -202,11 +206,11 @@ impl Boot {
         };
         let broker = Broker::start(seed, storage.clone(), mesh.clone(), &config)
             .expect("the stored producer state is valid");
-        broker.bound_replies(REPLY_BYTES);
-        let standing = Rc::new((broker.clone(), storage.clone()));
-        self.standing
+        broker.set_response_memory_limit(REPLY_BYTES);
+        let running_shards = Rc::new((broker.clone(), storage.clone()));
+        self.running_shards
             .borrow_mut()
-            .insert(me.0, Rc::downgrade(&standing));
+            .insert(me.0, Rc::downgrade(&running_shards));
         self.serve(me, &broker).await;
         if self.refused.get() {
             return;
@@ -221,7 +225,7 @@ impl Boot {
     }
 
     async fn recover(&self) -> Result<(), String> {
-        let config = storage_config(self.staging, self.commits_in_flight_max);
+        let config = storage_config(self.staging, self.wal_in_flight_max);
         let mut replayed = None;
         let recovered = recover(&config, 1, self.shards, |replay| {
             let state = metadata(replay)?;
@@ -237,38 +241,45 @@ impl Boot {
         *self.found.borrow_mut() = Some(Started {
             generation: recovered.generation.0,
             topics: topics.cloned().collect(),
-            damage: report.damage.iter().map(ToString::to_string).collect(),
+            damage: report.corruption.iter().map(ToString::to_string).collect(),
             out_of_service: report
-                .out_of_service
+                .offline_partitions
                 .iter()
                 .map(|tp| (tp.topic, tp.partition))
                 .collect(),
             unknown_losses: report.unknown_losses,
         });
-        let seed = BrokerSeed {
+        let seed = RecoveredMetadata {
             generation: recovered.generation,
             cluster_id: recovered.cluster_id,
             metadata,
         };
-        let seeds = recovered.seeds.into_iter();
+        let seeds = recovered.shard_states.into_iter();
         let seeds = seeds.map(|storage| (storage, seed.clone()));
         *self.seeds.borrow_mut() = (0..).zip(seeds).collect();
         Ok(())
     }
 
     async fn serve(self: &Rc<Self>, me: ShardId, broker: &Broker) {
-        while self.standing.borrow().len() < usize::from(self.shards) {
+        while self.running_shards.borrow().len() < usize::from(self.shards) {
             if self.refused.get() {
                 return;
             }
             sleep(Duration::from_micros(200)).await;
         }
         if me == ShardId(0) {
-            let found = self.found.borrow_mut().take().expect("recovery has completed");
+            let found = self
+                .found
+                .borrow_mut()
+                .take()
+                .expect("recovery has completed");
             if found.unknown_losses {
-                self.shared.told.borrow_mut().lose_unknown();
+                self.shared
+                    .group_model
+                    .borrow_mut()
+                    .reset_after_unknown_loss();
             }
-            self.shared.tell(Event::Started(found));
+            self.shared.report(Event::Started(found));
             checker::read_everything(broker, &self.shared).await;
             self.is_open.set(true);
         }
@@ -282,7 +293,7 @@ impl Boot {
             spawn("connection", serve).detach();
         }
         loop {
-            let rung = self.bell.notified();
+            let woken_up = self.wakeup.notified();
             if self.stopping.get() {
                 break;
             }
@@ -292,7 +303,7 @@ impl Boot {
                 let serve = clients::serve(broker.clone(), Rc::clone(client));
                 spawn("connection", serve).detach();
             }
-            rung.await;
+            woken_up.await;
         }
     }
 }
@@ -304,8 +315,8 @@ fn metadata(replay: &MetadataReplay) -> Result<MetadataState, String> {
         .map_err(|error| error.to_string())
 }
 
-fn eras(state: &MetadataState) -> BTreeMap<Uuid, TopicEra> {
-    let era = |partitions| TopicEra { partitions };
+fn eras(state: &MetadataState) -> BTreeMap<Uuid, RecoveryTopicInfo> {
+    let era = |partitions| RecoveryTopicInfo { partitions };
     let topics = state.image().topics();
     topics
         .map(|topic| (topic.id, era(topic.partitions)))
@@ -322,6 +333,6 @@ pub(crate) async fn verify() -> Vec<String> {
 /// Wakes the clients' connection tasks.
 pub(crate) fn wake(clients: &[Rc<Client>]) {
     for client in clients {
-        client.bell.notify_one();
+        client.wakeup.notify_one();
     }
 }

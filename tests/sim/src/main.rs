@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use clap::Parser;
-use tailwater_shards::planted::Planted;
-use tailwater_sim::{Options, ROT_ONE_IN, Stats, run, run_history, shrink};
+use tailwater_shards::mutant::Mutant;
+use tailwater_sim::{CORRUPT_ONE_IN, Options, Stats, run, run_history, shrink};
 
 /// Run deterministic simulation tests of the broker.
 #[derive(Parser)]
@@ -27,8 +27,8 @@ struct Arguments {
     #[arg(long)]
     seed: Option<u64>,
     /// Corrupt a file at one in this many restarts.
-    #[arg(long, default_value_t = ROT_ONE_IN, value_parser = clap::value_parser!(u64).range(1..))]
-    rot: u64,
+    #[arg(long, default_value_t = CORRUPT_ONE_IN, value_parser = clap::value_parser!(u64).range(1..))]
+    corrupt_one_in: u64,
     /// Enable the named deliberate bug (requires the `planted` feature).
     #[arg(long)]
     plant: Option<String>,
@@ -51,20 +51,19 @@ struct Sums {
     ios: u64,
     cuts: u64,
     recoveries: u64,
-    doubtful: u64,
+    with_unknown_loss: u64,
     failed: Vec<u64>,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let planted = arguments
-        .plant
-        .as_deref()
-        .map(|name| Planted::from_name(name).unwrap_or_else(|| panic!("unknown --plant name: {name}")));
+    let planted = arguments.plant.as_deref().map(|name| {
+        Mutant::from_name(name).unwrap_or_else(|| panic!("unknown --plant name: {name}"))
+    });
     let options = Options {
         planted,
         print: false,
-        rot_one_in: arguments.rot,
+        corrupt_one_in: arguments.corrupt_one_in,
     };
     if let Some(seed) = arguments.seed {
         let printed = Options {
@@ -157,7 +156,7 @@ fn run_all(arguments: &Arguments, options: &Options) -> Sums {
 
 impl Sums {
     fn add(&mut self, stats: &Stats) {
-        self.doubtful += u64::from(stats.doubts > 0);
+        self.with_unknown_loss += u64::from(stats.unknown_loss_startups > 0);
         if stats.counts() {
             self.counted += 1;
             self.operations += stats.operations;
@@ -180,7 +179,7 @@ impl Sums {
             mean(self.ios),
             mean(self.cuts),
             mean(self.recoveries),
-            self.doubtful,
+            self.with_unknown_loss,
             self.failed.len()
         );
     }

@@ -1,22 +1,22 @@
 //! Formats events for the trace output.
 
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
-pub(crate) fn event(facts: &Facts, event: &Event) -> String {
+pub(crate) fn event(model: &Model, event: &Event) -> String {
     match event {
-        Event::Sent { batch } => format!("sent     {}", facts.name_of(*batch)),
+        Event::Sent { batch } => format!("sent     {}", model.name_of(*batch)),
         Event::Answered {
             batch,
             result: Ok(base),
         } => {
-            format!("acked    {} at {base}", facts.name_of(*batch))
+            format!("acked    {} at {base}", model.name_of(*batch))
         }
         Event::Answered {
             batch,
             result: Err(code),
         } => {
-            format!("rejected {} with error {code}", facts.name_of(*batch))
+            format!("rejected {} with error {code}", model.name_of(*batch))
         }
         Event::Fetched(fetched) => format!(
             "fetched  by client {} {:?} from {} (epoch {}): {:?}, error {:?}, high watermark {}, start {}, diverging {:?}",
@@ -52,7 +52,7 @@ pub(crate) fn event(facts: &Facts, event: &Event) -> String {
             started.topics.len(),
             started.damage
         ),
-        Event::Met(topic) => format!("topic    {} {}", topic.name, topic.id),
+        Event::TopicSeen(topic) => format!("topic    {} {}", topic.name, topic.id),
         other => format!("{other:?}"),
     }
 }

@@ -8,17 +8,17 @@ use std::sync::Once;
 use std::time::Duration;
 
 use tailwater_shards::sim::{
-    CutKind, CutMoment, EIO, ENOSPC, Ending, Matching, Process, Simulation, StepKind,
+    CutKind, CutMoment, EIO, ENOSPC, Matching, Process, ProcessExit, Simulation, StepKind,
 };
 
 use crate::clients::Client;
+use crate::corruption::{Corruption, CorruptionTarget, InjectedCorruption};
 use crate::disk_faults::{Failing, Slowed};
-use crate::event::{Disturbance, Ended, Event};
-use crate::facts::Facts;
-use crate::history::{End, History, Moment, Restart, What};
+use crate::event::{Ended, Event, FaultChange};
+use crate::history::{Action, CrashPoint, End, History, Restart};
 use crate::machine::{self, Boot, DATA, wake};
-use crate::rot::{Rot, Rotten, Victim};
-use crate::world::Shared;
+use crate::model::Model;
+use crate::world::World;
 use crate::{Options, Stats, Violation};
 
 /// An effectively unlimited disk size.
@@ -55,18 +55,18 @@ fn keep_panics() {
 }
 
 /// The error that ends a run after a property violation has been recorded.
-struct Broken;
+struct PropertyViolated;
 
 struct Runner {
     sim: Simulation,
-    shared: Rc<Shared>,
+    shared: Rc<World>,
     process: Process,
     boot: Rc<RefCell<Rc<Boot>>>,
     next_shards: u16,
     /// Crashes to inject during the following recoveries.
-    again: VecDeque<(End, Moment)>,
+    again: VecDeque<(End, CrashPoint)>,
     stats: Stats,
-    told_to_stop: bool,
+    shutdown_requested: bool,
     /// Whether any startup has succeeded.
     has_served: bool,
 }
@@ -74,8 +74,8 @@ struct Runner {
 pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violation> {
     keep_panics();
     let mut sim = Simulation::new(history.seed);
-    let facts = Facts::new(sim.sure_disk(), sim.wall_clock_ms());
-    let shared = Shared::new(history.seed, facts, Client::all(), options.print);
+    let model = Model::new(sim.durable_view(), sim.wall_clock_ms());
+    let shared = World::new(history.seed, model, Client::all(), options.print);
     for client in &shared.clients {
         client.join(&shared);
     }
@@ -91,7 +91,7 @@ pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violati
             shards: history.shards,
             ..Stats::default()
         },
-        told_to_stop: false,
+        shutdown_requested: false,
         has_served: false,
     };
     PANIC.with_borrow_mut(|panic| *panic = None);
@@ -116,12 +116,12 @@ impl Runner {
     fn history(&mut self, history: &History) {
         self.watch();
         let mut clients = BTreeSet::new();
-        if self.stand().is_err() {
+        if self.wait_until_serving().is_err() {
             return;
         }
         for (index, step) in history.steps.iter().enumerate() {
             self.shared.step.set(index);
-            if let What::Client(client, _) = &step.what {
+            if let Action::Client(client, _) = &step.what {
                 clients.insert(*client);
             }
             let done = self.step(&step.what, Duration::from_micros(u64::from(step.then_us)));
@@ -134,7 +134,7 @@ impl Runner {
         // Force a crash if none of the scheduled ones was triggered.
         if self.stats.cuts == 0 {
             self.sim.power_cut();
-            if self.stay_up().is_err() {
+            if self.restart_if_exited().is_err() {
                 return;
             }
         }
@@ -161,55 +161,57 @@ impl Runner {
         });
     }
 
-    fn check(&self) -> Result<(), Broken> {
+    fn check(&self) -> Result<(), PropertyViolated> {
         self.shared.check(self.sim.now().as_nanos());
         if self.shared.violation.borrow().is_some() {
-            Err(Broken)
+            Err(PropertyViolated)
         } else {
             Ok(())
         }
     }
 
-    fn step(&mut self, what: &What, then: Duration) -> Result<(), Broken> {
+    fn step(&mut self, what: &Action, then: Duration) -> Result<(), PropertyViolated> {
         match what {
-            What::Client(client, command) => {
+            Action::Client(client, command) => {
                 self.shared.clients[usize::from(*client)].push(command.clone());
             }
-            What::ClockJumps { seconds } => {
-                self.tell_clock();
+            Action::ClockJumps { seconds } => {
+                self.report_clock();
                 self.sim.jump_wall_clock(i64::from(*seconds) * 1000);
             }
-            What::Slow(slowed) => self.slow(*slowed),
-            What::Fails(failing) => self.fail(*failing),
-            What::DiskFills { left_kib } => {
+            Action::Slow(slowed) => self.slow(*slowed),
+            Action::Fails(failing) => self.fail(*failing),
+            Action::DiskFills { left_kib } => {
                 let left = u64::from(*left_kib) << 10;
                 self.sim
                     .faults()
                     .disk_bytes(self.sim.disk_used_bytes() + left);
-                self.shared.tell(Event::Disturbed(Disturbance::Full(true)));
+                self.shared
+                    .report(Event::FaultChanged(FaultChange::Full(true)));
             }
-            What::DiskFreed => self.free_disk(),
-            What::Reconnects(client) => {
+            Action::DiskFreed => self.free_disk(),
+            Action::Reconnects(client) => {
                 self.shared.clients[usize::from(*client)].disconnected();
                 self.boot.borrow().call_for_connections();
             }
-            What::Ends(restart) => return self.restart(restart),
+            Action::Ends(restart) => return self.restart(restart),
         }
-        self.tell_clock();
+        self.report_clock();
         if !then.is_zero() {
             self.sim.run_for(then);
         }
-        self.stay_up()
+        self.restart_if_exited()
     }
 
-    fn tell_clock(&self) {
+    fn report_clock(&self) {
         let wall_ms = self.sim.wall_clock_ms();
-        self.shared.tell(Event::Clock { wall_ms });
+        self.shared.report(Event::Clock { wall_ms });
     }
 
     fn free_disk(&self) {
         self.sim.faults().disk_bytes(DISK_BYTES);
-        self.shared.tell(Event::Disturbed(Disturbance::Full(false)));
+        self.shared
+            .report(Event::FaultChanged(FaultChange::Full(false)));
     }
 
     fn slow(&self, slowed: Slowed) {
@@ -221,7 +223,7 @@ impl Runner {
         let until = self.sim.now() + delay * u32::from(slowed.times) * 4;
         let until_ns = until.as_nanos();
         self.shared
-            .tell(Event::Disturbed(Disturbance::Slow { until_ns }));
+            .report(Event::FaultChanged(FaultChange::Slow { until_ns }));
     }
 
     fn fail(&self, failing: Failing) {
@@ -231,29 +233,34 @@ impl Runner {
             let nth = u64::from(failing.skip + nth);
             self.sim.faults().fail(matching.clone(), nth, errno);
         }
-        self.shared.tell(Event::Disturbed(Disturbance::Failing));
+        self.shared
+            .report(Event::FaultChanged(FaultChange::Failing));
     }
 
     /// Terminates the process, injects corruption and restarts. Normally the broker is idle first, because corruption
     /// in a WAL batch that no later batch proves durable is indistinguishable from a torn write. For
-    /// `Victim::LastCommits` it is terminated under load, and a batch that is proven durable is corrupted.
-    fn restart_rotten(&mut self, restart: &Restart, rot: Rot) -> Result<(), Broken> {
-        if rot.victim == Victim::LastCommits {
-            self.calm();
+    /// `CorruptionTarget::LastWalBatches` it is terminated under load, and a batch that is proven durable is corrupted.
+    fn restart_with_corruption(
+        &mut self,
+        restart: &Restart,
+        corruption: Corruption,
+    ) -> Result<(), PropertyViolated> {
+        if corruption.target == CorruptionTarget::LastWalBatches {
+            self.clear_faults();
             self.sim.run_for(LOAD);
-            self.stay_up()?;
+            self.restart_if_exited()?;
             // Cancel any scheduled crash. It would hit the next startup and could discard the batches that prove
             // durability.
-            self.sim.cut_no_more();
+            self.sim.cancel_cut();
         } else {
-            self.settle()?;
+            self.quiesce()?;
             // A delayed disk may still be writing the batches that prove durability.
-            let slow_until_ns = self.shared.facts.borrow().slow_until_ns.unwrap_or_default();
+            let slow_until_ns = self.shared.model.borrow().slow_until_ns.unwrap_or_default();
             let left_ns = slow_until_ns.saturating_sub(self.sim.now().as_nanos());
             self.sim.run_for(Duration::from_nanos(left_ns));
             for _ in 0..2 {
                 self.sim.run_for(REST);
-                self.stay_up()?;
+                self.restart_if_exited()?;
             }
         }
         self.next_shards = restart.shards;
@@ -264,56 +271,56 @@ impl Runner {
         }
         self.note_end();
         self.sim.run_until_idle();
-        if let Some(rotten) = Rotten::choose(&mut self.sim, rot) {
-            self.shared.tell(Event::Rotted(rotten));
+        if let Some(corrupted) = InjectedCorruption::choose(&mut self.sim, corruption) {
+            self.shared.report(Event::Corrupted(corrupted));
         }
         self.check()?;
         self.begin();
-        self.stand()
+        self.wait_until_serving()
     }
 
     /// Undoes the corruption that made startup fail. This is possible because a failed startup changes nothing.
-    fn heal(&mut self) -> Result<(), Broken> {
-        let rotten = self.shared.facts.borrow().rot.last().cloned();
-        rotten
+    fn repair(&mut self) -> Result<(), PropertyViolated> {
+        let corrupted = self.shared.model.borrow().corruption.last().cloned();
+        corrupted
             .expect("a corruption caused the failed startup")
-            .heal(&self.sim);
-        self.shared.tell(Event::Healed);
+            .repair(&self.sim);
+        self.shared.report(Event::Repaired);
         self.check()
     }
 
-    fn restart(&mut self, restart: &Restart) -> Result<(), Broken> {
-        if let Some(rot) = restart.rot {
-            return self.restart_rotten(restart, rot);
+    fn restart(&mut self, restart: &Restart) -> Result<(), PropertyViolated> {
+        if let Some(corruption) = restart.corruption {
+            return self.restart_with_corruption(restart, corruption);
         }
         self.next_shards = restart.shards;
         self.again = restart.again.iter().copied().collect();
         match (restart.end, restart.moment) {
             (End::Stop, _) => {
-                self.told_to_stop = true;
+                self.shutdown_requested = true;
                 self.boot.borrow().stop();
                 self.sim.run_until_ended(self.process);
             }
-            (End::Kill, Moment::Now) => self.sim.kill(self.process),
-            (End::PowerCut, Moment::Now) => self.sim.power_cut(),
+            (End::Kill, CrashPoint::Now) => self.sim.kill(self.process),
+            (End::PowerCut, CrashPoint::Now) => self.sim.power_cut(),
             (end, moment) => self.plan(end, moment),
         }
-        self.stay_up()
+        self.restart_if_exited()
     }
 
-    fn plan(&mut self, end: End, moment: Moment) {
+    fn plan(&mut self, end: End, moment: CrashPoint) {
         let kind = if end == End::PowerCut {
             CutKind::PowerCut
         } else {
             CutKind::Kill
         };
         match moment {
-            Moment::Now => self.sim.cut_at_io(1, CutMoment::Submitted, kind),
-            Moment::Submitted(nth) => {
+            CrashPoint::Now => self.sim.cut_at_io(1, CutMoment::Submitted, kind),
+            CrashPoint::Submitted(nth) => {
                 self.sim
                     .cut_at_io(u64::from(nth), CutMoment::Submitted, kind)
             }
-            Moment::Completed(nth) => {
+            CrashPoint::Completed(nth) => {
                 self.sim
                     .cut_at_io(u64::from(nth), CutMoment::Completed, kind)
             }
@@ -321,32 +328,32 @@ impl Runner {
     }
 
     /// Restarts the process if it has exited.
-    fn stay_up(&mut self) -> Result<(), Broken> {
+    fn restart_if_exited(&mut self) -> Result<(), PropertyViolated> {
         self.check()?;
         if self.sim.is_running(self.process) {
             return Ok(());
         }
         self.note_end();
         self.begin();
-        self.stand()
+        self.wait_until_serving()
     }
 
     fn note_end(&mut self) {
         let ending = self.sim.ending(self.process);
-        if matches!(ending, Some(Ending::Killed | Ending::PowerCut)) {
+        if matches!(ending, Some(ProcessExit::Killed | ProcessExit::PowerCut)) {
             self.stats.cuts += 1;
         }
         let how = match ending {
-            Some(Ending::Returned) if self.told_to_stop => Ended::Stopped,
-            Some(Ending::PowerCut) => Ended::PowerCut,
-            Some(Ending::Fatal(reason)) => Ended::Fatal(reason),
+            Some(ProcessExit::Returned) if self.shutdown_requested => Ended::Stopped,
+            Some(ProcessExit::PowerCut) => Ended::PowerCut,
+            Some(ProcessExit::Fatal(reason)) => Ended::Fatal(reason),
             _ => Ended::Killed,
         };
-        self.told_to_stop = false;
-        self.shared.tell(Event::Ended { how });
+        self.shutdown_requested = false;
+        self.shared.report(Event::Ended { how });
         if !self.sim.faults().errors_left() {
-            let calmed = Disturbance::FailsNoMore;
-            self.shared.tell(Event::Disturbed(calmed));
+            let calmed = FaultChange::FailuresCleared;
+            self.shared.report(Event::FaultChanged(calmed));
         }
     }
 
@@ -357,13 +364,13 @@ impl Runner {
     }
 
     /// Runs until the broker serves requests, restarting it whenever it exits during startup.
-    fn stand(&mut self) -> Result<(), Broken> {
+    fn wait_until_serving(&mut self) -> Result<(), PropertyViolated> {
         for attempt in 0..STARTS_MAX {
             if let Some((end, moment)) = self.again.pop_front() {
                 self.plan(end, moment);
             }
             if attempt + 3 > STARTS_MAX {
-                self.calm();
+                self.clear_faults();
             }
             let until = self.sim.now() + FINISH_MAX;
             while !self.boot.borrow().is_open.get() && self.sim.is_running(self.process) {
@@ -377,49 +384,47 @@ impl Runner {
             if self.sim.is_running(self.process) {
                 self.stats.recoveries += u64::from(self.has_served);
                 self.has_served = true;
-                let doubts = self.shared.facts.borrow().unknown_losses;
-                self.stats.doubts += u64::from(doubts);
+                let unknown_loss_startups = self.shared.model.borrow().unknown_losses;
+                self.stats.unknown_loss_startups += u64::from(unknown_loss_startups);
                 wake(&self.shared.clients);
                 return Ok(());
             }
             self.note_end();
             self.check()?;
-            if self.shared.facts.borrow().refused_for_rot {
-                self.heal()?;
+            if self.shared.model.borrow().failed_on_corruption {
+                self.repair()?;
             }
             self.begin();
         }
-        self.shared.violated(
-            "startup",
-            "startup failed on every attempt".to_owned(),
-        );
-        Err(Broken)
+        self.shared
+            .violated("startup", "startup failed on every attempt".to_owned());
+        Err(PropertyViolated)
     }
 
     /// Clears all disk faults.
-    fn calm(&mut self) {
+    fn clear_faults(&mut self) {
         self.sim.faults().clear();
         self.free_disk();
     }
 
     /// Lets the clients finish without faults, cuts the power once more, and checks all data: first through the broker,
     /// then by verifying the files offline.
-    fn finish(&mut self) -> Result<(), Broken> {
-        self.settle()?;
+    fn finish(&mut self) -> Result<(), PropertyViolated> {
+        self.quiesce()?;
         self.sim.power_cut();
-        self.stay_up()?;
+        self.restart_if_exited()?;
         self.sim.kill(self.process);
         self.sim.run_until_idle();
         let problems = self.sim.run(machine::verify());
-        self.shared.tell(Event::Verified { problems });
+        self.shared.report(Event::Verified { problems });
         self.check()
     }
 
     /// Clears all faults and waits for the clients to finish.
-    fn settle(&mut self) -> Result<(), Broken> {
-        self.calm();
+    fn quiesce(&mut self) -> Result<(), PropertyViolated> {
+        self.clear_faults();
         // A scheduled crash that has not been triggered stays pending until the next one replaces it.
-        self.stay_up()?;
+        self.restart_if_exited()?;
         let until = self.sim.now() + FINISH_MAX;
         while !self.shared.clients.iter().all(|client| client.is_idle()) {
             if self.sim.now() >= until {
@@ -430,11 +435,11 @@ impl Runner {
                     .filter(|client| !client.is_idle());
                 let waits: Vec<String> = waits.map(|client| client.waits_for()).collect();
                 let waits = waits.join("; ");
-                self.shared.tell(Event::Unanswered { waits });
+                self.shared.report(Event::Unanswered { waits });
                 return self.check();
             }
             self.sim.run_for(Duration::from_millis(2));
-            self.stay_up()?;
+            self.restart_if_exited()?;
         }
         Ok(())
     }

@@ -18,17 +18,17 @@ pub struct Shrunk {
 const TRIES_MAX: u32 = 3000;
 /// The number of simulator seeds tried per candidate. Removing a step shifts all later random choices, so the failure
 /// may not recur with the original seed.
-const CHANCES: u64 = 4;
+const SEEDS_PER_CANDIDATE: u64 = 4;
 
 /// Shrinks the history for `seed`. Returns `None` if it passes.
 pub fn shrink(seed: u64, options: &Options) -> Option<Shrunk> {
-    let mut history = History::of_seed(seed, options.rot_one_in);
+    let mut history = History::of_seed(seed, options.corrupt_one_in);
     let mut violation = run_history(&history, options).err()?;
     let steps_before = history.steps.len();
     history.steps.truncate(violation.step + 1);
     // A violation found by the final checks may need the full history.
     if run_history(&history, options).is_ok() {
-        history = History::of_seed(seed, options.rot_one_in);
+        history = History::of_seed(seed, options.corrupt_one_in);
     }
     let mut part = history.steps.len().div_ceil(2);
     let mut tries = 0;
@@ -41,7 +41,7 @@ pub fn shrink(seed: u64, options: &Options) -> Option<Shrunk> {
                 steps: without,
                 ..history.clone()
             };
-            let failed = (0..CHANCES).find_map(|chance| {
+            let failed = (0..SEEDS_PER_CANDIDATE).find_map(|chance| {
                 tries += 1;
                 let seed = history.seed + chance;
                 let smaller = History {

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_broker::offsets::Isolation;
-use tailwater_group::{FetchOffsets, GroupError, Reply, Request, TopicRef, WantedOffsets};
+use tailwater_group::{FetchOffsets, GroupError, OffsetSelection, Reply, Request, TopicRef};
 use tailwater_record::{BatchHeader, Limits, RecordStream, Workspace, batches};
 use tailwater_shards::sleep;
 
-use crate::choices::Choices;
+use crate::choices::Rng;
 use crate::clients::{name, request};
 use crate::event::{Event, Tp, TransactionsRead};
 use crate::groups;
-use crate::history::{ADMIN, CONSUMERS, Command, PRODUCERS, Step, What};
-use crate::world::Shared;
+use crate::history::{ADMIN, Action, CONSUMERS, Command, PRODUCERS, Step};
+use crate::world::World;
 
 /// The topic that transactions write to. It is never deleted.
 pub(crate) const TOPIC: u8 = groups::TOPIC + 1;
@@ -32,17 +32,17 @@ const ONE_IN: u64 = 4;
 /// The transaction timeout.
 pub(crate) const TIMEOUT_MS: i32 = 300;
 /// The time limit for the checker to wait for open transactions to finish.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// An action of a transactional producer or a `read_committed` reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum TxnAction {
     /// Initializes the transactional ID, fencing its previous owner.
-    Take,
+    InitProducerId,
     /// Writes a record to this partition, modulo the partition count, and waits for the response.
     Write(u8),
     /// Writes a record without waiting for the response.
-    WriteOn(u8),
+    WriteAsync(u8),
     /// Commits an offset with the transaction.
     Offset,
     /// Ends the transaction.
@@ -60,7 +60,7 @@ pub struct Transact {
     /// The index of the transactional ID.
     pub id: u8,
     /// The action to perform.
-    pub act: Act,
+    pub act: TxnAction,
 }
 
 /// Returns the transactional ID with this index.
@@ -74,8 +74,8 @@ pub(crate) fn group_of(id: u8) -> Arc<str> {
 }
 
 /// In some histories, interleaves transaction steps with `steps`.
-pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
-    let mut choices = Choices::new(seed ^ 0x7472_616e_7361_6374);
+pub(crate) fn interleave(seed: u64, steps: &mut Vec<Step>) {
+    let mut choices = Rng::new(seed ^ 0x7472_616e_7361_6374);
     if !choices.one_in(ONE_IN) {
         return;
     }
@@ -90,33 +90,33 @@ pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
         configs: configs.to_vec(),
     };
     let created = Step {
-        what: What::Client(ADMIN, create),
+        what: Action::Client(ADMIN, create),
         then_us: 3_000,
     };
-    let mut woven = vec![created];
+    let mut interleaved = vec![created];
     for step in steps.drain(..) {
-        woven.push(step);
+        interleaved.push(step);
         for _ in 0..choices.below(4) {
-            woven.push(draw(&mut choices));
+            interleaved.push(draw(&mut choices));
         }
     }
-    *steps = woven;
+    *steps = interleaved;
 }
 
-fn draw(choices: &mut Choices) -> Step {
+fn draw(choices: &mut Rng) -> Step {
     let partition = choices.u8(PARTITIONS);
     let act = match choices.below(20) {
-        0 => Act::Take,
-        1..9 => Act::Write(partition),
-        9..11 => Act::WriteOn(partition),
-        11..13 => Act::Offset,
-        13..17 => Act::End { commits: true },
-        17..19 => Act::End { commits: false },
-        _ => Act::Read,
+        0 => TxnAction::InitProducerId,
+        1..9 => TxnAction::Write(partition),
+        9..11 => TxnAction::WriteAsync(partition),
+        11..13 => TxnAction::Offset,
+        13..17 => TxnAction::End { commits: true },
+        17..19 => TxnAction::End { commits: false },
+        _ => TxnAction::Read,
     };
     // Any consumer may read; only the two otherwise non-idempotent producers write.
     let client = match act {
-        Act::Read => PRODUCERS + choices.u8(CONSUMERS),
+        TxnAction::Read => PRODUCERS + choices.u8(CONSUMERS),
         _ => PRODUCERS / 2 + choices.u8(PRODUCERS / 2),
     };
     let id = choices.u8(IDS);
@@ -125,7 +125,7 @@ fn draw(choices: &mut Choices) -> Step {
         false => 0,
     };
     Step {
-        what: What::Client(client, Command::Transact(Transact { id, act })),
+        what: Action::Client(client, Command::Transact(Transact { id, act })),
         then_us,
     }
 }
@@ -138,11 +138,11 @@ struct Committed {
 
 /// Reads the committed records of all partitions. If `waits` is set, the clients must be idle, and the read is repeated
 /// until no transaction is open.
-pub(crate) async fn read_all(broker: &Broker, world: &Rc<Shared>, waits: bool) {
+pub(crate) async fn read_all(broker: &Broker, world: &Rc<World>, waits: bool) {
     let Some(topic) = broker.image().topic(&name(TOPIC)).cloned() else {
         return;
     };
-    let until = tailwater_shards::now() + PATIENCE;
+    let until = tailwater_shards::now() + WAIT_MAX;
     let mut read = TransactionsRead::default();
     loop {
         read.partitions.clear();
@@ -165,18 +165,18 @@ pub(crate) async fn read_all(broker: &Broker, world: &Rc<Shared>, waits: bool) {
             read.offsets.push(offset(broker, id).await);
         }
     }
-    world.tell(Event::TransactionsRead(Box::new(read)));
+    world.report(Event::TransactionsRead(Box::new(read)));
 }
 
 /// Reads a partition like a `read_committed` consumer. Returns `None` if it is unreadable.
-async fn committed(broker: &Broker, world: &Shared, tp: Tp) -> Option<Committed> {
+async fn committed(broker: &Broker, world: &World, tp: Tp) -> Option<Committed> {
     let mut records = Vec::new();
     let mut from = 0;
     loop {
         let request = request(&[(tp, from, -1)], 1 << 20, 0, Isolation::ReadCommitted);
         let began_ns = tailwater_shards::now().as_nanos();
         let outcome = broker.fetch(request).await;
-        world.tell(Event::PartitionScanned {
+        world.report(Event::PartitionScanned {
             took_ns: tailwater_shards::now().as_nanos() - began_ns,
         });
         let part = outcome.partitions.first()?;
@@ -226,10 +226,10 @@ async fn offset(broker: &Broker, id: u8) -> Option<i64> {
             group: group.clone(),
             member: None,
             member_epoch: -1,
-            wanted: WantedOffsets::Of(wanted),
+            wanted: OffsetSelection::Of(wanted),
             require_stable: true,
         });
-        let answer = broker.ask_group(group.clone(), fetch).await;
+        let answer = broker.call_group_coordinator(group.clone(), fetch).await;
         match answer {
             Ok(Reply::Fetched(Ok(fetched))) => {
                 let offset = fetched.topics.first()?.1.first()?;

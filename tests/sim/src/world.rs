@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::Violation;
-use crate::choices::Choices;
+use crate::choices::Rng;
 use crate::clients::Client;
 use crate::event::Event;
-use crate::facts::Facts;
-use crate::groups::Told;
+use crate::groups::GroupModel;
+use crate::model::Model;
 use crate::properties::Property;
 
 /// The state of one run that lives outside the simulated broker and survives its restarts.
-pub(crate) struct Shared {
+pub(crate) struct World {
     pub(crate) seed: u64,
-    pub(crate) facts: RefCell<Facts>,
+    pub(crate) model: RefCell<Model>,
     pub(crate) clients: Vec<Rc<Client>>,
     properties: RefCell<Vec<Box<dyn Property>>>,
     events: RefCell<VecDeque<Event>>,
@@ -29,22 +29,22 @@ pub(crate) struct Shared {
     pub(crate) transactions: Cell<u64>,
     pub(crate) transaction_records: Cell<u64>,
     /// The offsets and epochs returned to group members.
-    pub(crate) told: RefCell<Told>,
+    pub(crate) group_model: RefCell<GroupModel>,
     pub(crate) printed: Cell<bool>,
     /// A separate generator for choices made at each startup, such as the broker's flags.
-    pub(crate) flags: RefCell<Choices>,
+    pub(crate) flags: RefCell<Rng>,
 }
 
-impl Shared {
+impl World {
     pub(crate) fn new(
         seed: u64,
-        facts: Facts,
+        model: Model,
         clients: Vec<Rc<Client>>,
         printed: bool,
-    ) -> Rc<Shared> {
-        Rc::new(Shared {
+    ) -> Rc<World> {
+        Rc::new(World {
             seed,
-            facts: RefCell::new(facts),
+            model: RefCell::new(model),
             clients,
             properties: RefCell::new(crate::properties::all()),
             events: RefCell::default(),
@@ -55,14 +55,14 @@ impl Shared {
             keyed_ids: Cell::new(0),
             transactions: Cell::new(0),
             transaction_records: Cell::new(0),
-            told: RefCell::default(),
+            group_model: RefCell::default(),
             printed: Cell::new(printed),
-            flags: RefCell::new(Choices::new(!seed)),
+            flags: RefCell::new(Rng::new(!seed)),
         })
     }
 
     /// Queues an event, which is processed after the current simulator step.
-    pub(crate) fn tell(&self, event: Event) {
+    pub(crate) fn report(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
     }
 
@@ -73,21 +73,21 @@ impl Shared {
             let Some(event) = self.events.borrow_mut().pop_front() else {
                 break;
             };
-            let mut facts = self.facts.borrow_mut();
-            facts.now_ns = now_ns;
+            let mut model = self.model.borrow_mut();
+            model.now_ns = now_ns;
             if self.printed.get() {
                 println!(
                     "{:>12} us  {}",
                     now_ns / 1000,
-                    crate::print::event(&facts, &event)
+                    crate::print::event(&model, &event)
                 );
             }
             for property in self.properties.borrow_mut().iter_mut() {
-                if let Err(message) = property.observe(&facts, &event) {
+                if let Err(message) = property.observe(&model, &event) {
                     self.violated(property.name(), message);
                 }
             }
-            facts.apply(&event);
+            model.apply(&event);
         }
     }
 

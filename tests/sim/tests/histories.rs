@@ -7,7 +7,7 @@ const HISTORIES: u64 = 2000;
 /// The minimum percentage of histories that must be large enough to count.
 const COUNTED_PERCENT_MIN: u64 = 95;
 /// The minimum number of histories that must continue after data loss of unknown extent.
-const DOUBTFUL_MIN: u64 = 20;
+const UNKNOWN_LOSS_HISTORIES_MIN: u64 = 20;
 
 fn stats(seed: u64) -> Stats {
     run(seed, &Options::default()).unwrap_or_else(|violation| panic!("{violation}"))
@@ -17,15 +17,20 @@ fn stats(seed: u64) -> Stats {
 /// with data loss of unknown extent.
 fn counted(from: u64, step: usize) -> (u64, u64) {
     let seeds = (from..HISTORIES).step_by(step).map(stats);
-    let is_one = |stats: Stats| (u64::from(stats.counts()), u64::from(stats.doubts > 0));
+    let is_one = |stats: Stats| {
+        (
+            u64::from(stats.counts()),
+            u64::from(stats.unknown_loss_startups > 0),
+        )
+    };
     seeds
         .map(is_one)
         .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
 }
 
 #[test]
-fn every_property_holds_in_some_thousand_histories() {
-    let (counted, doubtful) = std::thread::scope(|scope| {
+fn all_properties_hold_in_random_histories() {
+    let (counted, with_unknown_loss) = std::thread::scope(|scope| {
         let odd = scope.spawn(|| counted(1, 2));
         let even = counted(0, 2);
         let odd = odd.join().expect("no property is violated");
@@ -36,13 +41,13 @@ fn every_property_holds_in_some_thousand_histories() {
         "only {counted} of {HISTORIES} histories were large enough to count"
     );
     assert!(
-        doubtful >= DOUBTFUL_MIN,
-        "only {doubtful} histories had data loss of unknown extent"
+        with_unknown_loss >= UNKNOWN_LOSS_HISTORIES_MIN,
+        "only {with_unknown_loss} histories had data loss of unknown extent"
     );
 }
 
 #[test]
-fn a_seed_gives_the_same_history_each_time() {
+fn same_seed_gives_same_trace() {
     assert_eq!(stats(7).trace, stats(7).trace);
     assert_ne!(stats(7).trace, stats(8).trace);
 }

@@ -3,62 +3,56 @@
 
 use std::sync::Mutex;
 
-use tailwater_shards::planted::Planted;
+use tailwater_shards::mutant::Mutant;
 use tailwater_sim::{History, Options, Violation, run_history};
 
 /// The deliberate bugs and the properties that may detect each.
-const BUGS: [(Planted, &[&str]); 33] = [
-    (Planted::TimeIndexOffByOne, &["timestamps"]),
-    (Planted::AckOneBeforeWrite, &["acknowledged"]),
-    (Planted::HighWatermarkTooFar, &["durable", "watermarks"]),
+const BUGS: [(Mutant, &[&str]); 33] = [
+    (Mutant::TimeIndexOffByOne, &["timestamps"]),
+    (Mutant::AckOneBeforeWrite, &["acknowledged"]),
+    (Mutant::HighWatermarkTooFar, &["durable", "watermarks"]),
     (
-        Planted::HighWatermarkFollowsWritten,
+        Mutant::HighWatermarkFollowsWritten,
         &["durable", "watermarks"],
     ),
+    (Mutant::FetchPassesHighWatermark, &["durable", "watermarks"]),
+    (Mutant::FetchNotWoken, &["fetch_wakeup"]),
     (
-        Planted::FetchPassesHighWatermark,
-        &["durable", "watermarks"],
-    ),
-    (Planted::FetchNotWoken, &["fetch_wakeup"]),
-    (
-        Planted::DedupWindowOffByOne,
+        Mutant::DedupWindowOffByOne,
         &["duplicates", "once_in_order"],
     ),
-    (Planted::DuplicateAnsweredEarly, &["durable"]),
-    (Planted::SequenceGapAccepted, &["once_in_order"]),
+    (Mutant::DuplicateAckedEarly, &["durable"]),
+    (Mutant::SequenceGapAccepted, &["once_in_order"]),
+    (Mutant::ProducersForgotten, &["duplicates", "once_in_order"]),
+    (Mutant::ProducerIdsReused, &["producer_ids"]),
+    (Mutant::EpochNotRaised, &["epochs"]),
+    (Mutant::TopicIdReused, &["metadata"]),
+    (Mutant::DeletedTopicReplayed, &["intact"]),
+    (Mutant::CreateAckedEarly, &["metadata"]),
+    (Mutant::DeleteAckedEarly, &["metadata"]),
+    (Mutant::PartitionsAckedEarly, &["metadata"]),
+    (Mutant::ConfigAckedEarly, &["metadata"]),
+    (Mutant::LogStartAckedEarly, &["log_start"]),
+    (Mutant::GroupAckedEarly, &["group_offsets"]),
     (
-        Planted::ProducersForgotten,
-        &["duplicates", "once_in_order"],
-    ),
-    (Planted::ProducerIdsReused, &["producer_ids"]),
-    (Planted::EpochNotRaised, &["epochs"]),
-    (Planted::TopicIdReused, &["metadata"]),
-    (Planted::DeletedTopicReplayed, &["intact"]),
-    (Planted::CreateAnsweredEarly, &["metadata"]),
-    (Planted::DeleteAnsweredEarly, &["metadata"]),
-    (Planted::PartitionsAnsweredEarly, &["metadata"]),
-    (Planted::ConfigAnsweredEarly, &["metadata"]),
-    (Planted::LogStartAnsweredEarly, &["log_start"]),
-    (Planted::GroupAnsweredEarly, &["group_offsets"]),
-    (
-        Planted::GroupEpochNotWritten,
+        Mutant::GroupEpochNotWritten,
         &["group_epochs", "group_owners"],
     ),
-    (Planted::LateCommitAnswered, &["group_offsets"]),
+    (Mutant::StaleOffsetCommitAcked, &["group_offsets"]),
     (
-        Planted::DamagedSnapshotTrusted,
+        Mutant::CorruptSnapshotTrusted,
         &["group_offsets", "group_epochs", "group_owners"],
     ),
-    (Planted::NewestRecordDropped, &["compacted"]),
-    (Planted::TombstoneRemovedTooEarly, &["compacted"]),
-    (Planted::OldSegmentUnlinkedFirst, &["compacted"]),
-    (Planted::TransactionEndAnsweredEarly, &["transactions"]),
-    (Planted::DecisionForgotten, &["transactions"]),
-    (Planted::AbortedForgotten, &["transactions"]),
-    (Planted::OpenTransactionRead, &["transactions"]),
-    (Planted::AbortedOffsetsCount, &["transactions"]),
-    (Planted::CachedNotSettled, &["transactions"]),
-    (Planted::ZombieNotFenced, &["transactions"]),
+    (Mutant::NewestRecordDropped, &["compacted"]),
+    (Mutant::TombstoneRemovedTooEarly, &["compacted"]),
+    (Mutant::OldSegmentUnlinkedFirst, &["compacted"]),
+    (Mutant::EndTxnAckedEarly, &["transactions"]),
+    (Mutant::DecisionForgotten, &["transactions"]),
+    (Mutant::AbortedForgotten, &["transactions"]),
+    (Mutant::OpenTransactionRead, &["transactions"]),
+    (Mutant::AbortedOffsetsCount, &["transactions"]),
+    (Mutant::CachedNotFlushedBeforeCommit, &["transactions"]),
+    (Mutant::ZombieNotFenced, &["transactions"]),
 ];
 
 /// The maximum number of seeds tried per bug.
@@ -66,23 +60,23 @@ const SEEDS_MAX: u64 = 3000;
 
 /// Returns the seed at which the search starts. One bug appears in only one history in a thousand, so its search starts
 /// near a known failing seed.
-fn first_seed(bug: Planted) -> u64 {
+fn first_seed(bug: Mutant) -> u64 {
     match bug {
-        Planted::CachedNotSettled => 1090,
+        Mutant::CachedNotFlushedBeforeCommit => 1090,
         _ => 0,
     }
 }
 
 /// Searches for a history that detects `bug`. Returns the number of seeds tried and the violation.
-fn caught(bug: Planted, wanted: &[&str], first: u64) -> Option<(u64, Violation)> {
+fn caught(bug: Mutant, wanted: &[&str], first: u64) -> Option<(u64, Violation)> {
     let planted = Options {
         planted: Some(bug),
         ..Options::default()
     };
     (1..=SEEDS_MAX).find_map(|count| {
-        let history = History::of_seed(first + count, planted.rot_one_in);
+        let history = History::of_seed(first + count, planted.corrupt_one_in);
         // Skip irrelevant histories: generating one is cheap, but running it is not.
-        if !wanted.iter().any(|property| history.bears_on(property)) {
+        if !wanted.iter().any(|property| history.exercises(property)) {
             return None;
         }
         let violation = run_history(&history, &planted).err()?;
@@ -98,7 +92,7 @@ fn each_planted_bug_is_caught() {
     let from = std::env::var("PLANTED_FROM").ok();
     let first: Option<u64> = from.map(|from| from.parse().unwrap());
     let only = std::env::var("PLANTED").ok();
-    let asked = |(bug, _): &(Planted, _)| only.as_ref().is_none_or(|name| *name == bug.name());
+    let asked = |(bug, _): &(Mutant, _)| only.as_ref().is_none_or(|name| *name == bug.name());
     let left: Vec<_> = BUGS.into_iter().rev().filter(asked).collect();
     assert!(!left.is_empty(), "no such bug");
     let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));

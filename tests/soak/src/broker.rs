@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tailwater_kit::{Options, verified};
+use tailwater_kit::{Options, run_verify};
 
-use crate::scheduler::Share;
-use crate::{Failure, said};
+use crate::scheduler::SchedulerStats;
+use crate::{Failure, context};
 
 /// Timeout for the broker to release connections that the clients have closed.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
 /// Timeout for the broker to log its counters.
-const TELL_MAX: Duration = Duration::from_secs(10);
+const COUNTERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Allowed growth in open file descriptors, for new segments and WAL files.
 const FILES_MORE_MAX: usize = 16;
 
@@ -55,7 +55,10 @@ impl Broker {
     pub(crate) fn start(dir: &Path, flags: &[String]) -> Result<Self, Failure> {
         let binary = tailwater_kit::binary();
         if !binary.is_file() {
-            return Err(format!("starting the broker: {} not found", binary.display()));
+            return Err(format!(
+                "starting the broker: {} not found",
+                binary.display()
+            ));
         }
         let log = dir.join("log");
         let mut options = Options::plain(&dir.join("data"))
@@ -63,9 +66,10 @@ impl Broker {
             .flag("--disk-reserve", "64MiB")
             .log(&log, "warn,tailwater::counters=info");
         options.flags.extend_from_slice(flags);
-        let (chain, key) = certificate(dir).map_err(|error| format!("creating a certificate: {error}"))?;
+        let (chain, key) =
+            certificate(dir).map_err(|error| format!("creating a certificate: {error}"))?;
         options = options.flag("--tls-cert", &chain).flag("--tls-key", &key);
-        let encrypted = free_address().map_err(said("finding a free port"))?;
+        let encrypted = free_address().map_err(context("finding a free port"))?;
         let process = options.start_on(&format!("PLAINTEXT://127.0.0.1:0,SSL://{encrypted}"));
         let addr = process.addr;
         Ok(Self {
@@ -86,8 +90,8 @@ impl Broker {
     }
 
     /// Returns the kernel scheduler statistics of the shard threads.
-    pub(crate) fn share(&self) -> Share {
-        Share::of(self.id(), "shard-")
+    pub(crate) fn scheduler_stats(&self) -> SchedulerStats {
+        SchedulerStats::of(self.id(), "shard-")
     }
 
     pub(crate) fn open_files(&self) -> usize {
@@ -96,7 +100,7 @@ impl Broker {
 
     /// Waits until the number of open files is back near `files_before`, or until a timeout. Returns that number and
     /// stores the resident memory in `resident`.
-    pub(crate) fn settle(&self, files_before: usize, resident: &mut u64) -> usize {
+    pub(crate) fn wait_for_files_closed(&self, files_before: usize, resident: &mut u64) -> usize {
         let began = Instant::now();
         loop {
             let files = self.open_files();
@@ -109,13 +113,13 @@ impl Broker {
     }
 
     /// Returns whether `files` is an acceptable number of open files after the hostile connections have closed.
-    pub(crate) fn are_given_back(files: usize, before: usize) -> bool {
+    pub(crate) fn files_are_released(files: usize, before: usize) -> bool {
         files <= before + FILES_MORE_MAX
     }
 
     /// Returns a handle for reading the counters while the broker runs.
-    pub(crate) fn tells(&self) -> Tells {
-        Tells {
+    pub(crate) fn counter_reader(&self) -> CounterReader {
+        CounterReader {
             process: self.id(),
             pid: self.process.pid(),
             log: self.log.clone(),
@@ -124,13 +128,13 @@ impl Broker {
 
     /// Returns the broker's counters as one line.
     pub(crate) fn counters(&self) -> Result<String, Failure> {
-        self.tells().counters()
+        self.counter_reader().counters()
     }
 
     /// Sends SIGTERM and checks that the broker exits successfully and has logged no error or panic.
     pub(crate) fn stop(self) -> Result<(), Failure> {
         let (status, _) = self.process.stop();
-        let text = fs::read_to_string(&self.log).map_err(said("reading the broker log"))?;
+        let text = fs::read_to_string(&self.log).map_err(context("reading the broker log"))?;
         let loud: Vec<&str> = text
             .lines()
             .filter(|line| line.contains("panicked") || line.contains("ERROR"))
@@ -145,24 +149,24 @@ impl Broker {
 
 /// A handle that makes the broker log its counters with SIGUSR1. Valid only while the broker runs.
 #[derive(Clone)]
-pub(crate) struct Tells {
+pub(crate) struct CounterReader {
     process: u32,
     pid: Pid,
     log: PathBuf,
 }
 
-impl Tells {
+impl CounterReader {
     pub(crate) fn process(&self) -> u32 {
         self.process
     }
 
     /// Returns the broker's counters as one line.
     pub(crate) fn counters(&self) -> Result<String, Failure> {
-        let text = || fs::read_to_string(&self.log).map_err(said("reading the broker log"));
+        let text = || fs::read_to_string(&self.log).map_err(context("reading the broker log"));
         let before = text()?.matches(COUNTED).count();
         kill_process(self.pid, Signal::USR1).map_err(|error| format!("SIGUSR1: {error}"))?;
         let began = Instant::now();
-        while began.elapsed() < TELL_MAX {
+        while began.elapsed() < COUNTERS_TIMEOUT {
             let text = text()?;
             if text.matches(COUNTED).count() > before
                 && let Some((_, output)) = text.rsplit_once(COUNTED)
@@ -178,7 +182,7 @@ impl Tells {
 
 /// Checks that `tailwater verify` succeeds.
 pub(crate) fn verify(dir: &Path) -> Result<(), Failure> {
-    match verified(&dir.join("data")) {
+    match run_verify(&dir.join("data")) {
         (status, _) if status.success() => Ok(()),
         (_, output) => Err(format!("verify: {output}")),
     }

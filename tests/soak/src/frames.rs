@@ -10,7 +10,7 @@ use tailwater_kit::raw::Numbers;
 use tailwater_record::{BatchBuilder, NewRecord};
 
 /// The topic of the well-behaved client.
-pub(crate) const WITNESS: &str = "probe";
+pub(crate) const PROBE_TOPIC: &str = "probe";
 /// The topic that slow readers fetch.
 pub(crate) const LARGE: &str = "large";
 /// The topic that hostile batches are sent to.
@@ -24,7 +24,7 @@ const LARGE_RECORDS: usize = 200;
 const LARGE_BYTES: usize = 900_000;
 
 /// Timeout for connects and responses.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a request frame by writing its header.
 pub(crate) fn request(api: i16, version: i16) -> Frame {
@@ -74,9 +74,9 @@ pub(crate) fn batch(value: &[u8], producer: Option<(i64, i16, i32)>) -> Vec<u8> 
 
 /// Opens a blocking connection.
 pub(crate) fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&addr, ANSWER_MAX)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
-    stream.set_write_timeout(Some(ANSWER_MAX))?;
+    let stream = TcpStream::connect_timeout(&addr, RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -86,8 +86,8 @@ pub(crate) fn call(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>
     stream.write_all(request)?;
     let mut head = [0; 8];
     stream.read_exact(&mut head)?;
-    let mut answer = Answer(&head);
-    let length = answer.i32()?;
+    let mut response = ResponseReader(&head);
+    let length = response.i32()?;
     let rest = usize::try_from(length - 4).map_err(io::Error::other)?;
     let mut body = vec![0; rest];
     stream.read_exact(&mut body)?;
@@ -95,9 +95,9 @@ pub(crate) fn call(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>
 }
 
 /// A cursor over the unread bytes of a response.
-pub(crate) struct Answer<'a>(pub(crate) &'a [u8]);
+pub(crate) struct ResponseReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Answer<'a> {
+impl<'a> ResponseReader<'a> {
     pub(crate) fn take(&mut self, count: usize) -> io::Result<&'a [u8]> {
         let (taken, rest) = self
             .0
@@ -134,47 +134,47 @@ impl<'a> Answer<'a> {
 }
 
 /// Returns the base offset in a Produce response.
-pub(crate) fn produced(answer: &[u8]) -> io::Result<i64> {
-    let mut answer = Answer(answer);
-    answer.i32()?;
-    answer.text()?;
-    answer.take(8)?;
-    match answer.i16()? {
-        0 => answer.i64(),
+pub(crate) fn produced(response: &[u8]) -> io::Result<i64> {
+    let mut response = ResponseReader(response);
+    response.i32()?;
+    response.text()?;
+    response.take(8)?;
+    match response.i16()? {
+        0 => response.i64(),
         code => Err(io::Error::other(format!("produce: error {code}"))),
     }
 }
 
 /// Returns the records of the only partition in a Fetch response.
-pub(crate) fn fetched(answer: &[u8]) -> io::Result<&[u8]> {
-    let mut answer = Answer(answer);
-    answer.take(8)?;
-    answer.text()?;
-    answer.take(8)?;
-    let code = answer.i16()?;
+pub(crate) fn fetched(response: &[u8]) -> io::Result<&[u8]> {
+    let mut response = ResponseReader(response);
+    response.take(8)?;
+    response.text()?;
+    response.take(8)?;
+    let code = response.i16()?;
     if code != 0 {
         return Err(io::Error::other(format!("fetch: error {code}")));
     }
-    answer.take(16)?;
-    let aborted = usize::try_from(answer.i32()?).unwrap_or(0);
-    answer.take(aborted * 16)?;
-    answer.bytes()
+    response.take(16)?;
+    let aborted = usize::try_from(response.i32()?).unwrap_or(0);
+    response.take(aborted * 16)?;
+    response.bytes()
 }
 
 pub(crate) fn create_topics(addr: SocketAddr) -> io::Result<()> {
-    let topics = [WITNESS, LARGE, HOSTILE];
+    let topics = [PROBE_TOPIC, LARGE, HOSTILE];
     let frame = request(19, 2).i32(3);
     let frame = topics.iter().fold(frame, |frame, topic| {
         frame.text(topic).i32(PARTITIONS).i16(1).i32(0).i32(0)
     });
-    let answer = call(&mut connect(addr)?, &frame.i32(30_000).i8(0).end())?;
-    let mut answer = Answer(&answer);
-    answer.take(8)?;
+    let response = call(&mut connect(addr)?, &frame.i32(30_000).i8(0).end())?;
+    let mut response = ResponseReader(&response);
+    response.take(8)?;
     for _ in topics {
-        answer.text()?;
-        match answer.i16()? {
+        response.text()?;
+        match response.i16()? {
             // Skip the null error message.
-            0 => drop(answer.i16()?),
+            0 => drop(response.i16()?),
             code => return Err(io::Error::other(format!("error {code}"))),
         }
     }

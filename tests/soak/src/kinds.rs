@@ -10,42 +10,42 @@ use tailwater_kit::raw::Numbers;
 use crate::frames::{self, HOSTILE, LARGE};
 
 /// One kind of hostile behavior.
-pub(crate) struct Kind {
+pub(crate) struct HostileBehavior {
     pub(crate) name: &'static str,
     /// Whether the connection goes to the TLS listener.
     pub(crate) encrypted: bool,
     /// Returns the bytes that the connection with the given number sends, once or repeatedly.
     pub(crate) script: fn(u64) -> Vec<u8>,
     /// Performs one step. An error means that the broker closed the connection.
-    pub(crate) act: fn(&mut Member) -> io::Result<Acted>,
+    pub(crate) step: fn(&mut HostileConnection) -> io::Result<StepResult>,
 }
 
 /// The result of one step.
 #[derive(Debug, Default)]
-pub(crate) struct Acted {
+pub(crate) struct StepResult {
     pub(crate) sent: usize,
     pub(crate) received: usize,
     /// Whether the client now closes the connection.
-    pub(crate) leaves: bool,
+    pub(crate) disconnects: bool,
 }
 
 /// One hostile connection.
-pub(crate) struct Member {
+pub(crate) struct HostileConnection {
     stream: TcpStream,
     script: Vec<u8>,
     /// Bytes of the script that have been sent.
     at: usize,
-    turns: u32,
+    steps: u32,
     numbers: Numbers,
 }
 
-impl Member {
+impl HostileConnection {
     pub(crate) fn new(stream: TcpStream, number: u64, script: Vec<u8>) -> Self {
         Self {
             stream,
             script,
             at: 0,
-            turns: 0,
+            steps: 0,
             numbers: Numbers(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
         }
     }
@@ -61,7 +61,7 @@ impl Member {
         Ok(sent)
     }
 
-    /// Sends like [`Member::send`], but restarts the script when it ends.
+    /// Sends like [`HostileConnection::send`], but restarts the script when it ends.
     fn send_again(&mut self, most: usize) -> io::Result<usize> {
         if self.at == self.script.len() {
             self.at = 0;
@@ -81,7 +81,7 @@ impl Member {
     }
 
     /// Fails if the broker has closed the connection. Consumes no data.
-    fn is_there(&self) -> io::Result<()> {
+    fn check_open(&self) -> io::Result<()> {
         match none_if_full(self.stream.peek(&mut [0]))? {
             Some(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
@@ -102,135 +102,144 @@ fn none_if_full(moved: io::Result<usize>) -> io::Result<Option<usize>> {
 
 /// A TLS ClientHello.
 static HELLO: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let config = ClientTls::default().load().expect("the default TLS config loads");
+    let config = ClientTls::default()
+        .load()
+        .expect("the default TLS config loads");
     let name = "localhost".try_into().expect("a valid server name");
     let mut client = rustls::ClientConnection::new(config, name).expect("a valid TLS config");
     let mut hello = Vec::new();
-    client.write_tls(&mut hello).expect("writing to a Vec cannot fail");
+    client
+        .write_tls(&mut hello)
+        .expect("writing to a Vec cannot fail");
     hello
 });
 
 /// All hostile behaviors.
-pub(crate) const KINDS: &[Kind] = &[
-    Kind {
+pub(crate) const BEHAVIORS: &[HostileBehavior] = &[
+    HostileBehavior {
         name: "slow readers, one byte at a time",
         encrypted: false,
         script: |number| large_fetches(number, 4),
-        act: |member| {
+        step: |member| {
             let sent = member.send_again(usize::MAX)?;
-            Ok(acted(sent, member.read(1)?))
+            Ok(step_result(sent, member.read(1)?))
         },
     },
-    Kind {
+    HostileBehavior {
         name: "pipelining, never reading",
         encrypted: false,
         script: |number| large_fetches(number, 20),
-        act: |member| {
-            member.is_there()?;
-            Ok(acted(member.send_again(usize::MAX)?, 0))
+        step: |member| {
+            member.check_open()?;
+            Ok(step_result(member.send_again(usize::MAX)?, 0))
         },
     },
-    Kind {
+    HostileBehavior {
         name: "metadata for all topics, never reading",
         encrypted: false,
         script: |_| frames::metadata().repeat(200),
-        act: |member| {
-            member.is_there()?;
-            Ok(acted(member.send_again(usize::MAX)?, 0))
+        step: |member| {
+            member.check_open()?;
+            Ok(step_result(member.send_again(usize::MAX)?, 0))
         },
     },
-    Kind {
+    HostileBehavior {
         name: "slow writers, one byte at a time",
         encrypted: false,
         script: |_| frames::produce(HOSTILE, 0, &frames::batch(&[1; 20_000], None)),
-        act: |member| Ok(acted(member.send_again(1)?, member.read(64)?)),
+        step: |member| Ok(step_result(member.send_again(1)?, member.read(64)?)),
     },
-    Kind {
+    HostileBehavior {
         name: "half open, 0 to 3 bytes",
         encrypted: false,
         script: |number| vec![0; usize::try_from(number % 4).unwrap_or(0)],
-        act: |member| Ok(acted(member.send(3)?, member.read(64)?)),
+        step: |member| Ok(step_result(member.send(3)?, member.read(64)?)),
     },
-    Kind {
+    HostileBehavior {
         name: "giant frames, truncated",
         encrypted: false,
         script: giant,
-        act: |member| Ok(acted(member.send(usize::MAX)?, member.read(64)?)),
+        step: |member| Ok(step_result(member.send(usize::MAX)?, member.read(64)?)),
     },
-    Kind {
+    HostileBehavior {
         name: "flood of tiny frames",
         encrypted: false,
         script: |_| frames::api_versions().repeat(1000),
-        act: |member| {
+        step: |member| {
             let sent = member.send_again(2000)?;
-            Ok(acted(sent, member.read(usize::MAX)?))
+            Ok(step_result(sent, member.read(usize::MAX)?))
         },
     },
-    Kind {
+    HostileBehavior {
         name: "random bytes",
         encrypted: false,
         script: |_| Vec::new(),
-        act: |member| {
+        step: |member| {
             let count = member.numbers.below(300) as usize + 1;
             member.script = member.numbers.bytes(count);
             member.at = 0;
             let sent = member.send(usize::MAX)?;
-            Ok(acted(sent, member.read(usize::MAX)?))
+            Ok(step_result(sent, member.read(usize::MAX)?))
         },
     },
-    Kind {
+    HostileBehavior {
         name: "garbage batches",
         encrypted: false,
         script: garbage,
-        act: |member| {
+        step: |member| {
             let sent = member.send_again(4000)?;
-            Ok(acted(sent, member.read(usize::MAX)?))
+            Ok(step_result(sent, member.read(usize::MAX)?))
         },
     },
-    Kind {
+    HostileBehavior {
         name: "partial TLS handshakes, one byte at a time",
         encrypted: true,
         script: |_| HELLO[..HELLO.len() / 2].to_vec(),
-        act: |member| Ok(acted(member.send(1)?, member.read(64)?)),
+        step: |member| Ok(step_result(member.send(1)?, member.read(64)?)),
     },
-    Kind {
+    HostileBehavior {
         name: "flood of unfinished TLS handshakes",
         encrypted: true,
         script: |_| HELLO.clone(),
-        act: |member| {
-            member.turns += 1;
-            Ok(Acted {
+        step: |member| {
+            member.steps += 1;
+            Ok(StepResult {
                 sent: member.send(usize::MAX)?,
                 received: member.read(usize::MAX)?,
-                leaves: member.turns > 5,
+                disconnects: member.steps > 5,
             })
         },
     },
-    Kind {
+    HostileBehavior {
         name: "plaintext on the TLS listener",
         encrypted: true,
         script: |_| frames::api_versions().repeat(10),
-        act: |member| Ok(acted(member.send_again(usize::MAX)?, member.read(64)?)),
+        step: |member| {
+            Ok(step_result(
+                member.send_again(usize::MAX)?,
+                member.read(64)?,
+            ))
+        },
     },
-    Kind {
+    HostileBehavior {
         name: "flood of connects",
         encrypted: false,
         script: |_| Vec::new(),
-        act: |member| {
-            member.turns += 1;
-            Ok(Acted {
-                leaves: member.turns > 2,
-                ..Acted::default()
+        step: |member| {
+            member.steps += 1;
+            Ok(StepResult {
+                disconnects: member.steps > 2,
+                ..StepResult::default()
             })
         },
     },
 ];
 
-fn acted(sent: usize, received: usize) -> Acted {
-    Acted {
+fn step_result(sent: usize, received: usize) -> StepResult {
+    StepResult {
         sent,
         received,
-        leaves: false,
+        disconnects: false,
     }
 }
 

@@ -12,16 +12,16 @@
 )]
 
 mod broker;
-mod crowd;
+mod cpus;
 mod frames;
+mod hostile_load;
 mod kinds;
-mod processors;
+mod latencies;
+mod probe_client;
 mod reference;
 mod report;
 mod scheduler;
 mod stall;
-mod times;
-mod witness;
 
 use std::io;
 use std::path::PathBuf;
@@ -33,12 +33,12 @@ use clap::Parser;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use broker::Broker;
-use crowd::{Crowd, Doors};
-use processors::Processors;
+use cpus::CpuPartition;
+use hostile_load::{HostileLoad, Listeners};
+use probe_client::ProbeClient;
 use reference::Reference;
-use report::{Judged, Phase};
-use stall::Watch;
-use witness::Witness;
+use report::{Phase, SoakResults};
+use stall::StallMonitor;
 
 /// Soak-test the broker with hostile connections.
 #[derive(Parser)]
@@ -87,12 +87,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn said(what: &'static str) -> impl Fn(io::Error) -> Failure {
+fn context(what: &'static str) -> impl Fn(io::Error) -> Failure {
     move |error| format!("{what}: {error}")
 }
 
 /// Returns the broker's flags: one shard per reserved CPU, or two shards if all CPUs are shared.
-fn flags(cli: &Cli, processors: Option<&Processors>) -> Vec<String> {
+fn flags(cli: &Cli, processors: Option<&CpuPartition>) -> Vec<String> {
     let mut flags = match processors {
         Some(processors) => processors.shards().to_vec(),
         None => vec!["--shards=2".to_owned()],
@@ -107,63 +107,63 @@ fn flags(cli: &Cli, processors: Option<&Processors>) -> Vec<String> {
 fn run(cli: &Cli) -> Result<(), Failure> {
     raise_open_files();
     let parent = cli.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let scratch = tempfile::tempdir_in(parent).map_err(said("creating a scratch directory"))?;
+    let scratch = tempfile::tempdir_in(parent).map_err(context("creating a scratch directory"))?;
     let processors = match cli.same_processors {
         true => None,
-        false => Some(Processors::divide()?),
+        false => Some(CpuPartition::divide()?),
     };
     let broker = Broker::start(scratch.path(), &flags(cli, processors.as_ref()))?;
     if let Some(processors) = &processors {
-        processors.leave_to_the_broker()?;
+        processors.pin_to_client_cpus()?;
     }
-    frames::create_topics(broker.addr).map_err(said("creating topics"))?;
+    frames::create_topics(broker.addr).map_err(context("creating topics"))?;
     let at_start = broker.resident_bytes();
-    frames::fill(broker.addr).map_err(said("filling a topic"))?;
+    frames::fill(broker.addr).map_err(context("filling a topic"))?;
     let seconds = Duration::from_secs(cli.seconds);
 
-    let witness = Witness::start(broker.addr)?;
-    let watch = Watch::start(broker.tells(), witness.waits());
+    let probe_client = ProbeClient::start(broker.addr)?;
+    let watch = StallMonitor::start(broker.counter_reader(), probe_client.waits());
     let reference = Reference::start(scratch.path())?;
-    let alone = Phase::measure(&broker, &witness, &reference, seconds);
+    let baseline = Phase::measure(&broker, &probe_client, &reference, seconds);
     let files = broker.open_files();
     let nice = if cli.same_processors { 0 } else { 19 };
-    let doors = Doors {
+    let listeners = Listeners {
         plain: broker.addr,
         encrypted: broker.encrypted,
     };
-    let crowd = Crowd::start(doors, cli.connections, &cli.only, nice);
-    let beside = Phase::measure(&broker, &witness, &reference, seconds);
-    let counted = crowd.stop();
+    let hostile_load = HostileLoad::start(listeners, cli.connections, &cli.only, nice);
+    let loaded = Phase::measure(&broker, &probe_client, &reference, seconds);
+    let counted = hostile_load.stop();
     let mut back = 0;
-    let left_files = broker.settle(files, &mut back);
-    let heard = witness.stop();
+    let left_files = broker.wait_for_files_closed(files, &mut back);
+    let stats = probe_client.stop();
     reference.stop()?;
     drop(watch);
 
     report::print_kinds(&counted);
-    report::print_times(&alone, &beside);
-    report::print_processor(&alone, &beside);
-    report::print_memory(at_start, &alone, &beside, back);
+    report::print_times(&baseline, &loaded);
+    report::print_cpu_usage(&baseline, &loaded);
+    report::print_memory(at_start, &baseline, &loaded, back);
     println!("\nbroker counters: {}", broker.counters()?);
-    let heard = heard?;
+    let stats = stats?;
     broker.stop()?;
     broker::verify(scratch.path())?;
-    let judged = Judged {
+    let judged = SoakResults {
         at_start,
         memory_bytes: cli.memory << 20,
         connections: cli.connections,
         same_processors: cli.same_processors,
-        alone: &alone,
-        beside: &beside,
+        baseline: &baseline,
+        loaded: &loaded,
         back,
         files,
         left_files,
         counted: &counted,
     };
-    judged.judge()?;
+    judged.check()?;
     println!(
         "\n{} records acknowledged to the well-behaved client, all read back once and in order",
-        heard.acknowledged
+        stats.acknowledged
     );
     Ok(())
 }

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::times::Times;
-use crate::{Failure, lock, said};
+use crate::latencies::Latencies;
+use crate::{Failure, context, lock};
 
 /// Interval between round trips. The rate is low, because they compete with the broker for the disk.
 const INTERVAL: Duration = Duration::from_millis(8);
@@ -26,7 +26,7 @@ const BLOCKS: u64 = 256;
 /// The baseline's client and server threads.
 pub(crate) struct Reference {
     stop: Arc<AtomicBool>,
-    times: Arc<Mutex<Times>>,
+    times: Arc<Mutex<Latencies>>,
     client: JoinHandle<io::Result<()>>,
     server: JoinHandle<io::Result<()>>,
 }
@@ -34,19 +34,30 @@ pub(crate) struct Reference {
 impl Reference {
     /// Starts the baseline, with its file in `dir` next to the broker's data.
     pub(crate) fn start(dir: &Path) -> Result<Self, Failure> {
-        let file = File::create(dir.join("reference")).map_err(said("creating the baseline file"))?;
+        let file =
+            File::create(dir.join("reference")).map_err(context("creating the baseline file"))?;
         file.write_all_at(&vec![1; BLOCK_BYTES * BLOCKS as usize], 0)
             .and_then(|()| file.sync_all())
-            .map_err(said("creating the baseline file"))?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(said("binding the baseline listener"))?;
-        let addr = listener.local_addr().map_err(said("binding the baseline listener"))?;
-        let client = TcpStream::connect(addr).map_err(said("connecting the baseline client"))?;
-        let (server, _) = listener.accept().map_err(said("connecting the baseline client"))?;
+            .map_err(context("creating the baseline file"))?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .map_err(context("binding the baseline listener"))?;
+        let addr = listener
+            .local_addr()
+            .map_err(context("binding the baseline listener"))?;
+        let client = TcpStream::connect(addr).map_err(context("connecting the baseline client"))?;
+        let (server, _) = listener
+            .accept()
+            .map_err(context("connecting the baseline client"))?;
         for stream in [&client, &server] {
-            stream.set_nodelay(true).map_err(said("connecting the baseline client"))?;
+            stream
+                .set_nodelay(true)
+                .map_err(context("connecting the baseline client"))?;
         }
-        let (stop, times) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Times>>::default());
-        let asks = Asks {
+        let (stop, times) = (
+            Arc::<AtomicBool>::default(),
+            Arc::<Mutex<Latencies>>::default(),
+        );
+        let reference_client = ReferenceClient {
             stream: client,
             stop: Arc::clone(&stop),
             times: Arc::clone(&times),
@@ -54,13 +65,13 @@ impl Reference {
         Ok(Self {
             stop,
             times,
-            client: thread::spawn(move || asks.run()),
+            client: thread::spawn(move || reference_client.run()),
             server: thread::spawn(move || serve(server, &file)),
         })
     }
 
     /// Returns the latencies measured since the last call.
-    pub(crate) fn take(&self) -> Times {
+    pub(crate) fn take(&self) -> Latencies {
         std::mem::take(&mut lock(&self.times))
     }
 
@@ -68,19 +79,19 @@ impl Reference {
         self.stop.store(true, Ordering::Relaxed);
         for thread in [self.client, self.server] {
             let ended = thread.join().map_err(|_| "a baseline thread panicked")?;
-            ended.map_err(said("running the fsync baseline"))?;
+            ended.map_err(context("running the fsync baseline"))?;
         }
         Ok(())
     }
 }
 
-struct Asks {
+struct ReferenceClient {
     stream: TcpStream,
     stop: Arc<AtomicBool>,
-    times: Arc<Mutex<Times>>,
+    times: Arc<Mutex<Latencies>>,
 }
 
-impl Asks {
+impl ReferenceClient {
     fn run(mut self) -> io::Result<()> {
         let mut bytes = [0; 100];
         while !self.stop.load(Ordering::Relaxed) {

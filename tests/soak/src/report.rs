@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use crate::Failure;
 use crate::broker::Broker;
-use crate::crowd::Counted;
+use crate::hostile_load::ConnectionStats;
+use crate::latencies::Latencies;
+use crate::probe_client::{CLIENT_THREADS, ClientStats, ProbeClient};
 use crate::reference::Reference;
-use crate::scheduler::Share;
-use crate::times::Times;
-use crate::witness::{CLIENT_THREADS, Heard, Witness};
+use crate::scheduler::SchedulerStats;
 
 const MIB: u64 = 1 << 20;
 
@@ -22,54 +22,54 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Latency allowed at p50 and p99 in addition to twice the concurrent fsync baseline, as specified in
 /// docs/guarantees.md.
-const BESIDE_MS: [f64; 2] = [10.0, 50.0];
+const LATENCY_ALLOWANCE_MS: [f64; 2] = [10.0, 50.0];
 
 /// Interval between samples of the broker's memory.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The measurements of one phase: the well-behaved client's latencies and the broker's peak memory.
 pub(crate) struct Phase {
-    heard: Heard,
-    reference: Times,
+    stats: ClientStats,
+    reference: Latencies,
     peak: u64,
     took: Duration,
-    shards: Share,
-    client: Share,
+    shards: SchedulerStats,
+    client: SchedulerStats,
 }
 
 impl Phase {
     pub(crate) fn measure(
         broker: &Broker,
-        witness: &Witness,
+        probe_client: &ProbeClient,
         reference: &Reference,
-        lasting: Duration,
+        duration: Duration,
     ) -> Self {
-        drop((witness.take(), reference.take()));
-        let client = || Share::of(std::process::id(), CLIENT_THREADS);
-        let before = (broker.share(), client());
+        drop((probe_client.take(), reference.take()));
+        let client = || SchedulerStats::of(std::process::id(), CLIENT_THREADS);
+        let before = (broker.scheduler_stats(), client());
         let (began, mut peak) = (Instant::now(), 0);
-        while began.elapsed() < lasting {
+        while began.elapsed() < duration {
             peak = peak.max(broker.resident_bytes());
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         Self {
-            heard: witness.take(),
+            stats: probe_client.take(),
             reference: reference.take(),
             peak,
             took: began.elapsed(),
-            shards: broker.share().since(before.0),
+            shards: broker.scheduler_stats().since(before.0),
             client: client().since(before.1),
         }
     }
 }
 
-pub(crate) fn print_kinds(counted: &[(&'static str, Counted)]) {
+pub(crate) fn print_kinds(counted: &[(&'static str, ConnectionStats)]) {
     println!(
         "\n| hostile connections | peak concurrent | opened | closed by the broker | KiB sent | KiB received |"
     );
     println!("|---|---|---|---|---|---|");
     for (name, counted) in counted {
-        let Counted {
+        let ConnectionStats {
             opened,
             closed,
             sent_bytes,
@@ -81,58 +81,50 @@ pub(crate) fn print_kinds(counted: &[(&'static str, Counted)]) {
     }
 }
 
-pub(crate) fn print_times(alone: &Phase, beside: &Phase) {
+pub(crate) fn print_times(baseline: &Phase, loaded: &Phase) {
     println!("\n| well-behaved client, ms | p50 | p99 | p99.9 | max | records/s |");
     println!("|---|---|---|---|---|---|");
-    let row = |name: &str, times: &Times, took: Duration| {
-        let [p50, p99, p999, most] = times.spread();
+    let row = |name: &str, times: &Latencies, took: Duration| {
+        let [p50, p99, p999, most] = times.percentiles();
         let rate = times.len() as f64 / took.as_secs_f64();
         println!("| {name} | {p50:.2} | {p99:.2} | {p999:.2} | {most:.2} | {rate:.0} |");
         [p50, p99, p999, most]
     };
-    let both = |name: &str, alone: [f64; 4], beside: [f64; 4]| {
-        let ratio = |at: usize| format!("{:.1}", beside[at] / alone[at]);
+    let both = |name: &str, baseline: [f64; 4], loaded: [f64; 4]| {
+        let ratio = |at: usize| format!("{:.1}", loaded[at] / baseline[at]);
         let cells: Vec<String> = (0..4).map(ratio).collect();
         println!("| {name} | {} | |", cells.join(" | "));
     };
-    let before = row("produce, alone", &alone.heard.produce, alone.took);
-    let after = row(
-        "produce, under load",
-        &beside.heard.produce,
-        beside.took,
-    );
+    let before = row("produce, alone", &baseline.stats.produce, baseline.took);
+    let after = row("produce, under load", &loaded.stats.produce, loaded.took);
     both("produce, under load / alone", before, after);
-    let before = row("end-to-end, alone", &alone.heard.consume, alone.took);
-    let after = row(
-        "end-to-end, under load",
-        &beside.heard.consume,
-        beside.took,
-    );
+    let before = row("end-to-end, alone", &baseline.stats.consume, baseline.took);
+    let after = row("end-to-end, under load", &loaded.stats.consume, loaded.took);
     both("end-to-end, under load / alone", before, after);
-    row("fsync baseline, alone", &alone.reference, alone.took);
-    row("fsync baseline, under load", &beside.reference, beside.took);
+    row("fsync baseline, alone", &baseline.reference, baseline.took);
+    row("fsync baseline, under load", &loaded.reference, loaded.took);
 }
 
-pub(crate) fn print_processor(alone: &Phase, beside: &Phase) {
+pub(crate) fn print_cpu_usage(baseline: &Phase, loaded: &Phase) {
     println!();
-    for (when, phase) in [("alone", alone), ("under load", beside)] {
+    for (when, phase) in [("alone", baseline), ("under load", loaded)] {
         println!("the broker's shards, {when}: {}", phase.shards);
         println!("the well-behaved client, {when}: {}", phase.client);
     }
 }
 
-pub(crate) fn print_memory(at_start: u64, alone: &Phase, beside: &Phase, back: u64) {
+pub(crate) fn print_memory(at_start: u64, baseline: &Phase, loaded: &Phase, back: u64) {
     println!(
         "\nresident MiB: {} at startup, peak {} alone, peak {} under load, {} after the load",
         at_start / MIB,
-        alone.peak / MIB,
-        beside.peak / MIB,
+        baseline.peak / MIB,
+        loaded.peak / MIB,
         back / MIB
     );
 }
 
-fn check_waits(what: &str, times: &Times) -> Result<(), Failure> {
-    let [.., most] = times.spread();
+fn check_waits(what: &str, times: &Latencies) -> Result<(), Failure> {
+    let [.., most] = times.percentiles();
     if most > WAIT_MAX.as_secs_f64() * 1e3 {
         return Err(format!(
             "the well-behaved client waited {most:.0} ms for {what}"
@@ -142,11 +134,11 @@ fn check_waits(what: &str, times: &Times) -> Result<(), Failure> {
 }
 
 /// Checks p50 and p99 against limits derived from the fsync baseline. Applies only if the broker has its own CPUs.
-fn check_latency(what: &str, times: &Times, reference: &Times) -> Result<(), Failure> {
-    let ([p50, p99, ..], [least50, least99, ..]) = (times.spread(), reference.spread());
+fn check_latency(what: &str, times: &Latencies, reference: &Latencies) -> Result<(), Failure> {
+    let ([p50, p99, ..], [least50, least99, ..]) = (times.percentiles(), reference.percentiles());
     let judged = [
-        ("p50", p50, 2.0 * least50 + BESIDE_MS[0]),
-        ("p99", p99, 2.0 * least99 + BESIDE_MS[1]),
+        ("p50", p50, 2.0 * least50 + LATENCY_ALLOWANCE_MS[0]),
+        ("p99", p99, 2.0 * least99 + LATENCY_ALLOWANCE_MS[1]),
     ];
     for (part, waited, bound) in judged {
         println!("wait for {what}, {part}: {waited:.1} ms, limit {bound:.1}");
@@ -160,24 +152,24 @@ fn check_latency(what: &str, times: &Times, reference: &Times) -> Result<(), Fai
 }
 
 /// The measurements that decide whether the run passes.
-pub(crate) struct Judged<'a> {
+pub(crate) struct SoakResults<'a> {
     pub(crate) at_start: u64,
     pub(crate) memory_bytes: u64,
     pub(crate) connections: usize,
     pub(crate) same_processors: bool,
-    pub(crate) alone: &'a Phase,
-    pub(crate) beside: &'a Phase,
+    pub(crate) baseline: &'a Phase,
+    pub(crate) loaded: &'a Phase,
     pub(crate) back: u64,
     pub(crate) files: usize,
     pub(crate) left_files: usize,
-    pub(crate) counted: &'a [(&'static str, Counted)],
+    pub(crate) counted: &'a [(&'static str, ConnectionStats)],
 }
 
-impl Judged<'_> {
-    pub(crate) fn judge(&self) -> Result<(), Failure> {
+impl SoakResults<'_> {
+    pub(crate) fn check(&self) -> Result<(), Failure> {
         let budget = self.at_start + self.memory_bytes;
         let bound = budget + self.connections as u64 * CONNECTION_BYTES;
-        let most = self.beside.peak.max(self.alone.peak);
+        let most = self.loaded.peak.max(self.baseline.peak);
         println!(
             "\nmemory limits: {} MiB under load (startup RSS + --memory + {} KiB per connection), {} MiB after",
             bound / MIB,
@@ -193,35 +185,35 @@ impl Judged<'_> {
         }
         if self.back > budget {
             let (back, budget) = (self.back / MIB, budget / MIB);
-            return Err(format!("{back} MiB resident after the load, limit {budget}"));
-        }
-        if !Broker::are_given_back(self.left_files, self.files) {
-            let (left, before) = (self.left_files, self.files);
             return Err(format!(
-                "{left} files open after the load, {before} before"
+                "{back} MiB resident after the load, limit {budget}"
             ));
+        }
+        if !Broker::files_are_released(self.left_files, self.files) {
+            let (left, before) = (self.left_files, self.files);
+            return Err(format!("{left} files open after the load, {before} before"));
         }
         for (name, counted) in self.counted {
             if counted.opened == 0 || counted.most == 0 {
                 return Err(format!("no connection was opened for behavior: {name}"));
             }
         }
-        for phase in [self.alone, self.beside] {
-            if phase.heard.produce.len() == 0 || phase.heard.consume.len() == 0 {
+        for phase in [self.baseline, self.loaded] {
+            if phase.stats.produce.len() == 0 || phase.stats.consume.len() == 0 {
                 return Err("the well-behaved client was not served".to_owned());
             }
             if phase.reference.len() == 0 {
                 return Err("the fsync baseline has no samples".to_owned());
             }
-            check_waits("an acknowledgement", &phase.heard.produce)?;
-            check_waits("a record", &phase.heard.consume)?;
+            check_waits("an acknowledgement", &phase.stats.produce)?;
+            check_waits("a record", &phase.stats.consume)?;
         }
         if self.same_processors {
             return Ok(());
         }
-        let (heard, reference) = (&self.beside.heard, &self.beside.reference);
-        check_latency("an acknowledgement", &heard.produce, reference)?;
-        check_latency("a record", &heard.consume, reference)
+        let (stats, reference) = (&self.loaded.stats, &self.loaded.reference);
+        check_latency("an acknowledgement", &stats.produce, reference)?;
+        check_latency("a record", &stats.consume, reference)
     }
 }
 
@@ -231,7 +223,7 @@ mod tests {
 
     #[test]
     fn one_wait_that_is_too_long_is_error() {
-        let mut times = Times::default();
+        let mut times = Latencies::default();
         for _ in 0..1000 {
             times.push(WAIT_MAX);
         }
@@ -242,9 +234,9 @@ mod tests {
     }
 
     #[test]
-    fn latency_is_judged_by_what_a_synced_write_takes() {
+    fn latency_limit_scales_with_fsync_reference() {
         let of = |ms: &[u64]| {
-            let mut times = Times::default();
+            let mut times = Latencies::default();
             for ms in ms {
                 times.push(Duration::from_millis(*ms));
             }
@@ -254,7 +246,10 @@ mod tests {
         let few = |ms| of(&[[1; 98].as_slice(), &[ms; 2]].concat());
         let judged = |times, reference| check_latency("a response", &times, &reference);
         assert_eq!(judged(all(12), all(1)), Ok(()));
-        assert!(judged(all(13), all(1)).is_err_and(|error| error.contains("p50 wait for a response was 13.0 ms")));
+        assert!(
+            judged(all(13), all(1))
+                .is_err_and(|error| error.contains("p50 wait for a response was 13.0 ms"))
+        );
         assert_eq!(judged(all(13), all(2)), Ok(()));
         assert_eq!(judged(few(52), all(1)), Ok(()));
         assert!(judged(few(53), all(1)).is_err_and(|error| error.contains("p99")));

@@ -5,13 +5,13 @@ use std::fs;
 
 /// Cumulative scheduler statistics of a set of threads.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Share {
+pub(crate) struct SchedulerStats {
     ran_ns: u64,
     waited_ns: u64,
-    turns: u64,
+    time_slices: u64,
 }
 
-impl Share {
+impl SchedulerStats {
     /// Sums the statistics of the threads of `process` whose name starts with `names`.
     pub(crate) fn of(process: u32, names: &str) -> Self {
         let mut sum = Self::default();
@@ -28,7 +28,7 @@ impl Share {
             let mut numbers = stat.split_whitespace().map_while(|word| word.parse().ok());
             sum.ran_ns += numbers.next().unwrap_or(0);
             sum.waited_ns += numbers.next().unwrap_or(0);
-            sum.turns += numbers.next().unwrap_or(0);
+            sum.time_slices += numbers.next().unwrap_or(0);
         }
         sum
     }
@@ -38,15 +38,15 @@ impl Share {
         Self {
             ran_ns: self.ran_ns.saturating_sub(then.ran_ns),
             waited_ns: self.waited_ns.saturating_sub(then.waited_ns),
-            turns: self.turns.saturating_sub(then.turns),
+            time_slices: self.time_slices.saturating_sub(then.time_slices),
         }
     }
 }
 
-impl std::fmt::Display for Share {
+impl std::fmt::Display for SchedulerStats {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ms = |ns: u64| ns as f64 / 1e6;
-        let each = ms(self.waited_ns) / (self.turns.max(1) as f64);
+        let each = ms(self.waited_ns) / (self.time_slices.max(1) as f64);
         write!(
             f,
             "ran {:.0} ms, waited {:.0} ms for a CPU, {each:.3} ms per time slice",

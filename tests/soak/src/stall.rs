@@ -9,25 +9,25 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::broker::Tells;
+use crate::broker::CounterReader;
 use crate::lock;
-use crate::scheduler::Share;
+use crate::scheduler::SchedulerStats;
 
 /// Wait time after which a stall is reported.
 const STALL: Duration = Duration::from_secs(10);
 /// Interval between checks.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of stall reports, so that a broken run does not flood the output.
-const TOLD_MAX: usize = 4;
+const REPORTS_MAX: usize = 4;
 
 /// One connection of the well-behaved client, with the start time of its pending request.
-pub(crate) struct Waits {
+pub(crate) struct PendingRequest {
     name: String,
     local: SocketAddr,
     since: Mutex<Option<Instant>>,
 }
 
-impl Waits {
+impl PendingRequest {
     pub(crate) fn new(name: String, local: SocketAddr) -> Arc<Self> {
         Arc::new(Self {
             name,
@@ -55,27 +55,27 @@ impl Waits {
 }
 
 /// A thread that checks all connections for stalls until it is dropped.
-pub(crate) struct Watch {
+pub(crate) struct StallMonitor {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Watch {
-    pub(crate) fn start(tells: Tells, all: Vec<Arc<Waits>>) -> Self {
+impl StallMonitor {
+    pub(crate) fn start(counter_reader: CounterReader, all: Vec<Arc<PendingRequest>>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             // Report each stall once, identified by its connection and start time.
             let mut reported: Vec<(usize, Instant)> = Vec::new();
-            while !stopped.load(Ordering::Relaxed) && reported.len() < TOLD_MAX {
+            while !stopped.load(Ordering::Relaxed) && reported.len() < REPORTS_MAX {
                 for (index, waits) in all.iter().enumerate() {
                     let Some(since) = waits.since() else { continue };
                     if since.elapsed() >= STALL && !reported.contains(&(index, since)) {
                         reported.push((index, since));
-                        tell(&tells, waits, since);
+                        print_diagnostics(&counter_reader, waits, since);
                     }
                 }
-                thread::park_timeout(LOOK);
+                thread::park_timeout(POLL_INTERVAL);
             }
         });
         Self {
@@ -85,7 +85,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for StallMonitor {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -95,8 +95,8 @@ impl Drop for Watch {
     }
 }
 
-fn tell(tells: &Tells, waits: &Waits, since: Instant) {
-    let shards = || Share::of(tells.process(), "shard-");
+fn print_diagnostics(counter_reader: &CounterReader, waits: &PendingRequest, since: Instant) {
+    let shards = || SchedulerStats::of(counter_reader.process(), "shard-");
     let before = shards();
     thread::sleep(Duration::from_secs(1));
     let ran = shards().since(before);
@@ -111,7 +111,7 @@ fn tell(tells: &Tells, waits: &Waits, since: Instant) {
     for socket in queues(&sockets, waits.local.port()) {
         println!("{socket}");
     }
-    let counters = tells.counters().unwrap_or_else(|failure| failure);
+    let counters = counter_reader.counters().unwrap_or_else(|failure| failure);
     println!("broker counters: {counters}");
     println!("still waiting: {}", waits.since() == Some(since));
 }
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ends_of_a_connection_and_no_other() {
+    fn lists_queues_of_both_ends_of_one_connection() {
         let listed = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:2384 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 1 1

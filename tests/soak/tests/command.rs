@@ -4,7 +4,7 @@
 use std::process::Command;
 
 #[test]
-fn nothing_passes_without_a_broker() {
+fn fails_when_broker_binary_is_missing() {
     let done = Command::new(env!("CARGO_BIN_EXE_soak"))
         .arg("--same-processors")
         .env("BROKER_BIN", "/nowhere/tailwater")
@@ -12,5 +12,8 @@ fn nothing_passes_without_a_broker() {
         .expect("the program starts");
     let output = String::from_utf8_lossy(&done.stdout);
     assert_eq!(done.status.code(), Some(1), "{output}");
-    assert!(output.starts_with("FAILED: starting the broker"), "{output}");
+    assert!(
+        output.starts_with("FAILED: starting the broker"),
+        "{output}"
+    );
 }

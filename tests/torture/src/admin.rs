@@ -12,7 +12,7 @@ use rdkafka::config::ClientConfig;
 
 use crate::failure::{Failure, fail};
 
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Admin(AdminClient<DefaultClientContext>);
 
@@ -52,7 +52,7 @@ impl Admin {
 
     /// Returns the sorted names of all topics except the offsets topic.
     pub(crate) fn topics(&self) -> Result<Vec<String>, Failure> {
-        let metadata = self.0.inner().fetch_metadata(None, ANSWER_MAX)?;
+        let metadata = self.0.inner().fetch_metadata(None, RESPONSE_TIMEOUT)?;
         let mut names: Vec<String> = metadata
             .topics()
             .iter()
@@ -69,8 +69,8 @@ const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 fn options() -> AdminOptions {
     AdminOptions::new()
-        .request_timeout(Some(ANSWER_MAX))
-        .operation_timeout(Some(ANSWER_MAX))
+        .request_timeout(Some(RESPONSE_TIMEOUT))
+        .operation_timeout(Some(RESPONSE_TIMEOUT))
 }
 
 /// Blocks the current thread on a future.

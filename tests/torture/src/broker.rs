@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use crate::failure::{Failure, fail};
 use crate::rng::Rng;
-use crate::slow::Watch;
+use crate::slow_startup::StartupMonitor;
 
 /// Startup timeout, reached only if the broker hangs. At the lowest priority among 25 processes on two cores, startup
 /// took 34 s.
 const START_MAX: Duration = Duration::from_secs(120);
 /// Timeout of one ApiVersions probe.
-const ASK_MAX: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(1);
 /// Prefix of the line that marks each startup in the log.
 const START_MARK: &str = "-- start with ";
@@ -40,7 +40,7 @@ pub(crate) enum Engines {
 pub(crate) struct Flags(Vec<(&'static str, String)>);
 
 impl Flags {
-    fn drawn(rng: &mut Rng, engines: Engines, staging: &Path) -> Self {
+    fn random(rng: &mut Rng, engines: Engines, staging: &Path) -> Self {
         let engine = match engines {
             Engines::Glommio => "glommio",
             Engines::Uring => "uring",
@@ -97,7 +97,7 @@ impl Flags {
 
 /// The broker settings that stay the same throughout a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Site {
+pub(crate) struct BrokerSetup {
     pub(crate) binary: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) address: SocketAddr,
@@ -114,7 +114,7 @@ pub(crate) struct Broker {
     stdout: BufReader<ChildStdout>,
     address: SocketAddr,
     started: Instant,
-    watch: Watch,
+    watch: StartupMonitor,
 }
 
 /// The results of one startup.
@@ -125,32 +125,32 @@ pub(crate) struct Recovery {
     /// Diagnostics, if the startup was slow.
     pub(crate) slow: Option<String>,
     /// The recovery summary from the startup banner.
-    pub(crate) told: String,
+    pub(crate) summary: String,
     pub(crate) replayed_kib: u64,
     pub(crate) torn_tails: u64,
 }
 
 impl Recovery {
     /// Prints the diagnostics of a slow startup.
-    pub(crate) fn say_if_slow(&self) {
+    pub(crate) fn print_if_slow(&self) {
         if let Some(slow) = &self.slow {
             println!("    {slow}");
         }
     }
 }
 
-impl Site {
+impl BrokerSetup {
     pub(crate) fn bootstrap(&self) -> String {
         self.address.to_string()
     }
 
     /// Returns random flags for the next startup.
     pub(crate) fn flags(&self, rng: &mut Rng) -> Flags {
-        Flags::drawn(rng, self.engines, &self.staging)
+        Flags::random(rng, self.engines, &self.staging)
     }
 
     /// Clears the staging directory, as a power cut would.
-    pub(crate) fn forget_memory(&self) -> io::Result<()> {
+    pub(crate) fn clear_staging(&self) -> io::Result<()> {
         fs::remove_dir_all(&self.staging)?;
         fs::create_dir(&self.staging)
     }
@@ -178,7 +178,7 @@ impl Site {
             .spawn()?;
         let stdout = child.stdout.take().expect("piped");
         Ok(Broker {
-            watch: Watch::start(child.id(), self.address, &self.data),
+            watch: StartupMonitor::start(child.id(), self.address, &self.data),
             child,
             stdout: BufReader::new(stdout),
             address: self.address,
@@ -189,8 +189,8 @@ impl Site {
     /// Starts the broker and waits until it responds. Fails if its recovery summary reports data loss.
     pub(crate) fn start(&self, flags: &Flags) -> Result<(Broker, Recovery), Failure> {
         let mut broker = self.spawn(flags)?;
-        let took = broker.first_answer()?;
-        let mut recovery = broker.told()?;
+        let took = broker.wait_for_first_response()?;
+        let mut recovery = broker.summary()?;
         recovery.took = took;
         recovery.slow = broker.watch.end().map(|seen| {
             let log = self.last_start().replace('\n', "\n    ");
@@ -213,16 +213,16 @@ impl Site {
         if done.status.success() {
             return Ok(asked.elapsed());
         }
-        let said = [done.stdout, done.stderr].concat();
+        let output = [done.stdout, done.stderr].concat();
         fail(format!(
             "verify: {}: {}",
             done.status,
-            String::from_utf8_lossy(&said).trim()
+            String::from_utf8_lossy(&output).trim()
         ))
     }
 
     /// Stops the broker, verifies its data and starts a new one on an empty directory.
-    pub(crate) fn renew(&self, broker: Broker, flags: &Flags) -> Result<Broker, Failure> {
+    pub(crate) fn restart_empty(&self, broker: Broker, flags: &Flags) -> Result<Broker, Failure> {
         broker.stop()?;
         self.verify()?;
         std::fs::remove_dir_all(&self.data)?;
@@ -237,7 +237,7 @@ impl Site {
     }
 
     /// Returns the last 30 lines of the broker log.
-    pub(crate) fn last_words(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let text = self.logged();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(30)..].join("\n")
@@ -255,12 +255,16 @@ impl Site {
 
 impl Broker {
     /// Probes the broker until it responds and returns the time since process start.
-    fn first_answer(&mut self) -> Result<Duration, Failure> {
+    fn wait_for_first_response(&mut self) -> Result<Duration, Failure> {
         loop {
-            match ask_versions(self.address) {
+            match probe_api_versions(self.address) {
                 Ok(()) => return Ok(self.started.elapsed()),
                 Err(_) if self.started.elapsed() < START_MAX => std::thread::park_timeout(PAUSE),
-                Err(error) => return fail(format!("the broker did not respond within {START_MAX:?}: {error}")),
+                Err(error) => {
+                    return fail(format!(
+                        "the broker did not respond within {START_MAX:?}: {error}"
+                    ));
+                }
             }
             if let Some(status) = self.child.try_wait()? {
                 return fail(format!("the broker exited during startup: {status}"));
@@ -269,7 +273,7 @@ impl Broker {
     }
 
     /// Reads the startup banner and parses its last line, the recovery summary.
-    fn told(&mut self) -> Result<Recovery, Failure> {
+    fn summary(&mut self) -> Result<Recovery, Failure> {
         let mut line = String::new();
         while !line.starts_with("  recovered ") {
             line.clear();
@@ -312,17 +316,17 @@ impl Drop for Broker {
 }
 
 /// Sends an ApiVersions v0 request without a client id and checks the response.
-fn ask_versions(address: SocketAddr) -> io::Result<()> {
+fn probe_api_versions(address: SocketAddr) -> io::Result<()> {
     const CORRELATION: [u8; 4] = *b"ask!";
-    let mut stream = TcpStream::connect_timeout(&address, ASK_MAX)?;
-    stream.set_read_timeout(Some(ASK_MAX))?;
+    let mut stream = TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     let mut request = vec![0, 0, 0, 10, 0, 18, 0, 0];
     request.extend_from_slice(&CORRELATION);
     request.extend_from_slice(&[0xff, 0xff]);
     stream.write_all(&request)?;
-    let mut answer = [0; 10];
-    stream.read_exact(&mut answer)?;
-    if answer[4..8] != CORRELATION || answer[8..] != [0, 0] {
+    let mut response = [0; 10];
+    stream.read_exact(&mut response)?;
+    if response[4..8] != CORRELATION || response[8..] != [0, 0] {
         return Err(io::Error::other("unexpected ApiVersions response"));
     }
     Ok(())
@@ -330,16 +334,16 @@ fn ask_versions(address: SocketAddr) -> io::Result<()> {
 
 /// Parses the recovery summary. Anything other than the partition count, replayed WAL batches, torn tails and a wait
 /// for the previous process indicates data loss and is an error.
-fn recovered(told: &str) -> Result<Recovery, Failure> {
+fn recovered(summary: &str) -> Result<Recovery, Failure> {
     let mut recovery = Recovery {
-        told: told.to_owned(),
+        summary: summary.to_owned(),
         ..Recovery::default()
     };
-    if told == "none (new data directory)" {
+    if summary == "none (new data directory)" {
         return Ok(recovery);
     }
     let number = |text: &str| text.trim().parse::<u64>().ok();
-    for part in told.split("; ") {
+    for part in summary.split("; ") {
         if let Some(replayed) = part.strip_suffix(" KiB replayed") {
             let kib = replayed.rsplit(", ").next().and_then(number);
             recovery.replayed_kib = kib.unwrap_or_default();
@@ -365,14 +369,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_start_says_is_understood() {
-        let told = "12 partitions; 34 WAL batches, 567 KiB replayed; waited 1.5s for the \
+    fn parses_recovery_line_of_startup_banner() {
+        let summary = "12 partitions; 34 WAL batches, 567 KiB replayed; waited 1.5s for the \
                     previous process's writes to complete; 2 torn tails truncated";
-        let recovery = recovered(told).unwrap();
+        let recovery = recovered(summary).unwrap();
         assert_eq!((recovery.replayed_kib, recovery.torn_tails), (567, 2));
         assert!(recovered("none (new data directory)").is_ok());
         for admitted in ["t-0 is offline", "some partitions may have lost"] {
-            assert!(recovered(&format!("{told}; {admitted}")).is_err());
+            assert!(recovered(&format!("{summary}; {admitted}")).is_err());
         }
     }
 }

@@ -8,18 +8,18 @@ use rdkafka::message::Message;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
 use crate::admin::Admin;
-use crate::era::{Plan, Topic, WriterSpec};
 use crate::failure::{Failure, fail};
 use crate::ledger::Ledger;
 use crate::load::consumer;
-use crate::record::{Id, identify};
+use crate::record::{RecordId, identify};
+use crate::workload::{Topic, WorkloadPlan, WriterSpec};
 
 /// Read timeout, long enough for a machine so loaded that the broker and the client are scheduled only every few
 /// seconds.
 const READ_MAX: Duration = Duration::from_secs(120);
 
 /// Timeout for a record acknowledged with acks=1 to become durable and visible to consumers.
-const SHOWN_MAX: Duration = Duration::from_secs(10);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a partition's start and end offsets, after waiting a limited time for all records in `claims` to become
 /// visible.
@@ -27,8 +27,8 @@ fn shown(
     consumer: &BaseConsumer,
     topic: Topic,
     partition: i32,
-    claims: &BTreeMap<i64, Id>,
-    is_durable: impl Fn(&Id) -> bool,
+    claims: &BTreeMap<i64, RecordId>,
+    is_durable: impl Fn(&RecordId) -> bool,
 ) -> Result<(i64, i64), Failure> {
     let asked = Instant::now();
     loop {
@@ -36,7 +36,7 @@ fn shown(
         // Records acknowledged with acks=all must be visible immediately.
         let mut missing = claims.range(end..).map(|(_, id)| id).peekable();
         let is_shown = missing.peek().is_none();
-        if is_shown || missing.any(&is_durable) || asked.elapsed() > SHOWN_MAX {
+        if is_shown || missing.any(&is_durable) || asked.elapsed() > VISIBILITY_TIMEOUT {
             return Ok((start, end));
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -56,7 +56,7 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    pub(crate) fn new(seed: u64, plan: &Plan) -> Self {
+    pub(crate) fn new(seed: u64, plan: &WorkloadPlan) -> Self {
         let writers = plan.writers.iter().map(|writer| (writer.id, *writer));
         Self {
             seed,
@@ -83,12 +83,12 @@ impl Checker {
                 checked += self.check_partition(&consumer, topic, partition, ledger)?;
             }
         }
-        let told = ledger.lock();
-        if told.broken_count > 0 {
+        let observed = ledger.lock();
+        if observed.violation_count > 0 {
             return fail(format!(
                 "{} guarantee violations, including: {}",
-                told.broken_count,
-                told.broken.join("; ")
+                observed.violation_count,
+                observed.broken.join("; ")
             ));
         }
         Ok(checked)
@@ -172,7 +172,10 @@ impl Checker {
             let message = message?;
             heard = Instant::now();
             if message.offset() != offset {
-                return fail(format!("{place} returned offset {}, expected {offset}", message.offset()));
+                return fail(format!(
+                    "{place} returned offset {}, expected {offset}",
+                    message.offset()
+                ));
             }
             let Some(id) = identify(self.seed, message.payload().unwrap_or_default()) else {
                 return fail(format!(
@@ -193,7 +196,7 @@ impl Checker {
     }
 
     /// Checks that the record was sent to this partition and follows its writer's ordering guarantees.
-    fn check_order(&mut self, topic: Topic, partition: i32, id: Id) -> Result<(), Failure> {
+    fn check_order(&mut self, topic: Topic, partition: i32, id: RecordId) -> Result<(), Failure> {
         let Some(writer) = self.writers.get(&id.writer) else {
             return fail(format!("{id:?} is from a writer of an earlier workload"));
         };
@@ -208,9 +211,7 @@ impl Checker {
                 return fail(format!("DUPLICATE: {id:?}, expected {due}"));
             }
             if id.number > *due {
-                return fail(format!(
-                    "MISSING or out of order: {id:?}, expected {due}"
-                ));
+                return fail(format!("MISSING or out of order: {id:?}, expected {due}"));
             }
         } else if writer.ordered && id.number > *due {
             return fail(format!("out of order: {id:?}, expected at most {due}"));

@@ -13,12 +13,12 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use rdkafka::types::RDKafkaErrorCode;
 
 use crate::admin::Admin;
-use crate::broker::{Broker, Flags, Site};
+use crate::broker::{Broker, BrokerSetup, Flags};
 use crate::disk::{Disk, Mount};
 use crate::failure::{Failure, fail};
 use crate::kill::sleep;
 use crate::load::consumer;
-use crate::record::{Id, identify, value};
+use crate::record::{RecordId, identify, value};
 use crate::rng::Rng;
 use crate::summary::Summary;
 
@@ -31,56 +31,59 @@ const KEPT: &str = "kept";
 const BALLAST: &str = "ballast";
 const BALLAST_BYTES: usize = 100_000;
 /// Maximum number of small records that may still be accepted once large ones are rejected.
-const REFUSALS_MAX: u64 = 20_000;
+const REJECTIONS_MAX: u64 = 20_000;
 
-type Answer = Result<i64, RDKafkaErrorCode>;
+type DeliveryOutcome = Result<i64, RDKafkaErrorCode>;
 
-struct Answers(Sender<Answer>);
-impl ClientContext for Answers {}
-impl ProducerContext for Answers {
+struct DeliveryContext(Sender<DeliveryOutcome>);
+impl ClientContext for DeliveryContext {}
+impl ProducerContext for DeliveryContext {
     type DeliveryOpaque = ();
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
-        let answer = match result {
+        let response = match result {
             Ok(message) => Ok(message.offset()),
             Err((error, _)) => Err(error
                 .rdkafka_error_code()
                 .unwrap_or(RDKafkaErrorCode::Unknown)),
         };
         // The receiver is gone if the producer is being dropped.
-        let _ = self.0.send(answer);
+        let _ = self.0.send(response);
     }
 }
 
 /// A producer that sends one record at a time without retries, so that the broker's errors are visible.
-struct Sending {
-    producer: ThreadedProducer<Answers>,
-    answers: Receiver<Answer>,
+struct SyncProducer {
+    producer: ThreadedProducer<DeliveryContext>,
+    responses: Receiver<DeliveryOutcome>,
 }
 
-impl Sending {
+impl SyncProducer {
     fn new(bootstrap: &str) -> Result<Self, Failure> {
-        let (sender, answers) = channel();
+        let (sender, responses) = channel();
         let producer = ClientConfig::new()
             .set("bootstrap.servers", bootstrap)
             .set("acks", "all")
             .set("retries", "0")
             .set("linger.ms", "0")
-            .create_with_context(Answers(sender))?;
-        Ok(Self { producer, answers })
+            .create_with_context(DeliveryContext(sender))?;
+        Ok(Self {
+            producer,
+            responses,
+        })
     }
 
-    fn send(&self, topic: &str, value: &[u8]) -> Result<Answer, Failure> {
+    fn send(&self, topic: &str, value: &[u8]) -> Result<DeliveryOutcome, Failure> {
         let record: BaseRecord<'_, (), [u8]> = BaseRecord::to(topic).partition(0).payload(value);
         self.producer.send(record).map_err(|(error, _)| error)?;
-        match self.answers.recv_timeout(WAIT_MAX) {
-            Ok(answer) => Ok(answer),
+        match self.responses.recv_timeout(WAIT_MAX) {
+            Ok(response) => Ok(response),
             Err(_) => fail(format!("no response to a record for {topic}")),
         }
     }
 }
 
 pub(crate) struct FullRun {
-    pub(crate) site: Site,
+    pub(crate) setup: BrokerSetup,
     pub(crate) mountpoint: std::path::PathBuf,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
@@ -96,9 +99,9 @@ impl FullRun {
         let disk = Arc::new(Mutex::new(disk));
         let mount = Mount::new(&disk, &self.mountpoint)?;
         let mut rng = Rng::new(self.seed);
-        let bootstrap = self.site.bootstrap();
+        let bootstrap = self.setup.bootstrap();
         let mut flags = self.flags(&mut rng);
-        let (mut broker, _) = self.site.start(&flags)?;
+        let (mut broker, _) = self.setup.start(&flags)?;
         Admin::new(&bootstrap)?.create(KEPT, 1, &[])?;
         let mut kept = Kept::new();
         let mut next = 0;
@@ -107,7 +110,7 @@ impl FullRun {
             broker.kill()?;
             flags = self.flags(&mut rng);
             let recovery;
-            (broker, recovery) = self.site.start(&flags)?;
+            (broker, recovery) = self.setup.start(&flags)?;
             let read = self.read(&kept)?;
             println!("round {round}: {line}; after kill -9 all {read} records are present");
             summary.round(&recovery, 1, read);
@@ -121,11 +124,16 @@ impl FullRun {
     }
 
     fn flags(&self, rng: &mut Rng) -> Flags {
-        self.site.flags(rng).with("--disk-reserve", RESERVE)
+        self.setup.flags(rng).with("--disk-reserve", RESERVE)
     }
 
-    fn keep(&self, sending: &Sending, kept: &mut Kept, next: &mut u64) -> Result<bool, Failure> {
-        let id = Id {
+    fn keep(
+        &self,
+        sending: &SyncProducer,
+        kept: &mut Kept,
+        next: &mut u64,
+    ) -> Result<bool, Failure> {
+        let id = RecordId {
             writer: 1,
             number: *next,
         };
@@ -135,7 +143,10 @@ impl FullRun {
                 kept.push(id.number);
                 Ok(true)
             }
-            Ok(offset) => fail(format!("acknowledged at offset {offset}, expected {}", kept.len())),
+            Ok(offset) => fail(format!(
+                "acknowledged at offset {offset}, expected {}",
+                kept.len()
+            )),
             Err(RDKafkaErrorCode::KafkaStorageError) => Ok(false),
             Err(error) => fail(format!("unexpected error on a full disk: {error}")),
         }
@@ -148,25 +159,25 @@ impl FullRun {
         kept: &mut Kept,
         next: &mut u64,
     ) -> Result<String, Failure> {
-        let bootstrap = self.site.bootstrap();
-        let (admin, sending) = (Admin::new(&bootstrap)?, Sending::new(&bootstrap)?);
+        let bootstrap = self.setup.bootstrap();
+        let (admin, sending) = (Admin::new(&bootstrap)?, SyncProducer::new(&bootstrap)?);
         admin.create(BALLAST, 1, &[("segment.bytes", "16777216")])?;
         let free = || disk.lock().expect("the lock is not poisoned").free_bytes() >> 20;
         let ballast = vec![7; BALLAST_BYTES];
-        let (mut sent, mut refusals) = (0u64, 0u64);
+        let (mut sent, mut rejections) = (0u64, 0u64);
         // Large records are rejected slightly earlier than small ones for another topic.
         while self.keep(&sending, kept, next)? {
             match sending.send(BALLAST, &ballast)? {
                 Ok(_) => sent += 1,
-                Err(RDKafkaErrorCode::KafkaStorageError) => refusals += 1,
+                Err(RDKafkaErrorCode::KafkaStorageError) => rejections += 1,
                 Err(error) => return fail(format!("unexpected error on a full disk: {error}")),
             }
-            if refusals == 0 && sent * BALLAST_BYTES as u64 > 2 * CAPACITY_BYTES {
+            if rejections == 0 && sent * BALLAST_BYTES as u64 > 2 * CAPACITY_BYTES {
                 return fail("more data was acknowledged than the disk holds, with no rejection");
             }
-            if refusals > REFUSALS_MAX {
+            if rejections > REJECTIONS_MAX {
                 return fail(format!(
-                    "small records are still acknowledged after {refusals} rejections"
+                    "small records are still acknowledged after {rejections} rejections"
                 ));
             }
         }
@@ -176,13 +187,15 @@ impl FullRun {
         let deleted = Instant::now();
         while !self.keep(&sending, kept, next)? {
             if deleted.elapsed() > WAIT_MAX {
-                return fail(format!("produce is still rejected {WAIT_MAX:?} after the topic deletion"));
+                return fail(format!(
+                    "produce is still rejected {WAIT_MAX:?} after the topic deletion"
+                ));
             }
             sleep(STEP);
         }
-        let refused = disk.lock().expect("the lock is not poisoned").refused;
-        if refused > 0 {
-            return fail(format!("{refused} writes failed with ENOSPC"));
+        let rejected = disk.lock().expect("the lock is not poisoned").rejected;
+        if rejected > 0 {
+            return fail(format!("{rejected} writes failed with ENOSPC"));
         }
         Ok(format!(
             "rejected with KAFKA_STORAGE_ERROR after {sent} records of {BALLAST_BYTES} bytes, {full} MiB free; \
@@ -194,13 +207,16 @@ impl FullRun {
 
     /// Checks that `KEPT` holds exactly the acknowledged records, in order.
     fn read(&self, kept: &Kept) -> Result<u64, Failure> {
-        let consumer = consumer(&self.site.bootstrap())?;
+        let consumer = consumer(&self.setup.bootstrap())?;
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(KEPT, 0, Offset::Offset(0))?;
         consumer.assign(&list)?;
         let (start, end) = consumer.fetch_watermarks(KEPT, 0, WAIT_MAX)?;
         if start != 0 || usize::try_from(end) != Ok(kept.len()) {
-            return fail(format!("the log has offsets {start}..{end}, expected 0..{}", kept.len()));
+            return fail(format!(
+                "the log has offsets {start}..{end}, expected 0..{}",
+                kept.len()
+            ));
         }
         for number in kept {
             let Some(message) = consumer.poll(WAIT_MAX) else {

@@ -8,22 +8,22 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::era::{Plan, WriterSpec};
 use crate::failure::{Failure, fail};
-use crate::ledger::{Ledger, Place};
-use crate::record::Id;
+use crate::ledger::{Ledger, RecordPosition};
+use crate::record::RecordId;
+use crate::workload::{WorkloadPlan, WriterSpec};
 
 /// JVM startup timeout, with a margin for a busy machine.
 const READY_MAX: Duration = Duration::from_secs(60);
 
 /// The plan and ledger of the current workload, which receive the process's results.
-type Audience = Arc<Mutex<Option<(Arc<Plan>, Arc<Ledger>)>>>;
+type ActiveWorkload = Arc<Mutex<Option<(Arc<WorkloadPlan>, Arc<Ledger>)>>>;
 
 /// The process that runs `java/Load.java`.
 pub(crate) struct Java {
     child: Child,
     stdin: ChildStdin,
-    audience: Audience,
+    active: ActiveWorkload,
     /// Receives the id and record count of each finished writer, and `None` when the process is ready.
     done: Receiver<Option<(u32, u64)>>,
     listener: Option<JoinHandle<()>>,
@@ -48,9 +48,9 @@ impl Java {
             .spawn()?;
         let stdin = child.stdin.take().expect("piped");
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
-        let audience = Audience::default();
+        let active = ActiveWorkload::default();
         let (sender, done) = channel();
-        let theirs = Arc::clone(&audience);
+        let theirs = Arc::clone(&active);
         let listener = std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
                 listen(&line, &theirs, &sender);
@@ -59,7 +59,7 @@ impl Java {
         let java = Self {
             child,
             stdin,
-            audience,
+            active,
             done,
             listener: Some(listener),
         };
@@ -69,18 +69,22 @@ impl Java {
         }
     }
 
-    fn tell(&mut self, line: &str) -> Result<(), Failure> {
+    fn send_command(&mut self, line: &str) -> Result<(), Failure> {
         writeln!(self.stdin, "{line}")?;
         Ok(self.stdin.flush()?)
     }
 
     /// Starts the plan's Java writers, paused.
-    pub(crate) fn serve(&mut self, plan: &Arc<Plan>, ledger: &Arc<Ledger>) -> Result<(), Failure> {
+    pub(crate) fn serve(
+        &mut self,
+        plan: &Arc<WorkloadPlan>,
+        ledger: &Arc<Ledger>,
+    ) -> Result<(), Failure> {
         let both = (Arc::clone(plan), Arc::clone(ledger));
-        *self.audience.lock().expect("the lock is not poisoned") = Some(both);
+        *self.active.lock().expect("the lock is not poisoned") = Some(both);
         self.pause(true)?;
         for writer in ours(plan) {
-            self.tell(&format!(
+            self.send_command(&format!(
                 "writer {} {} {} {} {} {}",
                 writer.id,
                 writer.topic.name(),
@@ -94,17 +98,17 @@ impl Java {
     }
 
     pub(crate) fn pause(&mut self, paused: bool) -> Result<(), Failure> {
-        self.tell(if paused { "pause" } else { "resume" })
+        self.send_command(if paused { "pause" } else { "resume" })
     }
 
     /// Finishes the plan's Java writers and returns each one's id and record count, once all records have a response.
     pub(crate) fn finish(
         &mut self,
-        plan: &Plan,
+        plan: &WorkloadPlan,
         within: Duration,
     ) -> Result<Vec<(u32, u64)>, Failure> {
         for writer in ours(plan) {
-            self.tell(&format!("finish {}", writer.id))?;
+            self.send_command(&format!("finish {}", writer.id))?;
         }
         let mut sent = Vec::new();
         while sent.len() < ours(plan).count() {
@@ -117,23 +121,23 @@ impl Java {
     }
 }
 
-fn ours(plan: &Plan) -> impl Iterator<Item = &WriterSpec> {
+fn ours(plan: &WorkloadPlan) -> impl Iterator<Item = &WriterSpec> {
     plan.writers.iter().filter(|writer| writer.java)
 }
 
 /// Handles one output line of the Java process.
-fn listen(line: &str, audience: &Audience, done: &Sender<Option<(u32, u64)>>) {
+fn listen(line: &str, active: &ActiveWorkload, done: &Sender<Option<(u32, u64)>>) {
     let words: Vec<&str> = line.splitn(5, ' ').collect();
     let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
     let writer = number(1).and_then(|id| u32::try_from(id).ok());
-    let held = audience.lock().expect("the lock is not poisoned");
+    let held = active.lock().expect("the lock is not poisoned");
     match (words[0], writer, number(2)) {
         // A send fails only if the receiver is gone, so the error is ignored.
         ("ready", ..) => drop(done.send(None)),
         ("done", Some(id), Some(count)) => drop(done.send(Some((id, count)))),
         ("ack", Some(writer), Some(number)) => {
             let (plan, ledger) = held.as_ref().expect("a workload is active");
-            let id = Id { writer, number };
+            let id = RecordId { writer, number };
             let spec = plan.writers.iter().find(|spec| spec.id == writer);
             let place = spec.and_then(|spec| place(spec, &words));
             match place {
@@ -142,14 +146,16 @@ fn listen(line: &str, audience: &Audience, done: &Sender<Option<(u32, u64)>>) {
             }
         }
         _ => match held.as_ref() {
-            Some((_, ledger)) => ledger.broken(format!("unexpected output from the Java load: {line}")),
+            Some((_, ledger)) => {
+                ledger.broken(format!("unexpected output from the Java load: {line}"))
+            }
             None => drop(done.send(Some((u32::MAX, 0)))),
         },
     }
 }
 
-fn place(spec: &WriterSpec, words: &[&str]) -> Option<Place> {
-    Some(Place {
+fn place(spec: &WriterSpec, words: &[&str]) -> Option<RecordPosition> {
+    Some(RecordPosition {
         topic: spec.topic.number,
         partition: words.get(3)?.parse().ok()?,
         offset: words.get(4)?.parse().ok()?,

@@ -2,20 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use crate::broker::{Broker, Flags, Recovery, Site};
-use crate::era::{Era, Plan};
+use crate::broker::{Broker, BrokerSetup, Flags, Recovery};
 use crate::failure::Failure;
 use crate::java::Java;
 use crate::rng::Rng;
 use crate::summary::Summary;
+use crate::workload::{Workload, WorkloadPlan};
 
 /// Number of rounds that share one set of topics and clients.
-const ERA_ROUNDS: u64 = 5;
+const ROUNDS_PER_WORKLOAD: u64 = 5;
 /// Size of the id range reserved for each workload's topics and writers.
-const ERA_NUMBERS: u32 = 10;
+const IDS_PER_WORKLOAD: u32 = 10;
 
 pub(crate) struct KillRun {
-    pub(crate) site: Site,
+    pub(crate) setup: BrokerSetup,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
     /// Whether to delete the topics after each workload, instead of restarting on an empty directory.
@@ -37,23 +37,24 @@ impl KillRun {
     /// Runs all rounds and stops at the first violation.
     pub(crate) fn run(mut self, summary: &mut Summary) -> Result<(), Failure> {
         let mut rng = Rng::new(self.seed);
-        let bootstrap = self.site.bootstrap();
-        let mut flags = self.site.flags(&mut rng);
-        let (mut broker, _) = self.site.start(&flags)?;
+        let bootstrap = self.setup.bootstrap();
+        let mut flags = self.setup.flags(&mut rng);
+        let (mut broker, _) = self.setup.start(&flags)?;
         let mut first = 1;
         let mut round = 0;
         while round < self.rounds {
-            let plan = Plan::drawn(&mut rng, first, self.java.is_some()).answered_from_memory();
-            first += ERA_NUMBERS;
-            let mut era = Era::begin(&bootstrap, self.seed, plan, self.java.as_mut())?;
-            for _ in 0..ERA_ROUNDS.min(self.rounds - round) {
+            let plan = WorkloadPlan::random(&mut rng, first, self.java.is_some())
+                .with_relaxed_durability();
+            first += IDS_PER_WORKLOAD;
+            let mut workload = Workload::begin(&bootstrap, self.seed, plan, self.java.as_mut())?;
+            for _ in 0..ROUNDS_PER_WORKLOAD.min(self.rounds - round) {
                 round += 1;
-                let next = self.site.flags(&mut rng);
-                let (after, did) = self.round(&mut rng, broker, &mut era, &next)?;
-                let told = era.ledger.lock();
+                let next = self.setup.flags(&mut rng);
+                let (after, did) = self.round(&mut rng, broker, &mut workload, &next)?;
+                let observed = workload.ledger.lock();
                 println!(
                     "round {round}: {flags}; killed after {load} ms{more}; verify {verify} ms; \
-                     first response {took} ms after restart ({told}); {checked} records read",
+                     first response {took} ms after restart ({observed}); {checked} records read",
                     flags = flags.words(),
                     load = did.load.as_millis(),
                     more = match did.kills_in_start {
@@ -62,27 +63,27 @@ impl KillRun {
                     },
                     verify = did.verify.as_millis(),
                     took = did.recovery.took.as_millis(),
-                    told = did.recovery.told,
+                    observed = did.recovery.summary,
                     checked = did.checked,
                 );
-                drop(told);
-                did.recovery.say_if_slow();
+                drop(observed);
+                did.recovery.print_if_slow();
                 summary.round(&did.recovery, 1 + did.kills_in_start, did.checked);
                 (broker, flags) = (after, next);
             }
-            let told = {
-                let told = era.ledger.lock();
-                (told.acknowledged.values().sum::<u64>(), told.shown)
+            let observed = {
+                let observed = workload.ledger.lock();
+                (observed.acknowledged.values().sum::<u64>(), observed.shown)
             };
-            let read = era.end(&bootstrap, self.java.as_mut(), self.delete)?;
-            summary.era(told.0, told.1);
+            let read = workload.end(&bootstrap, self.java.as_mut(), self.delete)?;
+            summary.workload(observed.0, observed.1);
             println!("after round {round}: all {read} records of the current topics are present");
             if !self.delete {
-                broker = self.site.renew(broker, &flags)?;
+                broker = self.setup.restart_empty(broker, &flags)?;
             }
         }
         broker.stop()?;
-        self.site.verify()?;
+        self.setup.verify()?;
         Ok(())
     }
 
@@ -90,32 +91,34 @@ impl KillRun {
         &mut self,
         rng: &mut Rng,
         broker: Broker,
-        era: &mut Era,
+        workload: &mut Workload,
         flags: &Flags,
     ) -> Result<(Broker, Round), Failure> {
         let mut did = Round::default();
-        self.pause(era, false)?;
+        self.pause(workload, false)?;
         did.load = Duration::from_micros(rng.between(20_000, 700_000));
         sleep(did.load);
         broker.kill()?;
-        did.verify = self.site.verify()?;
+        did.verify = self.setup.verify()?;
         while rng.chance(30) && did.kills_in_start < 4 {
-            let broker = self.site.spawn(flags)?;
+            let broker = self.setup.spawn(flags)?;
             sleep(Duration::from_micros(rng.below(60_000)));
             broker.kill()?;
-            self.site.verify()?;
+            self.setup.verify()?;
             did.kills_in_start += 1;
         }
-        let (broker, recovery) = self.site.start(flags)?;
+        let (broker, recovery) = self.setup.start(flags)?;
         did.recovery = recovery;
         // Half of the checks run during produce load, and half on an idle log.
-        self.pause(era, rng.chance(50))?;
-        did.checked = era.checker.check(&self.site.bootstrap(), &era.ledger)?;
+        self.pause(workload, rng.chance(50))?;
+        did.checked = workload
+            .checker
+            .check(&self.setup.bootstrap(), &workload.ledger)?;
         Ok((broker, did))
     }
 
-    fn pause(&mut self, era: &Era, paused: bool) -> Result<(), Failure> {
-        era.pause(paused);
+    fn pause(&mut self, workload: &Workload, paused: bool) -> Result<(), Failure> {
+        workload.pause(paused);
         self.java.as_mut().map_or(Ok(()), |java| java.pause(paused))
     }
 }

@@ -14,10 +14,10 @@ use rdkafka::producer::{BaseRecord, DeliveryResult, ProducerContext, ThreadedPro
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use rdkafka::types::RDKafkaErrorCode;
 
-use crate::era::{Plan, WriterSpec};
 use crate::failure::Failure;
-use crate::ledger::{Ledger, Place};
-use crate::record::{Id, identify, value};
+use crate::ledger::{Ledger, RecordPosition};
+use crate::record::{RecordId, identify, value};
+use crate::workload::{WorkloadPlan, WriterSpec};
 
 const PAUSE: Duration = Duration::from_millis(1);
 const POLL: Duration = Duration::from_millis(20);
@@ -43,35 +43,35 @@ struct Shared {
     spec: WriterSpec,
     ledger: Arc<Ledger>,
     sent: AtomicU64,
-    answered: AtomicU64,
+    responded: AtomicU64,
     paused: AtomicBool,
     finishing: AtomicBool,
 }
 
 impl Shared {
-    fn unanswered(&self) -> u64 {
-        let answered = self.answered.load(Ordering::Acquire);
-        self.sent.load(Ordering::Acquire) - answered
+    fn outstanding(&self) -> u64 {
+        let responded = self.responded.load(Ordering::Acquire);
+        self.sent.load(Ordering::Acquire) - responded
     }
 }
 
-struct Receipts(Arc<Shared>);
+struct DeliveryContext(Arc<Shared>);
 
-impl ClientContext for Receipts {
+impl ClientContext for DeliveryContext {
     fn error(&self, _: KafkaError, _: &str) {}
 }
 
-impl ProducerContext for Receipts {
+impl ProducerContext for DeliveryContext {
     type DeliveryOpaque = Box<u64>;
     fn delivery(&self, result: &DeliveryResult<'_>, number: Self::DeliveryOpaque) {
         let Shared { spec, ledger, .. } = &*self.0;
-        let id = Id {
+        let id = RecordId {
             writer: spec.id,
             number: *number,
         };
         match result {
             Ok(message) => {
-                let place = Place {
+                let place = RecordPosition {
                     topic: spec.topic.number,
                     partition: message.partition(),
                     offset: message.offset(),
@@ -80,7 +80,7 @@ impl ProducerContext for Receipts {
             }
             Err((error, _)) => ledger.broken(format!("delivery of {id:?} failed: {error}")),
         }
-        self.0.answered.fetch_add(1, Ordering::AcqRel);
+        self.0.responded.fetch_add(1, Ordering::AcqRel);
     }
 }
 
@@ -101,7 +101,7 @@ impl Writer {
             spec,
             ledger: Arc::clone(ledger),
             sent: AtomicU64::new(0),
-            answered: AtomicU64::new(0),
+            responded: AtomicU64::new(0),
             paused: AtomicBool::new(true),
             finishing: AtomicBool::new(false),
         });
@@ -113,7 +113,7 @@ impl Writer {
             .set("compression.type", spec.codec)
             .set("linger.ms", "2")
             .set("message.timeout.ms", "0")
-            .create_with_context(Receipts(Arc::clone(&shared)))?;
+            .create_with_context(DeliveryContext(Arc::clone(&shared)))?;
         let ours = Arc::clone(&shared);
         let thread = std::thread::spawn(move || write(seed, &producer, &ours));
         Ok(Self { shared, thread })
@@ -135,8 +135,8 @@ impl Writer {
         self.thread.is_finished()
     }
 
-    pub(crate) fn unanswered(&self) -> u64 {
-        self.shared.unanswered()
+    pub(crate) fn outstanding(&self) -> u64 {
+        self.shared.outstanding()
     }
 
     /// Waits for the writer to finish and returns the number of records that it sent.
@@ -146,17 +146,17 @@ impl Writer {
     }
 }
 
-fn write(seed: u64, producer: &ThreadedProducer<Receipts>, shared: &Shared) {
+fn write(seed: u64, producer: &ThreadedProducer<DeliveryContext>, shared: &Shared) {
     let spec = &shared.spec;
     let topic = spec.topic.name();
     while !shared.finishing.load(Ordering::Acquire) {
-        let full = shared.unanswered() >= spec.in_flight_max;
+        let full = shared.outstanding() >= spec.in_flight_max;
         if full || shared.paused.load(Ordering::Acquire) {
             std::thread::park_timeout(PAUSE);
             continue;
         }
         let number = shared.sent.fetch_add(1, Ordering::AcqRel);
-        let id = Id {
+        let id = RecordId {
             writer: spec.id,
             number,
         };
@@ -169,10 +169,10 @@ fn write(seed: u64, producer: &ThreadedProducer<Receipts>, shared: &Shared) {
             shared
                 .ledger
                 .broken(format!("cannot enqueue {id:?}: {error}"));
-            shared.answered.fetch_add(1, Ordering::AcqRel);
+            shared.responded.fetch_add(1, Ordering::AcqRel);
         }
     }
-    while shared.unanswered() > 0 {
+    while shared.outstanding() > 0 {
         std::thread::park_timeout(PAUSE);
     }
 }
@@ -198,7 +198,7 @@ impl Reader {
     pub(crate) fn start(
         bootstrap: &str,
         seed: u64,
-        plan: &Arc<Plan>,
+        plan: &Arc<WorkloadPlan>,
         ledger: &Arc<Ledger>,
     ) -> Result<Self, Failure> {
         let consumer = consumer(bootstrap)?;
@@ -240,14 +240,14 @@ impl Drop for Reader {
 
 fn note(
     seed: u64,
-    plan: &Plan,
+    plan: &WorkloadPlan,
     ledger: &Ledger,
     message: Result<rdkafka::message::BorrowedMessage<'_>, KafkaError>,
 ) {
     match message {
         Ok(message) => {
             let topic = plan.topics.iter().find(|t| t.name() == message.topic());
-            let place = Place {
+            let place = RecordPosition {
                 topic: topic.expect("an assigned topic").number,
                 partition: message.partition(),
                 offset: message.offset(),

@@ -13,7 +13,6 @@ mod admin;
 mod broker;
 mod check;
 mod disk;
-mod era;
 mod failure;
 mod full;
 mod java;
@@ -23,8 +22,9 @@ mod load;
 mod power;
 mod record;
 mod rng;
-mod slow;
+mod slow_startup;
 mod summary;
+mod workload;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,8 @@ use std::time::SystemTime;
 
 use clap::{Args, Parser, Subcommand};
 
-use broker::{Engines, Site};
-use disk::Planted;
+use broker::{BrokerSetup, Engines};
+use disk::InjectedBug;
 use failure::{Failure, fail};
 use full::FullRun;
 use java::Java;
@@ -46,11 +46,11 @@ use summary::Summary;
 #[command(about = "Test the broker's durability under kill -9, power cuts and full disks")]
 struct Cli {
     #[command(subcommand)]
-    what: What,
+    what: Scenario,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Scenario {
     /// Run rounds of kill -9 under load on a real file system.
     Kill(Common),
     /// Run rounds of power cuts under load on a simulated disk.
@@ -60,7 +60,7 @@ enum What {
         /// Make the disk acknowledge but skip this kind of sync. The run then passes only if it detects the resulting
         /// failure.
         #[arg(long)]
-        planted: Option<Planted>,
+        injected_bug: Option<InjectedBug>,
     },
     /// Run rounds in which the disk fills up and is freed again.
     Full(Common),
@@ -107,33 +107,33 @@ fn main() -> ExitCode {
 }
 
 /// Runs the scenario and returns the number of rounds that passed.
-fn run(what: &What) -> Result<u64, Failure> {
-    let (What::Kill(common) | What::Full(common) | What::Power { common, .. }) = what;
+fn run(what: &Scenario) -> Result<u64, Failure> {
+    let (Scenario::Kill(common) | Scenario::Full(common) | Scenario::Power { common, .. }) = what;
     let parent = common.dir.clone().unwrap_or_else(std::env::temp_dir);
     let scratch = tempfile::tempdir_in(parent)?;
     let staging = tempfile::tempdir_in("/dev/shm")?;
-    let site = site(common, scratch.path(), staging.path());
-    if !site.binary.is_file() {
-        return fail(format!("{} is not built", site.binary.display()));
+    let setup = setup(common, scratch.path(), staging.path());
+    if !setup.binary.is_file() {
+        return fail(format!("{} is not built", setup.binary.display()));
     }
     let seed = seed(common);
     let mut summary = Summary::default();
-    let (result, planted) = match what {
-        What::Kill(_) => (kill(common, site.clone(), seed, &mut summary), None),
-        What::Full(_) => (fill(common, site.clone(), seed, &mut summary), None),
-        What::Power { planted, .. } => (
-            cut(common, site.clone(), seed, *planted, &mut summary),
-            *planted,
+    let (result, injected_bug) = match what {
+        Scenario::Kill(_) => (kill(common, setup.clone(), seed, &mut summary), None),
+        Scenario::Full(_) => (fill(common, setup.clone(), seed, &mut summary), None),
+        Scenario::Power { injected_bug, .. } => (
+            cut(common, setup.clone(), seed, *injected_bug, &mut summary),
+            *injected_bug,
         ),
     };
     println!("{summary}");
-    match (result, planted) {
+    match (result, injected_bug) {
         (Ok(()), None) => {
             println!("no records lost, changed or duplicated");
             Ok(summary.rounds)
         }
         (Err(failure), None) => {
-            println!("end of the broker log:\n{}", site.last_words());
+            println!("end of the broker log:\n{}", setup.log_tail());
             println!(
                 "kept the data directory {} and the staging directory {}",
                 scratch.keep().display(),
@@ -141,10 +141,12 @@ fn run(what: &What) -> Result<u64, Failure> {
             );
             Err(failure)
         }
-        (Ok(()), Some(planted)) => fail(format!("injected bug {planted:?} was not detected")),
-        (Err(failure), Some(planted)) => {
+        (Ok(()), Some(injected_bug)) => {
+            fail(format!("injected bug {injected_bug:?} was not detected"))
+        }
+        (Err(failure), Some(injected_bug)) => {
             println!(
-                "injected bug {planted:?} was detected after {} rounds: {failure}",
+                "injected bug {injected_bug:?} was detected after {} rounds: {failure}",
                 summary.rounds
             );
             Ok(1)
@@ -152,8 +154,8 @@ fn run(what: &What) -> Result<u64, Failure> {
     }
 }
 
-fn site(common: &Common, scratch: &Path, staging: &Path) -> Site {
-    Site {
+fn setup(common: &Common, scratch: &Path, staging: &Path) -> BrokerSetup {
+    BrokerSetup {
         binary: broker::binary(),
         data: scratch.join("data"),
         address: SocketAddr::from(([127, 0, 0, 1], common.port)),
@@ -168,10 +170,10 @@ fn seed(common: &Common) -> u64 {
     common.seed.unwrap_or(since.as_millis() as u64)
 }
 
-fn java(common: &Common, site: &Site, seed: u64) -> Result<Option<Java>, Failure> {
+fn java(common: &Common, setup: &BrokerSetup, seed: u64) -> Result<Option<Java>, Failure> {
     match &common.jars {
         None => Ok(None),
-        Some(jars) => Ok(Some(Java::start(jars, &site.bootstrap(), seed)?)),
+        Some(jars) => Ok(Some(Java::start(jars, &setup.bootstrap(), seed)?)),
     }
 }
 
@@ -182,8 +184,13 @@ fn producers(java: Option<&Java>) -> &'static str {
     }
 }
 
-fn kill(common: &Common, site: Site, seed: u64, summary: &mut Summary) -> Result<(), Failure> {
-    let java = java(common, &site, seed)?;
+fn kill(
+    common: &Common,
+    setup: BrokerSetup,
+    seed: u64,
+    summary: &mut Summary,
+) -> Result<(), Failure> {
+    let java = java(common, &setup, seed)?;
     println!(
         "kill -9 under load: {} rounds, seed {seed}, {}",
         common.rounds,
@@ -191,7 +198,7 @@ fn kill(common: &Common, site: Site, seed: u64, summary: &mut Summary) -> Result
     );
     let rounds = common.rounds;
     let run = KillRun {
-        site,
+        setup,
         seed,
         rounds,
         delete: common.delete_topics,
@@ -202,46 +209,48 @@ fn kill(common: &Common, site: Site, seed: u64, summary: &mut Summary) -> Result
 
 fn cut(
     common: &Common,
-    mut site: Site,
+    mut setup: BrokerSetup,
     seed: u64,
-    planted: Option<Planted>,
+    injected_bug: Option<InjectedBug>,
     summary: &mut Summary,
 ) -> Result<(), Failure> {
-    let java = java(common, &site, seed)?;
+    let java = java(common, &setup, seed)?;
     println!(
-        "power cuts under load: {} rounds, seed {seed}, {}, injected bug: {planted:?}",
+        "power cuts under load: {} rounds, seed {seed}, {}, injected bug: {injected_bug:?}",
         common.rounds,
         producers(java.as_ref())
     );
-    let mountpoint = mountpoint(&mut site)?;
+    let mountpoint = mountpoint(&mut setup)?;
     let run = PowerRun {
-        site,
+        setup,
         mountpoint,
         seed,
         rounds: common.rounds,
         delete: common.delete_topics,
-        planted,
+        injected_bug,
         java,
     };
     run.run(summary)
 }
 
 /// Moves the data directory below a new mount point and returns that mount point.
-fn mountpoint(site: &mut Site) -> Result<PathBuf, Failure> {
-    let mountpoint = site.data.clone();
+fn mountpoint(setup: &mut BrokerSetup) -> Result<PathBuf, Failure> {
+    let mountpoint = setup.data.clone();
     std::fs::create_dir_all(&mountpoint)?;
-    site.data = mountpoint.join("data");
+    setup.data = mountpoint.join("data");
     Ok(mountpoint)
 }
 
-fn fill(common: &Common, mut site: Site, seed: u64, summary: &mut Summary) -> Result<(), Failure> {
-    println!(
-        "full disk: {} rounds, seed {seed}",
-        common.rounds
-    );
+fn fill(
+    common: &Common,
+    mut setup: BrokerSetup,
+    seed: u64,
+    summary: &mut Summary,
+) -> Result<(), Failure> {
+    println!("full disk: {} rounds, seed {seed}", common.rounds);
     let run = FullRun {
-        mountpoint: mountpoint(&mut site)?,
-        site,
+        mountpoint: mountpoint(&mut setup)?,
+        setup,
         seed,
         rounds: common.rounds,
     };

@@ -5,7 +5,7 @@ use crate::rng::Rng;
 
 /// The identity of a record: its writer and its sequence number within that writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Id {
+pub(crate) struct RecordId {
     pub(crate) writer: u32,
     pub(crate) number: u64,
 }
@@ -14,7 +14,7 @@ pub(crate) struct Id {
 const HEAD_BYTES: usize = 12;
 
 /// Returns a record's value: usually a few hundred bytes, occasionally tens of kilobytes.
-pub(crate) fn value(seed: u64, id: Id) -> Vec<u8> {
+pub(crate) fn value(seed: u64, id: RecordId) -> Vec<u8> {
     let mut rng = Rng::new(seed ^ u64::from(id.writer).rotate_left(40) ^ id.number);
     let length = match rng.below(100) {
         0 => rng.between(10_000, 60_000),
@@ -35,8 +35,8 @@ pub(crate) fn value(seed: u64, id: Id) -> Vec<u8> {
 }
 
 /// Returns the id of the record with this value, or `None` if the bytes were modified.
-pub(crate) fn identify(seed: u64, bytes: &[u8]) -> Option<Id> {
-    let id = Id {
+pub(crate) fn identify(seed: u64, bytes: &[u8]) -> Option<RecordId> {
+    let id = RecordId {
         writer: u32::from_be_bytes(bytes.get(..4)?.try_into().ok()?),
         number: u64::from_be_bytes(bytes.get(4..HEAD_BYTES)?.try_into().ok()?),
     };
@@ -48,8 +48,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_byte_anywhere_is_no_record_of_ours() {
-        let id = Id {
+    fn detects_any_changed_byte() {
+        let id = RecordId {
             writer: 3,
             number: 77,
         };
@@ -65,11 +65,11 @@ mod tests {
     }
 
     #[test]
-    fn the_java_load_makes_the_same_bytes() {
+    fn java_load_generates_identical_values() {
         // `java tests/torture/java/Load.java --sum 1 7` prints the same number.
         let mut sum = 0u64;
         for number in 0..1_000 {
-            for byte in value(7, Id { writer: 1, number }) {
+            for byte in value(7, RecordId { writer: 1, number }) {
                 sum = sum.wrapping_mul(31).wrapping_add(u64::from(byte));
             }
         }

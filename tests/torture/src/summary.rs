@@ -28,7 +28,7 @@ impl Summary {
         self.torn_tails += recovery.torn_tails;
     }
 
-    pub(crate) fn era(&mut self, acknowledged: u64, shown: u64) {
+    pub(crate) fn workload(&mut self, acknowledged: u64, shown: u64) {
         self.acknowledged += acknowledged;
         self.shown += shown;
     }

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 #[test]
-fn nothing_passes_without_a_broker() {
+fn fails_when_broker_binary_is_missing() {
     for what in ["kill", "power", "full"] {
         let done = Command::new(env!("CARGO_BIN_EXE_torture"))
             .args([what, "--rounds", "1"])
@@ -13,7 +13,10 @@ fn nothing_passes_without_a_broker() {
             .expect("the program starts");
         let output = String::from_utf8_lossy(&done.stdout);
         assert_eq!(done.status.code(), Some(1), "{output}");
-        assert!(output.contains("/nowhere/tailwater is not built"), "{output}");
+        assert!(
+            output.contains("/nowhere/tailwater is not built"),
+            "{output}"
+        );
         assert!(output.ends_with("0 passed, 1 failed\n"), "{output}");
     }
 }

@@ -1,12 +1,12 @@
 //! The table of performance goals.
 
-use super::{Figure, Goal, Pair};
+use super::{Comparison, Goal, Metric};
 
 const LATENCY: &str = "latency";
 const CONSUME: &str = "produce to consume";
 
 /// Returns all goals.
-pub(crate) fn pairs() -> Vec<Pair> {
+pub(crate) fn pairs() -> Vec<Comparison> {
     [
         durable(),
         durable_at_rates(),
@@ -14,7 +14,7 @@ pub(crate) fn pairs() -> Vec<Pair> {
         rates(),
         clients(),
         reads(),
-        beside(),
+        background(),
     ]
     .into_iter()
     .flatten()
@@ -22,13 +22,19 @@ pub(crate) fn pairs() -> Vec<Pair> {
 }
 
 /// Builds a goal on the ratio of a latency percentile between two sides.
-fn part(what: &'static str, side: &'static str, over: &'static str, part: f64, most: f64) -> Pair {
-    let figure = Figure::Part(LATENCY, part);
-    Pair {
+fn part(
+    what: &'static str,
+    side: &'static str,
+    over: &'static str,
+    part: f64,
+    most: f64,
+) -> Comparison {
+    let metric = Metric::Percentile(LATENCY, part);
+    Comparison {
         what,
         side,
-        figure,
-        over: Some((over, figure)),
+        metric,
+        over: Some((over, metric)),
         goal: Goal::AtMost(most),
     }
 }
@@ -40,42 +46,48 @@ fn facts(
     over: &'static str,
     name: &'static str,
     goal: Goal,
-) -> Pair {
-    let figure = Figure::Fact(name);
-    Pair {
+) -> Comparison {
+    let metric = Metric::Scalar(name);
+    Comparison {
         what,
         side,
-        figure,
-        over: Some((over, figure)),
+        metric,
+        over: Some((over, metric)),
         goal,
     }
 }
 
 /// Builds a goal on the absolute value of a scalar metric.
-fn alone(what: &'static str, side: &'static str, name: &'static str, goal: Goal) -> Pair {
-    Pair {
+fn alone(what: &'static str, side: &'static str, name: &'static str, goal: Goal) -> Comparison {
+    Comparison {
         what,
         side,
-        figure: Figure::Fact(name),
+        metric: Metric::Scalar(name),
         over: None,
         goal,
     }
 }
 
 /// Builds a goal on produce-to-consume latency relative to histogram `of` of side `over`.
-fn consume(what: &'static str, over: &'static str, of: &'static str, at: f64, most: f64) -> Pair {
-    let figure = Figure::Part(CONSUME, at);
-    Pair {
+fn consume(
+    what: &'static str,
+    over: &'static str,
+    of: &'static str,
+    at: f64,
+    most: f64,
+) -> Comparison {
+    let metric = Metric::Percentile(CONSUME, at);
+    Comparison {
         what,
         side: "cached-spin",
-        figure,
-        over: Some((over, Figure::Part(of, at))),
+        metric,
+        over: Some((over, Metric::Percentile(of, at))),
         goal: Goal::AtMost(most),
     }
 }
 
 /// Returns the goals for durable produce latency in a closed loop.
-fn durable() -> Vec<Pair> {
+fn durable() -> Vec<Comparison> {
     vec![
         part(
             "acks=all, one client, p50 vs raw disk",
@@ -109,7 +121,7 @@ fn durable() -> Vec<Pair> {
 }
 
 /// Returns the goals for durable produce latency at fixed rates, relative to the raw disk and Kafka.
-fn durable_at_rates() -> Vec<Pair> {
+fn durable_at_rates() -> Vec<Comparison> {
     vec![
         part(
             "5,000/s, p99.9 vs raw disk at that rate",
@@ -157,7 +169,7 @@ fn durable_at_rates() -> Vec<Pair> {
 }
 
 /// Returns the latency goals for `write.caching`.
-fn in_memory() -> Vec<Pair> {
+fn in_memory() -> Vec<Comparison> {
     vec![
         part(
             "write.caching, spin, p50 vs TCP",
@@ -212,7 +224,7 @@ fn in_memory() -> Vec<Pair> {
 }
 
 /// Returns the goals for maximum throughput.
-fn rates() -> Vec<Pair> {
+fn rates() -> Vec<Comparison> {
     vec![
         alone(
             "64 clients, unbatched, records/s",
@@ -252,7 +264,7 @@ fn rates() -> Vec<Pair> {
 }
 
 /// Returns the throughput and CPU goals for third-party producers.
-fn clients() -> Vec<Pair> {
+fn clients() -> Vec<Comparison> {
     let reaches = |what, side, over| facts(what, side, over, "records/s", Goal::AtLeast(0.9));
     let costs =
         |what, side, over| facts(what, side, over, "broker CPU us/record", Goal::AtMost(0.25));
@@ -277,7 +289,7 @@ fn clients() -> Vec<Pair> {
 }
 
 /// Returns the goals for consumer throughput, relative to loopback and disk bandwidth.
-fn reads() -> Vec<Pair> {
+fn reads() -> Vec<Comparison> {
     let at_least = Goal::AtLeast(0.8);
     vec![
         facts(
@@ -298,7 +310,7 @@ fn reads() -> Vec<Pair> {
 }
 
 /// Returns the goals for interference between workloads, cross-shard latency and startup.
-fn beside() -> Vec<Pair> {
+fn background() -> Vec<Comparison> {
     vec![
         part(
             "1000 partitions vs 1, p99",
@@ -314,10 +326,10 @@ fn beside() -> Vec<Pair> {
             0.99,
             1.2,
         ),
-        Pair {
+        Comparison {
             what: "cross-shard hop, spinning, p50, us",
             side: "hop",
-            figure: Figure::Part(LATENCY, 0.5),
+            metric: Metric::Percentile(LATENCY, 0.5),
             over: None,
             goal: Goal::AtMost(1.0),
         },

@@ -1,10 +1,12 @@
 //! The scenarios that `compare` measures in each round.
 
 use super::Side;
-use crate::frames::Shape;
-use crate::load::Pace;
-use crate::poller::Wait;
-use crate::suite::{Beside, Client, Core, On, Own, ROLLING, Work, Workload};
+use crate::frames::RequestShape;
+use crate::load::LoadMode;
+use crate::poller::WaitMode;
+use crate::suite::{
+    BackgroundLoad, Client, ClientTarget, CpuRole, DedicatedBroker, ROLLING, ScenarioKind, Workload,
+};
 
 const POWER: &str = "power loss";
 const KILL: &str = "kill -9, not power loss";
@@ -13,19 +15,19 @@ const CACHING: &[(&str, &str)] = &[("write.caching", "true")];
 const FLUSHED: &[(&str, &str)] = &[("flush.messages", "1")];
 const OLD_MIB: u64 = 256;
 /// A backfill that fits entirely in the broker's memory.
-const IN_MEMORY: Beside = Beside::Backfill {
+const IN_MEMORY: BackgroundLoad = BackgroundLoad::Backfill {
     mib: OLD_MIB,
     from_disk: false,
 };
-const ON_DISK: Beside = Beside::Backfill {
+const ON_DISK: BackgroundLoad = BackgroundLoad::Backfill {
     mib: OLD_MIB,
     from_disk: true,
 };
 /// A broker that caches little of the backfill: an eighth of its memory is for cold reads and three eighths for the
 /// tail.
-const SMALL: Own = Own {
+const SMALL: DedicatedBroker = DedicatedBroker {
     shards: 1,
-    on: Core::Broker,
+    on: CpuRole::Broker,
     poll: "park",
     flags: &["--memory", "64MiB"],
 };
@@ -45,7 +47,12 @@ pub(crate) fn sides(flushed_rate: u64) -> Vec<Side> {
     .collect()
 }
 
-fn side(name: &'static str, title: &'static str, survives: &'static str, work: Work) -> Side {
+fn side(
+    name: &'static str,
+    title: &'static str,
+    survives: &'static str,
+    work: ScenarioKind,
+) -> Side {
     Side {
         name,
         title,
@@ -77,9 +84,9 @@ fn unbatched() -> Workload {
 fn batched() -> Workload {
     Workload {
         connections: 4,
-        pace: Pace::Closed { depth: 5 },
+        mode: LoadMode::Closed { depth: 5 },
         partitions: 16,
-        shape: Shape {
+        shape: RequestShape {
             records: 64,
             ..plain().shape
         },
@@ -89,7 +96,7 @@ fn batched() -> Workload {
 
 fn steady() -> Workload {
     Workload {
-        shape: Shape {
+        shape: RequestShape {
             records: 20,
             ..plain().shape
         },
@@ -112,37 +119,41 @@ fn latencies() -> Vec<Side> {
             "raw",
             "4 KiB O_DIRECT write + fdatasync on the broker's core, client core busy-polling",
             POWER,
-            Work::RawDisk { on: Core::Broker },
+            ScenarioKind::RawDisk {
+                on: CpuRole::Broker,
+            },
         ),
         side(
             "durable",
             "acks=all, closed loop",
             POWER,
-            Work::Load(plain()),
+            ScenarioKind::Load(plain()),
         ),
         side(
             "durable-spin",
             "acks=all, closed loop, broker busy-polls",
             POWER,
-            Work::Spinning(plain()),
+            ScenarioKind::Spinning(plain()),
         ),
         side(
             "tcp-spin",
             "TCP round trip, busy-polling",
             NOTHING,
-            Work::RoundTrip { wait: Wait::Spin },
+            ScenarioKind::RoundTrip {
+                wait: WaitMode::Spin,
+            },
         ),
         side(
             "cached-spin",
             "write.caching, --staging-dir /dev/shm, closed loop, spin, one consumer",
             KILL,
-            Work::Spinning(cached()),
+            ScenarioKind::Spinning(cached()),
         ),
         side(
             "kafka",
             "Kafka, closed loop, one consumer",
             KILL,
-            Work::Kafka(Workload {
+            ScenarioKind::Kafka(Workload {
                 tail_readers: 1,
                 ..plain()
             }),
@@ -151,19 +162,19 @@ fn latencies() -> Vec<Side> {
             "at-5000",
             "acks=all, 5,000/s",
             POWER,
-            Work::Load(Workload::at(5000)),
+            ScenarioKind::Load(Workload::at(5000)),
         ),
         side(
             "raw-5000",
             "group commit with O_DIRECT write + fdatasync, 5,000/s",
             POWER,
-            Work::RawDiskAt { rate: 5000 },
+            ScenarioKind::RawDiskAt { rate: 5000 },
         ),
         side(
             "kafka-5000",
             "Kafka, 5,000/s",
             KILL,
-            Work::Kafka(Workload::at(5000)),
+            ScenarioKind::Kafka(Workload::at(5000)),
         ),
     ]
 }
@@ -179,13 +190,13 @@ fn at_flushed_rate(rate: u64) -> Vec<Side> {
             "at-flushed-rate",
             "acks=all, at the max rate of Kafka with flush.messages=1",
             POWER,
-            Work::Load(Workload::at(rate)),
+            ScenarioKind::Load(Workload::at(rate)),
         ),
         side(
             "kafka-flush",
             "Kafka, flush.messages=1, at its max rate",
             POWER,
-            Work::Kafka(flushed_at(rate)),
+            ScenarioKind::Kafka(flushed_at(rate)),
         ),
     ]
 }
@@ -197,37 +208,37 @@ fn throughputs() -> Vec<Side> {
             "clients-64",
             "64 clients, unbatched",
             POWER,
-            Work::Load(unbatched()),
+            ScenarioKind::Load(unbatched()),
         ),
         side(
             "kafka-64",
             "Kafka, 64 clients, unbatched",
             KILL,
-            Work::Kafka(unbatched()),
+            ScenarioKind::Kafka(unbatched()),
         ),
         side(
             "kafka-flush-64",
             "Kafka, flush.messages=1, 64 clients",
             POWER,
-            Work::Kafka(flushed(unbatched())),
+            ScenarioKind::Kafka(flushed(unbatched())),
         ),
         side(
             "batched",
             "64 records per batch",
             POWER,
-            Work::Load(batched()),
+            ScenarioKind::Load(batched()),
         ),
         side(
             "discard-batched",
             "discard, 64 records per batch",
             NOTHING,
-            Work::Discard(batched()),
+            ScenarioKind::Discard(batched()),
         ),
         side(
             "kafka-batched",
             "Kafka, 64 records per batch",
             KILL,
-            Work::Kafka(batched()),
+            ScenarioKind::Kafka(batched()),
         ),
     ]
 }
@@ -235,48 +246,54 @@ fn throughputs() -> Vec<Side> {
 /// Returns the scenarios with third-party producers.
 fn clients() -> Vec<Side> {
     let row = |name, title, survives, client, on| {
-        side(name, title, survives, Work::Client { client, on })
+        side(name, title, survives, ScenarioKind::Client { client, on })
     };
     let (rdkafka, java) = (Client::Librdkafka, Client::Java);
     vec![
-        row("librdkafka", "librdkafka", POWER, rdkafka, On::Broker),
+        row(
+            "librdkafka",
+            "librdkafka",
+            POWER,
+            rdkafka,
+            ClientTarget::Broker,
+        ),
         row(
             "librdkafka-discard",
             "librdkafka on discard",
             NOTHING,
             rdkafka,
-            On::Discard,
+            ClientTarget::Discard,
         ),
         row(
             "librdkafka-kafka",
             "librdkafka on Kafka",
             KILL,
             rdkafka,
-            On::Kafka,
+            ClientTarget::Kafka,
         ),
-        row("java", "the Java client", POWER, java, On::Broker),
+        row("java", "the Java client", POWER, java, ClientTarget::Broker),
         row(
             "java-discard",
             "the Java client on discard",
             NOTHING,
             java,
-            On::Discard,
+            ClientTarget::Discard,
         ),
         row(
             "java-kafka",
             "the Java client on Kafka",
             KILL,
             java,
-            On::Kafka,
+            ClientTarget::Kafka,
         ),
     ]
 }
 
 /// Returns the consumer scenarios, from memory and from disk.
 fn reads() -> Vec<Side> {
-    let alone = |beside| Workload {
+    let alone = |background| Workload {
         connections: 0,
-        beside,
+        background,
         ..plain()
     };
     vec![
@@ -284,19 +301,19 @@ fn reads() -> Vec<Side> {
             "reader",
             "one consumer reading 256 MiB from memory",
             NOTHING,
-            Work::Load(alone(IN_MEMORY)),
+            ScenarioKind::Load(alone(IN_MEMORY)),
         ),
         side(
             "loopback",
             "loopback TCP stream, both sides busy-poll",
             NOTHING,
-            Work::Loopback,
+            ScenarioKind::Loopback,
         ),
         side(
             "cold-reader",
             "one consumer reading 256 MiB from the disk, --memory 64MiB",
             NOTHING,
-            Work::Own {
+            ScenarioKind::DedicatedBroker {
                 start: SMALL,
                 load: alone(ON_DISK),
             },
@@ -305,7 +322,7 @@ fn reads() -> Vec<Side> {
             "direct-reads",
             "O_DIRECT reads of 1 MiB",
             NOTHING,
-            Work::DirectReads,
+            ScenarioKind::DirectReads,
         ),
     ]
 }
@@ -317,13 +334,13 @@ fn interferences() -> Vec<Side> {
             "partitions-1",
             "1 partition, 2,000/s",
             POWER,
-            Work::Load(Workload::at(2000)),
+            ScenarioKind::Load(Workload::at(2000)),
         ),
         side(
             "partitions-1000",
             "1000 partitions, 2,000/s",
             POWER,
-            Work::Load(Workload {
+            ScenarioKind::Load(Workload {
                 partitions: 1000,
                 ..Workload::at(2000)
             }),
@@ -332,7 +349,7 @@ fn interferences() -> Vec<Side> {
             "no-backfill",
             "2,000/s, --memory 64MiB",
             POWER,
-            Work::Own {
+            ScenarioKind::DedicatedBroker {
                 start: SMALL,
                 load: Workload::at(2000),
             },
@@ -341,10 +358,10 @@ fn interferences() -> Vec<Side> {
             "backfill",
             "2,000/s with a consumer reading 256 MiB from the disk, --memory 64MiB",
             POWER,
-            Work::Own {
+            ScenarioKind::DedicatedBroker {
                 start: SMALL,
                 load: Workload {
-                    beside: ON_DISK,
+                    background: ON_DISK,
                     ..Workload::at(2000)
                 },
             },
@@ -353,24 +370,29 @@ fn interferences() -> Vec<Side> {
             "hop",
             "cross-shard call, one way, busy-polling",
             NOTHING,
-            Work::Hop,
+            ScenarioKind::Hop,
         ),
         side(
             "quiet",
             "40 MB/s, large segments",
             POWER,
-            Work::Load(steady()),
+            ScenarioKind::Load(steady()),
         ),
         side(
             "rolling",
             "40 MB/s, segments of 16 MiB, retention of 16 MiB per partition",
             POWER,
-            Work::Load(Workload {
+            ScenarioKind::Load(Workload {
                 configs: ROLLING,
-                times_as_long: 3,
+                duration_factor: 3,
                 ..steady()
             }),
         ),
-        side("start", "exec to first response", NOTHING, Work::Start),
+        side(
+            "start",
+            "exec to first response",
+            NOTHING,
+            ScenarioKind::Start,
+        ),
     ]
 }

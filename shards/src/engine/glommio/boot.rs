@@ -9,7 +9,7 @@ use glommio::io::DmaFile;
 use glommio::{CpuLocation, CpuSet, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 
 use super::{Shard, barrier};
-use crate::boot::{BootError, Poll, RunConfig};
+use crate::boot::{BootError, PollMode, RunConfig};
 use crate::context::{self, ShardContext};
 use crate::engine::EngineHandle;
 use crate::engine::probe::{self, ProbeFile};
@@ -38,7 +38,7 @@ impl ThreadEngine for Glommio {
         Ok(files)
     }
 
-    fn live(
+    fn run_shard(
         thread: &ShardThread,
         prepared: Arc<Vec<ProbeFile>>,
         main: &Main,
@@ -46,17 +46,18 @@ impl ThreadEngine for Glommio {
         let executor = match make_executor(thread.cpu, thread.poll) {
             Ok(executor) => executor,
             Err(error) => {
-                thread.fails(match error.raw_os_error() {
+                thread.report_failure(match error.raw_os_error() {
                     Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
-                    _ => thread.refusal(error.to_string()),
+                    _ => thread.startup_error(error.to_string()),
                 });
                 return Ok(());
             }
         };
-        let shard = Shard::here(thread.poll, thread.figures.work.adding());
+        let shard =
+            Shard::for_current_thread(thread.poll, thread.metrics.busy_time.poll_accounting());
         let engine = EngineHandle::Glommio(shard.clone());
-        let figures = thread.figures.clone();
-        let context = ShardContext::new(thread.id, thread.shard_count, engine, figures);
+        let metrics = thread.metrics.clone();
+        let context = ShardContext::new(thread.id, thread.shard_count, engine, metrics);
         let _entered = context::enter(context);
         // Leak the executor on a panic, because the kernel may still write to its buffers.
         let executor = std::mem::ManuallyDrop::new(executor);
@@ -66,7 +67,7 @@ impl ThreadEngine for Glommio {
         if result.is_ok() && shard.kernel_is_done() {
             drop(std::mem::ManuallyDrop::into_inner(executor));
         }
-        shard.home().close();
+        shard.free_list().close();
         result
     }
 }
@@ -82,13 +83,15 @@ async fn run(
         match DmaFile::open(path).await {
             Ok(file) => drop(file.close().await),
             Err(error) => {
-                thread.fails(thread.refusal(format!("opening {}: {error}", path.display())));
+                thread.report_failure(
+                    thread.startup_error(format!("opening {}: {error}", path.display())),
+                );
                 return Ok(());
             }
         }
     }
     // This blocks the executor, which has nothing else to do yet.
-    if !thread.stands() {
+    if !thread.wait_until_all_ready() {
         return Ok(());
     }
     let hub = shard.begin();
@@ -100,7 +103,7 @@ async fn run(
     result.map_err(|panicked| panicked.message)
 }
 
-fn make_executor(cpu: usize, poll: Poll) -> io::Result<LocalExecutor> {
+fn make_executor(cpu: usize, poll: PollMode) -> io::Result<LocalExecutor> {
     // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in part. `Fenced` with one
     // CPU also pins the thread, and reads nothing.
     let place = CpuLocation {
@@ -113,9 +116,9 @@ fn make_executor(cpu: usize, poll: Poll) -> io::Result<LocalExecutor> {
         .io_memory(IO_MEMORY_BYTES)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1));
     let builder = match poll {
-        Poll::Park => builder,
-        Poll::Adaptive { spin } => builder.spin_before_park(spin.min(SPIN_FOREVER)),
-        Poll::Spin => builder.spin_before_park(SPIN_FOREVER),
+        PollMode::Park => builder,
+        PollMode::Adaptive { spin } => builder.spin_before_park(spin.min(SPIN_FOREVER)),
+        PollMode::Spin => builder.spin_before_park(SPIN_FOREVER),
     };
     Ok(builder.make()?)
 }

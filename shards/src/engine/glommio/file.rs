@@ -12,8 +12,8 @@ use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
 use super::Shard;
 use crate::buf::SharedBuf;
-use crate::buf::home::{HomeRef, Payload};
-use crate::engine::files::{Descriptor, check_whole, read_all};
+use crate::buf::remote_free::{BufferOwner, Payload};
+use crate::engine::files::{Descriptor, check_full_write, read_all};
 use crate::engine::{FILE_MODE, host};
 
 #[derive(Clone)]
@@ -33,7 +33,7 @@ impl File {
             .mode(FILE_MODE)
             .dma_open(path)
             .await;
-        in_flight.landed();
+        in_flight.completed();
         let file = Rc::new(opened?);
         Ok(File { file, shard })
     }
@@ -47,14 +47,14 @@ impl File {
         let source = buf.write_source();
         let in_flight = self.shard.in_flight();
         let written = self.file.write_rc_at(source, pos).await;
-        in_flight.landed();
-        check_whole(written?, pos, buf)
+        in_flight.completed();
+        check_full_write(written?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let in_flight = self.shard.in_flight();
         let synced = self.file.fdatasync().await;
-        in_flight.landed();
+        in_flight.completed();
         Ok(synced?)
     }
 
@@ -77,8 +77,8 @@ impl File {
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
         let in_flight = self.shard.in_flight();
         let result = self.file.read_at_aligned(pos, len).await;
-        in_flight.landed();
-        Ok(ReadBytes::lend(result?))
+        in_flight.completed();
+        Ok(ReadBytes::share(result?))
     }
 
     pub(crate) async fn close(self) {
@@ -94,7 +94,7 @@ struct ReadBytes {
     data: NonNull<[u8]>,
     /// Some until dropped.
     result: Option<ReadResult>,
-    home: HomeRef,
+    owner: BufferOwner,
 }
 
 // SAFETY: `data` is immutable memory that `result` keeps alive. `result` itself is used only by `drop`, which sends it
@@ -102,16 +102,16 @@ struct ReadBytes {
 unsafe impl Send for ReadBytes {}
 
 impl ReadBytes {
-    fn lend(result: ReadResult) -> Bytes {
+    fn share(result: ReadResult) -> Bytes {
         if result.is_empty() {
             return Bytes::new();
         }
-        let home = HomeRef::current();
-        home.lend(&result);
+        let owner = BufferOwner::current();
+        owner.register_buffer(&result);
         Bytes::from_owner(ReadBytes {
             data: NonNull::from(&*result),
             result: Some(result),
-            home,
+            owner,
         })
     }
 }
@@ -127,7 +127,7 @@ impl AsRef<[u8]> for ReadBytes {
 impl Drop for ReadBytes {
     fn drop(&mut self) {
         if let Some(result) = self.result.take() {
-            self.home.give_back(Payload::Read(result));
+            self.owner.release(Payload::Read(result));
         }
     }
 }

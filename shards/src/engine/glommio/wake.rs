@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-use crate::engine::here::ThreadMark;
-use crate::engine::stall::StallWatch;
+use crate::engine::stall::StallDetector;
+use crate::engine::thread_id::ShardThreadId;
 
 /// A shard's receiver for wakeups from other threads.
-pub(super) struct Hub {
-    home: ThreadMark,
+pub(super) struct RemoteWakeQueue {
+    owner_thread: ShardThreadId,
     inbox: Mutex<Inbox>,
 }
 
@@ -36,11 +36,11 @@ struct Inbox {
     hub: Option<Waker>,
 }
 
-impl Hub {
+impl RemoteWakeQueue {
     /// Creates the receiver for the shard on this thread.
-    pub(super) fn here() -> Arc<Hub> {
-        Arc::new(Hub {
-            home: ThreadMark::of_this_thread(),
+    pub(super) fn for_current_thread() -> Arc<RemoteWakeQueue> {
+        Arc::new(RemoteWakeQueue {
+            owner_thread: ShardThreadId::current(),
             inbox: Mutex::default(),
         })
     }
@@ -50,7 +50,7 @@ impl Hub {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wake_from_elsewhere(&self, task: Arc<TaskWaker>) {
+    fn wake_remote(&self, task: Arc<TaskWaker>) {
         let mut inbox = self.lock();
         let was_empty = inbox.woken.is_empty();
         inbox.woken.push(task);
@@ -63,7 +63,7 @@ impl Hub {
 
 /// The waker of one task.
 pub(super) struct TaskWaker {
-    hub: Arc<Hub>,
+    hub: Arc<RemoteWakeQueue>,
     /// Whether this waker is in the inbox.
     queued: AtomicBool,
     state: UnsafeCell<Wakes>,
@@ -85,20 +85,23 @@ unsafe impl Send for TaskWaker {}
 unsafe impl Sync for TaskWaker {}
 
 impl TaskWaker {
-    fn is_home(&self) -> bool {
-        self.hub.home.is_here()
+    fn is_owner_thread(&self) -> bool {
+        self.hub.owner_thread.is_current()
     }
 
     /// Runs `f` on the state. `f` must not wake, poll or drop anything that would reenter this function.
     fn with_state<R>(&self, f: impl FnOnce(&mut Wakes) -> R) -> R {
-        assert!(self.is_home(), "task state must be accessed on its owning thread");
+        assert!(
+            self.is_owner_thread(),
+            "task state must be accessed on its owning thread"
+        );
         // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only reference.
         let state = unsafe { &mut *self.state.get() };
         f(state)
     }
 
     /// Forwards a wakeup to glommio.
-    fn wake_at_home(&self) {
+    fn wake_local(&self) {
         // The clone keeps the waker alive even if waking drops this task.
         let inner = self.with_state(|state| state.inner.clone());
         if let Some(inner) = inner {
@@ -113,10 +116,10 @@ impl Wake for TaskWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.is_home() {
-            self.wake_at_home();
+        if self.is_owner_thread() {
+            self.wake_local();
         } else if !self.queued.swap(true, Ordering::AcqRel) {
-            self.hub.wake_from_elsewhere(Arc::clone(self));
+            self.hub.wake_remote(Arc::clone(self));
         }
     }
 }
@@ -124,9 +127,9 @@ impl Wake for TaskWaker {
 /// The table of a shard's live tasks. Clones share the table.
 #[derive(Clone)]
 pub(super) struct Tasks {
-    hub: Arc<Hub>,
+    hub: Arc<RemoteWakeQueue>,
     table: Rc<RefCell<Table>>,
-    watch: Rc<StallWatch>,
+    watch: Rc<StallDetector>,
 }
 
 #[derive(Default)]
@@ -136,17 +139,20 @@ struct Table {
 }
 
 impl Tasks {
-    pub(super) fn new(hub: Arc<Hub>, work: Option<crate::work::Work>) -> Tasks {
+    pub(super) fn new(
+        hub: Arc<RemoteWakeQueue>,
+        busy_time: Option<crate::busy_time::BusyTime>,
+    ) -> Tasks {
         Tasks {
             hub,
             table: Rc::default(),
-            watch: Rc::new(StallWatch::new(work)),
+            watch: Rc::new(StallDetector::new(busy_time)),
         }
     }
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
-    pub(super) fn looked_on(&self) {
-        self.watch.looked_on();
+    pub(super) fn mark_idle_poll(&self) {
+        self.watch.mark_idle_poll();
     }
 
     /// Returns the task that forwards wakeups from other threads. It never completes.
@@ -167,7 +173,7 @@ impl Tasks {
             for task in batch.drain(..) {
                 // Clear the flag before waking, so that a later remote wakeup queues the task again.
                 task.queued.store(false, Ordering::Release);
-                task.wake_at_home();
+                task.wake_local();
             }
             Poll::Pending
         })
@@ -178,7 +184,7 @@ impl Tasks {
         let live: Vec<_> = self.table.borrow().live.iter().flatten().cloned().collect();
         for task in &live {
             task.with_state(|state| state.cancelled = true);
-            task.wake_at_home();
+            task.wake_local();
         }
         live.len()
     }
@@ -258,7 +264,7 @@ impl<F> WithWaker<F> {
     }
 
     /// Drops the task's waker and table entry, because its future is being dropped.
-    fn let_go(task: &TaskWaker, place: &mut TableEntry) {
+    fn release_task(task: &TaskWaker, place: &mut TableEntry) {
         let inner = task.with_state(|state| state.inner.take());
         drop(inner);
         place.leave();
@@ -281,21 +287,18 @@ impl<F: Future> Future for WithWaker<F> {
         drop(old);
         if cancelled {
             slot.set(None);
-            Self::let_go(&this.task, &mut this.place);
+            Self::release_task(&this.task, &mut this.place);
             return Poll::Pending;
         }
-        let future = slot
-            .as_mut()
-            .as_pin_mut()
-            .expect("polled after completion");
+        let future = slot.as_mut().as_pin_mut().expect("polled after completion");
         let cx = &mut Context::from_waker(&this.waker);
         let watch = &this.place.tasks.watch;
         let mut polled = Poll::Pending;
-        watch.begins();
+        watch.begin_polling();
         watch.watch(this.name, || polled = future.poll(cx));
         if polled.is_ready() {
             slot.set(None);
-            Self::let_go(&this.task, &mut this.place);
+            Self::release_task(&this.task, &mut this.place);
         }
         polled
     }
@@ -306,6 +309,6 @@ impl<F> Drop for WithWaker<F> {
         // SAFETY: `self` is not used after `drop`, and `set` drops the pinned value in place.
         let mut slot = unsafe { Pin::new_unchecked(&mut self.future) };
         slot.set(None);
-        Self::let_go(&self.task, &mut self.place);
+        Self::release_task(&self.task, &mut self.place);
     }
 }

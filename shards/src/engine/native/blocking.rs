@@ -32,12 +32,12 @@ pub(crate) struct Blocking {
 enum Helper {
     Idle,
     /// The queue is bounded by its callers: a task has one call in flight, and a file is closed once.
-    Started(Sender<Job>),
+    StartReporter(Sender<Job>),
     Ended,
 }
 
 /// The slot that receives a call's result.
-struct Answer<R> {
+struct ResultSlot<R> {
     result: Option<R>,
     waker: Option<Waker>,
 }
@@ -55,28 +55,28 @@ impl Blocking {
         &self,
         call: impl FnOnce() -> R + Send + 'static,
     ) -> io::Result<R> {
-        let answer = Arc::new(Mutex::new(Answer {
+        let slot = Arc::new(Mutex::new(ResultSlot {
             result: None,
             waker: None,
         }));
-        let told = Arc::clone(&answer);
+        let thread_slot = Arc::clone(&slot);
         self.send(Box::new(move || {
             let result = call();
             let waker = {
-                let mut answer = told.lock().unwrap_or_else(PoisonError::into_inner);
-                answer.result = Some(result);
-                answer.waker.take()
+                let mut slot = thread_slot.lock().unwrap_or_else(PoisonError::into_inner);
+                slot.result = Some(result);
+                slot.waker.take()
             };
             if let Some(waker) = waker {
                 waker.wake();
             }
         }))?;
         Ok(poll_fn(move |cx| {
-            let mut answer = answer.lock().unwrap_or_else(PoisonError::into_inner);
-            match answer.result.take() {
+            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            match slot.result.take() {
                 Some(result) => Poll::Ready(result),
                 None => {
-                    answer.waker = Some(cx.waker().clone());
+                    slot.waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
             }
@@ -85,7 +85,7 @@ impl Blocking {
     }
 
     /// Drops `what` on the helper thread, or on this thread if the helper is unavailable.
-    pub(super) fn drop_there(&self, what: impl Send + 'static) {
+    pub(super) fn drop_on_thread(&self, what: impl Send + 'static) {
         // If the job cannot be sent, it is dropped here together with its value.
         drop(self.send(Box::new(move || drop(what))));
     }
@@ -93,11 +93,11 @@ impl Blocking {
     fn send(&self, job: Job) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
         if let Helper::Idle = *state {
-            *state = Helper::Started(self.start()?);
+            *state = Helper::StartReporter(self.start()?);
         }
         let ended = || io::Error::other("the shard has shut down");
         match &*state {
-            Helper::Started(jobs) => jobs.send(job).map_err(|_| ended()),
+            Helper::StartReporter(jobs) => jobs.send(job).map_err(|_| ended()),
             Helper::Idle | Helper::Ended => Err(ended()),
         }
     }
@@ -118,7 +118,7 @@ impl Blocking {
 
     /// Waits briefly for queued calls to finish, and rejects further calls.
     pub(super) fn end(&self) {
-        let Helper::Started(jobs) = self.state.replace(Helper::Ended) else {
+        let Helper::StartReporter(jobs) = self.state.replace(Helper::Ended) else {
             return;
         };
         let (done, is_done) = channel();

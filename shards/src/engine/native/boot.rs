@@ -10,18 +10,18 @@ use io_uring::{IoUring, Probe, opcode};
 use rustix::thread::CpuSet;
 
 use super::blocking::Blocking;
+use super::event_loop::AdaptiveSpin;
 use super::kernel::uring::Ring;
 use super::kernel::{Kernel, epoll};
-use super::operations::Operations;
-use super::pass::Spinning;
-use super::queue::Queue;
+use super::operations::OpTable;
+use super::queue::RunQueue;
 use super::timers::Timers;
 use super::{Inner, Shard};
-use crate::boot::{BootError, Poll, RunConfig};
-use crate::buf::home::Home;
+use crate::boot::{BootError, PollMode, RunConfig};
+use crate::buf::remote_free::RemoteFreeList;
 use crate::context::{self, ShardContext, ShardId};
 use crate::cpus::{pin, usable_cpus};
-use crate::engine::stall::StallWatch;
+use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::{EngineHandle, host, probe};
 use crate::task::CatchPanic;
@@ -45,7 +45,7 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    fn here() -> Result<Prepared, BootError> {
+    fn for_current_thread() -> Result<Prepared, BootError> {
         Ok(Prepared {
             usable: usable_cpus().map_err(BootError::Cpus)?,
         })
@@ -58,20 +58,20 @@ impl ThreadEngine for Uring {
     fn prepare(cfg: &RunConfig) -> Result<Prepared, BootError> {
         probe::rings(cfg.cpus.len())?;
         probe_ring()?;
-        Prepared::here()
+        Prepared::for_current_thread()
     }
 
-    fn live(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
-        let shard = Shard::here(thread, &prepared, |queue| {
+    fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
+        let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let uring = make_ring().map_err(|refused| refused.error)?;
-            let shares = thread.poll != Poll::Park && bind_workers(&uring, thread.cpu);
+            let shares = thread.poll != PollMode::Park && bind_workers(&uring, thread.cpu);
             Ok((Kernel::Uring(Ring::new(uring, Arc::clone(queue))), shares))
         });
         let shard = shard.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
-            _ => thread.refusal(error.to_string()),
+            _ => thread.startup_error(error.to_string()),
         });
-        live(thread, shard, main)
+        run_shard(thread, shard, main)
     }
 }
 
@@ -79,42 +79,46 @@ impl ThreadEngine for Epoll {
     type Prepared = Prepared;
 
     fn prepare(_: &RunConfig) -> Result<Prepared, BootError> {
-        Prepared::here()
+        Prepared::for_current_thread()
     }
 
-    fn live(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
+    fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         // As with io_uring's workers (see `bind_workers`): a busy-polling shard sleeps to let its disk threads run, so
         // bind them to that shard's CPU.
-        let shares = thread.poll != Poll::Park;
+        let shares = thread.poll != PollMode::Park;
         let cpus = match shares {
             true => set_of([thread.cpu]),
             false => set_of(prepared.usable.iter().copied()),
         };
-        let shard = Shard::here(thread, &prepared, |queue| {
+        let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let epoll = epoll::Epoll::new(Arc::clone(queue), cpus)?;
             Ok((Kernel::Epoll(epoll), shares))
         });
-        let shard = shard.map_err(|error| thread.refusal(error.to_string()));
-        live(thread, shard, main)
+        let shard = shard.map_err(|error| thread.startup_error(error.to_string()));
+        run_shard(thread, shard, main)
     }
 }
 
 /// Runs a constructed shard until it exits, or reports its startup error.
-fn live(thread: &ShardThread, shard: Result<Shard, BootError>, main: &Main) -> Result<(), String> {
+fn run_shard(
+    thread: &ShardThread,
+    shard: Result<Shard, BootError>,
+    main: &Main,
+) -> Result<(), String> {
     let shard = match shard {
         Ok(shard) => shard,
         Err(error) => {
-            thread.fails(error);
+            thread.report_failure(error);
             return Ok(());
         }
     };
     let engine = EngineHandle::Native(shard.clone());
-    let figures = thread.figures.clone();
-    let context = ShardContext::new(thread.id, thread.shard_count, engine, figures);
+    let metrics = thread.metrics.clone();
+    let context = ShardContext::new(thread.id, thread.shard_count, engine, metrics);
     // If the event loop panics, leak the shard, because the kernel may still write to its buffers.
     let kept = ManuallyDrop::new(shard.clone());
     let _entered = context::enter(context);
-    if !thread.stands() {
+    if !thread.wait_until_all_ready() {
         drop(ManuallyDrop::into_inner(kept));
         return Ok(());
     }
@@ -128,29 +132,29 @@ fn live(thread: &ShardThread, shard: Result<Shard, BootError>, main: &Main) -> R
 impl Shard {
     /// Pins the calling thread and creates its shard. `kernel` creates the I/O backend and returns whether the file I/O
     /// workers share the shard's CPU.
-    fn here(
+    fn for_current_thread(
         thread: &ShardThread,
         prepared: &Prepared,
-        kernel: impl FnOnce(&Arc<Queue>) -> io::Result<(Kernel, bool)>,
+        kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<(Kernel, bool)>,
     ) -> io::Result<Shard> {
         host::begin();
         pin(thread.cpu)?;
-        let queue = Queue::here()?;
+        let queue = RunQueue::for_current_thread()?;
         let (kernel, shares_with_workers) = kernel(&queue)?;
         Ok(Shard {
             inner: Rc::new(Inner {
                 queue,
                 alive: RefCell::default(),
-                operations: Operations::new(kernel),
+                operations: OpTable::new(kernel),
                 timers: Timers::default(),
-                after_look: RefCell::default(),
+                after_io_poll: RefCell::default(),
                 defers_until_nanos: Cell::new(None),
                 blocking: Rc::new(Blocking::new(set_of(prepared.usable.iter().copied()))),
-                home: Home::here(),
-                watch: StallWatch::new(thread.figures.work.adding()),
-                stood_nanos: Cell::new(0),
+                free_list: RemoteFreeList::for_current_thread(),
+                watch: StallDetector::new(thread.metrics.busy_time.poll_accounting()),
+                scheduling_delay_nanos: Cell::new(0),
                 poll: thread.poll,
-                spinning: Spinning::default(),
+                spinning: AdaptiveSpin::default(),
                 shares_with_workers,
             }),
         })
@@ -158,11 +162,11 @@ impl Shard {
 
     /// Runs `main` to completion.
     fn run(&self, id: ShardId, main: &Main) -> Result<(), String> {
-        let home = Arc::clone(self.home());
+        let free_list = Arc::clone(self.free_list());
         self.spawn("home", None, async move {
             loop {
-                std::future::poll_fn(|cx| home.poll_due(cx)).await;
-                home.free();
+                std::future::poll_fn(|cx| free_list.poll_due(cx)).await;
+                free_list.free();
             }
         })
         .detach();
@@ -205,14 +209,14 @@ fn bind_workers(uring: &IoUring, cpu: usize) -> bool {
 }
 
 /// An io_uring setup failure, with the missing feature if that was the cause.
-struct Refused {
+struct RingSetupError {
     missing: Option<&'static str>,
     error: io::Error,
 }
 
 /// Creates an io_uring for this thread only. Completion work runs when the thread calls `io_uring_enter`, or on any
 /// kernel entry before Linux 6.1.
-fn make_ring() -> Result<IoUring, Refused> {
+fn make_ring() -> Result<IoUring, RingSetupError> {
     let einval = |error: &io::Error| error.raw_os_error() == Some(libc::EINVAL);
     let mut builder = IoUring::builder();
     builder.setup_cqsize(COMPLETIONS);
@@ -223,14 +227,14 @@ fn make_ring() -> Result<IoUring, Refused> {
     match deferred.build(SUBMISSIONS) {
         Err(error) if einval(&error) => {}
         made => {
-            return made.map_err(|error| Refused {
+            return made.map_err(|error| RingSetupError {
                 missing: None,
                 error,
             });
         }
     }
     builder.setup_coop_taskrun();
-    builder.build(SUBMISSIONS).map_err(|error| Refused {
+    builder.build(SUBMISSIONS).map_err(|error| RingSetupError {
         missing: einval(&error).then_some("IORING_SETUP_COOP_TASKRUN"),
         error,
     })
@@ -244,7 +248,7 @@ pub(crate) fn probe_ring() -> Result<(), BootError> {
     };
     let uring = match make_ring() {
         Ok(uring) => uring,
-        Err(Refused {
+        Err(RingSetupError {
             missing: Some(missing),
             ..
         }) => return Err(lacks(missing)),

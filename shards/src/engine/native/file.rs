@@ -12,19 +12,19 @@ use bytes::Bytes;
 
 use super::Shard;
 use super::blocking::Blocking;
-use super::operations::{Operations, answer};
-use super::work::Work;
+use super::op::Op;
+use super::operations::{OpTable, to_io_result};
 use crate::buf::{DmaBuf, SharedBuf};
-use crate::engine::files::{Descriptor, check_whole, read_all};
-use crate::engine::{host, names};
+use crate::engine::files::{Descriptor, check_full_write, read_all};
+use crate::engine::{fs_ops, host};
 
 /// The maximum number of attempts for an operation that fails with EINTR or EAGAIN. After that, the error is returned.
-const TRIES: u32 = 16;
+const ATTEMPTS_MAX: u32 = 16;
 
 #[derive(Clone)]
 pub(crate) struct File {
     file: Rc<OpenFile>,
-    operations: Rc<Operations>,
+    operations: Rc<OpTable>,
 }
 
 /// A file descriptor, closed on the blocking thread once no handle or in-flight operation references it.
@@ -45,20 +45,20 @@ impl OpenFile {
 impl Drop for OpenFile {
     fn drop(&mut self) {
         if let Some(fd) = self.fd.take() {
-            self.blocking.drop_there(fd);
+            self.blocking.drop_on_thread(fd);
         }
     }
 }
 
 /// Runs an operation, retrying on EINTR and EAGAIN.
-async fn run(operations: &Rc<Operations>, mut work: Work) -> (i32, Work) {
+async fn run(operations: &Rc<OpTable>, mut op: Op) -> (i32, Op) {
     let mut tries = 0;
     loop {
         let result;
-        (result, work) = operations.begin(work).end().await;
+        (result, op) = operations.begin(op).end().await;
         tries += 1;
-        if tries == TRIES || !is_broken_off(result) {
-            return (result, work);
+        if tries == ATTEMPTS_MAX || !is_retryable(result) {
+            return (result, op);
         }
     }
 }
@@ -80,8 +80,8 @@ impl File {
         let flags = access | create | libc::O_DIRECT | libc::O_CLOEXEC;
         let operations = Rc::clone(&shard.inner.operations);
         let blocking = Rc::clone(&shard.inner.blocking);
-        let (result, _work) = run(&operations, Work::Open { path, flags }).await;
-        answer(result)?;
+        let (result, _op) = run(&operations, Op::Open { path, flags }).await;
+        to_io_result(result)?;
         // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
         let fd = unsafe { OwnedFd::from_raw_fd(result) };
         let file = Rc::new(OpenFile {
@@ -98,20 +98,20 @@ impl File {
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
-        let work = Work::Write {
+        let op = Op::Write {
             file: Rc::clone(&self.file),
             at: pos,
             buf: buf.clone(),
-            bytes: at_once(buf.len())?,
+            bytes: io_len(buf.len())?,
         };
-        let (result, _work) = run(&self.operations, work).await;
-        check_whole(answer(result)?, pos, buf)
+        let (result, _op) = run(&self.operations, op).await;
+        check_full_write(to_io_result(result)?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let file = Rc::clone(&self.file);
-        let (result, _work) = run(&self.operations, Work::Sync { file }).await;
-        answer(result).map(drop)
+        let (result, _op) = run(&self.operations, Op::Sync { file }).await;
+        to_io_result(result).map(drop)
     }
 
     /// Writes and syncs, and calls `written` with the time at which the write completed. With io_uring the two are
@@ -128,16 +128,16 @@ impl File {
             written(host::now_nanos());
             return self.sync().await;
         }
-        let work = Work::WriteAndSync {
+        let op = Op::WriteAndSync {
             file: Rc::clone(&self.file),
             at: pos,
             buf: buf.clone(),
-            bytes: at_once(buf.len())?,
+            bytes: io_len(buf.len())?,
             written_nanos: Box::default(),
         };
-        let (result, work) = run(&self.operations, work).await;
-        check_whole(answer(result)?, pos, buf)?;
-        let Work::WriteAndSync { written_nanos, .. } = work else {
+        let (result, op) = run(&self.operations, op).await;
+        check_full_write(to_io_result(result)?, pos, buf)?;
+        let Op::WriteAndSync { written_nanos, .. } = op else {
             unreachable!("a completed operation returns the same variant");
         };
         written(written_nanos.into_inner());
@@ -149,15 +149,15 @@ impl File {
     }
 
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
-        let work = Work::Read {
+        let op = Op::Read {
             file: Rc::clone(&self.file),
             at: pos,
             buffer: glommio::allocate_dma_buffer_global(len),
-            bytes: at_once(len)?,
+            bytes: io_len(len)?,
         };
-        let (result, work) = run(&self.operations, work).await;
-        let read = answer(result)?;
-        let Work::Read { buffer, .. } = work else {
+        let (result, op) = run(&self.operations, op).await;
+        let read = to_io_result(result)?;
+        let Op::Read { buffer, .. } = op else {
             unreachable!("a completed operation returns the same variant");
         };
         // The kernel has initialized the first `read` bytes.
@@ -167,18 +167,18 @@ impl File {
     pub(crate) async fn close(self) {
         drop(self.file);
         // The blocking thread runs calls in order, so the close finishes before this no-op does.
-        if let Err(error) = names::off_loop(|| Ok(())).await {
+        if let Err(error) = fs_ops::run_blocking(|| Ok(())).await {
             tracing::warn!(%error, "closing a file failed");
         }
     }
 }
 
 /// Returns whether the result means that the operation was not performed and should be retried.
-fn is_broken_off(result: i32) -> bool {
+fn is_retryable(result: i32) -> bool {
     [-libc::EINTR, -libc::EAGAIN].contains(&result)
 }
 
 /// Converts a buffer length to the kernel's 32-bit length.
-fn at_once(len: usize) -> io::Result<u32> {
+fn io_len(len: usize) -> io::Result<u32> {
     u32::try_from(len).map_err(|_| io::ErrorKind::InvalidInput.into())
 }

@@ -1,6 +1,6 @@
 //! The I/O backend of a shard: submits operations, collects completions and sleeps.
 //!
-//! An operation is submitted with its id and its [`Work`], whose resources must stay in place until the last
+//! An operation is submitted with its id and its [`Op`], whose resources must stay in place until the last
 //! [`Completion`] has been taken. An abandoned operation still produces a completion.
 //!
 //! - [`uring`]: all I/O goes through io_uring.
@@ -13,7 +13,7 @@ pub(super) mod uring;
 
 use std::time::Duration;
 
-use super::work::Work;
+use super::op::Op;
 use epoll::Epoll;
 use uring::Ring;
 
@@ -23,7 +23,7 @@ pub(super) struct Completion {
     /// A byte count, a descriptor or an event mask, or a negated errno.
     pub(super) result: i32,
     /// Whether more completions of this operation will follow.
-    pub(super) goes_on: bool,
+    pub(super) has_more: bool,
 }
 
 /// A shard's I/O backend. Used only on the shard's thread.
@@ -43,19 +43,19 @@ macro_rules! dispatch {
 
 impl Kernel {
     /// Submits an operation. The memory that it references must stay valid until its last completion has been taken.
-    pub(super) fn begin(&self, number: u64, work: &mut Work) {
-        dispatch!(self, kernel => kernel.begin(number, work));
+    pub(super) fn begin(&self, number: u64, op: &mut Op) {
+        dispatch!(self, kernel => kernel.begin(number, op));
     }
 
     /// Handles an operation whose future was dropped. Socket waits depend on the peer and are cancelled; other
     /// operations run to completion.
-    pub(super) fn give_up(&self, number: u64, work: &Work) {
-        if matches!(work, Work::Wait { .. } | Work::Watch { .. }) {
-            dispatch!(self, kernel => kernel.cancel(number, work));
+    pub(super) fn abandon(&self, number: u64, op: &Op) {
+        if matches!(op, Op::Wait { .. } | Op::Watch { .. }) {
+            dispatch!(self, kernel => kernel.cancel(number, op));
         }
     }
 
-    /// Returns whether the backend supports [`Work::WriteAndSync`].
+    /// Returns whether the backend supports [`Op::WriteAndSync`].
     pub(super) fn writes_and_syncs_at_once(&self) -> bool {
         matches!(self, Kernel::Epoll(_))
     }
@@ -75,17 +75,17 @@ impl Kernel {
 
     /// Returns whether the operation always runs on a worker thread. Other file operations may do so if they would
     /// block.
-    pub(super) fn leaves_to_a_worker(&self, work: &Work) -> bool {
+    pub(super) fn runs_on_worker(&self, op: &Op) -> bool {
         match self {
-            Kernel::Uring(_) => matches!(work, Work::Sync { .. } | Work::Open { .. }),
-            Kernel::Epoll(_) => work.is_of_a_file(),
+            Kernel::Uring(_) => matches!(op, Op::Sync { .. } | Op::Open { .. }),
+            Kernel::Epoll(_) => op.is_file_op(),
         }
     }
 
     /// Returns whether a non-blocking poll needs a system call, either to submit operations or to discover completions.
-    pub(super) fn is_to_be_entered(&self) -> bool {
+    pub(super) fn needs_syscall(&self) -> bool {
         match self {
-            Kernel::Uring(ring) => ring.needs_the_kernel(),
+            Kernel::Uring(ring) => ring.needs_syscall(),
             // epoll readiness is visible only through a system call.
             Kernel::Epoll(_) => true,
         }

@@ -20,40 +20,40 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, Shutdown, SocketFlags, sockopt};
 
 use super::Shard;
-use super::operations::{Operation, Operations, Told, answer};
-use super::work::Work;
+use super::op::Op;
+use super::operations::{InFlightOp, OpEvent, OpTable, to_io_result};
 use crate::context;
 use crate::engine::EngineHandle;
 use crate::engine::sockets::{self, Descriptor};
 use crate::net::SMALL_BYTES_MAX;
-pub(super) use in_ring::InRing;
+pub(super) use in_ring::RingSocket;
 
 const READABLE: u32 = libc::POLLIN as u32;
 const WRITABLE: u32 = libc::POLLOUT as u32;
-const LAST_BYTE: u32 = libc::POLLRDHUP as u32;
+const PEER_CLOSED: u32 = libc::POLLRDHUP as u32;
 
 /// A socket, with the operation table used to wait for it.
 #[derive(Clone)]
 struct Socket {
     fd: Rc<OwnedFd>,
-    operations: Rc<Operations>,
+    operations: Rc<OpTable>,
 }
 
 impl Socket {
-    fn wait(&self, events: u32) -> Operation {
+    fn wait(&self, events: u32) -> InFlightOp {
         let socket = Rc::clone(&self.fd);
-        self.operations.begin(Work::Wait { socket, events })
+        self.operations.begin(Op::Wait { socket, events })
     }
 
-    fn watch(&self, events: u32) -> Operation {
+    fn watch(&self, events: u32) -> InFlightOp {
         let socket = Rc::clone(&self.fd);
-        self.operations.begin(Work::Watch { socket, events })
+        self.operations.begin(Op::Watch { socket, events })
     }
 
     /// Waits until the socket is ready for `events`. A socket error is reported by the caller's next system call.
     async fn until(&self, events: u32) -> io::Result<()> {
-        let (result, _work) = self.wait(events).end().await;
-        answer(result).map(drop)
+        let (result, _op) = self.wait(events).end().await;
+        to_io_result(result).map(drop)
     }
 }
 
@@ -62,7 +62,7 @@ impl Socket {
 /// one-shot poll immediately.
 #[derive(Default)]
 struct Wait {
-    operation: RefCell<Option<Operation>>,
+    operation: RefCell<Option<InFlightOp>>,
 }
 
 impl Wait {
@@ -70,10 +70,10 @@ impl Wait {
         let mut operation = self.operation.borrow_mut();
         let watching = operation.get_or_insert_with(|| socket.watch(WRITABLE));
         let result = loop {
-            match ready!(watching.poll_told(cx)) {
-                Told::Events(events) if events & HAS_ROOM == 0 => {}
-                Told::Events(_) => break Ok(()),
-                Told::End(result, _work) => break answer(result).map(drop),
+            match ready!(watching.poll_event(cx)) {
+                OpEvent::Events(events) if events & WRITABLE_OR_ERROR == 0 => {}
+                OpEvent::Events(_) => break Ok(()),
+                OpEvent::End(result, _op) => break to_io_result(result).map(drop),
             }
         };
         *operation = None;
@@ -99,7 +99,7 @@ impl Wait {
 }
 
 /// Events that mean the socket is writable, or has an error that the next write reports.
-const HAS_ROOM: i32 = (libc::POLLOUT | libc::POLLHUP | libc::POLLERR) as i32;
+const WRITABLE_OR_ERROR: i32 = (libc::POLLOUT | libc::POLLHUP | libc::POLLERR) as i32;
 
 /// Events that mean the peer has closed its side, or the connection is broken.
 const ENDED: i32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as i32;
@@ -109,7 +109,7 @@ const ENDED: i32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as i32;
 struct Arrivals {
     /// The multishot readiness poll, used when receives do not go through io_uring. It may report data that has already
     /// been read.
-    watch: Option<Operation>,
+    watch: Option<InFlightOp>,
     /// Bytes received from the socket that the caller has not read yet.
     received: Vec<u8>,
     /// Whether the last receive emptied the socket.
@@ -138,12 +138,12 @@ impl Arrivals {
     fn poll_watch(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let watch = self
             .watch
-            .get_or_insert_with(|| socket.watch(READABLE | LAST_BYTE));
-        match ready!(watch.poll_told(cx)) {
-            Told::Events(events) => self.has_ended = events & ENDED != 0,
-            Told::End(result, _work) => {
+            .get_or_insert_with(|| socket.watch(READABLE | PEER_CLOSED));
+        match ready!(watch.poll_event(cx)) {
+            OpEvent::Events(events) => self.has_ended = events & ENDED != 0,
+            OpEvent::End(result, _op) => {
                 self.watch = None;
-                answer(result)?;
+                to_io_result(result)?;
             }
         }
         self.is_drained = false;
@@ -206,7 +206,7 @@ pub(crate) struct Stream {
     socket: Socket,
     arrivals: RefCell<Arrivals>,
     writes: Wait,
-    in_ring: Option<Rc<InRing>>,
+    in_ring: Option<Rc<RingSocket>>,
     /// Whether the last write was large, so that the socket buffer may be full.
     was_large: Cell<bool>,
 }
@@ -215,7 +215,7 @@ impl Stream {
     fn new(socket: Socket) -> io::Result<Stream> {
         sockopt::set_tcp_nodelay(&socket.fd, true)?;
         Ok(Stream {
-            in_ring: InRing::of(&socket),
+            in_ring: RingSocket::of(&socket),
             socket,
             arrivals: RefCell::default(),
             writes: Wait::default(),
@@ -308,7 +308,7 @@ impl Stream {
 
     pub(crate) fn shutdown(&self) -> io::Result<()> {
         if let Some(in_ring) = &self.in_ring {
-            in_ring.hurry();
+            in_ring.submit_now();
         }
         Ok(rustix::net::shutdown(&self.socket.fd, Shutdown::Both)?)
     }

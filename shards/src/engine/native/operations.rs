@@ -1,11 +1,11 @@
 //! The table of in-flight I/O operations, and the handles that wait for them.
 //!
-//! A [`Work`] describes an operation, and the [`Kernel`] submits it and reports its completions.
+//! A [`Op`] describes an operation, and the [`Kernel`] submits it and reports its completions.
 //!
 //! Invariants:
 //! - An operation's resources (buffer, path, descriptor) are owned by its slab entry. The entry is removed only after
 //!   the final completion has been read, even if the future was dropped. Socket sends and receives through io_uring
-//!   have no entry; their `InRing` owns the resources.
+//!   have no entry; their `RingSocket` owns the resources.
 //! - An operation's id includes a generation, so a late event never reaches the slot's next occupant.
 //! - Nothing here is borrowed while a waker or a destructor runs, because either may reenter.
 //!
@@ -19,38 +19,38 @@ use std::task::{Context, Poll, Waker};
 use slab::Slab;
 
 use super::kernel::{Completion, Kernel};
-use super::work::Work;
+use super::op::Op;
 
 /// If no file operation completes for this long, one has probably been handed to a kernel worker: an idle device is
 /// faster.
-const SILENT_NANOS: u64 = 300_000;
+const WORKER_SUSPECT_NANOS: u64 = 300_000;
 
 /// Counts of in-flight file operations.
 #[derive(Default)]
-struct FilesUnderWay {
+struct InFlightFileOps {
     all: Cell<usize>,
     for_workers: Cell<usize>,
     /// The time of the first check since the last completion.
     moved_nanos: Cell<Option<u64>>,
 }
 
-impl FilesUnderWay {
-    fn begins(&self, work: &Work, kernel: &Kernel) {
-        if !work.is_of_a_file() {
+impl InFlightFileOps {
+    fn on_submit(&self, op: &Op, kernel: &Kernel) {
+        if !op.is_file_op() {
             return;
         }
         self.all.set(self.all.get() + 1);
-        let by_worker = usize::from(kernel.leaves_to_a_worker(work));
+        let by_worker = usize::from(kernel.runs_on_worker(op));
         self.for_workers.set(self.for_workers.get() + by_worker);
     }
 
-    fn ends(&self, work: &Work, kernel: &Kernel) {
-        if !work.is_of_a_file() {
+    fn on_complete(&self, op: &Op, kernel: &Kernel) {
+        if !op.is_file_op() {
             return;
         }
         self.moved_nanos.set(None);
         self.all.set(self.all.get() - 1);
-        let by_worker = usize::from(kernel.leaves_to_a_worker(work));
+        let by_worker = usize::from(kernel.runs_on_worker(op));
         self.for_workers.set(self.for_workers.get() - by_worker);
     }
 
@@ -60,13 +60,13 @@ impl FilesUnderWay {
         }
         let moved = self.moved_nanos.get().unwrap_or(now_nanos);
         self.moved_nanos.set(Some(moved));
-        self.for_workers.get() > 0 || now_nanos > moved + SILENT_NANOS
+        self.for_workers.get() > 0 || now_nanos > moved + WORKER_SUSPECT_NANOS
     }
 }
 
-enum Standing {
+enum OpState {
     /// In flight. Holds the waker and any multishot events that have not been taken yet.
-    Waits(Option<Waker>, i32),
+    Pending(Option<Waker>, i32),
     /// In flight, but its future was dropped.
     Abandoned,
     /// Complete, with a result that has not been taken yet.
@@ -75,28 +75,28 @@ enum Standing {
 
 struct Entry {
     generation: u32,
-    state: Standing,
-    work: Work,
+    state: OpState,
+    op: Op,
 }
 
 /// A shard's in-flight I/O operations.
-pub(super) struct Operations {
+pub(super) struct OpTable {
     kernel: Kernel,
     entries: RefCell<Slab<Entry>>,
     next_generation: Cell<u32>,
     /// A scratch buffer for completions, kept to reuse its allocation.
     batch: RefCell<Vec<Completion>>,
-    files: FilesUnderWay,
+    files: InFlightFileOps,
 }
 
-impl Operations {
-    pub(super) fn new(kernel: Kernel) -> Rc<Operations> {
-        Rc::new(Operations {
+impl OpTable {
+    pub(super) fn new(kernel: Kernel) -> Rc<OpTable> {
+        Rc::new(OpTable {
             kernel,
             entries: RefCell::default(),
             next_generation: Cell::new(0),
             batch: RefCell::default(),
-            files: FilesUnderWay::default(),
+            files: InFlightFileOps::default(),
         })
     }
 
@@ -106,7 +106,7 @@ impl Operations {
     }
 
     /// Returns whether no operation is in flight and all results have been taken.
-    pub(super) fn are_over(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.entries.borrow().is_empty()
             && !self
                 .kernel
@@ -126,22 +126,22 @@ impl Operations {
     }
 
     /// Submits an operation.
-    pub(super) fn begin(self: &Rc<Self>, work: Work) -> Operation {
-        self.files.begins(&work, &self.kernel);
+    pub(super) fn begin(self: &Rc<Self>, op: Op) -> InFlightOp {
+        self.files.on_submit(&op, &self.kernel);
         let generation = self.next_generation.get();
         // Ids with the top bit set are reserved for the io_uring backend.
         self.next_generation.set((generation + 1) & (u32::MAX >> 1));
-        let state = Standing::Waits(None, 0);
+        let state = OpState::Pending(None, 0);
         let mut entries = self.entries.borrow_mut();
         let index = entries.insert(Entry {
             generation,
             state,
-            work,
+            op,
         });
         let low = u32::try_from(index).expect("the operation count fits in u32");
         let number = u64::from(generation) << 32 | u64::from(low);
-        self.kernel.begin(number, &mut entries[index].work);
-        Operation {
+        self.kernel.begin(number, &mut entries[index].op);
+        InFlightOp {
             operations: Rc::clone(self),
             number,
             is_taken: false,
@@ -153,8 +153,8 @@ impl Operations {
         let mut batch = self.batch.take();
         self.kernel.take_completions(&mut batch);
         for completion in batch.drain(..) {
-            if completion.goes_on {
-                self.tell(completion.number, completion.result);
+            if completion.has_more {
+                self.deliver_events(completion.number, completion.result);
             } else {
                 self.complete(completion.number, completion.result);
             }
@@ -163,18 +163,18 @@ impl Operations {
     }
 
     /// Delivers an event of a multishot operation that stays in flight.
-    fn tell(&self, number: u64, result: i32) {
+    fn deliver_events(&self, number: u64, result: i32) {
         let mut entries = self.entries.borrow_mut();
         let entry = entries.get_mut(index_of(number));
         let entry = entry.filter(|entry| is(entry, number));
         let entry = entry.expect("an in-flight operation has an entry");
         let waker = match &mut entry.state {
-            Standing::Waits(waker, told) => {
-                *told |= result;
+            OpState::Pending(waker, reported) => {
+                *reported |= result;
                 waker.take()
             }
-            Standing::Abandoned => None,
-            Standing::Done(_) => unreachable!("event for a completed operation"),
+            OpState::Abandoned => None,
+            OpState::Done(_) => unreachable!("event for a completed operation"),
         };
         drop(entries);
         if let Some(waker) = waker {
@@ -187,20 +187,20 @@ impl Operations {
         let mut entries = self.entries.borrow_mut();
         let entry = entries.get_mut(index).filter(|entry| is(entry, number));
         let entry = entry.expect("an operation is completed once");
-        self.files.ends(&entry.work, &self.kernel);
-        match std::mem::replace(&mut entry.state, Standing::Done(result)) {
-            Standing::Waits(waker, _) => {
+        self.files.on_complete(&entry.op, &self.kernel);
+        match std::mem::replace(&mut entry.state, OpState::Done(result)) {
+            OpState::Pending(waker, _) => {
                 drop(entries);
                 if let Some(waker) = waker {
                     waker.wake();
                 }
             }
-            Standing::Abandoned => {
+            OpState::Abandoned => {
                 let entry = entries.remove(index);
                 drop(entries);
-                entry.work.forget(result);
+                entry.op.forget(result);
             }
-            Standing::Done(_) => unreachable!("an operation is completed once"),
+            OpState::Done(_) => unreachable!("an operation is completed once"),
         }
     }
 }
@@ -215,60 +215,60 @@ fn is(entry: &Entry, number: u64) -> bool {
 
 /// A handle to a submitted operation. If it is dropped early, the table keeps the operation's resources until it
 /// completes, and a socket wait is cancelled.
-pub(super) struct Operation {
-    operations: Rc<Operations>,
+pub(super) struct InFlightOp {
+    operations: Rc<OpTable>,
     number: u64,
     is_taken: bool,
 }
 
 /// An event of a multishot operation.
-pub(super) enum Told {
+pub(super) enum OpEvent {
     /// The poll(2) event bits accumulated since the last event.
     Events(i32),
     /// The operation has finished with this result and produces no more events.
-    End(i32, Work),
+    End(i32, Op),
 }
 
-impl Operation {
+impl InFlightOp {
     /// Polls for the operation's next event.
     #[inline]
-    pub(super) fn poll_told(&mut self, cx: &mut Context<'_>) -> Poll<Told> {
+    pub(super) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<OpEvent> {
         assert!(!self.is_taken, "polled after completion");
         let index = index_of(self.number);
         let mut entries = self.operations.entries.borrow_mut();
         match &mut entries[index].state {
-            &mut Standing::Done(result) => {
+            &mut OpState::Done(result) => {
                 self.is_taken = true;
-                Poll::Ready(Told::End(result, entries.remove(index).work))
+                Poll::Ready(OpEvent::End(result, entries.remove(index).op))
             }
-            Standing::Waits(Some(waker), 0) if waker.will_wake(cx.waker()) => Poll::Pending,
-            Standing::Waits(waker, 0) => {
+            OpState::Pending(Some(waker), 0) if waker.will_wake(cx.waker()) => Poll::Pending,
+            OpState::Pending(waker, 0) => {
                 let old = waker.replace(cx.waker().clone());
                 drop(entries);
                 drop(old);
                 Poll::Pending
             }
-            Standing::Waits(_, told) => Poll::Ready(Told::Events(std::mem::take(told))),
-            Standing::Abandoned => unreachable!("an abandoned operation has no handle"),
+            OpState::Pending(_, reported) => Poll::Ready(OpEvent::Events(std::mem::take(reported))),
+            OpState::Abandoned => unreachable!("an abandoned operation has no handle"),
         }
     }
 
     /// Polls a one-shot operation for its result and its resources.
     #[inline]
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(i32, Work)> {
-        self.poll_told(cx).map(|told| match told {
-            Told::End(result, work) => (result, work),
-            Told::Events(_) => unreachable!("only multishot operations produce events"),
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(i32, Op)> {
+        self.poll_event(cx).map(|reported| match reported {
+            OpEvent::End(result, op) => (result, op),
+            OpEvent::Events(_) => unreachable!("only multishot operations produce events"),
         })
     }
 
     /// Waits for a one-shot operation's result and its resources.
-    pub(super) async fn end(mut self) -> (i32, Work) {
+    pub(super) async fn end(mut self) -> (i32, Op) {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 }
 
-impl Drop for Operation {
+impl Drop for InFlightOp {
     fn drop(&mut self) {
         if self.is_taken {
             return;
@@ -276,24 +276,24 @@ impl Drop for Operation {
         let index = index_of(self.number);
         let mut entries = self.operations.entries.borrow_mut();
         let entry = &mut entries[index];
-        match std::mem::replace(&mut entry.state, Standing::Abandoned) {
-            Standing::Done(result) => {
+        match std::mem::replace(&mut entry.state, OpState::Abandoned) {
+            OpState::Done(result) => {
                 let entry = entries.remove(index);
                 drop(entries);
-                entry.work.forget(result);
+                entry.op.forget(result);
             }
-            Standing::Waits(waker, _) => {
+            OpState::Pending(waker, _) => {
                 // The operation still completes, whether or not it is cancelled.
-                self.operations.kernel.give_up(self.number, &entry.work);
+                self.operations.kernel.abandon(self.number, &entry.op);
                 drop(entries);
                 drop(waker);
             }
-            Standing::Abandoned => unreachable!("an abandoned operation has no handle"),
+            OpState::Abandoned => unreachable!("an abandoned operation has no handle"),
         }
     }
 }
 
 /// Converts a raw completion result into a count or an I/O error.
-pub(super) fn answer(result: i32) -> io::Result<usize> {
+pub(super) fn to_io_result(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(result.wrapping_neg()))
 }

@@ -1,4 +1,4 @@
-//! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by [`Users`].
+//! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by [`FairScheduler`].
 //!
 //! On the shard's own thread, a woken task goes into the local queue without locking. From another thread it goes into
 //! the inbox, and the shard is then woken. That costs one fence and one load if the shard is awake, plus one eventfd
@@ -20,41 +20,41 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::users::Users;
-use crate::engine::here::ThreadMark;
+use super::scheduler::FairScheduler;
+use crate::engine::thread_id::ShardThreadId;
 
 /// The metadata stored with each task.
-pub(super) struct TaskOf {
+pub(super) struct TaskMeta {
     pub(super) name: &'static str,
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<RunQueue>,
     /// The task's flow id, or `None` for an internal task.
-    pub(super) user: Option<usize>,
+    pub(super) flow: Option<usize>,
     /// When the task became ready. Set only for client tasks.
     pub(super) ready_nanos: AtomicU64,
 }
 
 /// A task that is ready to be polled.
-pub(super) type Runnable = async_task::Runnable<TaskOf>;
+pub(super) type Runnable = async_task::Runnable<TaskMeta>;
 
 /// The ready tasks of one shard, and the means to wake it.
-pub(super) struct Queue {
-    home: ThreadMark,
+pub(super) struct RunQueue {
+    owner_thread: ShardThreadId,
     local: UnsafeCell<Local>,
     /// Tasks woken by other threads, each at most once. `None` after shutdown.
     inbox: Mutex<Option<Vec<Runnable>>>,
     /// Whether the inbox may be non-empty. Can be checked without the lock.
-    has_mail: AtomicBool,
+    has_remote_wakes: AtomicBool,
     /// Whether the shard is asleep or about to sleep, and no thread has woken it yet.
     is_asleep: AtomicBool,
     /// The eventfd that wakes the shard. It is never read, because the kernel reports every write as an event.
-    bell: OwnedFd,
+    wake_fd: OwnedFd,
 }
 
 #[derive(Default)]
 pub(super) struct Local {
     /// Ready internal tasks.
     ready: VecDeque<Runnable>,
-    pub(super) users: Users<Runnable>,
+    pub(super) scheduler: FairScheduler<Runnable>,
     /// The clock reading at the end of the last task poll or I/O poll.
     pub(super) now_nanos: u64,
     /// Whether the tasks now being woken had yielded with work left.
@@ -65,41 +65,44 @@ pub(super) struct Local {
 impl Local {
     fn push(&mut self, runnable: Runnable) {
         let beside = runnable.metadata();
-        let Some(user) = beside.user else {
+        let Some(flow) = beside.flow else {
             return self.ready.push_back(runnable);
         };
         beside.ready_nanos.store(self.now_nanos, Ordering::Relaxed);
-        self.users.push(user, runnable, self.had_more);
+        self.scheduler.push(flow, runnable, self.had_more);
     }
 }
 
 // SAFETY: `local` is accessed only through `with_local`, which asserts that it runs on the owning thread, and `close`
 // empties it on that thread. The other fields are thread-safe.
-unsafe impl Send for Queue {}
+unsafe impl Send for RunQueue {}
 // SAFETY: as for Send.
-unsafe impl Sync for Queue {}
+unsafe impl Sync for RunQueue {}
 
-impl Queue {
+impl RunQueue {
     /// Creates the run queue for the shard on this thread.
-    pub(super) fn here() -> io::Result<Arc<Queue>> {
-        Ok(Arc::new(Queue {
-            home: ThreadMark::of_this_thread(),
+    pub(super) fn for_current_thread() -> io::Result<Arc<RunQueue>> {
+        Ok(Arc::new(RunQueue {
+            owner_thread: ShardThreadId::current(),
             local: UnsafeCell::default(),
             inbox: Mutex::new(Some(Vec::new())),
-            has_mail: AtomicBool::new(false),
+            has_remote_wakes: AtomicBool::new(false),
             is_asleep: AtomicBool::new(false),
-            bell: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+            wake_fd: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         }))
     }
 
     /// Returns the eventfd that the I/O backend must watch while the shard sleeps.
-    pub(super) fn bell(&self) -> BorrowedFd<'_> {
-        self.bell.as_fd()
+    pub(super) fn wake_fd(&self) -> BorrowedFd<'_> {
+        self.wake_fd.as_fd()
     }
 
     /// Runs `f` on the thread-local state. `f` must not run, wake or drop a task.
     pub(super) fn with_local<R>(&self, f: impl FnOnce(&mut Local) -> R) -> R {
-        assert!(self.home.is_here(), "the run queue must be accessed on its owning thread");
+        assert!(
+            self.owner_thread.is_current(),
+            "the run queue must be accessed on its owning thread"
+        );
         // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only reference.
         let local = unsafe { &mut *self.local.get() };
         f(local)
@@ -116,7 +119,7 @@ impl Queue {
     /// wakeup.
     pub(super) fn schedule(runnable: Runnable) {
         let queue = &runnable.metadata().queue;
-        if !queue.home.is_here() {
+        if !queue.owner_thread.is_current() {
             return Arc::clone(queue).post(runnable);
         }
         // SAFETY: the task keeps its queue alive, and no other thread can free the task while it is queued here.
@@ -133,26 +136,26 @@ impl Queue {
             None => return std::mem::forget(runnable),
             Some(inbox) => {
                 inbox.push(runnable);
-                self.has_mail.store(true, Ordering::Release);
+                self.has_remote_wakes.store(true, Ordering::Release);
             }
         }
-        if !super::Shard::try_defer_bell(&self) {
-            self.ring();
+        if !super::Shard::try_defer_wake(&self) {
+            self.wake();
         }
     }
 
     /// Wakes the shard if it is asleep. May be called on any thread, after publishing the work.
-    pub(super) fn ring(&self) {
+    pub(super) fn wake(&self) {
         // Load before swapping, so that the cache line stays shared while the shard is awake.
-        if self.sleeps() && self.is_asleep.swap(false, Ordering::Relaxed) {
+        if self.is_sleeping() && self.is_asleep.swap(false, Ordering::Relaxed) {
             // The eventfd counter cannot overflow within the life of a process.
-            let written = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
+            let written = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());
             assert_eq!(written, Ok(8), "failed to write the shard's wakeup eventfd");
         }
     }
 
     /// Returns whether the shard is asleep and has not been woken. Call this after publishing the work.
-    pub(super) fn sleeps(&self) -> bool {
+    pub(super) fn is_sleeping(&self) -> bool {
         fence(Ordering::SeqCst);
         self.is_asleep.load(Ordering::Relaxed)
     }
@@ -169,20 +172,20 @@ impl Queue {
 
     /// Returns whether no task is ready, ignoring the inbox.
     pub(super) fn is_empty(&self) -> bool {
-        self.with_local(|local| local.ready.is_empty() && local.users.is_empty())
+        self.with_local(|local| local.ready.is_empty() && local.scheduler.is_empty())
     }
 
-    pub(super) fn has_mail(&self) -> bool {
-        self.has_mail.load(Ordering::Acquire)
+    pub(super) fn has_remote_wakes(&self) -> bool {
+        self.has_remote_wakes.load(Ordering::Acquire)
     }
 
     /// Moves the tasks woken by other threads into the local queue.
-    pub(super) fn take_mail(&self) {
-        if !self.has_mail() {
+    pub(super) fn drain_inbox(&self) {
+        if !self.has_remote_wakes() {
             return;
         }
         let mut inbox = self.lock();
-        self.has_mail.store(false, Ordering::Release);
+        self.has_remote_wakes.store(false, Ordering::Release);
         // Keep the inbox's capacity, so that the next sender does not allocate under the lock.
         for runnable in inbox.iter_mut().flat_map(|inbox| inbox.drain(..)) {
             self.with_local(|local| local.push(runnable));
@@ -191,14 +194,14 @@ impl Queue {
 
     /// Sets the sleep flag, so that any thread that publishes work from now on wakes the shard. Returns true if the
     /// inbox is still empty.
-    pub(super) fn falls_asleep(&self) -> bool {
+    pub(super) fn prepare_sleep(&self) -> bool {
         self.is_asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        !self.has_mail()
+        !self.has_remote_wakes()
     }
 
     /// Clears the sleep flag. A concurrent waker may cause one spurious wakeup.
-    pub(super) fn wakes_up(&self) {
+    pub(super) fn cancel_sleep(&self) {
         self.is_asleep.store(false, Ordering::Relaxed);
     }
 
@@ -209,7 +212,7 @@ impl Queue {
             local.is_closed = true;
             local.ready.drain(..).collect()
         });
-        left.extend(self.with_local(|local| local.users.drain()));
+        left.extend(self.with_local(|local| local.scheduler.drain()));
         left.extend(mail.into_iter().flatten());
         left
     }

@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use futures_util::poll;
 
 use super::Shard;
-use super::operations::{Operation, Told};
-use super::pass::Spinning;
-use super::work::Work;
+use super::event_loop::AdaptiveSpin;
+use super::op::Op;
+use super::operations::{InFlightOp, OpEvent};
 use crate::engine::EngineHandle;
 use crate::{DmaBuf, Engine, File, IoClass, OpenOptions, RunConfig};
 use crate::{context, run, spawn, usable_cpus, yield_now};
@@ -67,15 +67,15 @@ fn silent() -> Rc<OwnedFd> {
     Rc::new(fd)
 }
 
-fn wait_for(fd: &Rc<OwnedFd>, events: i16) -> Operation {
+fn wait_for(fd: &Rc<OwnedFd>, events: i16) -> InFlightOp {
     let socket = Rc::clone(fd);
     let events = u32::from(events.unsigned_abs());
     let operations = &this_shard().inner.operations;
-    operations.begin(Work::Wait { socket, events })
+    operations.begin(Op::Wait { socket, events })
 }
 
 #[test]
-fn a_wait_that_is_given_up_is_cancelled_and_lets_its_socket_go() {
+fn dropped_wait_is_cancelled_and_releases_socket() {
     on_a_shard(|| async {
         let socket = silent();
         for round in 0..50 {
@@ -93,22 +93,22 @@ fn a_wait_that_is_given_up_is_cancelled_and_lets_its_socket_go() {
 }
 
 #[test]
-fn a_watch_tells_each_time_and_lets_its_socket_go_when_it_is_given_up() {
+fn multishot_poll_reports_each_event_and_releases_socket_on_drop() {
     on_a_shard(|| async {
         let flags = rustix::event::EventfdFlags::NONBLOCK;
         let rung = Rc::new(rustix::event::eventfd(0, flags).unwrap());
         let socket = Rc::clone(&rung);
-        let mut watch = this_shard().inner.operations.begin(Work::Watch {
+        let mut watch = this_shard().inner.operations.begin(Op::Watch {
             socket,
             events: libc::POLLIN as u32,
         });
         for _ in 0..100 {
-            let mut next = Box::pin(poll_fn(|cx| watch.poll_told(cx)));
+            let mut next = Box::pin(poll_fn(|cx| watch.poll_event(cx)));
             assert!(poll!(&mut next).is_pending());
             // Yield, so that the operation is submitted.
             yield_now().await;
             rustix::io::write(&rung, &1u64.to_ne_bytes()).unwrap();
-            assert!(matches!(next.await, Told::Events(events) if events & 1 != 0));
+            assert!(matches!(next.await, OpEvent::Events(events) if events & 1 != 0));
         }
         drop(watch);
         settled().await;
@@ -117,7 +117,7 @@ fn a_watch_tells_each_time_and_lets_its_socket_go_when_it_is_given_up() {
 }
 
 #[test]
-fn a_cancellation_that_comes_late_meets_nobody() {
+fn late_cancellation_does_not_affect_reused_slot() {
     on_a_shard(|| async {
         let flags = rustix::event::EventfdFlags::NONBLOCK;
         let ready = Rc::new(rustix::event::eventfd(0, flags).unwrap());
@@ -135,7 +135,10 @@ fn a_cancellation_that_comes_late_meets_nobody() {
             for _ in 0..3 {
                 yield_now().await;
             }
-            assert!(poll!(&mut next).is_pending(), "a stale cancellation hit the new operation");
+            assert!(
+                poll!(&mut next).is_pending(),
+                "a stale cancellation hit the new operation"
+            );
             drop(next);
             settled().await;
         }
@@ -143,7 +146,7 @@ fn a_cancellation_that_comes_late_meets_nobody() {
 }
 
 #[test]
-fn more_operations_than_fit_the_queues_all_complete() {
+fn completes_more_operations_than_queue_capacity() {
     on_a_shard(|| async {
         let socket = silent();
         let waits = (0..5000).map(|_| wait_for(&socket, libc::POLLIN).end());
@@ -159,12 +162,12 @@ fn more_operations_than_fit_the_queues_all_complete() {
 }
 
 #[test]
-fn what_is_read_into_is_kept_until_the_kernel_is_done() {
+fn dropped_operation_keeps_buffer_until_completion() {
     on_a_shard(|| async {
         let dir = scratch();
         let file = File::open(&dir.path().join("log"), CREATE).await.unwrap();
         let buf = DmaBuf::zeroed(1 << 20).freeze();
-        file.write(IoClass::Commit, 0, &buf).await.unwrap();
+        file.write(IoClass::Wal, 0, &buf).await.unwrap();
         for _ in 0..20 {
             let mut read = Box::pin(file.read(IoClass::ColdRead, 0, 1 << 20));
             assert!(poll!(&mut read).is_pending());
@@ -172,17 +175,21 @@ fn what_is_read_into_is_kept_until_the_kernel_is_done() {
             assert_eq!(operations(), 1, "the read is still in flight");
             settled().await;
         }
-        let mut write = Box::pin(file.write(IoClass::Commit, 0, &buf));
+        let mut write = Box::pin(file.write(IoClass::Wal, 0, &buf));
         assert!(poll!(&mut write).is_pending());
         drop(write);
-        assert_eq!(buf.strong_refs(), 2, "the in-flight write holds a reference");
+        assert_eq!(
+            buf.strong_refs(),
+            2,
+            "the in-flight write holds a reference"
+        );
         settled().await;
         assert_eq!(buf.strong_refs(), 1);
     });
 }
 
 #[test]
-fn an_open_that_is_given_up_leaves_no_descriptor() {
+fn dropped_open_leaks_no_descriptor() {
     on_a_shard(|| async {
         let dir = scratch();
         let path = dir.path().join("log");
@@ -200,23 +207,26 @@ fn an_open_that_is_given_up_leaves_no_descriptor() {
 }
 
 #[test]
-fn looking_on_stops_when_it_is_in_vain_and_begins_again_when_it_is_not() {
+fn adaptive_spin_stops_on_long_gaps_and_resumes_on_short_ones() {
     let spin = Duration::from_micros(50);
-    let spinning = Spinning::default();
+    let spinning = AdaptiveSpin::default();
     assert_eq!(spinning.budget(spin), 50_000);
     for _ in 0..100 {
-        spinning.came_after(10_000_000, spin);
+        spinning.record_gap(10_000_000, spin);
     }
     assert_eq!(spinning.budget(spin), 0);
     let needed = (1..).find(|_| {
-        spinning.came_after(10_000, spin);
+        spinning.record_gap(10_000, spin);
         spinning.budget(spin) > 0
     });
-    assert!(needed.unwrap() < 20, "a few short gaps should resume busy-polling");
+    assert!(
+        needed.unwrap() < 20,
+        "a few short gaps should resume busy-polling"
+    );
 }
 
 #[test]
-fn what_did_not_fit_the_queue_is_submitted_before_the_shard_sleeps() {
+fn backlog_is_submitted_before_sleeping() {
     // No timer is set, so only the last operation can wake the shard.
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

@@ -37,7 +37,7 @@ struct Entry {
 }
 
 /// The heap is swept once stale entries exceed live timers by more than this.
-const FORGOTTEN_MAX: usize = 64;
+const CANCELLED_SLACK: usize = 64;
 
 impl Deadlines {
     fn is_set(&self, timer: Timer) -> bool {
@@ -57,7 +57,7 @@ impl Deadlines {
     }
 
     fn sweep(&mut self) {
-        if self.order.len() > 2 * self.set.len() + FORGOTTEN_MAX {
+        if self.order.len() > 2 * self.set.len() + CANCELLED_SLACK {
             let mut order = std::mem::take(&mut self.order);
             order.retain(|Reverse((_, number, index))| {
                 let (number, index) = (*number, *index);
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_that_are_forgotten_leave_little_behind_and_others_fire_in_their_order() {
+    fn cancelled_timers_are_swept_and_others_fire_in_order() {
         let timers = Timers::default();
         let waker = Waker::noop();
         let kept = timers.set(50, waker);
@@ -138,7 +138,7 @@ mod tests {
             timers.forget(timer);
             assert!(!timers.renew(timer, waker), "the timer was cancelled");
         }
-        assert!(timers.state.borrow().order.len() <= FORGOTTEN_MAX + 3);
+        assert!(timers.state.borrow().order.len() <= CANCELLED_SLACK + 3);
         let first = timers.set(10, waker);
         assert_eq!(timers.next_nanos(), Some(10));
         timers.fire(49);

@@ -96,20 +96,20 @@ pub(crate) struct FileImage {
 
 /// The effect of a power loss on one unsynced change.
 #[derive(Clone, Copy)]
-enum Fate {
+enum CrashOutcome {
     Lost,
     Kept,
     TornByBlock,
     TornBySector,
 }
 
-impl Fate {
-    fn draw(rng: &mut Rng) -> Fate {
+impl CrashOutcome {
+    fn draw(rng: &mut Rng) -> CrashOutcome {
         match rng.range(0..8) {
-            0..3 => Fate::Lost,
-            3..5 => Fate::Kept,
-            5 => Fate::TornByBlock,
-            _ => Fate::TornBySector,
+            0..3 => CrashOutcome::Lost,
+            3..5 => CrashOutcome::Kept,
+            5 => CrashOutcome::TornByBlock,
+            _ => CrashOutcome::TornBySector,
         }
     }
 }
@@ -294,7 +294,7 @@ impl FileImage {
 
     /// Returns the contiguous ranges of durable blocks that no later unsynced change touches. Holes and zero blocks end
     /// a range.
-    pub(crate) fn sure_runs(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn durable_extents(&self) -> Vec<Vec<u8>> {
         let mut end = self.durable_bytes.div_ceil(BLOCK_BYTES as u64);
         let mut unsure: Vec<(u64, u64, u64)> = Vec::new();
         for unsynced in &self.unsynced {
@@ -335,9 +335,9 @@ impl FileImage {
     /// Applies a power loss. Each unsynced change gets a random outcome, and the resulting durable contents become the
     /// visible ones.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
-        self.weak_come_back(rng);
+        self.recover_weak_blocks(rng);
         for unsynced in std::mem::take(&mut self.unsynced) {
-            let fate = Fate::draw(rng);
+            let fate = CrashOutcome::draw(rng);
             match unsynced.change {
                 Change::Write {
                     first,
@@ -371,16 +371,16 @@ impl FileImage {
         self.allocated_blocks = self.reserved_blocks + beyond;
     }
 
-    fn cut_block(&mut self, index: u64, block: Block, seq: u64, fate: Fate, rng: &mut Rng) {
+    fn cut_block(&mut self, index: u64, block: Block, seq: u64, fate: CrashOutcome, rng: &mut Rng) {
         match fate {
-            Fate::Lost => {}
-            Fate::Kept => self.persist_block(index, block, seq),
-            Fate::TornByBlock => {
+            CrashOutcome::Lost => {}
+            CrashOutcome::Kept => self.persist_block(index, block, seq),
+            CrashOutcome::TornByBlock => {
                 if rng.coin() {
                     self.persist_block(index, block, seq);
                 }
             }
-            Fate::TornBySector => {
+            CrashOutcome::TornBySector => {
                 let old = self.durable.get(&index);
                 if old.is_some_and(|durable| durable.seq > seq) {
                     return;
@@ -395,7 +395,7 @@ impl FileImage {
     }
 
     /// Makes a random subset of the torn, unreadable blocks readable again.
-    fn weak_come_back(&mut self, rng: &mut Rng) {
+    fn recover_weak_blocks(&mut self, rng: &mut Rng) {
         for (index, block) in std::mem::take(&mut self.weak) {
             let Some(durable) = self.durable.get_mut(&index) else {
                 continue;

@@ -3,7 +3,7 @@
 //! Every operation here is instantaneous. `crate::sim::io` decides when, and whether, an operation is performed.
 
 mod image;
-mod names;
+mod namespace;
 mod op;
 
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use rustix::io::Errno;
 
 pub(crate) use self::image::BLOCK_BYTES;
 use self::image::FileImage;
-pub(crate) use self::names::error;
-use self::names::{Ino, Names, ROOT};
+pub(crate) use self::namespace::error;
+use self::namespace::{Ino, Namespace, ROOT};
 pub use self::op::IoKind;
 pub(crate) use self::op::{Fd, Op, Output};
 use super::rng::Rng;
@@ -62,7 +62,7 @@ impl File {
 /// A disk and the file system on it.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    names: Names,
+    names: Namespace,
     files: BTreeMap<Ino, File>,
     descriptors: BTreeMap<Fd, Descriptor>,
     /// The descriptor that holds each locked file's flock.
@@ -79,7 +79,7 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn new() -> Disk {
         Disk {
-            names: Names::new(),
+            names: Namespace::new(),
             files: BTreeMap::new(),
             descriptors: BTreeMap::new(),
             locks: BTreeMap::new(),
@@ -326,7 +326,7 @@ impl Disk {
     fn rename(&mut self, from: &Path, to: &Path) -> io::Result<Output> {
         let seq = self.next_seq();
         if let Some(replaced) = self.names.rename(seq, from, to)? {
-            self.lost_its_name(replaced);
+            self.on_unlinked(replaced);
         }
         Ok(Output::Done)
     }
@@ -338,7 +338,7 @@ impl Disk {
         }
         let seq = self.next_seq();
         let ino = self.names.unlink(seq, dir, &name)?;
-        self.lost_its_name(ino);
+        self.on_unlinked(ino);
         Ok(Output::Done)
     }
 
@@ -369,7 +369,7 @@ impl Disk {
         for (parent, name) in leaves_first.into_iter().rev().take(names_max) {
             let seq = self.next_seq();
             let ino = self.names.unlink(seq, parent, &name)?;
-            self.lost_its_name(ino);
+            self.on_unlinked(ino);
         }
         Ok(Output::Done)
     }
@@ -428,7 +428,7 @@ impl Disk {
         self.update(ino, |file| file.descriptors -= 1);
     }
 
-    fn lost_its_name(&mut self, ino: Ino) {
+    fn on_unlinked(&mut self, ino: Ino) {
         self.update(ino, |file| file.named = false);
         self.garbage += 1;
         if self.garbage > GARBAGE_MAX.max(self.files.len()) {
@@ -472,17 +472,17 @@ impl Disk {
     pub(crate) fn inspect<R>(
         &mut self,
         path: &Path,
-        look: impl FnOnce(&mut FileImage) -> R,
+        visit: impl FnOnce(&mut FileImage) -> R,
     ) -> Option<R> {
         let ino = self.names.resolve(path).ok()?;
-        self.files.get_mut(&ino).map(|file| look(&mut file.image))
+        self.files.get_mut(&ino).map(|file| visit(&mut file.image))
     }
 
-    /// Returns whether `look` accepts any contiguous byte range that would survive a power loss now.
-    pub(crate) fn any_sure_run(&self, mut look: impl FnMut(&[u8]) -> bool) -> bool {
-        let sure = self.names.sure_files().into_iter();
+    /// Returns whether `visit` accepts any contiguous byte range that would survive a power loss now.
+    pub(crate) fn any_durable_extent(&self, mut visit: impl FnMut(&[u8]) -> bool) -> bool {
+        let sure = self.names.durable_files().into_iter();
         let mut files = sure.filter_map(|ino| self.files.get(&ino));
-        files.any(|file| file.image.sure_runs().iter().any(|run| look(run)))
+        files.any(|file| file.image.durable_extents().iter().any(|run| visit(run)))
     }
 
     /// Returns whether a power loss now would change nothing.

@@ -118,12 +118,12 @@ impl Stream {
             shared: Arc::clone(&shard.shared),
             conn: Some(conn),
         };
-        let answered = |cx: &mut Context<'_>| {
+        let connected = |cx: &mut Context<'_>| {
             shard
                 .shared
                 .world(|world| world.net_connected(conn, cx.waker()))
         };
-        poll_fn(answered).await?;
+        poll_fn(connected).await?;
         connecting.conn = None;
         Ok(Stream {
             socket: Socket {
@@ -165,7 +165,7 @@ impl Stream {
         Ok(shared.world(|world| world.net_unread(*conn, *side)))
     }
 
-    pub(crate) fn peer_has_ended(&self) -> io::Result<bool> {
+    pub(crate) fn is_peer_closed(&self) -> io::Result<bool> {
         let Socket { shared, conn, side } = &self.socket;
         Ok(shared.world(|world| world.net_has_ended(*conn, *side)))
     }

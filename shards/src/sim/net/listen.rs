@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use super::end::{End, Segment};
+use super::endpoint::{Segment, SocketEnd};
 use super::{Conn, ConnId, Net, NetEvent, Opening};
 use crate::sim::disk::error;
 use crate::sim::world::{CLIENTS, Event, ProcessId, World};
 
 /// The listen backlog. A further connection attempt is retried later, as in TCP.
 const BACKLOG_MAX: usize = 128;
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const SYN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time after which a connection attempt without a response fails.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -124,7 +124,10 @@ impl World {
         self.net.next_conn += 1;
         let from = SocketAddr::new(self.net.source_ip(process, to), self.net.next_port());
         // The other endpoint's process is set when the attempt reaches a listener.
-        let ends = [End::new(process, from), End::new(ProcessId::MAX, to)];
+        let ends = [
+            SocketEnd::new(process, from),
+            SocketEnd::new(ProcessId::MAX, to),
+        ];
         let delay = self.net.delay(&mut self.rng.net);
         self.after(delay, Event::Net(NetEvent::Open { conn: id }));
         let timeout = self.after(OPEN_TIMEOUT, Event::Net(NetEvent::OpenTimeout { conn: id }));
@@ -151,7 +154,7 @@ impl World {
         let Some(listening) = self.net.listener_at(to) else {
             self.after(
                 delay,
-                Event::Net(NetEvent::Answer {
+                Event::Net(NetEvent::ConnectResult {
                     conn,
                     refused: true,
                 }),
@@ -165,7 +168,7 @@ impl World {
         }
         let listening = self.net.listener_at(to).expect("found above");
         if listening.backlog.len() >= BACKLOG_MAX {
-            self.after(ASK_AGAIN, Event::Net(NetEvent::Open { conn }));
+            self.after(SYN_RETRY_DELAY, Event::Net(NetEvent::Open { conn }));
             return;
         }
         listening.backlog.push_back(conn);
@@ -176,7 +179,7 @@ impl World {
         }
         self.after(
             delay,
-            Event::Net(NetEvent::Answer {
+            Event::Net(NetEvent::ConnectResult {
                 conn,
                 refused: false,
             }),

@@ -5,9 +5,9 @@
 //! Segments in a partitioned direction are held until the partition heals. Invariant: bytes arrive in order, at most
 //! once, and unmodified.
 
-mod end;
+mod endpoint;
 mod listen;
-mod split;
+mod partition;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,9 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustix::io::Errno;
 
-pub use self::split::{Network, Party};
+pub use self::partition::{Network, Party};
 
-use self::end::{End, Segment};
+use self::endpoint::{Segment, SocketEnd};
 use self::listen::Listening;
 use super::disk::error;
 use super::rng::Rng;
@@ -42,7 +42,7 @@ pub(crate) enum NetEvent {
     /// A connection attempt reaches its destination address.
     Open { conn: ConnId },
     /// The result of a connection attempt arrives: connected or refused.
-    Answer { conn: ConnId, refused: bool },
+    ConnectResult { conn: ConnId, refused: bool },
     /// A connection attempt times out.
     OpenTimeout { conn: ConnId },
     /// The peer discovers that a machine which lost power no longer knows the connection.
@@ -51,7 +51,7 @@ pub(crate) enum NetEvent {
 
 #[derive(Debug)]
 struct Conn {
-    ends: [End; 2],
+    ends: [SocketEnd; 2],
     opening: Opening,
     /// The key of the connect timeout event.
     timeout: (u64, u64),
@@ -131,7 +131,7 @@ impl Net {
 }
 
 impl World {
-    pub(crate) fn net_happens(&mut self, event: NetEvent) {
+    pub(crate) fn handle_net_event(&mut self, event: NetEvent) {
         let now = self.now();
         match event {
             NetEvent::Deliver { conn, from } => {
@@ -142,7 +142,7 @@ impl World {
                 self.trace.step(8, now, conn);
                 self.net_opening_arrives(conn);
             }
-            NetEvent::Answer { conn, refused } => {
+            NetEvent::ConnectResult { conn, refused } => {
                 self.trace.step(9, now, conn);
                 let errno = refused.then_some(Errno::CONNREFUSED);
                 self.net_opening_ends(conn, errno);

@@ -8,10 +8,10 @@ use super::{BLOCK, boot, create, durable_file, filled, flag, open, write};
 use crate::dir;
 use crate::file::{File, OpenOptions};
 use crate::io_class::IoClass;
-use crate::sim::{CutKind, CutMoment, Ending, Simulation};
+use crate::sim::{CutKind, CutMoment, ProcessExit, Simulation};
 
 #[test]
-fn cut_at_its_submission_the_task_goes_no_further() {
+fn crash_at_submission_stops_task_immediately() {
     let mut sim = Simulation::new(1);
     durable_file(&mut sim, 1, 2);
     sim.cut_at_io(2, CutMoment::Submitted, CutKind::Kill);
@@ -22,7 +22,7 @@ fn cut_at_its_submission_the_task_goes_no_further() {
         write(&file, 0, 2).await;
         at.set(1);
         let block = filled(2, 1);
-        let second = file.write(IoClass::Commit, BLOCK, &block);
+        let second = file.write(IoClass::Wal, BLOCK, &block);
         // The task must not continue past the submission, even within this poll.
         let mut second = std::pin::pin!(second);
         std::future::poll_fn(|cx| {
@@ -32,14 +32,14 @@ fn cut_at_its_submission_the_task_goes_no_further() {
         })
         .await;
     });
-    assert_eq!(sim.run_until_ended(process), Ending::Killed);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Killed);
     assert_eq!(reached.get(), 1);
     sim.run_until_idle();
     assert_eq!(sim.read_file(Path::new("/f")).expect("readable")[0], 2);
 }
 
 #[test]
-fn cut_at_its_completion_the_effect_is_there_and_nobody_is_told() {
+fn crash_at_completion_applies_write_without_waking_task() {
     let mut sim = Simulation::new(1);
     durable_file(&mut sim, 1, 1);
     sim.cut_at_io(1, CutMoment::Completed, CutKind::Kill);
@@ -49,13 +49,13 @@ fn cut_at_its_completion_the_effect_is_there_and_nobody_is_told() {
         write(&file, 0, 2).await;
         told.set(true);
     });
-    assert_eq!(sim.run_until_ended(process), Ending::Killed);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Killed);
     assert_eq!(sim.read_file(Path::new("/f")).expect("readable")[0], 2);
     assert!(!is_told.get());
 }
 
 #[test]
-fn a_durable_write_can_be_cut_between_its_write_and_its_sync() {
+fn power_cut_can_fall_between_write_and_sync() {
     let mut kept = [false; 2];
     for seed in 0..100 {
         let mut sim = Simulation::new(seed);
@@ -63,10 +63,10 @@ fn a_durable_write_can_be_cut_between_its_write_and_its_sync() {
         sim.cut_at_io(1, CutMoment::Completed, CutKind::PowerCut);
         let process = boot(&mut sim, async {
             let file = open("/f").await;
-            let written = file.write_durable(IoClass::Commit, 0, &filled(2, 1)).await;
+            let written = file.write_durable(IoClass::Wal, 0, &filled(2, 1)).await;
             unreachable!("expected a crash before the write returned: {written:?}");
         });
-        assert_eq!(sim.run_until_ended(process), Ending::PowerCut);
+        assert_eq!(sim.run_until_ended(process), ProcessExit::PowerCut);
         assert_eq!(sim.io_counts().syncs, 0);
         if let Ok(bytes) = sim.read_file(Path::new("/f")) {
             kept[usize::from(bytes[0] == 2)] = true;
@@ -91,7 +91,7 @@ async fn append_all(acknowledged: Rc<Cell<u8>>) {
     for byte in recovered(&file).await..10 {
         let block = filled(byte + 1, 1);
         let at = u64::from(byte) * BLOCK;
-        file.write_durable(IoClass::Commit, at, &block)
+        file.write_durable(IoClass::Wal, at, &block)
             .await
             .expect("durable");
         acknowledged.set(byte + 1);
@@ -128,11 +128,11 @@ fn acknowledged_and_left(
         dir::create_all(Path::new("/d")).await.expect("made");
         dir::sync(Path::new("/")).await.expect("synced");
     });
-    sim.faults().sync_is_a_lie(lie);
+    sim.faults().fake_syncs(lie);
     sim.cut_at_io(nth, moment, kind);
     let acknowledged = Rc::new(Cell::new(0));
     let process = boot(&mut sim, append_all(Rc::clone(&acknowledged)));
-    if sim.run_until_ended(process) == Ending::Returned {
+    if sim.run_until_ended(process) == ProcessExit::Returned {
         return None;
     }
     let left = sim.run(async {
@@ -153,7 +153,7 @@ fn acknowledged_and_left(
 }
 
 #[test]
-fn a_log_that_waits_for_durable_writes_loses_nothing_acknowledged_wherever_it_is_cut() {
+fn log_keeps_acknowledged_writes_at_every_crash_point() {
     for kind in [CutKind::PowerCut, CutKind::Kill] {
         for moment in [CutMoment::Submitted, CutMoment::Completed] {
             let cuts = Cell::new(0);
@@ -178,7 +178,7 @@ fn a_log_that_waits_for_durable_writes_loses_nothing_acknowledged_wherever_it_is
 }
 
 #[test]
-fn the_same_log_on_a_disk_that_lies_is_caught() {
+fn fake_syncs_lose_acknowledged_writes() {
     let lost = (0..20).any(|seed| {
         acknowledged_and_left(seed, 10, CutMoment::Submitted, CutKind::PowerCut, true)
             .is_some_and(|(acknowledged, left)| left < acknowledged)
@@ -187,7 +187,7 @@ fn the_same_log_on_a_disk_that_lies_is_caught() {
 }
 
 #[test]
-fn the_disk_persists_over_boots() {
+fn disk_persists_across_restarts() {
     let mut sim = Simulation::new(3);
     let seen = Rc::new(RefCell::new(Vec::new()));
     for generation in 1..4_u8 {
@@ -198,7 +198,7 @@ fn the_disk_persists_over_boots() {
             let names = dir::list(Path::new("/")).await.expect("listed");
             to.borrow_mut().push(names.len());
         });
-        assert_eq!(sim.run_until_ended(process), Ending::Returned);
+        assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
     }
     assert_eq!(*seen.borrow(), [1, 2, 3]);
 }

@@ -32,11 +32,11 @@ async fn main(shard: ShardId, generation: u8, stop: Shutdown) {
                 sleep(Duration::from_micros(random_u64() % 300)).await;
                 let byte = u8::try_from(random_u64() % 256).expect("a byte");
                 let at = block * BLOCK;
-                file.write(IoClass::WriteBehind, at, &filled(byte, 1))
+                file.write(IoClass::SegmentFlush, at, &filled(byte, 1))
                     .await
                     .expect("written");
                 if byte.is_multiple_of(2) {
-                    file.sync(IoClass::WriteBehind).await.expect("synced");
+                    file.sync(IoClass::SegmentFlush).await.expect("synced");
                 }
             })
         })
@@ -135,7 +135,7 @@ fn run(seed: u64) -> Seen {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_steps_files_and_answers() {
+fn same_seed_reproduces_steps_files_and_responses() {
     for seed in 0..10 {
         let first = run(seed);
         assert!(first.steps > 500);
@@ -150,12 +150,15 @@ fn different_seeds_differ() {
 }
 
 /// The environment variable that makes a child copy of this test binary only print its hash.
-const SAY_HASH: &str = "TAILWATER_SIM_SAY_HASH";
+const PRINT_HASH: &str = "TAILWATER_SIM_SAY_HASH";
 
 #[test]
-#[allow(clippy::print_stdout, reason = "the child process reports its hash on stdout")]
+#[allow(
+    clippy::print_stdout,
+    reason = "the child process reports its hash on stdout"
+)]
 fn two_processes_give_the_same_hash() {
-    if std::env::var_os(SAY_HASH).is_some() {
+    if std::env::var_os(PRINT_HASH).is_some() {
         println!("\nhash {:016x}", run(42).trace);
         return;
     }
@@ -165,7 +168,7 @@ fn two_processes_give_the_same_hash() {
         let test = "sim::tests::determinism::two_processes_give_the_same_hash";
         let output = std::process::Command::new(this)
             .args([test, "--exact", "--nocapture"])
-            .env(SAY_HASH, "1")
+            .env(PRINT_HASH, "1")
             .output()
             .expect("it runs");
         let said = String::from_utf8(output.stdout).expect("text");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{BLOCK, boot, create, durable_file, filled, open, sync, write};
 use crate::file::{File, OpenOptions};
 use crate::io_class::IoClass;
-use crate::sim::{EIO, ENOSPC, Ending, IoKind, Matching, Simulation};
+use crate::sim::{EIO, ENOSPC, IoKind, Matching, ProcessExit, Simulation};
 use crate::{dir, now, spawn};
 
 fn errno<T>(result: io::Result<T>) -> Option<i32> {
@@ -13,7 +13,7 @@ fn errno<T>(result: io::Result<T>) -> Option<i32> {
 }
 
 #[test]
-fn what_is_written_is_read_and_short_only_at_the_end() {
+fn reads_return_written_data_and_are_short_only_at_eof() {
     Simulation::new(1).run(async {
         let file = create("/f").await;
         write(&file, 2, 7).await;
@@ -35,7 +35,7 @@ fn what_is_written_is_read_and_short_only_at_the_end() {
 }
 
 #[test]
-fn unaligned_operations_are_refused_as_by_direct_io() {
+fn rejects_unaligned_direct_io() {
     use crate::sim::disk::Op;
     Simulation::new(1).run(async {
         drop(create("/f").await);
@@ -70,10 +70,10 @@ fn unaligned_operations_are_refused_as_by_direct_io() {
 }
 
 #[test]
-fn a_truncated_tail_reads_as_zeros_when_the_file_grows_again() {
+fn truncated_tail_reads_as_zeros_after_growth() {
     Simulation::new(1).run(async {
         let file = create("/f").await;
-        file.write(IoClass::Commit, 0, &filled(9, 2))
+        file.write(IoClass::Wal, 0, &filled(9, 2))
             .await
             .expect("written");
         file.truncate(100).await.expect("truncated");
@@ -85,7 +85,7 @@ fn a_truncated_tail_reads_as_zeros_when_the_file_grows_again() {
 }
 
 #[test]
-fn names_follow_the_rules_of_posix() {
+fn directory_operations_follow_posix() {
     Simulation::new(1).run(async {
         let path = Path::new;
         dir::create_all(path("/a/b/c")).await.expect("made");
@@ -134,24 +134,33 @@ fn names_follow_the_rules_of_posix() {
 }
 
 #[test]
-fn a_removed_file_lives_until_it_is_closed_and_then_gives_its_space_back() {
+fn unlinked_file_frees_space_on_close() {
     let mut sim = Simulation::new(1);
     sim.run(async {
         let file = create("/f").await;
         write(&file, 0, 5).await;
-        let before = dir::free_bytes(Path::new("/")).await.expect("query succeeds").0;
+        let before = dir::free_bytes(Path::new("/"))
+            .await
+            .expect("query succeeds")
+            .0;
         dir::remove_file(Path::new("/f")).await.expect("removed");
         assert_eq!(
             file.read(IoClass::ColdRead, 0, 4096).await.expect("read")[0],
             5
         );
         assert_eq!(
-            dir::free_bytes(Path::new("/")).await.expect("query succeeds").0,
+            dir::free_bytes(Path::new("/"))
+                .await
+                .expect("query succeeds")
+                .0,
             before
         );
         file.close().await;
         assert_eq!(
-            dir::free_bytes(Path::new("/")).await.expect("query succeeds").0,
+            dir::free_bytes(Path::new("/"))
+                .await
+                .expect("query succeeds")
+                .0,
             before + BLOCK
         );
     });
@@ -159,7 +168,7 @@ fn a_removed_file_lives_until_it_is_closed_and_then_gives_its_space_back() {
 }
 
 #[test]
-fn a_full_disk_refuses_new_blocks_and_takes_overwrites() {
+fn full_disk_rejects_new_blocks_but_allows_overwrites() {
     let mut sim = Simulation::new(1);
     sim.faults().disk_bytes(4 * BLOCK);
     sim.run(async {
@@ -171,30 +180,35 @@ fn a_full_disk_refuses_new_blocks_and_takes_overwrites() {
             "preallocation leaves the length"
         );
         write(&file, 0, 1).await;
-        let full = file.write(IoClass::Commit, BLOCK, &filled(1, 4)).await;
+        let full = file.write(IoClass::Wal, BLOCK, &filled(1, 4)).await;
         assert_eq!(errno(full), Some(ENOSPC));
-        file.write(IoClass::Commit, BLOCK, &filled(1, 3))
+        file.write(IoClass::Wal, BLOCK, &filled(1, 3))
             .await
             .expect("just fits");
         assert_eq!(
-            dir::free_bytes(Path::new("/f")).await.expect("query succeeds"),
+            dir::free_bytes(Path::new("/f"))
+                .await
+                .expect("query succeeds"),
             (0, 4 * BLOCK)
         );
         write(&file, 3, 2).await;
         assert_eq!(
-            errno(file.write(IoClass::Commit, 4 * BLOCK, &filled(1, 1)).await),
+            errno(file.write(IoClass::Wal, 4 * BLOCK, &filled(1, 1)).await),
             Some(ENOSPC)
         );
         file.truncate(BLOCK).await.expect("truncated");
         assert_eq!(
-            dir::free_bytes(Path::new("/f")).await.expect("query succeeds").0,
+            dir::free_bytes(Path::new("/f"))
+                .await
+                .expect("query succeeds")
+                .0,
             3 * BLOCK
         );
     });
 }
 
 #[test]
-fn the_nth_matching_operation_fails_and_no_other() {
+fn fault_fails_only_nth_matching_operation() {
     let mut sim = Simulation::new(1);
     sim.faults()
         .fail(Matching::kind(IoKind::Write).on("wal"), 1, EIO);
@@ -203,9 +217,7 @@ fn the_nth_matching_operation_fails_and_no_other() {
         let wal = create("/wal-0").await;
         for block in 0..4 {
             write(&other, block, 1).await;
-            let written = wal
-                .write(IoClass::Commit, block * BLOCK, &filled(1, 1))
-                .await;
+            let written = wal.write(IoClass::Wal, block * BLOCK, &filled(1, 1)).await;
             assert_eq!(errno(written), (block == 1).then_some(EIO));
         }
     });
@@ -228,7 +240,7 @@ fn slowed_operations_take_longer() {
 }
 
 #[test]
-fn flipped_bits_and_unreadable_blocks_are_seen_until_they_are_written_again() {
+fn corruption_persists_until_block_is_rewritten() {
     let mut sim = Simulation::new(1);
     durable_file(&mut sim, 0b0000_1111, 2);
     sim.faults()
@@ -255,7 +267,7 @@ fn flipped_bits_and_unreadable_blocks_are_seen_until_they_are_written_again() {
 }
 
 #[test]
-fn a_lock_is_held_by_one_descriptor_until_it_is_closed() {
+fn lock_is_exclusive_until_descriptor_closes() {
     Simulation::new(1).run(async {
         let first = create("/lock").await;
         let second = open("/lock").await;
@@ -271,7 +283,7 @@ fn a_lock_is_held_by_one_descriptor_until_it_is_closed() {
 }
 
 #[test]
-fn two_processes_share_the_disk_and_its_locks() {
+fn processes_share_disk_and_locks() {
     let mut sim = Simulation::new(1);
     let first = boot(&mut sim, async {
         let file = create("/lock").await;
@@ -282,12 +294,12 @@ fn two_processes_share_the_disk_and_its_locks() {
     let second = boot(&mut sim, async {
         assert!(!open("/lock").await.try_lock().expect("open"));
     });
-    assert_eq!(sim.run_until_ended(second), Ending::Returned);
+    assert_eq!(sim.run_until_ended(second), ProcessExit::Returned);
     assert!(sim.is_running(first));
 }
 
 #[test]
-fn a_dropped_open_leaves_no_descriptor_and_no_lock() {
+fn dropped_open_leaks_no_descriptor_or_lock() {
     let mut sim = Simulation::new(1);
     sim.run(async {
         drop(create("/lock").await);

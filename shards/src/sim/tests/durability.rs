@@ -27,7 +27,7 @@ fn exists(sim: &Simulation, path: &str) -> bool {
 }
 
 #[test]
-fn what_a_sync_covered_survives_every_cut() {
+fn synced_writes_survive_power_cut() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 4);
@@ -45,13 +45,13 @@ fn what_a_sync_covered_survives_every_cut() {
 }
 
 #[test]
-fn an_unsynced_write_is_lost_kept_torn_by_block_or_by_sector_or_unreadable() {
+fn unsynced_write_may_be_lost_kept_torn_or_unreadable() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 4);
         sim.run(async {
             let file = open("/f").await;
-            file.write(IoClass::Commit, 0, &filled(2, 4))
+            file.write(IoClass::Wal, 0, &filled(2, 4))
                 .await
                 .expect("written");
         });
@@ -96,7 +96,7 @@ fn unsynced_writes_survive_in_any_subset() {
 }
 
 #[test]
-fn a_sync_does_not_cover_a_write_that_completed_after_it_was_submitted() {
+fn sync_does_not_cover_writes_completed_after_submission() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 2);
@@ -129,14 +129,14 @@ fn a_sync_does_not_cover_a_write_that_completed_after_it_was_submitted() {
 }
 
 #[test]
-fn a_durable_write_survives_with_all_that_was_written_before() {
+fn durable_write_covers_earlier_writes() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 3);
         sim.run(async {
             let file = open("/f").await;
             write(&file, 0, 2).await;
-            file.write_durable(IoClass::Commit, BLOCK, &filled(3, 1))
+            file.write_durable(IoClass::Wal, BLOCK, &filled(3, 1))
                 .await
                 .expect("durable");
         });
@@ -147,7 +147,7 @@ fn a_durable_write_survives_with_all_that_was_written_before() {
 }
 
 #[test]
-fn a_durable_write_may_be_made_to_cover_itself_only() {
+fn durable_write_can_be_limited_to_its_own_bytes() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 3);
@@ -155,7 +155,7 @@ fn a_durable_write_may_be_made_to_cover_itself_only() {
         sim.run(async {
             let file = open("/f").await;
             write(&file, 0, 2).await;
-            file.write_durable(IoClass::Commit, BLOCK, &filled(3, 1))
+            file.write_durable(IoClass::Wal, BLOCK, &filled(3, 1))
                 .await
                 .expect("durable");
         });
@@ -171,7 +171,7 @@ fn a_durable_write_may_be_made_to_cover_itself_only() {
 }
 
 #[test]
-fn an_older_change_never_overwrites_a_newer_durable_one() {
+fn older_change_never_overwrites_newer_durable_one() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
@@ -179,7 +179,7 @@ fn an_older_change_never_overwrites_a_newer_durable_one() {
         sim.run(async {
             let file = open("/f").await;
             write(&file, 0, 2).await;
-            file.write_durable(IoClass::Commit, 0, &filled(3, 1))
+            file.write_durable(IoClass::Wal, 0, &filled(3, 1))
                 .await
                 .expect("durable");
         });
@@ -189,13 +189,13 @@ fn an_older_change_never_overwrites_a_newer_durable_one() {
 }
 
 #[test]
-fn an_unsynced_size_and_its_bytes_are_lost_or_kept_each_on_its_own() {
+fn unsynced_size_and_data_survive_independently() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
         sim.run(async {
             let file = open("/f").await;
-            file.write(IoClass::Commit, BLOCK, &filled(2, 2))
+            file.write(IoClass::Wal, BLOCK, &filled(2, 2))
                 .await
                 .expect("written");
         });
@@ -210,7 +210,7 @@ fn an_unsynced_size_and_its_bytes_are_lost_or_kept_each_on_its_own() {
 }
 
 #[test]
-fn an_unsynced_truncation_may_be_undone_and_a_synced_one_never() {
+fn only_unsynced_truncation_can_be_lost() {
     let truncated = |seed, is_synced| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 4);
@@ -231,12 +231,12 @@ fn an_unsynced_truncation_may_be_undone_and_a_synced_one_never() {
 }
 
 #[test]
-fn a_new_files_name_is_durable_by_a_sync_of_its_directory_only() {
+fn new_file_entry_needs_directory_sync() {
     let named = |seed, of_dir| {
         let mut sim = Simulation::new(seed);
         sim.run(async move {
             let file = create("/f").await;
-            file.write_durable(IoClass::Commit, 0, &filled(1, 1))
+            file.write_durable(IoClass::Wal, 0, &filled(1, 1))
                 .await
                 .expect("durable");
             if of_dir {
@@ -256,7 +256,7 @@ fn a_new_files_name_is_durable_by_a_sync_of_its_directory_only() {
 }
 
 #[test]
-fn syncing_a_directory_says_nothing_about_the_bytes_of_its_files() {
+fn directory_sync_does_not_cover_file_data() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         sim.run(async {
@@ -278,13 +278,13 @@ fn syncing_a_directory_says_nothing_about_the_bytes_of_its_files() {
 }
 
 #[test]
-fn a_directory_lost_takes_what_is_in_it() {
+fn lost_directory_loses_its_contents() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         sim.run(async {
             dir::create_all(Path::new("/a/b")).await.expect("made");
             let file = create("/a/b/f").await;
-            file.write_durable(IoClass::Commit, 0, &filled(1, 1))
+            file.write_durable(IoClass::Wal, 0, &filled(1, 1))
                 .await
                 .expect("durable");
             sync_dir("/a/b").await;
@@ -300,13 +300,13 @@ fn a_directory_lost_takes_what_is_in_it() {
 }
 
 #[test]
-fn an_unsynced_rename_is_whole_or_not_at_all() {
+fn unsynced_rename_is_atomic() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         sim.run(async {
             for (path, byte) in [("/old", 1), ("/new", 2)] {
                 let file = create(path).await;
-                file.write_durable(IoClass::Commit, 0, &filled(byte, 1))
+                file.write_durable(IoClass::Wal, 0, &filled(byte, 1))
                     .await
                     .expect("durable");
             }
@@ -324,7 +324,7 @@ fn an_unsynced_rename_is_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_rename_between_directories_needs_both_synced() {
+fn cross_directory_rename_needs_both_syncs() {
     let moved = |seed, synced: &'static [&'static str]| {
         let mut sim = Simulation::new(seed);
         sim.run(async move {
@@ -341,7 +341,11 @@ fn a_rename_between_directories_needs_both_synced() {
             }
         });
         sim.power_cut();
-        assert_ne!(exists(&sim, "/a/f"), exists(&sim, "/b/f"), "the file has exactly one name");
+        assert_ne!(
+            exists(&sim, "/a/f"),
+            exists(&sim, "/b/f"),
+            "the file has exactly one name"
+        );
         exists(&sim, "/b/f")
     };
     assert_eq!(outcomes(SEEDS, |seed| moved(seed, &["/a"])).len(), 2);
@@ -351,7 +355,7 @@ fn a_rename_between_directories_needs_both_synced() {
 }
 
 #[test]
-fn a_names_durable_change_is_not_undone_by_an_earlier_one() {
+fn durable_entry_change_is_not_undone_by_earlier_change() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         sim.run(async {
@@ -372,7 +376,7 @@ fn a_names_durable_change_is_not_undone_by_an_earlier_one() {
 }
 
 #[test]
-fn a_removed_file_may_come_back_with_its_bytes_until_its_directory_is_synced() {
+fn removed_file_may_reappear_until_directory_sync() {
     let back = |seed, is_synced| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 4, 1);
@@ -392,7 +396,7 @@ fn a_removed_file_may_come_back_with_its_bytes_until_its_directory_is_synced() {
 }
 
 #[test]
-fn a_removed_tree_may_come_back_in_parts() {
+fn removed_tree_may_partly_reappear() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         sim.run(async {
@@ -411,7 +415,7 @@ fn a_removed_tree_may_come_back_in_parts() {
 }
 
 #[test]
-fn a_directory_sync_does_not_cover_names_made_after_it_was_submitted() {
+fn directory_sync_does_not_cover_later_entries() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         sim.faults()
@@ -433,7 +437,7 @@ fn a_directory_sync_does_not_cover_names_made_after_it_was_submitted() {
 }
 
 #[test]
-fn what_a_failed_sync_covered_is_not_made_durable_by_the_next_one() {
+fn retrying_failed_sync_does_not_make_data_durable() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
@@ -441,7 +445,7 @@ fn what_a_failed_sync_covered_is_not_made_durable_by_the_next_one() {
         sim.run(async {
             let file = open("/f").await;
             write(&file, 0, 2).await;
-            file.sync(IoClass::Commit)
+            file.sync(IoClass::Wal)
                 .await
                 .expect_err("the injected fault fails the sync");
             sync(&file).await;
@@ -453,14 +457,14 @@ fn what_a_failed_sync_covered_is_not_made_durable_by_the_next_one() {
 }
 
 #[test]
-fn a_sync_that_lies_loses_what_it_claimed() {
+fn fake_sync_does_not_make_data_durable() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
-        sim.faults().sync_is_a_lie(true);
+        sim.faults().fake_syncs(true);
         sim.run(async {
             let file = open("/f").await;
-            file.write_durable(IoClass::Commit, 0, &filled(2, 1))
+            file.write_durable(IoClass::Wal, 0, &filled(2, 1))
                 .await
                 .expect("the fake sync succeeds");
         });
@@ -471,12 +475,12 @@ fn a_sync_that_lies_loses_what_it_claimed() {
 }
 
 #[test]
-fn two_cuts_in_a_row_change_nothing_more() {
+fn second_power_cut_changes_nothing() {
     let mut sim = Simulation::new(9);
     durable_file(&mut sim, 1, 4);
     sim.run(async {
         let file = open("/f").await;
-        file.write(IoClass::Commit, 0, &filled(2, 4))
+        file.write(IoClass::Wal, 0, &filled(2, 4))
             .await
             .expect("written");
     });

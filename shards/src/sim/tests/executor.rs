@@ -4,14 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{boot, flag};
-use crate::sim::{Ending, Simulation};
+use crate::sim::{ProcessExit, Simulation};
 use crate::{
     ShardId, fatal, in_shard, now, shard, shard_count, sleep, spawn, timeout, wall_clock_ms,
     yield_now,
 };
 
 #[test]
-fn time_jumps_to_the_next_timer_and_no_further() {
+fn time_advances_exactly_to_next_timer() {
     let mut sim = Simulation::new(1);
     let waited = sim.run(async {
         let begin = now();
@@ -22,7 +22,7 @@ fn time_jumps_to_the_next_timer_and_no_further() {
 }
 
 #[test]
-fn the_wall_clock_jumps_and_the_monotonic_one_does_not_notice() {
+fn wall_clock_jump_does_not_affect_monotonic_clock() {
     let mut sim = Simulation::new(1);
     let (wall, monotonic) = (sim.wall_clock_ms(), sim.now());
     sim.jump_wall_clock(-5_000);
@@ -32,7 +32,7 @@ fn the_wall_clock_jumps_and_the_monotonic_one_does_not_notice() {
 }
 
 #[test]
-fn a_loop_that_looks_at_the_clock_and_yields_comes_to_its_end() {
+fn yielding_loop_on_clock_terminates() {
     let mut sim = Simulation::new(1);
     sim.run(async {
         let end = now() + Duration::from_micros(3);
@@ -43,7 +43,7 @@ fn a_loop_that_looks_at_the_clock_and_yields_comes_to_its_end() {
 }
 
 #[test]
-fn a_timeout_drops_what_it_gave_up() {
+fn timeout_drops_inner_future() {
     let mut sim = Simulation::new(1);
     let late = sim.run(async {
         timeout(Duration::from_millis(1), sleep(Duration::from_secs(1)))
@@ -60,7 +60,7 @@ fn a_timeout_drops_what_it_gave_up() {
 }
 
 #[test]
-fn every_shard_sees_itself_and_clients_see_a_shard_of_their_own() {
+fn shards_and_clients_see_their_own_context() {
     let mut sim = Simulation::new(2);
     let seen = Rc::new(RefCell::new(BTreeSet::new()));
     let to = Rc::clone(&seen);
@@ -73,7 +73,7 @@ fn every_shard_sees_itself_and_clients_see_a_shard_of_their_own() {
             to.borrow_mut().insert(shard());
         }
     });
-    assert_eq!(sim.run_until_ended(process), Ending::Returned);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
     assert_eq!(
         *seen.borrow(),
         BTreeSet::from([ShardId(0), ShardId(1), ShardId(2)])
@@ -83,7 +83,7 @@ fn every_shard_sees_itself_and_clients_see_a_shard_of_their_own() {
 }
 
 #[test]
-fn the_order_of_ready_tasks_is_drawn_by_the_seed() {
+fn seed_determines_task_order() {
     let order = |seed| {
         let mut sim = Simulation::new(seed);
         let order = Rc::new(RefCell::new(Vec::new()));
@@ -106,7 +106,7 @@ fn the_order_of_ready_tasks_is_drawn_by_the_seed() {
 }
 
 #[test]
-fn a_task_that_yields_runs_after_all_that_were_ready() {
+fn yielding_task_runs_after_all_ready_tasks() {
     for seed in 0..50 {
         let mut sim = Simulation::new(seed);
         sim.run(async {
@@ -122,7 +122,7 @@ fn a_task_that_yields_runs_after_all_that_were_ready() {
 }
 
 #[test]
-fn a_killed_process_runs_no_further_and_its_futures_are_dropped_on_their_shard() {
+fn kill_stops_process_and_drops_futures_in_shard_context() {
     struct OnDrop(Rc<Cell<u32>>);
     impl Drop for OnDrop {
         fn drop(&mut self) {
@@ -154,12 +154,12 @@ fn a_killed_process_runs_no_further_and_its_futures_are_dropped_on_their_shard()
     sim.run_for(Duration::from_secs(1));
     sim.kill(process);
     assert_eq!(dropped.get(), 10);
-    assert_eq!(sim.ending(process), Some(Ending::Killed));
+    assert_eq!(sim.ending(process), Some(ProcessExit::Killed));
     sim.run_for(Duration::from_secs(2000));
 }
 
 #[test]
-fn a_shards_tasks_end_with_its_main_and_the_process_with_the_last() {
+fn process_exits_when_last_main_returns() {
     let mut sim = Simulation::new(4);
     let process = sim.boot(2, |id| async move {
         spawn("forever", std::future::pending::<()>()).detach();
@@ -167,11 +167,11 @@ fn a_shards_tasks_end_with_its_main_and_the_process_with_the_last() {
     });
     sim.run_for(Duration::from_millis(500));
     assert!(sim.is_running(process));
-    assert_eq!(sim.run_until_ended(process), Ending::Returned);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
 }
 
 #[test]
-fn fatal_ends_the_process_with_its_reason_and_nothing_of_it_runs_on() {
+fn fatal_stops_whole_process_with_reason() {
     let mut sim = Simulation::new(5);
     let (after, reached) = flag();
     let process = sim.boot(2, move |id| {
@@ -188,33 +188,33 @@ fn fatal_ends_the_process_with_its_reason_and_nothing_of_it_runs_on() {
     });
     assert_eq!(
         sim.run_until_ended(process),
-        Ending::Fatal("disk failure".to_owned())
+        ProcessExit::Fatal("disk failure".to_owned())
     );
     sim.run_for(Duration::from_secs(1));
     assert!(!reached.get());
 }
 
 #[test]
-fn an_expected_panic_is_counted_and_its_task_alone_ends() {
+fn expected_panic_is_counted_and_ends_only_its_task() {
     let mut sim = Simulation::new(6);
     sim.expect_panics();
     let process = boot(&mut sim, async {
         let ended = spawn("bad", async { panic!("on purpose") }).await;
         assert_eq!(ended.expect_err("it panicked").message, "on purpose");
     });
-    assert_eq!(sim.run_until_ended(process), Ending::Returned);
+    assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
     assert_eq!(sim.panics(), 1);
 }
 
 #[test]
-fn an_expected_panic_of_main_ends_the_process() {
+fn expected_panic_in_main_ends_process() {
     let mut sim = Simulation::new(6);
     sim.expect_panics();
     let process = sim.boot(2, |id| async move {
         assert_eq!(id.0, 0, "on purpose");
         std::future::pending().await
     });
-    let Ending::Panicked(message) = sim.run_until_ended(process) else {
+    let ProcessExit::Panicked(message) = sim.run_until_ended(process) else {
         panic!("expected the process to exit by a panic");
     };
     assert!(message.contains("on purpose"));
@@ -223,7 +223,7 @@ fn an_expected_panic_of_main_ends_the_process() {
 
 #[test]
 #[should_panic(expected = "simulation of seed 77")]
-fn a_panic_in_a_process_surfaces_with_the_seed() {
+fn process_panic_fails_test_with_seed() {
     let mut sim = Simulation::new(77);
     let process = boot(&mut sim, async {
         drop(spawn("bad", async { panic!("a bug") }).await);
@@ -233,18 +233,18 @@ fn a_panic_in_a_process_surfaces_with_the_seed() {
 
 #[test]
 #[should_panic(expected = "simulation of seed 78")]
-fn a_panic_in_a_client_surfaces_with_the_seed() {
+fn client_panic_fails_test_with_seed() {
     Simulation::new(78).run(async { panic!("a test's own assertion") });
 }
 
 #[test]
 #[should_panic(expected = "client task run to return. Tasks: run (process 0")]
-fn what_can_never_happen_is_said_with_the_tasks_that_wait() {
+fn deadlock_failure_lists_waiting_tasks() {
     Simulation::new(79).run(std::future::pending::<()>());
 }
 
 #[test]
-fn the_model_is_asked_after_each_step() {
+fn on_step_runs_after_each_step() {
     let mut sim = Simulation::new(8);
     let steps = Rc::new(Cell::new(0_u64));
     let counted = Rc::clone(&steps);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{BLOCK, boot, create, durable_file, filled, flag, open, outcomes, write};
 use crate::io_class::IoClass;
-use crate::sim::{Ending, IoKind, Matching, Simulation};
+use crate::sim::{IoKind, Matching, ProcessExit, Simulation};
 use crate::{dir, now, sleep};
 
 const SEEDS: u64 = 100;
@@ -32,7 +32,7 @@ fn killed_while_writing(seed: u64) -> Simulation {
 }
 
 #[test]
-fn completed_writes_survive_a_kill_and_may_still_fall_to_a_later_cut() {
+fn completed_writes_survive_kill_but_not_always_later_power_cut() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
@@ -59,7 +59,7 @@ fn completed_writes_survive_a_kill_and_may_still_fall_to_a_later_cut() {
 }
 
 #[test]
-fn a_write_in_flight_at_a_kill_lands_later_or_never() {
+fn write_in_flight_at_kill_completes_later_or_never() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = killed_while_writing(seed);
         assert_eq!(first_byte(&sim), 1, "it has not landed at the kill");
@@ -70,7 +70,7 @@ fn a_write_in_flight_at_a_kill_lands_later_or_never() {
 }
 
 #[test]
-fn a_killed_processs_write_may_land_under_the_next_boot() {
+fn orphaned_write_may_complete_after_restart() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = killed_while_writing(seed);
         let reads = sim.run(async {
@@ -92,7 +92,7 @@ fn a_killed_processs_write_may_land_under_the_next_boot() {
 }
 
 #[test]
-fn a_killed_processs_lock_is_held_until_its_writes_have_landed_and_no_longer() {
+fn lock_is_held_until_orphaned_writes_complete() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = killed_while_writing(seed);
         let (waited, byte) = sim.run(async {
@@ -108,7 +108,10 @@ fn a_killed_processs_lock_is_held_until_its_writes_have_landed_and_no_longer() {
                 .expect("readable");
             (locked_after, read[0])
         });
-        assert!(waited < Duration::from_secs(5), "startup waits at most 5 s for the lock");
+        assert!(
+            waited < Duration::from_secs(5),
+            "startup waits at most 5 s for the lock"
+        );
         sim.run_for(Duration::from_secs(100));
         assert_eq!(
             first_byte(&sim),
@@ -121,7 +124,7 @@ fn a_killed_processs_lock_is_held_until_its_writes_have_landed_and_no_longer() {
 }
 
 #[test]
-fn without_a_write_in_flight_a_killed_processs_lock_is_free_at_once() {
+fn kill_releases_lock_immediately_without_in_flight_writes() {
     let mut sim = Simulation::new(1);
     durable_file(&mut sim, 1, 1);
     let process = boot(&mut sim, async {
@@ -135,7 +138,7 @@ fn without_a_write_in_flight_a_killed_processs_lock_is_free_at_once() {
 }
 
 #[test]
-fn a_durable_write_cut_off_by_a_kill_is_not_durable_though_it_lands() {
+fn durable_write_interrupted_by_kill_is_not_synced() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
@@ -143,7 +146,7 @@ fn a_durable_write_cut_off_by_a_kill_is_not_durable_though_it_lands() {
             .slow(Matching::kind(IoKind::Write), 1, Duration::from_secs(100));
         let process = boot(&mut sim, async {
             let file = open("/f").await;
-            let written = file.write_durable(IoClass::Commit, 0, &filled(2, 1)).await;
+            let written = file.write_durable(IoClass::Wal, 0, &filled(2, 1)).await;
             unreachable!("killed before: {written:?}");
         });
         sim.run_for(Duration::from_secs(1));
@@ -161,7 +164,7 @@ fn a_durable_write_cut_off_by_a_kill_is_not_durable_though_it_lands() {
 }
 
 #[test]
-fn a_removal_cut_off_by_a_kill_may_get_part_of_the_way() {
+fn removal_interrupted_by_kill_may_be_partial() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         sim.faults().slow(
@@ -191,16 +194,16 @@ fn a_removal_cut_off_by_a_kill_may_get_part_of_the_way() {
 }
 
 #[test]
-fn a_power_cut_meets_writes_in_flight_and_those_of_killed_processes_too() {
+fn power_cut_resolves_in_flight_and_orphaned_writes() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = killed_while_writing(seed);
         let process = boot(&mut sim, async {
             let file = create("/g").await;
-            drop(file.write(IoClass::Commit, 0, &filled(1, 1)).await);
+            drop(file.write(IoClass::Wal, 0, &filled(1, 1)).await);
             std::future::pending().await
         });
         sim.power_cut();
-        assert_eq!(sim.ending(process), Some(Ending::PowerCut));
+        assert_eq!(sim.ending(process), Some(ProcessExit::PowerCut));
         let at_cut = sim.read_file(Path::new("/f")).ok().map(|bytes| bytes[0]);
         sim.run_for(Duration::from_secs(100));
         let later = sim.read_file(Path::new("/f")).ok().map(|bytes| bytes[0]);

@@ -47,13 +47,13 @@ async fn open(path: &str) -> File {
 }
 
 async fn write(file: &File, block: u64, byte: u8) {
-    file.write(IoClass::Commit, block * BLOCK, &filled(byte, 1))
+    file.write(IoClass::Wal, block * BLOCK, &filled(byte, 1))
         .await
         .expect("written");
 }
 
 async fn sync(file: &File) {
-    file.sync(IoClass::Commit).await.expect("synced");
+    file.sync(IoClass::Wal).await.expect("synced");
 }
 
 /// Boots one shard that runs `main` once.
@@ -72,7 +72,7 @@ fn flag() -> (Rc<Cell<bool>>, Rc<Cell<bool>>) {
 fn durable_file(sim: &mut Simulation, byte: u8, blocks: usize) {
     sim.run(async move {
         let file = create("/f").await;
-        file.write_durable(IoClass::Commit, 0, &filled(byte, blocks))
+        file.write_durable(IoClass::Wal, 0, &filled(byte, blocks))
             .await
             .expect("written");
         crate::dir::sync(Path::new("/")).await.expect("synced");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{boot, flag, outcomes};
-use crate::sim::{Ending, Party, Process, Simulation};
+use crate::sim::{Party, Process, ProcessExit, Simulation};
 use crate::{Accepted, Listener, Stream, now, sleep, spawn, yield_now};
 
 const SEEDS: u64 = 50;
@@ -100,7 +100,7 @@ async fn ask(stream: &Stream, question: &'static [u8]) -> io::Result<Vec<u8>> {
 }
 
 #[test]
-fn bytes_arrive_in_order_whole_and_in_pieces_of_any_size() {
+fn bytes_arrive_complete_and_in_order_in_random_chunks() {
     let pieces = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         let reads = Rc::new(Cell::new(0));
@@ -121,7 +121,7 @@ fn bytes_arrive_in_order_whole_and_in_pieces_of_any_size() {
             let parts = parts.map(|range| whole.slice(range));
             stream.write_vectored_all(&parts).await.expect("sent");
         });
-        assert_eq!(sim.run_until_ended(process), Ending::Returned);
+        assert_eq!(sim.run_until_ended(process), ProcessExit::Returned);
         reads.get()
     });
     assert!(
@@ -131,7 +131,7 @@ fn bytes_arrive_in_order_whole_and_in_pieces_of_any_size() {
 }
 
 #[test]
-fn an_echo_gives_back_every_byte() {
+fn echo_returns_every_byte() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         boot_echo(&mut sim);
@@ -152,7 +152,7 @@ fn an_echo_gives_back_every_byte() {
 }
 
 #[test]
-fn a_slow_reader_makes_the_writer_wait() {
+fn slow_reader_blocks_writer() {
     let mut sim = Simulation::new(1);
     let process = boot_server(&mut sim, |stream| async move {
         sleep(Duration::from_secs(10)).await;
@@ -176,7 +176,7 @@ fn a_slow_reader_makes_the_writer_wait() {
 }
 
 #[test]
-fn a_connection_to_nobody_is_refused_also_after_a_kill() {
+fn connect_without_listener_is_refused() {
     let mut sim = Simulation::new(1);
     let refused = |sim: &mut Simulation| {
         let kind = sim
@@ -193,7 +193,7 @@ fn a_connection_to_nobody_is_refused_also_after_a_kill() {
 }
 
 #[test]
-fn an_address_in_use_is_refused_and_free_again_when_its_listener_or_process_is_gone() {
+fn address_is_in_use_until_listener_or_process_exits() {
     let mut sim = Simulation::new(1);
     let process = boot(&mut sim, async {
         let first = Listener::bind(addr()).expect("free");
@@ -222,7 +222,7 @@ fn an_address_in_use_is_refused_and_free_again_when_its_listener_or_process_is_g
 }
 
 #[test]
-fn a_kill_ends_connections_with_the_end_of_the_stream_or_a_reset() {
+fn kill_closes_connections_with_eof_or_reset() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         let process = boot_server(&mut sim, |stream| async move {
@@ -254,7 +254,7 @@ fn a_kill_ends_connections_with_the_end_of_the_stream_or_a_reset() {
 }
 
 #[test]
-fn writes_to_a_closed_peer_fail_once_its_reset_has_arrived() {
+fn write_to_closed_peer_fails_after_reset_arrives() {
     let mut sim = Simulation::new(1);
     boot_server(&mut sim, |stream| async move { drop(stream) });
     let failed = sim.run(async {
@@ -274,7 +274,7 @@ fn writes_to_a_closed_peer_fail_once_its_reset_has_arrived() {
 }
 
 #[test]
-fn a_writer_that_waits_for_room_is_woken_by_the_end_of_its_peer() {
+fn blocked_writer_is_woken_when_peer_dies() {
     let mut sim = Simulation::new(1);
     let process = boot_server(&mut sim, |stream| async move {
         let _held = stream;
@@ -297,7 +297,7 @@ fn a_writer_that_waits_for_room_is_woken_by_the_end_of_its_peer() {
 }
 
 #[test]
-fn shutdown_ends_both_directions_at_once_and_what_was_sent_arrives() {
+fn shutdown_closes_both_directions_and_delivers_sent_data() {
     let mut sim = Simulation::new(1);
     let process = boot_server(&mut sim, |stream| async move {
         let stream = Rc::new(stream);
@@ -322,7 +322,7 @@ fn shutdown_ends_both_directions_at_once_and_what_was_sent_arrives() {
 }
 
 #[test]
-fn an_accepted_socket_is_handed_to_another_shard() {
+fn accepted_socket_can_move_to_another_shard() {
     let mut sim = Simulation::new(1);
     let slot: Rc<RefCell<Option<Accepted>>> = Rc::default();
     let handed = Rc::clone(&slot);
@@ -358,7 +358,7 @@ fn an_accepted_socket_is_handed_to_another_shard() {
 }
 
 #[test]
-fn whoever_is_not_accepted_is_reset_when_the_listener_goes() {
+fn closing_listener_resets_backlog() {
     let mut sim = Simulation::new(1);
     let process = boot(&mut sim, async {
         let _listener = Listener::bind(addr()).expect("free");
@@ -374,7 +374,7 @@ fn whoever_is_not_accepted_is_reset_when_the_listener_goes() {
 }
 
 #[test]
-fn a_partition_holds_what_is_sent_until_it_is_healed() {
+fn partition_holds_data_until_healed() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         let process = boot_echo(&mut sim);
@@ -395,7 +395,7 @@ fn a_partition_holds_what_is_sent_until_it_is_healed() {
 }
 
 #[test]
-fn a_split_may_cut_one_direction_only() {
+fn partition_can_be_one_way() {
     let mut sim = Simulation::new(1);
     let (heard, is_heard) = flag();
     let process = boot_server(&mut sim, move |stream| async move {
@@ -418,7 +418,7 @@ fn a_split_may_cut_one_direction_only() {
 }
 
 #[test]
-fn a_process_killed_behind_a_split_leaves_a_half_open_connection() {
+fn kill_behind_partition_leaves_half_open_connection() {
     let mut sim = Simulation::new(1);
     let process = boot_echo(&mut sim);
     sim.run_until_idle();
@@ -440,7 +440,7 @@ fn a_process_killed_behind_a_split_leaves_a_half_open_connection() {
 }
 
 #[test]
-fn a_connection_opened_into_a_split_waits_and_times_out() {
+fn connect_into_partition_waits_and_times_out() {
     let mut sim = Simulation::new(1);
     let process = boot_echo(&mut sim);
     sim.run_until_idle();
@@ -461,7 +461,7 @@ fn a_connection_opened_into_a_split_waits_and_times_out() {
 }
 
 #[test]
-fn a_power_cut_leaves_its_peers_in_the_dark_for_seconds() {
+fn peers_notice_power_cut_only_after_seconds() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         boot_echo(&mut sim);

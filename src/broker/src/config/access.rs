@@ -48,7 +48,7 @@ impl BrokerSettings {
         let checked = "value was validated when it was set";
         Some(Arc::new(Rules {
             super_users: principals(text("super.users")).expect(checked),
-            allow_unspoken: text("allow.everyone.if.no.acl.found") == "true",
+            allow_if_no_acl_found: text("allow.everyone.if.no.acl.found") == "true",
             roles: roles(text("roles")).expect(checked),
         }))
     }

@@ -64,7 +64,7 @@ pub(super) fn broker_keys() -> impl Iterator<Item = &'static BrokerKey> {
 /// Looks up a key by name. Free-form plug-in settings share one placeholder key. A name with a listener prefix resolves
 /// to its base key if that key can be set per listener or has no effect.
 pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
-    static OF_PLUGINS: BrokerKey = BrokerKey {
+    static PLUGIN_KEY: BrokerKey = BrokerKey {
         listed: false,
         ..of(Key::no_effect("", STRING, "", ANY, ""))
     };
@@ -73,16 +73,17 @@ pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
         return Some(key);
     }
     if PLUGINS.iter().any(|prefix| name.starts_with(prefix)) {
-        return Some(&OF_PLUGINS);
+        return Some(&PLUGIN_KEY);
     }
     if name.starts_with("config.providers.") {
         return BROKER_KEYS.get("config.providers");
     }
-    of_one_listener(name).filter(|key| key.key.effect == Effect::Nothing || differs(key.key.name))
+    listener_base_key(name)
+        .filter(|key| key.key.effect == Effect::Nothing || is_per_listener(key.key.name))
 }
 
 /// Returns whether the key can be set per listener.
-fn differs(name: &str) -> bool {
+fn is_per_listener(name: &str) -> bool {
     let ours = [
         "ssl.",
         "sasl.",
@@ -93,7 +94,7 @@ fn differs(name: &str) -> bool {
 }
 
 /// Resolves `listener.name.NAME.KEY` to the key KEY.
-fn of_one_listener(name: &str) -> Option<&'static BrokerKey> {
+fn listener_base_key(name: &str) -> Option<&'static BrokerKey> {
     let (_listener, of_it) = name.strip_prefix("listener.name.")?.split_once('.')?;
     // KEY may also be prefixed with a SASL mechanism.
     let of_mechanism = || BROKER_KEYS.get(of_it.split_once('.')?.1);
@@ -101,7 +102,7 @@ fn of_one_listener(name: &str) -> Option<&'static BrokerKey> {
 }
 
 /// Keys that Kafka removed in 4.0. An entry that ends in a dot is a prefix.
-const OF_OLD_KAFKA: &[&str] = &[
+const REMOVED_KEYS: &[&str] = &[
     "auto.include.jmx.reporter",
     "broker.id.generation.enable",
     "control.plane.listener.name",
@@ -121,14 +122,14 @@ const OF_OLD_KAFKA: &[&str] = &[
 ];
 
 /// Returns whether `name` is a key that Kafka removed in 4.0.
-pub(super) fn is_of_old_kafka(name: &str) -> bool {
+pub(super) fn is_removed_in_kafka_4(name: &str) -> bool {
     let is = |known: &&str| *known == name || (known.ends_with('.') && name.starts_with(known));
-    OF_OLD_KAFKA.iter().any(is)
+    REMOVED_KEYS.iter().any(is)
 }
 
 /// Returns the error for an unknown key, suggesting the closest known name.
 pub(super) fn unknown_name(name: &str) -> BrokerError {
-    let hint = match of_one_listener(name) {
+    let hint = match listener_base_key(name) {
         Some(key) => format!(": it cannot be set per listener, so set {}", key.key.name),
         None => nearest(name).map_or_else(String::new, |known| format!(" (did you mean {known}?)")),
     };

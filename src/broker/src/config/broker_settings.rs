@@ -1,7 +1,7 @@
 //! The broker's effective settings, resolved from Kafka's broker keys.
 
 use super::ConfigSource;
-use super::broker_keys::{broker_key, broker_keys, is_of_old_kafka, unknown_name};
+use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown_name};
 use super::key::{ConfigType, Effect, Key};
 use super::plugins;
 use super::topic_keys::topic_key;
@@ -48,9 +48,9 @@ pub struct BrokerSettings {
     /// Authorization rules such as super users and roles; `None` if no authorizer is configured.
     pub access: Option<Arc<Rules>>,
     /// `connection.failed.authentication.delay.ms`.
-    pub failed_login_delay: Duration,
+    pub failed_authentication_delay: Duration,
     /// `sasl.server.max.receive.size`.
-    pub login_bytes_max: usize,
+    pub sasl_message_bytes_max: usize,
     /// `delegation.token.expiry.time.ms`, `.max.lifetime.ms` and `.expiry.check.interval.ms`.
     pub token_times_ms: [i64; 3],
     /// `max.connection.creation.rate`.
@@ -132,13 +132,13 @@ impl BrokerSettings {
     }
 
     /// Returns whether `name` is a known key.
-    pub fn knows(name: &str) -> bool {
+    pub fn is_known_key(name: &str) -> bool {
         broker_key(name).is_some()
     }
 
     /// Returns whether `name` is a key that Kafka removed in 4.0.
-    pub fn knew(name: &str) -> bool {
-        is_of_old_kafka(name)
+    pub fn is_removed_key(name: &str) -> bool {
+        is_removed_in_kafka_4(name)
     }
 
     /// Returns whether the key's value is sensitive and must never be shown.
@@ -193,7 +193,7 @@ impl BrokerSettings {
 
     /// Returns the effective form of a configured value: batch size limits are clamped to the largest batch that
     /// storage can hold.
-    pub(super) fn in_force(&self, key: &Key, value: String) -> String {
+    pub(super) fn effective_value(&self, key: &Key, value: String) -> String {
         if key.is_over(&value, self.batch_bytes_max) {
             self.batch_bytes_max.to_string()
         } else {
@@ -244,7 +244,10 @@ impl BrokerSettings {
     }
 
     fn in_ms(&self, name: &str, unit: i64) -> Option<i64> {
-        let number: i64 = self.value(name)?.parse().expect("value was validated when it was set");
+        let number: i64 = self
+            .value(name)?
+            .parse()
+            .expect("value was validated when it was set");
         Some(if number < 0 {
             -1
         } else {
@@ -275,8 +278,8 @@ impl BrokerSettings {
             connections_per_ip_max: 0,
             connections_max_idle_ms: 0,
             access: None,
-            failed_login_delay: Duration::ZERO,
-            login_bytes_max: 0,
+            failed_authentication_delay: Duration::ZERO,
+            sasl_message_bytes_max: 0,
             token_times_ms: [0; 3],
             connection_rate_max: 0,
             quota_window: Duration::ZERO,
@@ -298,8 +301,8 @@ impl BrokerSettings {
         settings.connections_max_idle_ms = settings.number("connections.max.idle.ms");
         settings.access = settings.access_rules();
         let delay_ms = settings.number("connection.failed.authentication.delay.ms");
-        settings.failed_login_delay = Duration::from_millis(delay_ms);
-        settings.login_bytes_max = settings.number("sasl.server.max.receive.size");
+        settings.failed_authentication_delay = Duration::from_millis(delay_ms);
+        settings.sasl_message_bytes_max = settings.number("sasl.server.max.receive.size");
         settings.token_times_ms = [
             "expiry.time.ms",
             "max.lifetime.ms",

@@ -59,7 +59,7 @@ fn topic_entry(
         .get(name)
         .cloned()
         .or_else(|| settings.topic_value(name))
-        .map(|value| settings.in_force(&key.key, value));
+        .map(|value| settings.effective_value(&key.key, value));
     let source = synonyms
         .first()
         .map_or(ConfigSource::Default, |(_, _, source)| *source);
@@ -105,7 +105,7 @@ fn broker_entry(
     let value = sources
         .first()
         .and_then(|(value, _)| value.map(str::to_owned))
-        .map(|value| settings.in_force(&key.key, value));
+        .map(|value| settings.effective_value(&key.key, value));
     let source = sources
         .first()
         .map_or(ConfigSource::Default, |(_, source)| *source);

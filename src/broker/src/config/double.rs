@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_are_written_as_java_writes_them() {
+    fn formats_doubles_like_java() {
         for (number, shown) in [
             (0.0, "0.0"),
             (0.5, "0.5"),

@@ -30,9 +30,7 @@ const BATCH_SIZES: [&str; 2] = ["max.message.bytes", "message.max.bytes"];
 /// The definition of a configuration key.
 #[derive(Clone, Copy)]
 pub(super) struct Key {
-    /// @@delete
     pub(super) name: &'static str,
-    /// @@delete
     pub(super) kind: ConfigType,
     /// The default value; `None` means null.
     pub(super) default: Option<&'static str>,
@@ -50,21 +48,9 @@ pub(super) enum Check {
     /// Any value of the type.
     Any,
     /// A number from `min` to `max`, inclusive.
-    Range {
-        /// @@delete
-        min: i64,
-        /// @@delete
-        max: i64,
-    },
+    Range { min: i64, max: i64 },
     /// A number from `min` to `max`, inclusive, or equal to `or`.
-    RangeOr {
-        /// @@delete
-        min: i64,
-        /// @@delete
-        max: i64,
-        /// @@delete
-        or: i64,
-    },
+    RangeOr { min: i64, max: i64, or: i64 },
     /// A number from 0 to 1.
     Ratio,
     /// One of these strings.
@@ -190,12 +176,12 @@ impl Key {
         };
         // For a key that must stay null, an empty value counts as null.
         if self.effect == Effect::OnlyDefault && value != self.default.unwrap_or_default() {
-            let lives_by = match self.default {
+            let supported = match self.default {
                 None | Some("") => "none",
                 Some(default) => default,
             };
             return Err(BrokerError::InvalidConfig(format!(
-                "Invalid value {value} for configuration {}: this broker supports only {lives_by}. {}",
+                "Invalid value {value} for configuration {}: this broker supports only {supported}. {}",
                 self.name, self.doc
             )));
         }
@@ -340,7 +326,10 @@ impl Key {
         };
         let why = || {
             let names = allowed.iter().copied().filter(|name| !name.is_empty());
-            format!("String must be one of: {}", names.collect::<Vec<_>>().join(", "))
+            format!(
+                "String must be one of: {}",
+                names.collect::<Vec<_>>().join(", ")
+            )
         };
         found
             .map(|word| (*word).to_owned())

@@ -26,10 +26,7 @@ fn entry(entries: &[ConfigEntry], name: &str) -> ConfigEntry {
 #[test]
 fn every_key_accepts_its_own_default() {
     for key in topic_keys::TOPIC_KEYS {
-        let default = key
-            .key
-            .default
-            .expect("every topic key has a default");
+        let default = key.key.default.expect("every topic key has a default");
         assert_eq!(key.key.parse(default).unwrap(), default, "{}", key.key.name);
     }
     for key in broker_keys::broker_keys() {
@@ -40,7 +37,7 @@ fn every_key_accepts_its_own_default() {
 }
 
 #[test]
-fn all_of_kafkas_topic_configurations_are_there_and_three_of_ours() {
+fn has_all_kafka_topic_keys_plus_three() {
     let names: Vec<_> = topic_keys::TOPIC_KEYS
         .iter()
         .map(|key| key.key.name)
@@ -56,7 +53,7 @@ fn all_of_kafkas_topic_configurations_are_there_and_three_of_ours() {
 }
 
 #[test]
-fn all_of_kafkas_broker_configurations_are_there_once_and_three_of_ours() {
+fn has_all_kafka_broker_keys_once_plus_three() {
     let coordinators = group_keys::GROUP_KEYS.len() + transaction_keys::TRANSACTION_KEYS.len();
     let tables = server_keys::SERVER_KEYS.len() + coordinators;
     let of_topics = topic_keys::TOPIC_KEYS.iter();
@@ -70,7 +67,7 @@ fn all_of_kafkas_broker_configurations_are_there_once_and_three_of_ours() {
 }
 
 #[test]
-fn a_new_broker_lives_by_kafkas_defaults() {
+fn default_topic_config_matches_kafka() {
     let config = TopicConfig::resolve(&BrokerSettings::default(), &BTreeMap::new());
     let expected = TopicConfig {
         delete: true,
@@ -97,7 +94,7 @@ fn a_new_broker_lives_by_kafkas_defaults() {
 }
 
 #[test]
-fn the_finer_unit_wins() {
+fn finer_retention_unit_takes_precedence() {
     let retention =
         |pairs| TopicConfig::resolve(&settings(pairs).unwrap(), &BTreeMap::new()).retention_ms;
     assert_eq!(retention(&[("log.retention.hours", "2")]), 7_200_000);
@@ -113,7 +110,7 @@ fn the_finer_unit_wins() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_the_nearest_name() {
+fn unknown_key_error_suggests_closest_name() {
     let error = settings(&[("num.partition", "3")]).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -132,7 +129,7 @@ fn an_unknown_key_is_refused_with_the_nearest_name() {
 }
 
 #[test]
-fn what_changes_nothing_is_kept_and_told_as_without_effect() {
+fn keys_without_effect_are_stored_and_reported() {
     let pairs = [
         ("min.insync.replicas", "2"),
         ("num.io.threads", "16"),
@@ -166,7 +163,7 @@ fn what_changes_nothing_is_kept_and_told_as_without_effect() {
 }
 
 #[test]
-fn what_would_promise_what_does_not_hold_is_refused_with_the_reason() {
+fn unsupported_values_are_rejected_with_reason() {
     for (name, value) in [
         ("create.topic.policy.class.name", "com.example.Policy"),
         ("config.providers", "file"),
@@ -184,7 +181,7 @@ fn what_would_promise_what_does_not_hold_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_topic_that_asks_for_flushes_is_not_write_cached() {
+fn flush_messages_disables_write_caching() {
     let resolve = |overrides: &[(&str, &str)]| {
         let pairs = overrides.iter();
         let pairs = pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -198,58 +195,58 @@ fn a_topic_that_asks_for_flushes_is_not_write_cached() {
 }
 
 #[test]
-fn values_are_judged_by_type_and_bounds_as_kafka_does() {
-    let refuse = |name: &str, value: &str| {
+fn validates_types_and_ranges_like_kafka() {
+    let reject = |name: &str, value: &str| {
         let key = topic_keys::topic_key(name).unwrap();
         key.key.parse_stored(value).unwrap_err().to_string()
     };
     assert_eq!(
-        refuse("preallocate", "maybe"),
+        reject("preallocate", "maybe"),
         "Invalid value maybe for configuration preallocate: Expected value to be either true or false"
     );
     assert_eq!(
-        refuse("cleanup.policy", "foo"),
+        reject("cleanup.policy", "foo"),
         "Invalid value foo for configuration cleanup.policy: String must be one of: compact, delete"
     );
     assert_eq!(
-        refuse("min.cleanable.dirty.ratio", "2"),
+        reject("min.cleanable.dirty.ratio", "2"),
         "Invalid value 2.0 for configuration min.cleanable.dirty.ratio: Value must be no more than 1"
     );
     assert_eq!(
-        refuse("segment.bytes", "5"),
+        reject("segment.bytes", "5"),
         "Invalid value 5 for configuration segment.bytes: Value must be at least 1048576"
     );
     assert_eq!(
-        refuse("compression.lz4.level", "44"),
+        reject("compression.lz4.level", "44"),
         "Invalid value 44 for configuration compression.lz4.level: Value must be no more than 17"
     );
     assert_eq!(
-        refuse("leader.replication.throttled.replicas", "0:1,*"),
+        reject("leader.replication.throttled.replicas", "0:1,*"),
         "Invalid value [0:1, *] for configuration leader.replication.throttled.replicas: leader.replication.throttled.replicas must be the literal '*' or a list of replicas in the following format: [partitionId]:[brokerId],[partitionId]:[brokerId],..."
     );
     assert_eq!(
-        refuse(
+        reject(
             "leader.replication.throttled.replicas",
             &"0:1,".repeat(9_000)
         ),
         "The configuration value cannot be added because it exceeds the maximum value size of 32767 bytes."
     );
     assert_eq!(
-        refuse("remote.storage.enable", "true"),
+        reject("remote.storage.enable", "true"),
         "Invalid value true for configuration remote.storage.enable: this broker supports only false. There is no tiered storage."
     );
     assert_eq!(
-        refuse("max.message.bytes", "99999999999"),
+        reject("max.message.bytes", "99999999999"),
         "Invalid value 99999999999 for configuration max.message.bytes: Not a number of type INT"
     );
     assert_eq!(
-        refuse("message.timestamp.type", "createtime"),
+        reject("message.timestamp.type", "createtime"),
         "Invalid value createtime for configuration message.timestamp.type: String must be one of: CreateTime, LogAppendTime"
     );
 }
 
 #[test]
-fn entries_tell_their_source_and_all_synonyms() {
+fn entries_report_source_and_synonyms() {
     let settings = settings(&[("message.max.bytes", "2000")]).unwrap();
     let entries = topic_entries(
         &settings,
@@ -296,7 +293,7 @@ fn entries_tell_their_source_and_all_synonyms() {
 }
 
 #[test]
-fn only_what_is_asked_for_is_listed() {
+fn lists_only_requested_keys() {
     let names = ["retention.ms".to_owned(), "nope".to_owned()];
     let listing = Listing {
         names: Some(&names.into()),
@@ -312,7 +309,7 @@ fn only_what_is_asked_for_is_listed() {
 }
 
 #[test]
-fn the_broker_lists_what_can_be_changed_as_such() {
+fn dynamic_broker_keys_are_not_read_only() {
     let settings = BrokerSettings::default();
     let values = [("log.retention.ms".to_owned(), "3000".to_owned())].into();
     let settings = settings.with_dynamic(BrokerScope::AllBrokers, values);

@@ -70,7 +70,8 @@ impl TopicConfig {
             settings,
             overrides,
         };
-        let level = |name| i32::try_from(resolver.number(name)).expect("key's valid range fits in i32");
+        let level =
+            |name| i32::try_from(resolver.number(name)).expect("key's valid range fits in i32");
         let compression = match resolver.text("compression.type").as_str() {
             "uncompressed" => Compression::Uncompressed,
             "gzip" => Compression::Gzip(level("compression.gzip.level")),
@@ -95,7 +96,8 @@ impl TopicConfig {
             compaction_lag_max_ms: resolver.number("max.compaction.lag.ms"),
             retention_ms: resolver.number("retention.ms"),
             retention_bytes: resolver.number("retention.bytes"),
-            segment_bytes: i32::try_from(resolver.number("segment.bytes")).expect("key has type INT"),
+            segment_bytes: i32::try_from(resolver.number("segment.bytes"))
+                .expect("key has type INT"),
             segment_ms: resolver.number("segment.ms"),
             max_message_bytes: i32::try_from(resolver.number("max.message.bytes"))
                 .expect("key has type INT")
@@ -127,6 +129,8 @@ impl Resolver<'_> {
     }
 
     fn number(&self, name: &str) -> i64 {
-        self.text(name).parse().expect("value was validated when it was set")
+        self.text(name)
+            .parse()
+            .expect("value was validated when it was set")
     }
 }

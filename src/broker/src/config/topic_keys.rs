@@ -16,7 +16,6 @@ pub(super) struct TopicKey {
 
 /// The broker key that provides a topic key's default. It has the same type and valid values.
 pub(super) struct BrokerDefault {
-    /// @@delete
     pub(super) name: &'static str,
     /// Whether the broker key defaults to null, in which case the topic key's own default applies.
     pub(super) null: bool,
@@ -25,7 +24,7 @@ pub(super) struct BrokerDefault {
 }
 
 impl Key {
-    const fn of_topics_alone(self) -> TopicKey {
+    const fn without_broker_default(self) -> TopicKey {
         TopicKey {
             key: self,
             broker: None,
@@ -41,13 +40,19 @@ impl Key {
 
 impl TopicKey {
     const fn null_until_set(mut self) -> Self {
-        self.broker.as_mut().expect("topic key has a broker default").null = true;
+        self.broker
+            .as_mut()
+            .expect("topic key has a broker default")
+            .null = true;
         self
     }
 
     /// Gives the broker key a description that differs from the topic key's.
     const fn broker_doc(mut self, doc: &'static str) -> Self {
-        self.broker.as_mut().expect("topic key has a broker default").doc = doc;
+        self.broker
+            .as_mut()
+            .expect("topic key has a broker default")
+            .doc = doc;
         self
     }
 }
@@ -145,7 +150,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         "",
         Check::Replicas,
         "Has no effect: each partition has one replica.",
-    ).of_topics_alone(),
+    ).without_broker_default(),
     Key::no_effect(
         "index.interval.bytes",
         INT,
@@ -160,7 +165,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         "",
         Check::Replicas,
         "Has no effect: each partition has one replica.",
-    ).of_topics_alone(),
+    ).without_broker_default(),
     Key::no_effect(
         "local.retention.bytes",
         LONG,
@@ -263,21 +268,21 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         "false",
         ANY,
         "Has no effect: there is no tiered storage.",
-    ).of_topics_alone(),
+    ).without_broker_default(),
     Key::no_effect(
         "remote.log.delete.on.disable",
         BOOLEAN,
         "false",
         ANY,
         "Has no effect: there is no tiered storage.",
-    ).of_topics_alone(),
+    ).without_broker_default(),
     Key::only_default(
         "remote.storage.enable",
         BOOLEAN,
         "false",
         ANY,
         "There is no tiered storage.",
-    ).of_topics_alone(),
+    ).without_broker_default(),
     Key::works(
         "retention.bytes",
         LONG,

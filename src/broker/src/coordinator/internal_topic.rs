@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::admin::{alter_configs, create_topics};
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::config::{Alteration, ConfigChange, ConfigResource, DELETE, ResourceKind, SET};
 use crate::metadata::{CreateTopic, Topic};
 use crate::{BrokerError, BrokerSettings};
@@ -25,7 +25,7 @@ pub(crate) struct InternalTopic {
 
 const POLICY: (&str, &str) = ("cleanup.policy", "compact");
 /// The override that earlier versions used instead of compaction.
-const FOR_EVER: (&str, &str) = ("retention.ms", "-1");
+const INFINITE_RETENTION: (&str, &str) = ("retention.ms", "-1");
 
 /// Builds the creation request for an internal topic.
 pub(crate) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -> CreateTopic {
@@ -46,7 +46,7 @@ pub(crate) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
 
 /// Creates the topic if it does not exist. On return, every shard knows the topic.
 pub(crate) async fn ensure(
-    broker: &Rc<Inner>,
+    broker: &Rc<BrokerShard>,
     wanted: &'static InternalTopic,
 ) -> Result<(), BrokerError> {
     if let Some(topic) = broker.image().topic(wanted.name).cloned() {
@@ -63,9 +63,9 @@ pub(crate) async fn ensure(
 
 /// Switches an internal topic that an earlier version created with infinite retention to compaction. A topic with an
 /// explicit `cleanup.policy` is left unchanged.
-async fn ensure_policy(broker: &Rc<Inner>, topic: &Topic) -> Result<(), BrokerError> {
+async fn ensure_policy(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<(), BrokerError> {
     let has = |(name, value): (&str, &str)| topic.overrides.get(name).is_some_and(|v| v == value);
-    if topic.overrides.contains_key(POLICY.0) || !has(FOR_EVER) {
+    if topic.overrides.contains_key(POLICY.0) || !has(INFINITE_RETENTION) {
         return Ok(());
     }
     let change = ConfigChange {
@@ -75,7 +75,7 @@ async fn ensure_policy(broker: &Rc<Inner>, topic: &Topic) -> Result<(), BrokerEr
         },
         alteration: Alteration::Operations(vec![
             (POLICY.0.to_owned(), SET, Some(POLICY.1.to_owned())),
-            (FOR_EVER.0.to_owned(), DELETE, None),
+            (INFINITE_RETENTION.0.to_owned(), DELETE, None),
         ]),
     };
     let mut outcomes = alter_configs(broker, vec![change], false).await;

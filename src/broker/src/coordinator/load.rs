@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_coordinator::Record;
-use tailwater_record::{EndMarker, Limits, RecordStream, Workspace, batches};
+use tailwater_record::{EndTxnMarker, Limits, RecordStream, Workspace, batches};
 use tailwater_shards::{now, sleep, yield_now};
 use tailwater_storage::ReadError;
 
-use super::runtime::Runtime;
-use super::{Coordinators, Hosted};
-use crate::broker::Inner;
-use crate::until::Until;
+use super::runtime::CoordinatorRuntime;
+use super::{CoordinatorKind, Coordinators};
+use crate::ack_waiter::AckWaiter;
+use crate::broker::BrokerShard;
 use crate::{BrokerError, partition::Partition};
 
 /// Bytes per log read.
@@ -28,7 +28,10 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Loads the coordinator and activates it. Retries until that succeeds or the coordinator is closed.
-pub(crate) async fn load<M: Hosted>(broker: Rc<Inner>, runtime: Rc<Runtime<M>>) {
+pub(crate) async fn load<M: CoordinatorKind>(
+    broker: Rc<BrokerShard>,
+    runtime: Rc<CoordinatorRuntime<M>>,
+) {
     let mut wait = RETRY_MIN;
     while runtime.is_loading() && !broker.is_stopping() {
         match read(&broker, &runtime).await {
@@ -38,16 +41,17 @@ pub(crate) async fn load<M: Hosted>(broker: Rc<Inner>, runtime: Rc<Runtime<M>>) 
                     sleep(wait).await;
                     continue;
                 }
-                Coordinators::follow(&broker, &runtime, true);
+                Coordinators::after_step(&broker, &runtime, true);
                 return;
             }
             Err(error) => {
                 let partition = runtime.partition().name();
-                let error = error.in_full();
+                let error = error.log_message();
                 tracing::error!(
                     partition,
                     error,
-                    coordinator = M::WHAT, "failed to load coordinator state; retrying"
+                    coordinator = M::NAME,
+                    "failed to load coordinator state; retrying"
                 );
                 runtime.note_failed_load();
                 sleep(wait).await;
@@ -58,14 +62,14 @@ pub(crate) async fn load<M: Hosted>(broker: Rc<Inner>, runtime: Rc<Runtime<M>>) 
 }
 
 /// Replays the log into a new state machine. Also returns the snapshot bytes and log bytes that were read.
-async fn read<M: Hosted>(
-    broker: &Rc<Inner>,
-    runtime: &Runtime<M>,
+async fn read<M: CoordinatorKind>(
+    broker: &Rc<BrokerShard>,
+    runtime: &CoordinatorRuntime<M>,
 ) -> Result<(M, (u64, u64)), BrokerError> {
     let partition = runtime.partition();
     // Wait for the previous state machine's appends so that they are replayed too. The read reports any error.
-    let appended = partition.log().appended_end().0;
-    let _ = Until::durable(broker, partition.position(appended)).await;
+    let appended = partition.log().log_end_offset().0;
+    let _ = AckWaiter::durable(broker, partition.required_offset(appended)).await;
     // Corruption may have removed all data, in which case no read would report it.
     let health = partition.log().health();
     health.map_err(ReadError::Corrupt)?;
@@ -76,7 +80,7 @@ async fn read<M: Hosted>(
         Some(begun) => (begun.machine, begun.from),
         None => (M::new(M::config(broker)), partition.log_start()),
     };
-    let upto = partition.log().appended_end().0;
+    let upto = partition.log().log_end_offset().0;
     let (mut records, mut bytes) = (0_u64, 0_u64);
     while at < upto {
         let found = partition.log().read(at, upto, READ_BYTES, true).await?;
@@ -98,13 +102,19 @@ async fn read<M: Hosted>(
     }
     if records > 0 || snapshot_bytes > 0 {
         let partition = partition.name();
-        tracing::info!(partition, snapshot_bytes, records, coordinator = M::WHAT, "loaded coordinator state");
+        tracing::info!(
+            partition,
+            snapshot_bytes,
+            records,
+            coordinator = M::NAME,
+            "loaded coordinator state"
+        );
     }
     Ok((machine, (snapshot_bytes, bytes)))
 }
 
 /// A state machine restored from a snapshot.
-struct Begun<M> {
+struct RestoredSnapshot<M> {
     machine: M,
     /// The offset at which log replay continues.
     from: i64,
@@ -112,14 +122,14 @@ struct Begun<M> {
 }
 
 /// Restores a state machine from the snapshot. Returns `None` if there is no valid snapshot.
-async fn from_snapshot<M: Hosted>(
-    broker: &Inner,
-    runtime: &Runtime<M>,
+async fn from_snapshot<M: CoordinatorKind>(
+    broker: &BrokerShard,
+    runtime: &CoordinatorRuntime<M>,
     workspace: &mut Workspace,
-) -> Option<Begun<M>> {
+) -> Option<RestoredSnapshot<M>> {
     let partition = runtime.partition();
     // Skip the I/O for an empty log, so that a new coordinator is available immediately.
-    if partition.log().appended_end().0 == 0 {
+    if partition.log().log_end_offset().0 == 0 {
         return None;
     }
     let mut snapshot = partition.log().open_snapshot().await?;
@@ -131,16 +141,21 @@ async fn from_snapshot<M: Hosted>(
                 // Snapshot batches have their own offsets, starting at 0.
                 take_batches(workspace, partition, &piece, 0, &mut machine).await
             }
-            Err(error) => Err(damaged(&error)),
+            Err(error) => Err(corrupt(&error)),
         };
         if let Err(error) = taken {
-            let (partition, error) = (partition.name(), error.in_full());
-            tracing::warn!(partition, error, coordinator = M::WHAT, "ignoring invalid coordinator snapshot");
+            let (partition, error) = (partition.name(), error.log_message());
+            tracing::warn!(
+                partition,
+                error,
+                coordinator = M::NAME,
+                "ignoring invalid coordinator snapshot"
+            );
             return None;
         }
         runtime.note_loading(machine.bytes());
     }
-    Some(Begun {
+    Some(RestoredSnapshot {
         machine,
         from: snapshot.from(),
         bytes: snapshot.bytes(),
@@ -156,7 +171,7 @@ fn joined(slices: Vec<Bytes>) -> Vec<Bytes> {
     vec![slices.concat().into()]
 }
 
-async fn take_batches<M: Hosted>(
+async fn take_batches<M: CoordinatorKind>(
     workspace: &mut Workspace,
     partition: &Partition,
     bytes: &[u8],
@@ -165,15 +180,15 @@ async fn take_batches<M: Hosted>(
 ) -> Result<u64, BrokerError> {
     let mut records = 0;
     for found in batches(bytes) {
-        let found = found.map_err(|error| damaged(&error))?;
+        let found = found.map_err(|error| corrupt(&error))?;
         if found.header.next_offset() <= from {
             continue;
         }
         let batch = bytes.get(found.range).unwrap_or_default();
         let attributes = found.header.attributes;
         if attributes.is_control() {
-            if let Some(marker) = EndMarker::of_batch(&found.header, batch) {
-                machine.replay_end(found.header.producer_id, marker.commits);
+            if let Some(marker) = EndTxnMarker::of_batch(&found.header, batch) {
+                machine.replay_txn_marker(found.header.producer_id, marker.commits);
             }
             continue;
         }
@@ -181,9 +196,9 @@ async fn take_batches<M: Hosted>(
             .is_transactional()
             .then_some(found.header.producer_id);
         let mut stream = RecordStream::new(batch, &found.header, &Limits::default(), workspace)
-            .map_err(|error| damaged(&error))?;
+            .map_err(|error| corrupt(&error))?;
         let mut began = now();
-        while let Some(record) = stream.next().map_err(|error| damaged(&error))? {
+        while let Some(record) = stream.next().map_err(|error| corrupt(&error))? {
             // Copy the record so that the state machine does not keep whole batches in memory.
             let record = Record {
                 key: Bytes::copy_from_slice(record.key.unwrap_or_default()),
@@ -191,7 +206,7 @@ async fn take_batches<M: Hosted>(
             };
             if let Err(error) = machine.replay(&record, transaction) {
                 let partition = partition.name();
-                tracing::warn!(partition, %error, coordinator = M::WHAT, "skipping undecodable coordinator record");
+                tracing::warn!(partition, %error, coordinator = M::NAME, "skipping undecodable coordinator record");
             }
             records += 1;
             if began.elapsed() >= SLICE {
@@ -204,7 +219,7 @@ async fn take_batches<M: Hosted>(
     Ok(records)
 }
 
-fn damaged(error: &impl std::fmt::Display) -> BrokerError {
+fn corrupt(error: &impl std::fmt::Display) -> BrokerError {
     BrokerError::Storage {
         detail: error.to_string(),
     }

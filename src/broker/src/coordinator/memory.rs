@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_coordinator::Room;
+use tailwater_coordinator::MemoryBudget;
 use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_storage::Storage;
 
@@ -15,14 +15,14 @@ use tailwater_storage::Storage;
 const BYTES_DEFAULT: u64 = 64 << 20;
 
 /// The minimum interval between warnings that the limit is reached.
-const TOLD_INTERVAL: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The memory usage and limit of a shard's coordinators.
 pub(crate) struct CoordinatorMemory {
     storage: Storage,
     bytes: Cell<u64>,
     bytes_max: Cell<u64>,
-    told: Cell<Option<Instant>>,
+    last_warning: Cell<Option<Instant>>,
 }
 
 impl CoordinatorMemory {
@@ -31,11 +31,11 @@ impl CoordinatorMemory {
             storage,
             bytes: Cell::new(0),
             bytes_max: Cell::new(BYTES_DEFAULT),
-            told: Cell::new(None),
+            last_warning: Cell::new(None),
         })
     }
 
-    pub(crate) fn bound(&self, bytes_max: u64) {
+    pub(crate) fn set_limit(&self, bytes_max: u64) {
         self.bytes_max.set(bytes_max);
     }
 
@@ -45,8 +45,8 @@ impl CoordinatorMemory {
     }
 
     /// Returns the memory left for a state machine that may grow until total usage reaches 1/`part` of the limit.
-    pub(super) fn room(&self, part: u64) -> Room {
-        Room::left(self.bytes.get(), self.bytes_max.get() / part)
+    pub(super) fn room(&self, part: u64) -> MemoryBudget {
+        MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / part)
     }
 
     /// Returns whether the disk is too full to accept writes.
@@ -65,16 +65,16 @@ impl CoordinatorMemory {
     }
 
     /// Counts a request rejected at the memory limit and logs a rate-limited warning.
-    pub(super) fn note_refusal(&self) {
-        count(Counter::RefusedCoordinatorMemory);
+    pub(super) fn record_rejection(&self) {
+        count(Counter::RejectedCoordinatorMemory);
         if self
-            .told
+            .last_warning
             .get()
-            .is_some_and(|told| told.elapsed() < TOLD_INTERVAL)
+            .is_some_and(|last_warning| last_warning.elapsed() < WARNING_INTERVAL)
         {
             return;
         }
-        self.told.set(Some(now()));
+        self.last_warning.set(Some(now()));
         let (bytes, bytes_max) = (self.bytes.get(), self.bytes_max.get());
         tracing::warn!(
             bytes,
@@ -85,12 +85,12 @@ impl CoordinatorMemory {
 }
 
 /// One state machine's part of the budget, released on drop.
-pub(super) struct Share {
+pub(super) struct MemoryReservation {
     memory: Rc<CoordinatorMemory>,
     bytes: Cell<u64>,
 }
 
-impl Share {
+impl MemoryReservation {
     pub(super) fn new(memory: Rc<CoordinatorMemory>) -> Self {
         Self {
             memory,
@@ -112,7 +112,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.set(0);
     }

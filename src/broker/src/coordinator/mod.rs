@@ -1,18 +1,18 @@
 //! Hosts the group and transaction coordinators: one per partition of their internal topic, on the shard that owns it.
 //!
 //! This module manages a shard's coordinators and their timers, and routes requests by group or transactional ID. The
-//! protocol logic is in the state machines ([`Machine`]), which get their clock, log and requests from here. [`Hosted`]
+//! protocol logic is in the state machines ([`CoordinatorShard`]), which get their clock, log and requests from here. [`CoordinatorKind`]
 //! holds what differs between the kinds of coordinator.
 
-mod ask;
 mod internal_topic;
 mod load;
 mod memory;
 mod partition_of;
+mod pending;
+mod routing;
 mod runtime;
 mod snapshot;
 mod topics;
-mod waiting;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,70 +20,80 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Machine, Record};
-use tailwater_group::Coordinator as Groups;
+use tailwater_coordinator::{CoordinatorShard, Record};
+use tailwater_group::GroupCoordinatorShard;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
-use tailwater_transaction::Transactions;
+use tailwater_transaction::TransactionCoordinatorShard;
 
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::{Change, MetadataImage, Publication, Topic};
+use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, Topic};
 use crate::partition::Partition;
+use pending::PendingRequests;
 use runtime::since_start;
-use waiting::Waiting;
 
-pub(crate) use ask::{
-    Answered, Ask, answer, ask, ask_all, ask_here, ask_one, ask_parked, coordinator_of,
-};
 pub(crate) use internal_topic::{InternalTopic, ensure, internal_topic};
 pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
-pub(crate) use runtime::Runtime;
+pub(crate) use routing::{
+    CoordinatorRequest, CoordinatorResponse, answer, ask, call_all, call_local, call_one,
+    call_parked, coordinator_of,
+};
+pub(crate) use runtime::CoordinatorRuntime;
 
 /// Limit on a shard's requests parked on other shards' coordinators. It exceeds the connections that a shard can have.
 const PARKED_MAX: usize = 1 << 20;
 
 /// The timer task's sleep when there is no deadline.
-const NOTHING_DUE: Duration = Duration::from_secs(3600);
+const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 /// The timer task's minimum sleep while the disk is full, even if a deadline has passed.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The internal topics of all kinds of coordinator.
-pub(crate) const INTERNAL_TOPICS: &[&InternalTopic] = &[Groups::TOPIC, Transactions::TOPIC];
+pub(crate) const INTERNAL_TOPICS: &[&InternalTopic] = &[
+    GroupCoordinatorShard::TOPIC,
+    TransactionCoordinatorShard::TOPIC,
+];
 
 /// The binding between one kind of coordinator state machine and the broker.
-pub(crate) trait Hosted: Machine {
+pub(crate) trait CoordinatorKind: CoordinatorShard {
     /// The internal topic that stores the coordinator's records.
     const TOPIC: &'static InternalTopic;
     /// The coordinator kind's name in log messages.
-    const WHAT: &'static str;
-    /// State machines of this kind may grow while all coordinators together use less than 1/`MEMORY_PART` of the
+    const NAME: &'static str;
+    /// State machines of this kind may grow while all coordinators together use less than 1/`MEMORY_DIVISOR` of the
     /// budget.
-    const MEMORY_PART: u64 = 1;
+    const MEMORY_DIVISOR: u64 = 1;
 
     /// Returns this shard's coordinators of this kind.
-    fn coordinators(broker: &Inner) -> &Coordinators<Self>;
+    fn coordinators(broker: &BrokerShard) -> &Coordinators<Self>;
 
     /// Returns the configuration for the state machines.
-    fn config(broker: &Inner) -> Arc<Self::Config>;
+    fn config(broker: &BrokerShard) -> Arc<Self::Config>;
 
     /// Wraps a coordinator message in a cross-shard request.
-    fn request(ask: Ask<Self>) -> ShardRequest;
+    fn request(ask: CoordinatorRequest<Self>) -> ShardRequest;
 
     /// Extracts the coordinator response from a cross-shard reply.
-    fn answered(reply: ShardReply) -> Option<Answered<Self>>;
+    fn unwrap_response(reply: ShardReply) -> Option<CoordinatorResponse<Self>>;
 
     /// Returns an error reply if the partition's state shows that the request arrived too late.
-    fn refusal(_partition: &Partition, _request: &Self::Request) -> Option<Self::Reply> {
+    fn rejection(_partition: &Partition, _request: &Self::Request) -> Option<Self::Reply> {
         None
     }
 
     /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
     /// external effect until the coordinator's log is durable up to offset `durable`.
-    fn work(_broker: &Rc<Inner>, _runtime: &Rc<Runtime<Self>>, _work: Self::Work, _durable: i64) {}
+    fn work(
+        _broker: &Rc<BrokerShard>,
+        _runtime: &Rc<CoordinatorRuntime<Self>>,
+        _work: Self::Work,
+        _durable: i64,
+    ) {
+    }
 
     /// Returns the offset up to which the coordinator's log must be durable before this reply is sent. Defaults to the
     /// log end offset, `end`.
@@ -92,34 +102,34 @@ pub(crate) trait Hosted: Machine {
     }
 
     /// Mutation testing hook: returns the records of a step to write. Without a mutant, that is all of them.
-    fn written(records: Vec<Record>) -> Vec<Record> {
+    fn mutate_records(records: Vec<Record>) -> Vec<Record> {
         records
     }
 
     /// Mutation testing hook: returns the reply to send. Without a mutant, it is unchanged.
-    fn told(reply: Self::Reply) -> Self::Reply {
+    fn mutate_reply(reply: Self::Reply) -> Self::Reply {
         reply
     }
 }
 
 /// A shard's coordinators of one kind.
-pub(crate) struct Coordinators<M: Hosted> {
-    runtimes: RefCell<BTreeMap<i32, Rc<Runtime<M>>>>,
+pub(crate) struct Coordinators<M: CoordinatorKind> {
+    runtimes: RefCell<BTreeMap<i32, Rc<CoordinatorRuntime<M>>>>,
     /// This shard's requests that are parked on other shards' coordinators, by ID.
-    parked: Waiting<M::Reply>,
+    parked: PendingRequests<M::Reply>,
     /// Other shards' requests that are parked on this shard's coordinators.
-    remote: RefCell<ask::RemoteWaits>,
+    remote: RefCell<routing::RemoteWaits>,
     /// When the timer task wakes next.
     armed: Cell<Duration>,
     /// Wakes the timer task when a deadline may be earlier than `armed`.
     earlier: Notify,
 }
 
-impl<M: Hosted> Coordinators<M> {
+impl<M: CoordinatorKind> Coordinators<M> {
     pub(crate) fn new() -> Self {
         Self {
             runtimes: RefCell::default(),
-            parked: Waiting::new(PARKED_MAX),
+            parked: PendingRequests::new(PARKED_MAX),
             remote: RefCell::default(),
             armed: Cell::new(Duration::ZERO),
             earlier: Notify::new(),
@@ -127,22 +137,26 @@ impl<M: Hosted> Coordinators<M> {
     }
 
     /// Returns the coordinator of `partition`, if it is on this shard.
-    pub(crate) fn find(&self, partition: i32) -> Option<Rc<Runtime<M>>> {
+    pub(crate) fn find(&self, partition: i32) -> Option<Rc<CoordinatorRuntime<M>>> {
         self.runtimes.borrow().get(&partition).cloned()
     }
 
     /// Returns all coordinators, sorted by partition.
-    fn all(&self) -> Vec<Rc<Runtime<M>>> {
+    fn all(&self) -> Vec<Rc<CoordinatorRuntime<M>>> {
         self.runtimes.borrow().values().cloned().collect()
     }
 
     /// Runs after each state machine step: starts the emitted work, updates the timer and starts a snapshot if one is
-    /// due. If the step failed (`sound` is false), reloads the coordinator instead.
-    pub(crate) fn follow(broker: &Rc<Inner>, runtime: &Rc<Runtime<M>>, sound: bool) {
+    /// due. If the step failed (`step_ok` is false), reloads the coordinator instead.
+    pub(crate) fn after_step(
+        broker: &Rc<BrokerShard>,
+        runtime: &Rc<CoordinatorRuntime<M>>,
+        step_ok: bool,
+    ) {
         for (work, durable) in runtime.take_work() {
             M::work(broker, runtime, work, durable);
         }
-        if !sound {
+        if !step_ok {
             spawn(
                 "coordinator load",
                 load::load(broker.clone(), runtime.clone()),
@@ -159,7 +173,7 @@ impl<M: Hosted> Coordinators<M> {
 
     /// Returns the total number of loads of these coordinators.
     #[cfg(test)]
-    pub(crate) fn machines(&self) -> u64 {
+    pub(crate) fn load_count(&self) -> u64 {
         self.all().iter().map(|runtime| runtime.machine()).sum()
     }
 
@@ -182,7 +196,7 @@ impl<M: Hosted> Coordinators<M> {
 }
 
 /// Starts the coordinators of a broker that has just opened its partitions.
-pub(crate) fn start<M: Hosted>(broker: &Rc<Inner>) {
+pub(crate) fn start<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
     if let Some(topic) = broker.image().topic(M::TOPIC.name) {
         open::<M>(broker, topic);
     }
@@ -203,12 +217,12 @@ pub(crate) fn start<M: Hosted>(broker: &Rc<Inner>) {
 }
 
 /// Applies a metadata update: opens and closes coordinators, and notifies them of deleted topics.
-pub(crate) fn take_over<M: Hosted>(
-    broker: &Rc<Inner>,
-    publication: &Publication,
+pub(crate) fn apply_metadata<M: CoordinatorKind>(
+    broker: &Rc<BrokerShard>,
+    delta: &MetadataDelta,
     before: &MetadataImage,
 ) {
-    let now = publication.image.topic(M::TOPIC.name);
+    let now = delta.image.topic(M::TOPIC.name);
     if let Some(before) = before.topic(M::TOPIC.name)
         && now.is_none_or(|now| now.id != before.id)
     {
@@ -219,17 +233,17 @@ pub(crate) fn take_over<M: Hosted>(
     if let Some(topic) = now {
         open::<M>(broker, topic);
     }
-    let mut changes = publication.changes.iter();
-    if changes.any(|change| matches!(change, Change::DeleteTopic { .. })) {
+    let mut changes = delta.changes.iter();
+    if changes.any(|change| matches!(change, MetadataRecord::DeleteTopic { .. })) {
         for runtime in M::coordinators(broker).all() {
-            let sound = runtime.topics_deleted(&*publication.image);
-            Coordinators::follow(broker, &runtime, sound);
+            let step_ok = runtime.topics_deleted(&*delta.image);
+            Coordinators::after_step(broker, &runtime, step_ok);
         }
     }
 }
 
 /// Closes all coordinators at shutdown.
-pub(crate) fn stop<M: Hosted>(broker: &Inner) {
+pub(crate) fn stop<M: CoordinatorKind>(broker: &BrokerShard) {
     let own = M::coordinators(broker);
     for runtime in own.all() {
         runtime.close();
@@ -238,7 +252,7 @@ pub(crate) fn stop<M: Hosted>(broker: &Inner) {
 }
 
 /// Opens the coordinators of the partitions that this shard owns.
-fn open<M: Hosted>(broker: &Rc<Inner>, topic: &Topic) {
+fn open<M: CoordinatorKind>(broker: &Rc<BrokerShard>, topic: &Topic) {
     let own = M::coordinators(broker);
     for tp in broker.own_partitions(topic) {
         if own.find(tp.partition).is_some() {
@@ -246,7 +260,7 @@ fn open<M: Hosted>(broker: &Rc<Inner>, topic: &Topic) {
         }
         let partition = broker.partitions.borrow().find(tp);
         if let Ok(partition) = partition {
-            let runtime = Runtime::new(partition, broker.coordinator_memory.clone());
+            let runtime = CoordinatorRuntime::new(partition, broker.coordinator_memory.clone());
             let mut runtimes = own.runtimes.borrow_mut();
             runtimes.insert(tp.partition, runtime.clone());
             spawn("coordinator load", load::load(broker.clone(), runtime)).detach();
@@ -255,14 +269,14 @@ fn open<M: Hosted>(broker: &Rc<Inner>, topic: &Topic) {
 }
 
 /// Runs the expired timers of this shard's coordinators and returns the time until the next deadline.
-async fn tick<M: Hosted>(broker: &Rc<Inner>) -> Duration {
+async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
     let own = M::coordinators(broker);
     for runtime in own.all() {
         if !runtime.is_due() {
             continue;
         }
-        let sound = runtime.tick(&*broker.image());
-        Coordinators::follow(broker, &runtime, sound);
+        let step_ok = runtime.tick(&*broker.image());
+        Coordinators::after_step(broker, &runtime, step_ok);
         // The next step of an incremental scan, or another coordinator, may be due immediately, so yield to other
         // tasks.
         yield_now().await;
@@ -270,9 +284,9 @@ async fn tick<M: Hosted>(broker: &Rc<Inner>) -> Duration {
     let all = own.all();
     let next = all.iter().filter_map(|runtime| runtime.deadline()).min();
     let at = since_start(now());
-    let mut wait = next.map_or(NOTHING_DUE, |due| due.saturating_sub(at));
+    let mut wait = next.map_or(IDLE_SLEEP, |due| due.saturating_sub(at));
     if broker.coordinator_memory.is_disk_full() {
-        wait = wait.max(FULL_PAUSE);
+        wait = wait.max(DISK_FULL_PAUSE);
     }
     own.armed.set(at + wait);
     wait

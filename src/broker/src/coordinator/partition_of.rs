@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_where_kafka_has_them() {
+    fn partition_assignment_matches_kafka() {
         // The expected values come from Java.
         assert_eq!(java_hash(""), 0);
         assert_eq!(java_hash("a"), 97);

@@ -20,20 +20,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Moment, Outcome, Record, ReplyTo, Topics, Trouble};
+use tailwater_coordinator::{
+    CoordinatorError, CoordinatorResult, Record, ReplyTo, StepContext, Topics,
+};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
-use tailwater_storage::{StorageError, Sync};
+use tailwater_storage::{Durability, StorageError};
 use uuid::Uuid;
 
-use super::Hosted;
-use super::memory::{CoordinatorMemory, Share};
-use super::waiting::{Settled, Slot, Waiting};
+use super::CoordinatorKind;
+use super::memory::{CoordinatorMemory, MemoryReservation};
+use super::pending::{CompletedReply, PendingRequests, Slot};
 use crate::partition::Partition;
 
 /// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.
-const WAITING_MAX: usize = 65_536;
+const PENDING_MAX: usize = 65_536;
 
 /// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 40;
@@ -49,17 +51,17 @@ enum Phase<M> {
 }
 
 /// One coordinator: a state machine bound to its partition.
-pub(crate) struct Runtime<M: Hosted> {
+pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     partition: Rc<Partition>,
     state: RefCell<Phase<M>>,
-    waiting: Waiting<M::Reply>,
+    waiting: PendingRequests<M::Reply>,
     /// Follow-up work from the state machine, each item with the offset up to which the log must be durable first.
     work: RefCell<Vec<(M::Work, i64)>>,
     /// The number of loads so far. It identifies the state machine instance that a snapshot belongs to.
-    machines: Cell<u64>,
+    load_count: Cell<u64>,
     snapshots: Snapshots,
     /// The state machine's part of the shard's coordinator memory.
-    share: Share,
+    reservation: MemoryReservation,
 }
 
 /// State that decides when to take the next snapshot.
@@ -70,31 +72,31 @@ struct Snapshots {
     /// The value of `since` at which the next snapshot is due.
     due: Cell<u64>,
     /// Whether a snapshot is in progress.
-    is_made: Cell<bool>,
+    in_progress: Cell<bool>,
     /// The snapshot bytes and log bytes that the last load read.
     #[cfg(test)]
     loaded: Cell<(u64, u64)>,
 }
 
 /// The result of submitting a request.
-pub(crate) enum Asked<R> {
+pub(crate) enum Submission<R> {
     /// Accepted: the reply arrives in this slot. The caller must cancel the ID when it stops waiting.
-    Waits(u64, Rc<Slot<R>>),
+    Accepted(u64, Rc<Slot<R>>),
     /// Rejected, because the coordinator cannot take requests now.
-    Refused(Trouble),
+    Rejected(CoordinatorError),
 }
 
-impl<M: Hosted> Runtime<M> {
+impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Creates a coordinator in the loading state.
     pub(crate) fn new(partition: Rc<Partition>, memory: Rc<CoordinatorMemory>) -> Rc<Self> {
         Rc::new(Self {
             partition,
             state: RefCell::new(Phase::Loading { failed: false }),
-            waiting: Waiting::new(WAITING_MAX),
+            waiting: PendingRequests::new(PENDING_MAX),
             work: RefCell::default(),
-            machines: Cell::new(0),
+            load_count: Cell::new(0),
             snapshots: Snapshots::default(),
-            share: Share::new(memory),
+            reservation: MemoryReservation::new(memory),
         })
     }
 
@@ -113,12 +115,14 @@ impl<M: Hosted> Runtime<M> {
     }
 
     /// Returns the error for new requests if the coordinator is not active.
-    pub(crate) fn refusal(&self) -> Option<Trouble> {
+    pub(crate) fn rejection(&self) -> Option<CoordinatorError> {
         match &*self.state.borrow() {
-            Phase::Loading { failed: false } => Some(Trouble::Loading),
+            Phase::Loading { failed: false } => Some(CoordinatorError::Loading),
             Phase::Serving(_) => None,
             // Kafka returns the same after a failed load: clients rediscover the coordinator, and ListGroups skips it.
-            Phase::Loading { failed: true } | Phase::Closed => Some(Trouble::NotCoordinator),
+            Phase::Loading { failed: true } | Phase::Closed => {
+                Some(CoordinatorError::NotCoordinator)
+            }
         }
     }
 
@@ -126,24 +130,24 @@ impl<M: Hosted> Runtime<M> {
     pub(crate) fn serve(&self, machine: M, read: (u64, u64), topics: &dyn Topics) -> bool {
         assert!(self.is_loading(), "coordinator is not in the loading state");
         let (snapshot, log) = read;
-        self.machines.set(self.machines.get() + 1);
+        self.load_count.set(self.load_count.get() + 1);
         let (_, least) = machine.batch_and_snapshot_bytes();
         self.snapshots.due.set(snapshot.max(least));
         self.snapshots.since.set(log);
         #[cfg(test)]
         self.snapshots.loaded.set(read);
         *self.state.borrow_mut() = Phase::Serving(Box::new(machine));
-        let sound = self.step(|machine, moment| machine.loaded(moment, topics));
-        if planted::is(Planted::DecisionForgotten) {
+        let step_ok = self.step(|machine, moment| machine.loaded(moment, topics));
+        if mutant::is(Mutant::DecisionForgotten) {
             self.take_work();
         }
-        sound
+        step_ok
     }
 
     /// Records a failed load. Requests are rejected until a retry succeeds.
     pub(super) fn note_failed_load(&self) {
-        count(Counter::FailedCoordinatorLoads);
-        self.share.set(0);
+        count(Counter::CoordinatorLoadFailures);
+        self.reservation.set(0);
         if let Phase::Loading { failed } = &mut *self.state.borrow_mut() {
             *failed = true;
         }
@@ -157,39 +161,44 @@ impl<M: Hosted> Runtime<M> {
     /// Records the memory usage of a state machine that is being loaded.
     pub(super) fn note_loading(&self, bytes: u64) {
         if self.is_loading() {
-            self.share.set(bytes);
+            self.reservation.set(bytes);
         }
     }
 
     /// Closes the coordinator and fails pending requests with NOT_COORDINATOR.
     pub(crate) fn close(&self) {
         *self.state.borrow_mut() = Phase::Closed;
-        self.share.set(0);
-        self.waiting.refuse_all(Trouble::NotCoordinator);
+        self.reservation.set(0);
+        self.waiting.fail_all(CoordinatorError::NotCoordinator);
     }
 
     /// Submits a request. The second value is false if the state machine was discarded and must be reloaded.
-    pub(crate) fn ask(&self, request: M::Request, topics: &dyn Topics) -> (Asked<M::Reply>, bool) {
-        if let Some(refusal) = self.refusal() {
-            return (Asked::Refused(refusal), true);
+    pub(crate) fn ask(
+        &self,
+        request: M::Request,
+        topics: &dyn Topics,
+    ) -> (Submission<M::Reply>, bool) {
+        if let Some(rejection) = self.rejection() {
+            return (Submission::Rejected(rejection), true);
         }
-        if M::may_write(&request) && self.share.memory().is_disk_full() {
-            return (Asked::Refused(Trouble::NotAvailable), true);
+        if M::may_write(&request) && self.reservation.memory().is_disk_full() {
+            return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         }
         let Some((number, slot)) = self.waiting.begin() else {
-            return (Asked::Refused(Trouble::NotAvailable), true);
+            return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         };
-        if let Some(reply) = M::refusal(&self.partition, &request) {
+        if let Some(reply) = M::rejection(&self.partition, &request) {
             let answer = Ok(reply);
             let durable = None;
-            self.waiting.settle(number, Settled { answer, durable });
-            return (Asked::Waits(number, slot), true);
+            self.waiting
+                .complete(number, CompletedReply { answer, durable });
+            return (Submission::Accepted(number, slot), true);
         }
-        let begun = Begun(&self.waiting, number);
-        let sound =
+        let begun = PendingGuard(&self.waiting, number);
+        let step_ok =
             self.step(|machine, moment| machine.handle(moment, topics, ReplyTo(number), request));
         std::mem::forget(begun);
-        (Asked::Waits(number, slot), sound)
+        (Submission::Accepted(number, slot), step_ok)
     }
 
     /// Cancels a request whose caller stopped waiting for the reply.
@@ -213,7 +222,7 @@ impl<M: Hosted> Runtime<M> {
     pub(crate) fn is_due(&self) -> bool {
         let now = since_start(now());
         let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
-        is_late && !self.share.memory().is_disk_full()
+        is_late && !self.reservation.memory().is_disk_full()
     }
 
     /// Runs the expired timers. Returns false if the state machine must be reloaded.
@@ -229,9 +238,9 @@ impl<M: Hosted> Runtime<M> {
     /// Applies a transaction marker that was written to the coordinator's partition.
     pub(crate) fn transaction_ended(&self, producer_id: i64, commits: bool) {
         if let Phase::Serving(machine) = &mut *self.state.borrow_mut() {
-            let counts = planted::twist(Planted::AbortedOffsetsCount, commits, |_| true);
-            machine.replay_end(producer_id, counts);
-            self.share.set(machine.bytes());
+            let counts = mutant::mutate(Mutant::AbortedOffsetsCount, commits, |_| true);
+            machine.replay_txn_marker(producer_id, counts);
+            self.reservation.set(machine.bytes());
         }
     }
 
@@ -240,27 +249,27 @@ impl<M: Hosted> Runtime<M> {
         self.work.take()
     }
 
-    fn moment(&self) -> Moment {
-        let memory = self.share.memory();
-        Moment {
-            log_end: self.partition.log().appended_end().0,
-            room: memory.room(M::MEMORY_PART),
-            is_full: memory.is_disk_full(),
+    fn moment(&self) -> StepContext {
+        let memory = self.reservation.memory();
+        StepContext {
+            log_end: self.partition.log().log_end_offset().0,
+            memory_budget: memory.room(M::MEMORY_DIVISOR),
+            is_disk_full: memory.is_disk_full(),
             now: since_start(now()),
             wall_ms: wall_clock_ms(),
-            fresh: Uuid::from_bytes(random_uuid()),
+            new_id: Uuid::from_bytes(random_uuid()),
         }
     }
 
     /// Returns whether the disk is too full to accept writes.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.share.memory().is_disk_full()
+        self.reservation.memory().is_disk_full()
     }
 
     /// Runs one state machine step. Returns false if its records could not be appended and it must be reloaded.
     pub(crate) fn step(
         &self,
-        event: impl FnOnce(&mut M, &Moment) -> Outcome<M::Reply, M::Work>,
+        event: impl FnOnce(&mut M, &StepContext) -> CoordinatorResult<M::Reply, M::Work>,
     ) -> bool {
         let outcome = {
             let mut state = self.state.borrow_mut();
@@ -268,26 +277,28 @@ impl<M: Hosted> Runtime<M> {
                 return true;
             };
             let outcome = event(machine, &self.moment());
-            self.share.set(machine.bytes());
+            self.reservation.set(machine.bytes());
             outcome
         };
         if !outcome.records.is_empty()
-            && let Err(error) = self.append_all(M::written(outcome.records), outcome.transaction)
+            && let Err(error) =
+                self.append_all(M::mutate_records(outcome.records), outcome.transaction)
         {
-            self.throw_away(&error, outcome.replies);
+            self.discard_state(&error, outcome.replies);
             return false;
         }
-        let early = planted::is(Planted::GroupAnsweredEarly);
-        let end = self.partition.log().appended_end().0;
+        let early = mutant::is(Mutant::GroupAckedEarly);
+        let end = self.partition.log().log_end_offset().0;
         let work = outcome.work.into_iter().map(|work| (work, end));
         self.work.borrow_mut().extend(work);
         for (to, reply) in outcome.replies {
             if M::is_at_limit(&reply) {
-                self.share.memory().note_refusal();
+                self.reservation.memory().record_rejection();
             }
             let durable = M::recorded(&reply, end).filter(|_| !early);
-            let answer = Ok(M::told(reply));
-            self.waiting.settle(to.0, Settled { answer, durable });
+            let answer = Ok(M::mutate_reply(reply));
+            self.waiting
+                .complete(to.0, CompletedReply { answer, durable });
         }
         true
     }
@@ -321,12 +332,12 @@ impl<M: Hosted> Runtime<M> {
         let batch = batch_of(records, transaction);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let bytes = batch.len();
-        if let Err(error) = self.partition.check_in_service() {
+        if let Err(error) = self.partition.check_available() {
             tracing::debug!(partition = %self.partition.name(), %error, "coordinator partition is unavailable");
             return Err(StorageError::ShuttingDown);
         }
         let log = self.partition.log();
-        let appended = log.append(batch, &header, Sync::Durable, wall_clock_ms())?;
+        let appended = log.append(batch, &header, Durability::Durable, wall_clock_ms())?;
         if transaction.is_some() {
             self.partition.note_producer(&header, appended.base_offset);
         }
@@ -337,30 +348,30 @@ impl<M: Hosted> Runtime<M> {
     }
 
     /// Discards a state machine that is ahead of its log after a failed append.
-    fn throw_away(&self, error: &StorageError, replies: Vec<(ReplyTo, M::Reply)>) {
+    fn discard_state(&self, error: &StorageError, replies: Vec<(ReplyTo, M::Reply)>) {
         let partition = self.partition.name();
-        tracing::warn!(partition, %error, coordinator = M::WHAT, "failed to append coordinator records; reloading state");
+        tracing::warn!(partition, %error, coordinator = M::NAME, "failed to append coordinator records; reloading state");
         *self.state.borrow_mut() = Phase::Loading { failed: false };
-        self.share.set(0);
+        self.reservation.set(0);
         // A request that can never be written gets a non-retriable error.
-        let refusal = match error {
-            StorageError::BatchTooLarge { .. } => Trouble::TooLarge,
-            _ => Trouble::NotAvailable,
+        let rejection = match error {
+            StorageError::BatchTooLarge { .. } => CoordinatorError::TooLarge,
+            _ => CoordinatorError::NotAvailable,
         };
         for (to, _) in replies {
-            let answer = Err(refusal);
-            let settled = Settled {
+            let answer = Err(rejection);
+            let completed = CompletedReply {
                 answer,
                 durable: None,
             };
-            self.waiting.settle(to.0, settled);
+            self.waiting.complete(to.0, completed);
         }
-        self.waiting.refuse_all(Trouble::NotAvailable);
+        self.waiting.fail_all(CoordinatorError::NotAvailable);
     }
 
     /// Returns the number that identifies the current state machine instance. It changes with every load.
     pub(crate) fn machine(&self) -> u64 {
-        self.machines.get()
+        self.load_count.get()
     }
 
     /// Returns the bytes appended since the last snapshot started.
@@ -372,14 +383,16 @@ impl<M: Hosted> Runtime<M> {
     pub(super) fn begin_snapshot(&self) -> bool {
         let snapshots = &self.snapshots;
         let serves = matches!(&*self.state.borrow(), Phase::Serving(_));
-        serves && snapshots.since.get() >= snapshots.due.get() && !snapshots.is_made.replace(true)
+        serves
+            && snapshots.since.get() >= snapshots.due.get()
+            && !snapshots.in_progress.replace(true)
     }
 
     /// Records the end of a snapshot of size `bytes`, which covers the `covered` bytes that had been appended when it
     /// started. If there is no snapshot (`None`), retries after another minimum interval of appended bytes.
     pub(super) fn end_snapshot(&self, covered: u64, bytes: Option<u64>) {
         let Snapshots { since, due, .. } = &self.snapshots;
-        self.snapshots.is_made.set(false);
+        self.snapshots.in_progress.set(false);
         let Phase::Serving(machine) = &*self.state.borrow() else {
             return;
         };
@@ -424,9 +437,9 @@ impl<M: Hosted> Runtime<M> {
     pub(crate) fn check_invariants(&self) -> u64 {
         if let Phase::Serving(machine) = &*self.state.borrow() {
             machine.check_invariants();
-            assert_eq!(machine.bytes(), self.share.bytes());
+            assert_eq!(machine.bytes(), self.reservation.bytes());
         }
-        self.share.bytes()
+        self.reservation.bytes()
     }
 }
 
@@ -467,9 +480,9 @@ pub(crate) fn since_start(at: Instant) -> Duration {
 }
 
 /// Guard that removes a pending request if its step panics.
-struct Begun<'a, R>(&'a Waiting<R>, u64);
+struct PendingGuard<'a, R>(&'a PendingRequests<R>, u64);
 
-impl<R> Drop for Begun<'_, R> {
+impl<R> Drop for PendingGuard<'_, R> {
     fn drop(&mut self) {
         self.0.forget(self.1);
     }

@@ -9,21 +9,21 @@ use std::rc::Rc;
 use tailwater_shards::{spawn, yield_now};
 use tailwater_storage::StorageError;
 
-use super::Hosted;
-use super::runtime::{Runtime, batch_of};
+use super::CoordinatorKind;
+use super::runtime::{CoordinatorRuntime, batch_of};
 
 /// The approximate record bytes serialized between yields, which takes a fraction of a millisecond. Each such chunk is
 /// one batch; a larger record gets its own.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// Starts a snapshot task if a snapshot is due.
-pub(super) fn begin_if_due<M: Hosted>(runtime: &Rc<Runtime<M>>) {
+pub(super) fn begin_if_due<M: CoordinatorKind>(runtime: &Rc<CoordinatorRuntime<M>>) {
     if runtime.begin_snapshot() {
         spawn("coordinator snapshot", take(runtime.clone())).detach();
     }
 }
 
-async fn take<M: Hosted>(runtime: Rc<Runtime<M>>) {
+async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
     let covered = runtime.since_snapshot();
     let written = write(&runtime).await;
     if let Err(error) = &written {
@@ -34,7 +34,9 @@ async fn take<M: Hosted>(runtime: Rc<Runtime<M>>) {
 }
 
 /// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in the meantime.
-async fn write<M: Hosted>(runtime: &Runtime<M>) -> Result<Option<u64>, StorageError> {
+async fn write<M: CoordinatorKind>(
+    runtime: &CoordinatorRuntime<M>,
+) -> Result<Option<u64>, StorageError> {
     let machine = runtime.machine();
     let log = runtime.partition().log().clone();
     // Records of open transactions are not in the snapshot, so a load must replay the log from the first of them.

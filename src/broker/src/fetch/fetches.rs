@@ -1,14 +1,14 @@
 //! The entry point for Fetch requests, and the state shared by all fetches of a shard.
 
-use super::memory::{HeldReply, ReplyMemory};
-use super::rounds::{Terms, answer, find};
-use super::scope::Scope;
+use super::delayed_fetch::{FetchParams, build_response, read_until_complete};
+use super::memory::{ResponseMemory, ResponseReservation};
+use super::scope::FetchScope;
 use super::session::SessionCache;
 use super::{FetchOutcome, FetchRequest};
 use crate::BrokerError;
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::messages::{ShardReply, ShardRequest};
-use crate::reach::Reach;
+use crate::routing::Routing;
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -27,7 +27,7 @@ const REPLY_BYTES_DEFAULT: u64 = 256 << 20;
 pub(crate) struct Fetches {
     pub(super) sessions: RefCell<SessionCache>,
     forwarded: Semaphore,
-    memory: RefCell<ReplyMemory>,
+    memory: RefCell<ResponseMemory>,
     watch_set_last: Cell<u64>,
 }
 
@@ -36,20 +36,21 @@ impl Fetches {
         Self {
             sessions: RefCell::new(SessionCache::new(sessions_max, shard, shards)),
             forwarded: Semaphore::new(FORWARDED_FETCHES_MAX),
-            memory: RefCell::new(ReplyMemory::new(REPLY_BYTES_DEFAULT)),
+            memory: RefCell::new(ResponseMemory::new(REPLY_BYTES_DEFAULT)),
             watch_set_last: Cell::new(u64::from(shard.0) << 48),
         }
     }
 
     /// Divides `bytes_max` between fetch sessions (a sixteenth) and response memory.
-    pub(crate) fn bound(&self, bytes_max: u64) {
+    pub(crate) fn set_limit(&self, bytes_max: u64) {
         let sessions = bytes_max / 16;
-        self.sessions.borrow_mut().bound(sessions);
-        self.memory.replace(ReplyMemory::new(bytes_max - sessions));
+        self.sessions.borrow_mut().set_limit(sessions);
+        self.memory
+            .replace(ResponseMemory::new(bytes_max - sessions));
     }
 
     /// Returns the memory budget for fetched records.
-    pub(crate) fn memory(&self) -> ReplyMemory {
+    pub(crate) fn memory(&self) -> ResponseMemory {
         self.memory.borrow().clone()
     }
 
@@ -65,15 +66,15 @@ impl Fetches {
 }
 
 /// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose session is on
-/// another shard is forwarded there if `reach` allows; otherwise its session is not found.
+/// another shard is forwarded there if `routing` allows; otherwise its session is not found.
 pub(crate) async fn fetch(
-    broker: &Rc<Inner>,
-    reach: Reach,
+    broker: &Rc<BrokerShard>,
+    routing: Routing,
     mut request: FetchRequest,
     lags: &dyn Fn() -> bool,
-) -> (FetchOutcome, Option<HeldReply>) {
+) -> (FetchOutcome, Option<ResponseReservation>) {
     let home = SessionCache::home(request.session_id, broker.shards);
-    if request.session_id != 0 && home != broker.shard && reach.covers(broker, home) {
+    if request.session_id != 0 && home != broker.shard && routing.covers(broker, home) {
         let mut outcome = forward(broker, home, request).await;
         // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds this.
         let bytes = copy_records(&mut outcome);
@@ -81,35 +82,35 @@ pub(crate) async fn fetch(
         return (outcome, Some(held));
     }
     let (named, mut work) = (request.partitions.len(), YieldBudget::default());
-    let scope = match Scope::open(broker, &mut request).await {
+    let scope = match FetchScope::open(broker, &mut request).await {
         Ok(scope) => scope,
         Err(error) => return (error.into(), None),
     };
-    let terms = Terms::of(broker, reach, &request, scope.is_standing());
+    let params = FetchParams::of(broker, routing, &request, scope.is_in_session());
     work.spend(named).await;
-    let (looked, held) = find(broker, scope.interest(), &terms, lags).await;
+    let (results, held) = read_until_complete(broker, scope.interest(), &params, lags).await;
     work.spend(named).await;
-    let changes_only = matches!(scope, Scope::Incremental(_));
+    let changes_only = matches!(scope, FetchScope::Incremental(_));
     let outcome = FetchOutcome {
         error: None,
-        partitions: answer(scope.interest(), looked, changes_only),
+        partitions: build_response(scope.interest(), results, changes_only),
         session_id: scope.close(broker, request.uses_topic_ids),
-        away: terms.away.get(),
+        cross_shard_time: params.cross_shard_time.get(),
     };
     (outcome, held)
 }
 
-async fn forward(broker: &Rc<Inner>, home: ShardId, request: FetchRequest) -> FetchOutcome {
+async fn forward(broker: &Rc<BrokerShard>, home: ShardId, request: FetchRequest) -> FetchOutcome {
     let Some(_permit) = broker.fetches.forwarded.try_acquire(1) else {
         let id = request.session_id;
         return BrokerError::FetchSessionIdNotFound { id }.into();
     };
     let sent = now();
-    let answer = broker.call(home, ShardRequest::Fetch(Box::new(request)));
-    match answer.await {
+    let reply = broker.call(home, ShardRequest::Fetch(Box::new(request)));
+    match reply.await {
         // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
         Ok(ShardReply::Fetched(outcome, took)) => FetchOutcome {
-            away: (now() - sent).saturating_sub(took) + outcome.away,
+            cross_shard_time: (now() - sent).saturating_sub(took) + outcome.cross_shard_time,
             ..*outcome
         },
         _ => BrokerError::ShuttingDown.into(),

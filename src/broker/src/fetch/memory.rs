@@ -1,6 +1,6 @@
 //! A shard's memory budget for fetched records and other large responses, between the log and the socket.
 //!
-//! This module must not depend on connections. The sender of a response keeps its [`HeldReply`] until the last byte is
+//! This module must not depend on connections. The sender of a response keeps its [`ResponseReservation`] until the last byte is
 //! written, and shrinks it after copying the remainder into an exactly sized buffer.
 //!
 //! A fetch reserves memory right before it reads and holds none while it waits. Retained records are charged by
@@ -37,7 +37,7 @@ const FETCH_DIVISOR: u64 = 4;
 
 /// A shard's response memory budget. Clones share the same budget.
 #[derive(Clone, Debug)]
-pub struct ReplyMemory {
+pub struct ResponseMemory {
     budget: Budget,
     half: u64,
     queued: Rc<[Queue; 2]>,
@@ -67,7 +67,7 @@ impl Drop for Queued {
     }
 }
 
-impl ReplyMemory {
+impl ResponseMemory {
     /// Creates a budget of `bytes_max` bytes, raised if necessary to fit two single-batch fetches.
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
@@ -132,24 +132,24 @@ impl ReplyMemory {
     }
 
     /// Reserves `bytes`, capped at one half of the budget, if that is possible without waiting.
-    pub(crate) fn try_reserve(&self, bytes: u64, lags: bool) -> Option<HeldReply> {
+    pub(crate) fn try_reserve(&self, bytes: u64, lags: bool) -> Option<ResponseReservation> {
         let half = usize::from(lags);
         let permit = self.budget.try_take(half, bytes.min(self.half))?;
-        Some(HeldReply { lags, permit })
+        Some(ResponseReservation { lags, permit })
     }
 
     /// Reserves `bytes`, capped at one half of the budget, waiting if necessary.
-    pub async fn reserve(&self, bytes: u64, lags: bool) -> HeldReply {
+    pub async fn reserve(&self, bytes: u64, lags: bool) -> ResponseReservation {
         if let Some(held) = self.try_reserve(bytes, lags) {
             return held;
         }
-        count(Counter::WaitsForReplyMemory);
+        count(Counter::BackpressureResponseMemory);
         let permit = self.budget.take(usize::from(lags), bytes).await;
-        HeldReply { lags, permit }
+        ResponseReservation { lags, permit }
     }
 
     /// Returns whether `held` is the largest possible reservation.
-    pub(crate) fn is_all(&self, held: &HeldReply) -> bool {
+    pub(crate) fn is_all(&self, held: &ResponseReservation) -> bool {
         held.bytes() >= self.half
     }
 }
@@ -157,12 +157,12 @@ impl ReplyMemory {
 /// A reservation of response memory, released on drop.
 #[derive(Debug)]
 #[must_use = "dropping the reservation releases the memory"]
-pub struct HeldReply {
+pub struct ResponseReservation {
     lags: bool,
     permit: Permit,
 }
 
-impl HeldReply {
+impl ResponseReservation {
     /// Returns whether the reservation is in the half for lagging clients.
     #[must_use]
     pub fn lags(&self) -> bool {
@@ -188,12 +188,12 @@ impl HeldReply {
 }
 
 /// Tracks the allocations that one read's slices keep alive, on the shard that owns the memory.
-pub(crate) struct Kept {
+pub(crate) struct RetainedBuffers {
     allocations: Parts<(usize, usize)>,
     slack_left: usize,
 }
 
-impl Kept {
+impl RetainedBuffers {
     pub(crate) fn new(slack_max: usize) -> Self {
         Self {
             allocations: Parts::new(),
@@ -238,9 +238,9 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn fetches_wait_their_turn_and_nobody_waits_behind_readers_that_lag() {
+    fn reservations_are_fifo_and_lagging_clients_do_not_block_others() {
         Simulation::new(1).run(async {
-            let memory = ReplyMemory::new(8 * MIB);
+            let memory = ResponseMemory::new(8 * MIB);
             let stuck = memory.reserve(4 * MIB, true).await;
             let order: Rc<RefCell<Vec<&str>>> = Rc::default();
             let waits = |name, bytes, lags| {
@@ -276,18 +276,18 @@ mod tests {
     }
 
     #[test]
-    fn a_reservation_leaves_room_for_others_and_never_exceeds_what_there_is() {
-        let memory = ReplyMemory::new(64 * MIB);
+    fn reservation_is_clamped_to_fraction_of_budget() {
+        let memory = ResponseMemory::new(64 * MIB);
         let slack = SLACK_BYTES as u64;
         assert_eq!(memory.reservation(100), MIB + slack, "a batch fits");
         assert_eq!(memory.reservation(3 << 20), 3 * MIB + slack);
         assert_eq!(memory.reservation(usize::MAX), 8 * MIB + slack);
-        let least = ReplyMemory::new(0);
+        let least = ResponseMemory::new(0);
         assert_eq!(least.reservation(usize::MAX), MIB + slack);
     }
 
     #[test]
-    fn small_slices_of_many_buffers_are_copied_and_of_one_are_not() {
+    fn copies_small_slices_that_retain_many_buffers() {
         let buffers: Vec<Bytes> = (0..4).map(|_| Bytes::from(vec![7; 400 << 10])).collect();
         let allocation_of = |slice: &[u8]| {
             let at = slice.as_ptr().addr();
@@ -298,7 +298,7 @@ mod tests {
             let buffer = buffers.iter().find(of)?;
             Some((buffer.as_ptr().addr(), buffer.len()))
         };
-        let mut kept = Kept::new(SLACK_BYTES);
+        let mut kept = RetainedBuffers::new(SLACK_BYTES);
         let of_one = (0..10)
             .map(|n| buffers[0].slice(n * 100..n * 100 + 50))
             .collect();

@@ -1,15 +1,15 @@
 //! Fetch handling: fetch sessions, reads across shards, and long polling.
 
-mod bulletin;
+mod delayed_fetch;
 mod fetches;
-mod interest;
-mod look;
-mod looked;
 mod memory;
+mod partitions;
 mod read;
-mod rounds;
+mod read_partitions;
+mod read_results;
 mod scope;
 mod session;
+mod tail_snapshot;
 
 use crate::metadata::TopicKey;
 use crate::offsets::Isolation;
@@ -68,7 +68,7 @@ pub struct FetchOutcome {
     /// The partitions in request order. An incremental fetch includes only those with records or changes.
     pub partitions: Parts<FetchedPartition>,
     /// The time spent waiting for reads on other shards.
-    pub away: Duration,
+    pub cross_shard_time: Duration,
 }
 
 /// The fetch result of one partition.
@@ -129,11 +129,11 @@ impl From<BrokerError> for FetchOutcome {
     }
 }
 
-pub(crate) use bulletin::Bulletin;
 #[cfg(test)]
 pub(crate) use fetches::FORWARDED_FETCHES_MAX;
 pub(crate) use fetches::{Fetches, fetch};
-pub use memory::{FETCH_BYTES_FREE, HeldReply, Queued, ReplyMemory};
+pub use memory::{FETCH_BYTES_FREE, Queued, ResponseMemory, ResponseReservation};
 pub(crate) use read::{ReadOutcome, ReadRequest, read, visible_end};
 #[cfg(test)]
 pub(crate) use session::SessionCache;
+pub(crate) use tail_snapshot::TailSnapshotCell;

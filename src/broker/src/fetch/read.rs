@@ -1,8 +1,8 @@
 //! The owning shard's side of a fetch: registers watches, validates offsets and epochs, and reads.
 
-use super::Bulletin;
-use super::memory::Kept;
-use crate::broker::Inner;
+use super::TailSnapshotCell;
+use super::memory::RetainedBuffers;
+use crate::broker::BrokerShard;
 use crate::offsets::Isolation;
 use crate::partition::Partition;
 use crate::{BrokerError, Parts};
@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
 use std::rc::Rc;
 use std::sync::Arc;
-use tailwater_shards::Marker;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::ReadyMarker;
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{AbortedTransaction, Read, ReadError, Timeline, TopicPartition};
 
 /// The reads that a fetch requests from one shard.
@@ -29,7 +29,7 @@ pub(crate) struct ReadRequest {
     /// The watch set ID that the markers belong to.
     pub(crate) set: u64,
     /// Whether the watches belong to a fetch session and outlive this fetch.
-    pub(crate) standing: bool,
+    pub(crate) in_session: bool,
     pub(crate) parts: Parts<ReadPart>,
 }
 
@@ -41,9 +41,9 @@ pub(crate) struct ReadPart {
     pub(crate) last_fetched_epoch: i32,
     pub(crate) bytes_max: usize,
     /// A watch to register before the partition is read.
-    pub(crate) watch: Option<Marker>,
+    pub(crate) watch: Option<ReadyMarker>,
     /// Whether the fetch is on another shard and does not have the partition's tail snapshot yet.
-    pub(crate) wants_bulletin: bool,
+    pub(crate) wants_tail_snapshot: bool,
 }
 
 impl std::fmt::Debug for ReadPart {
@@ -72,7 +72,7 @@ pub(crate) struct ReadOutcome {
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
     /// The tail snapshot, for a remote fetch that has caught up. Later reads try it first.
-    pub(crate) bulletin: Option<Arc<Bulletin>>,
+    pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
 }
 
 impl ReadOutcome {
@@ -92,7 +92,7 @@ impl ReadOutcome {
     ) -> Self {
         Self {
             error: None,
-            bulletin: None,
+            tail_snapshot: None,
             high_watermark,
             last_stable_offset,
             log_start_offset,
@@ -127,14 +127,14 @@ struct Readable {
 }
 
 /// The results so far and the byte budget for the remaining partitions.
-struct Found {
+struct ReadProgress {
     outcomes: Parts<ReadOutcome>,
     left: usize,
     none_yet: bool,
-    kept: Kept,
+    kept: RetainedBuffers,
 }
 
-impl Found {
+impl ReadProgress {
     /// Completes a read from the cache, or returns it if it needs the disk.
     fn take(&mut self, part: Checked) -> Option<Readable> {
         let part = match part {
@@ -209,26 +209,26 @@ impl Found {
 }
 
 /// One shard's read results, one per partition: either ready or a future.
-pub(crate) type Reading =
+pub(crate) type PendingReads =
     Either<Ready<Parts<ReadOutcome>>, LocalBoxFuture<'static, Parts<ReadOutcome>>>;
 
 /// Registers the watches and then reads the partitions in order. Cached data is read before this returns; only disk
 /// reads are awaited.
-pub(crate) fn read(broker: &Rc<Inner>, request: ReadRequest) -> Reading {
-    let mut found = Found {
+pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingReads {
+    let mut found = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
         left: request.bytes_max,
         none_yet: request.first_batch,
-        kept: Kept::new(request.slack_max),
+        kept: RetainedBuffers::new(request.slack_max),
     };
     let mut parts = Parts::with_capacity(request.parts.len());
     for part in request.parts {
-        parts.push(look(
+        parts.push(watch_and_validate(
             broker,
             part,
             request.isolation,
             request.set,
-            request.standing,
+            request.in_session,
         ));
     }
     let mut parts = parts.into_iter();
@@ -259,19 +259,19 @@ pub(crate) fn read(broker: &Rc<Inner>, request: ReadRequest) -> Reading {
     Either::Left(ready(found.outcomes))
 }
 
-fn look(
-    broker: &Rc<Inner>,
+fn watch_and_validate(
+    broker: &Rc<BrokerShard>,
     part: ReadPart,
     isolation: Isolation,
     set: u64,
-    standing: bool,
+    in_session: bool,
 ) -> Checked {
     let partition = match broker.partitions.borrow().find(part.tp) {
         Ok(partition) => partition,
         Err(error) => return Checked::Done(ReadOutcome::failed(error)),
     };
     if let Some(marker) = part.watch.clone() {
-        partition.watch(set, marker, standing);
+        partition.watch(set, marker, in_session);
     }
     match check(&partition, &part, isolation) {
         Ok(Some(upto)) => Checked::Readable(Readable {
@@ -283,14 +283,14 @@ fn look(
             committed: isolation == Isolation::ReadCommitted,
         }),
         Ok(None) => Checked::Done(ReadOutcome {
-            bulletin: part.wants_bulletin.then(|| partition.bulletin()),
+            tail_snapshot: part.wants_tail_snapshot.then(|| partition.tail_snapshot()),
             ..empty(&partition)
         }),
-        Err(Refusal::Diverging(epoch, end)) => Checked::Done(ReadOutcome {
+        Err(ReadRejection::Diverging(epoch, end)) => Checked::Done(ReadOutcome {
             diverging_epoch: Some((epoch, end)),
             ..empty(&partition)
         }),
-        Err(Refusal::Error(error)) => {
+        Err(ReadRejection::Error(error)) => {
             let leader_epoch = match error {
                 BrokerError::FencedLeaderEpoch { current, .. } => Some(current),
                 _ => None,
@@ -303,12 +303,12 @@ fn look(
     }
 }
 
-enum Refusal {
+enum ReadRejection {
     Error(BrokerError),
     Diverging(i32, i64),
 }
 
-impl From<BrokerError> for Refusal {
+impl From<BrokerError> for ReadRejection {
     fn from(error: BrokerError) -> Self {
         Self::Error(error)
     }
@@ -319,8 +319,8 @@ fn check(
     partition: &Partition,
     part: &ReadPart,
     isolation: Isolation,
-) -> Result<Option<i64>, Refusal> {
-    partition.check_in_service()?;
+) -> Result<Option<i64>, ReadRejection> {
+    partition.check_available()?;
     partition.check_epoch(part.current_leader_epoch)?;
     let (log_start, end) = (partition.log_start(), partition.ends().appended.0);
     let out_of_range = BrokerError::OffsetOutOfRange {
@@ -334,7 +334,7 @@ fn check(
             Some((epoch, epoch_end))
                 if epoch < part.last_fetched_epoch || epoch_end < part.fetch_offset =>
             {
-                return Err(Refusal::Diverging(epoch, epoch_end));
+                return Err(ReadRejection::Diverging(epoch, epoch_end));
             }
             Some(_) => {}
         }
@@ -348,7 +348,7 @@ fn check(
 
 /// Returns the end offset that is visible at the given isolation level.
 pub(crate) fn visible_end(partition: &Partition, isolation: Isolation) -> i64 {
-    if planted::is(Planted::FetchPassesHighWatermark) && isolation == Isolation::ReadUncommitted {
+    if mutant::is(Mutant::FetchPassesHighWatermark) && isolation == Isolation::ReadUncommitted {
         return partition.ends().appended.0;
     }
     match isolation {

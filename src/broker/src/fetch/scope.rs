@@ -1,10 +1,10 @@
 //! Resolves the partitions of a fetch: those in the request, or those of its fetch session (KIP-227).
 
 use super::FetchRequest;
-use super::interest::Interest;
-use super::session::{FINAL_EPOCH, INITIAL_EPOCH, InUse};
+use super::partitions::FetchPartitions;
+use super::session::{FINAL_EPOCH, INITIAL_EPOCH, SessionGuard};
 use crate::BrokerError;
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::messages::ShardRequest;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,23 +16,23 @@ use tailwater_storage::TopicPartition;
     clippy::large_enum_variant,
     reason = "only one exists per fetch, inside its future"
 )]
-pub(super) enum Scope {
+pub(super) enum FetchScope {
     /// The partitions of the request.
     Full {
-        interest: RefCell<Interest>,
+        interest: RefCell<FetchPartitions>,
         wants_session: bool,
     },
     /// The partitions of a session, updated with the request's changes.
-    Incremental(InUse),
+    Incremental(SessionGuard),
 }
 
-impl Scope {
+impl FetchScope {
     /// Resolves the scope of `request`, taking its partitions.
     ///
     /// # Errors
     /// Fails if the session is unknown, in use, at another epoch, or has outgrown the session cache's memory.
     pub(super) async fn open(
-        broker: &Rc<Inner>,
+        broker: &Rc<BrokerShard>,
         request: &mut FetchRequest,
     ) -> Result<Self, BrokerError> {
         let (id, epoch) = (request.session_id, request.session_epoch);
@@ -44,7 +44,7 @@ impl Scope {
             let before = session.interest.borrow().len();
             update(broker, &session, request).await;
             let after = session.interest.borrow().len();
-            if after > before && !sessions.borrow().has_room_for(0) {
+            if after > before && !sessions.borrow().has_capacity_for(0) {
                 end_session(broker, id);
                 return Err(BrokerError::FetchSessionIdNotFound { id });
             }
@@ -57,11 +57,14 @@ impl Scope {
         let partitions = std::mem::take(&mut request.partitions);
         Ok(Self::Full {
             wants_session: epoch == INITIAL_EPOCH && !partitions.is_empty(),
-            interest: RefCell::new(Interest::new(broker.fetches.next_watch_set(), partitions)),
+            interest: RefCell::new(FetchPartitions::new(
+                broker.fetches.next_watch_set(),
+                partitions,
+            )),
         })
     }
 
-    pub(super) fn interest(&self) -> &RefCell<Interest> {
+    pub(super) fn interest(&self) -> &RefCell<FetchPartitions> {
         match self {
             Self::Full { interest, .. } => interest,
             Self::Incremental(session) => &session.interest,
@@ -69,7 +72,7 @@ impl Scope {
     }
 
     /// Returns whether the watches belong to a session and outlive the response.
-    pub(super) fn is_standing(&self) -> bool {
+    pub(super) fn is_in_session(&self) -> bool {
         match self {
             Self::Full { wants_session, .. } => *wants_session,
             Self::Incremental(_) => true,
@@ -77,7 +80,7 @@ impl Scope {
     }
 
     /// Finishes the fetch. Returns the ID of the session that continues, or 0.
-    pub(super) fn close(self, broker: &Rc<Inner>, uses_topic_ids: bool) -> i32 {
+    pub(super) fn close(self, broker: &Rc<BrokerShard>, uses_topic_ids: bool) -> i32 {
         match self {
             Self::Incremental(session) => {
                 session.finish();
@@ -98,7 +101,7 @@ impl Scope {
     }
 }
 
-fn end_session(broker: &Rc<Inner>, id: i32) {
+fn end_session(broker: &Rc<BrokerShard>, id: i32) {
     if let Some(session) = broker.fetches.sessions.borrow_mut().remove(id) {
         abandon(broker, &session.interest.borrow());
     }
@@ -106,7 +109,7 @@ fn end_session(broker: &Rc<Inner>, id: i32) {
 
 /// Unregisters a session's watches. Other dead markers are swept, but a session's watch is only ever replaced by the
 /// same watch set.
-fn abandon(broker: &Rc<Inner>, interest: &Interest) {
+fn abandon(broker: &Rc<BrokerShard>, interest: &FetchPartitions) {
     spawn(
         "unwatch",
         unwatch(Rc::clone(broker), interest.id, interest.watched()),
@@ -116,7 +119,7 @@ fn abandon(broker: &Rc<Inner>, interest: &Interest) {
 
 /// Applies the request's changes to the session. Forgotten partitions are unwatched before any further read is sent,
 /// because a later request may watch them again.
-async fn update(broker: &Rc<Inner>, session: &InUse, request: &FetchRequest) {
+async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &FetchRequest) {
     let (set, watched) = {
         let mut interest = session.interest.borrow_mut();
         for wanted in &request.partitions {
@@ -135,12 +138,12 @@ async fn update(broker: &Rc<Inner>, session: &InUse, request: &FetchRequest) {
 
 /// Unregisters session watches on their owning shards. This is ordered before any message sent after it returns; a new
 /// watch of the same set that overtook it would be removed too.
-async fn unwatch(broker: Rc<Inner>, set: u64, watched: Vec<TopicPartition>) {
-    let mut shares: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
+async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<TopicPartition>) {
+    let mut by_shard: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
     for tp in watched {
-        shares.entry(broker.owner(tp)).or_default().push(tp);
+        by_shard.entry(broker.owner(tp)).or_default().push(tp);
     }
-    for (owner, tps) in shares {
+    for (owner, tps) in by_shard {
         if owner == broker.shard {
             broker.unwatch(set, &tps);
         } else {

@@ -5,7 +5,7 @@
 //! that is over two minutes old. Otherwise the fetch proceeds without a session, as in Kafka's `FetchSession.java`. A
 //! session that grows too large is closed, and its client starts over. A session lives on shard `id % shards`.
 
-use super::interest::Interest;
+use super::partitions::FetchPartitions;
 use crate::BrokerError;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use tailwater_shards::{Instant, ShardId};
 
 /// The idle time or age after which a session may be evicted.
-const EVICTION: Duration = Duration::from_secs(120);
+const EVICTION_AGE: Duration = Duration::from_secs(120);
 /// The estimated memory per session partition: its request, its index entry and its watch.
 const PARTITION_BYTES: u64 = 256;
 /// The epoch of a request that closes its session.
@@ -33,25 +33,25 @@ pub(super) struct Session {
     /// Whether a fetch of this session is in progress.
     busy: Cell<bool>,
     /// Whether a fetch of this session was cancelled before it completed.
-    given_up: Cell<bool>,
-    pub(super) interest: RefCell<Interest>,
+    cancelled: Cell<bool>,
+    pub(super) interest: RefCell<FetchPartitions>,
 }
 
 /// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be used again, because
 /// a cancelled fetch may have left watches unregistered.
-pub(super) struct InUse {
+pub(super) struct SessionGuard {
     session: Rc<Session>,
     finished: Cell<bool>,
 }
 
-impl InUse {
+impl SessionGuard {
     /// Marks the fetch as completed, so that the session can be used again.
     pub(super) fn finish(&self) {
         self.finished.set(true);
     }
 }
 
-impl std::ops::Deref for InUse {
+impl std::ops::Deref for SessionGuard {
     type Target = Session;
 
     fn deref(&self) -> &Session {
@@ -59,11 +59,11 @@ impl std::ops::Deref for InUse {
     }
 }
 
-impl Drop for InUse {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.session.busy.set(false);
         if !self.finished.get() {
-            self.session.given_up.set(true);
+            self.session.cancelled.set(true);
         }
     }
 }
@@ -92,12 +92,12 @@ impl SessionCache {
     }
 
     /// Sets the memory limit over all sessions.
-    pub(crate) fn bound(&mut self, bytes_max: u64) {
+    pub(crate) fn set_limit(&mut self, bytes_max: u64) {
         self.partitions_max = usize::try_from(bytes_max / PARTITION_BYTES).unwrap_or(usize::MAX);
     }
 
     /// Returns whether `partitions` more partitions fit within the limit.
-    pub(super) fn has_room_for(&self, partitions: usize) -> bool {
+    pub(super) fn has_capacity_for(&self, partitions: usize) -> bool {
         let held = self
             .sessions
             .values()
@@ -123,13 +123,13 @@ impl SessionCache {
         epoch: i32,
         uses_topic_ids: bool,
         now: Instant,
-    ) -> Result<InUse, BrokerError> {
+    ) -> Result<SessionGuard, BrokerError> {
         let Some(session) = self.sessions.get(&id) else {
             return Err(BrokerError::FetchSessionIdNotFound { id });
         };
         let expected = session.epoch.get();
         // If an earlier fetch is still waiting, the client has abandoned that connection and must create a new session.
-        if expected != epoch || session.busy.get() || session.given_up.get() {
+        if expected != epoch || session.busy.get() || session.cancelled.get() {
             return Err(BrokerError::InvalidFetchSessionEpoch {
                 got: epoch,
                 expected,
@@ -141,7 +141,7 @@ impl SessionCache {
         session.epoch.set(next_epoch(expected));
         session.last_used.set(now);
         session.busy.set(true);
-        Ok(InUse {
+        Ok(SessionGuard {
             session: session.clone(),
             finished: Cell::new(false),
         })
@@ -151,11 +151,11 @@ impl SessionCache {
     /// ID.
     pub(super) fn create(
         &mut self,
-        interest: Interest,
+        interest: FetchPartitions,
         uses_topic_ids: bool,
         now: Instant,
         mut random: impl FnMut() -> u64,
-    ) -> Result<Rc<Session>, Box<Interest>> {
+    ) -> Result<Rc<Session>, Box<FetchPartitions>> {
         if !self.make_room(interest.len(), now) {
             return Err(Box::new(interest));
         }
@@ -172,7 +172,7 @@ impl SessionCache {
             created: now,
             last_used: Cell::new(now),
             busy: Cell::new(false),
-            given_up: Cell::new(false),
+            cancelled: Cell::new(false),
             interest: RefCell::new(interest),
         });
         self.sessions.insert(id, session.clone());
@@ -192,7 +192,7 @@ impl SessionCache {
         if partitions > self.partitions_max {
             return false;
         }
-        while self.sessions.len() >= self.sessions_max || !self.has_room_for(partitions) {
+        while self.sessions.len() >= self.sessions_max || !self.has_capacity_for(partitions) {
             if !self.evict(partitions, now) {
                 return false;
             }
@@ -209,13 +209,13 @@ impl SessionCache {
         else {
             return false;
         };
-        let victim = if now - oldest.last_used.get() > EVICTION {
+        let victim = if now - oldest.last_used.get() > EVICTION_AGE {
             Some(oldest.id)
         } else {
             let old_enough = self
                 .sessions
                 .values()
-                .filter(|session| now - session.created > EVICTION);
+                .filter(|session| now - session.created > EVICTION_AGE);
             old_enough
                 .map(|session| {
                     (

@@ -1,7 +1,7 @@
 //! An immutable version of the cluster metadata, shared by all shards.
 
 use super::limits::config_usage;
-use super::security::{Security, SecurityChange};
+use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
 use crate::BrokerError;
 use crate::config::{BrokerSettings, TopicConfig};
@@ -47,7 +47,7 @@ impl Topic {
     }
 
     /// Fails if the topic is a shadow, which clients cannot modify.
-    pub(crate) fn check_own(&self) -> Result<(), BrokerError> {
+    pub(crate) fn check_writable(&self) -> Result<(), BrokerError> {
         match self.shadow() {
             None => Ok(()),
             Some(origin) => Err(BrokerError::Shadowed {
@@ -129,7 +129,7 @@ impl MetadataImage {
         self.access_version
     }
 
-    pub(crate) fn secure(&mut self, change: &SecurityChange) {
+    pub(crate) fn secure(&mut self, change: &SecurityRecord) {
         Arc::make_mut(&mut self.security).apply(change);
         self.access_version += 1;
     }
@@ -248,7 +248,10 @@ impl MetadataImage {
                 .expect("each topic is in both indexes");
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
         }
-        assert_eq!(partitions, self.partitions, "cached partition total is correct");
+        assert_eq!(
+            partitions, self.partitions,
+            "cached partition total is correct"
+        );
         let config_bytes = self
             .topics()
             .map(|topic| config_usage(&topic.overrides).bytes);

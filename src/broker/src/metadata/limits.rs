@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use tailwater_security::{Acl, Credential, Entity, EntityName, Token};
 
-use super::SecurityRefusal;
+use super::SecurityError;
 
 /// The longest principal, user name, client id, host or ACL resource name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 1_024;
@@ -71,14 +71,14 @@ impl Limit {
     ///
     /// # Errors
     /// `TooMany` if the count or the size grows and ends above its maximum.
-    pub(crate) fn check(&self, before: Usage, after: Usage) -> Result<(), SecurityRefusal> {
+    pub(crate) fn check(&self, before: Usage, after: Usage) -> Result<(), SecurityError> {
         let Self { kind, max } = self;
         if after.count > max.count.max(before.count) {
-            return Err(SecurityRefusal::TooMany(format!("{} {kind}", max.count)));
+            return Err(SecurityError::TooMany(format!("{} {kind}", max.count)));
         }
         if after.bytes > max.bytes.max(before.bytes) {
             let limit = format!("{} bytes of {kind}", max.bytes);
-            return Err(SecurityRefusal::TooMany(limit));
+            return Err(SecurityError::TooMany(limit));
         }
         Ok(())
     }
@@ -88,9 +88,9 @@ impl Limit {
 ///
 /// # Errors
 /// `Invalid`, naming `field`, if it is longer than [`NAME_BYTES_MAX`].
-pub(crate) fn check_name(field: &str, name: &str) -> Result<(), SecurityRefusal> {
+pub(crate) fn check_name(field: &str, name: &str) -> Result<(), SecurityError> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(SecurityRefusal::Invalid(format!(
+        return Err(SecurityError::Invalid(format!(
             "The {field} has {} bytes; at most {NAME_BYTES_MAX} are allowed.",
             name.len()
         )));

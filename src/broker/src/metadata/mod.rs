@@ -1,10 +1,10 @@
 //! Cluster metadata: the image that every shard holds, and the controller on shard 0 that changes it.
 
-mod change;
 mod controller;
 mod image;
 mod limits;
 mod origin;
+mod record;
 pub mod security;
 mod service;
 mod state;
@@ -16,16 +16,16 @@ use crate::config::Overrides;
 use std::sync::Arc;
 use uuid::Uuid;
 
-pub(crate) use change::Change;
-pub use controller::{AlteredCredentials, Refusable, SecurityRefusal, SourceTopic, Upsertion};
+pub use controller::{AlteredCredentials, SecurityError, SecurityResult, SourceTopic, Upsertion};
 pub(crate) use controller::{
-    Controller, PRODUCER_ID_BLOCK, PRODUCER_IDS_OF_GENERATION, broker_scope, unexpected_broker_id,
+    Controller, PRODUCER_ID_BLOCK, PRODUCER_IDS_PER_GENERATION, broker_scope, unexpected_broker_id,
     unknown_resource,
 };
 pub use image::{MetadataImage, Topic};
 pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
+pub(crate) use record::MetadataRecord;
 pub(crate) use service::{
-    ControllerReply, ControllerRequest, ControllerService, Publication, control, fresh_topic_id,
+    ControllerReply, ControllerRequest, ControllerService, MetadataDelta, control, new_topic_id,
 };
 pub use state::MetadataState;
 pub use topic_name::check_topic_name;
@@ -82,7 +82,7 @@ pub struct DeletedTopic {
 
 impl DeletedTopic {
     /// Creates a result that contains only the name or ID that the request gave.
-    pub fn as_asked(key: TopicKey, result: Result<(), BrokerError>) -> Self {
+    pub fn from_key(key: TopicKey, result: Result<(), BrokerError>) -> Self {
         let (name, id) = match &key {
             TopicKey::Name(name) => (Some(name.clone()), None),
             TopicKey::Id(id) => (None, Some(*id)),

@@ -66,7 +66,7 @@ impl Default for Security {
 
 /// A metadata record that changes security metadata.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum SecurityChange {
+pub(crate) enum SecurityRecord {
     /// Adds ACLs.
     AddAcls(Vec<Acl>),
     /// Removes ACLs.
@@ -123,11 +123,11 @@ impl Security {
     }
 
     /// Applies a change. Idempotent, because replay may repeat changes.
-    pub(crate) fn apply(&mut self, change: &SecurityChange) {
+    pub(crate) fn apply(&mut self, change: &SecurityRecord) {
         match change {
-            SecurityChange::AddAcls(acls) => self.update_acls(acls, Acls::insert),
-            SecurityChange::RemoveAcls(acls) => self.update_acls(acls, Acls::remove),
-            SecurityChange::SetCredential(user, mechanism, credential) => {
+            SecurityRecord::AddAcls(acls) => self.update_acls(acls, Acls::insert),
+            SecurityRecord::RemoveAcls(acls) => self.update_acls(acls, Acls::remove),
+            SecurityRecord::SetCredential(user, mechanism, credential) => {
                 self.credential_usage = self.with_credential(
                     self.credential_usage,
                     user,
@@ -148,15 +148,15 @@ impl Security {
                     }
                 }
             }
-            SecurityChange::SetSecret(secret) => self.secret = *secret,
-            SecurityChange::SetToken(token) => {
+            SecurityRecord::SetSecret(secret) => self.secret = *secret,
+            SecurityRecord::SetToken(token) => {
                 let id = Arc::clone(&token.id);
                 self.tokens.insert_mut(id, Arc::new(token.clone()));
             }
-            SecurityChange::RemoveToken(id) => {
+            SecurityRecord::RemoveToken(id) => {
                 self.tokens.remove_mut(id);
             }
-            SecurityChange::SetQuotas(entity, quotas) => {
+            SecurityRecord::SetQuotas(entity, quotas) => {
                 self.quota_usage = self.with_quotas(self.quota_usage, entity, quotas);
                 self.quotas.set(entity.clone(), quotas.clone());
             }
@@ -197,13 +197,13 @@ impl Security {
     }
 
     /// Returns the changes that rebuild this state from scratch, for a snapshot.
-    pub(crate) fn changes(&self) -> Vec<SecurityChange> {
-        let mut changes = vec![SecurityChange::SetSecret(self.secret)];
+    pub(crate) fn changes(&self) -> Vec<SecurityRecord> {
+        let mut changes = vec![SecurityRecord::SetSecret(self.secret)];
         let credentials = self
             .credentials
             .iter()
             .map(|((user, mechanism), credential)| {
-                SecurityChange::SetCredential(
+                SecurityRecord::SetCredential(
                     Arc::clone(user),
                     *mechanism,
                     Some(credential.clone()),
@@ -211,13 +211,13 @@ impl Security {
             });
         changes.extend(credentials);
         let tokens = self.tokens.values();
-        changes.extend(tokens.map(|token| SecurityChange::SetToken(Token::clone(token))));
+        changes.extend(tokens.map(|token| SecurityRecord::SetToken(Token::clone(token))));
         let quotas = self.quotas.iter();
         changes.extend(
             quotas
-                .map(|(entity, quotas)| SecurityChange::SetQuotas(entity.clone(), quotas.clone())),
+                .map(|(entity, quotas)| SecurityRecord::SetQuotas(entity.clone(), quotas.clone())),
         );
-        changes.push(SecurityChange::AddAcls(self.acls.iter().collect()));
+        changes.push(SecurityRecord::AddAcls(self.acls.iter().collect()));
         changes
     }
 }
@@ -225,7 +225,7 @@ impl Security {
 /// The encoded size of an ACL with empty strings.
 const ACL_BYTES_MIN: usize = 4 + 3 * 4;
 
-impl SecurityChange {
+impl SecurityRecord {
     pub(crate) fn encode(&self, out: &mut Encoder) {
         match self {
             Self::AddAcls(acls) => {
@@ -401,7 +401,7 @@ mod tests {
         }
     }
 
-    fn all_kinds() -> Vec<SecurityChange> {
+    fn all_kinds() -> Vec<SecurityRecord> {
         let credential = Credential::of(Scram::Sha256, "secret", 4096);
         let alice: Arc<str> = Arc::from("alice");
         let token = Token {
@@ -419,29 +419,29 @@ mod tests {
             ip: None,
         };
         vec![
-            SecurityChange::AddAcls(vec![acl("a"), acl("b")]),
-            SecurityChange::RemoveAcls(vec![acl("a")]),
-            SecurityChange::SetCredential(Arc::clone(&alice), Scram::Sha256, Some(credential)),
-            SecurityChange::SetCredential(alice, Scram::Sha512, None),
-            SecurityChange::SetSecret([7; SECRET_BYTES]),
-            SecurityChange::SetToken(token),
-            SecurityChange::RemoveToken(Arc::from("t2")),
-            SecurityChange::SetQuotas(entity, Quotas::from([(QuotaKey::Fetch, 0.5)])),
+            SecurityRecord::AddAcls(vec![acl("a"), acl("b")]),
+            SecurityRecord::RemoveAcls(vec![acl("a")]),
+            SecurityRecord::SetCredential(Arc::clone(&alice), Scram::Sha256, Some(credential)),
+            SecurityRecord::SetCredential(alice, Scram::Sha512, None),
+            SecurityRecord::SetSecret([7; SECRET_BYTES]),
+            SecurityRecord::SetToken(token),
+            SecurityRecord::RemoveToken(Arc::from("t2")),
+            SecurityRecord::SetQuotas(entity, Quotas::from([(QuotaKey::Fetch, 0.5)])),
         ]
     }
 
     #[test]
-    fn changes_survive_their_bytes_and_their_sum_the_way_through_a_snapshot() {
+    fn security_records_round_trip_through_log_and_snapshot() {
         let mut security = Security::default();
         for change in all_kinds() {
             let mut out = Encoder::default();
             change.encode(&mut out);
             let bytes = out.finish();
             let mut from = Decoder::new(&bytes);
-            assert_eq!(SecurityChange::decode(&mut from).unwrap(), change);
+            assert_eq!(SecurityRecord::decode(&mut from).unwrap(), change);
             from.finish().unwrap();
             for end in 0..bytes.len() {
-                assert!(SecurityChange::decode(&mut Decoder::new(&bytes[..end])).is_err());
+                assert!(SecurityRecord::decode(&mut Decoder::new(&bytes[..end])).is_err());
             }
             security.apply(&change);
             // Apply the change twice, as replay may.
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_cannot_be_told_from_a_user_by_what_they_are_sent() {
+    fn decoy_for_unknown_user_resembles_real_credential() {
         let mut security = Security::default();
         all_kinds().iter().for_each(|change| security.apply(change));
         let accounts = ["alice", "eve"].map(|user| security.account(user, Scram::Sha256));

@@ -4,13 +4,13 @@
 //! change is durable and every shard has applied it. A caller that is cancelled or times out does not stop the change,
 //! because shard 0 always finishes a request that it has received.
 
-use super::change::Change;
 use super::controller::{Controller, Decision};
 use super::image::MetadataImage;
+use super::record::MetadataRecord;
 use crate::BrokerError;
-use crate::broker::Inner;
+use crate::ack_waiter::{AckWaiter, RequiredOffset};
+use crate::broker::BrokerShard;
 use crate::messages::{ShardReply, ShardRequest};
-use crate::until::{Position, Until};
 use futures_util::future::join_all;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -18,15 +18,15 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Instant, ShardId, aside, now, random_uuid};
+use tailwater_shards::{Instant, ShardId, now, random_uuid, spawn_blocking};
 use uuid::Uuid;
 
 /// The least time between two warnings about clamped configs, which clients can trigger at will.
 const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A closure to run on the controller. See [`Inner::control`].
+/// A closure to run on the controller. See [`BrokerShard::control`].
 pub(crate) struct ControllerRequest {
     decide: Box<Decide>,
     /// Whether the decision runs on a worker thread, because it could delay shard 0's other work.
@@ -48,7 +48,7 @@ impl fmt::Debug for ControllerRequest {
     }
 }
 
-impl Inner {
+impl BrokerShard {
     /// Runs `decide` on the controller. Waits first if this shard has too many metadata changes in flight.
     pub(crate) async fn control<T: Send + 'static>(
         &self,
@@ -93,9 +93,9 @@ impl Inner {
 
 /// A metadata update: the new image and the records since the previous update.
 #[derive(Debug)]
-pub(crate) struct Publication {
+pub(crate) struct MetadataDelta {
     pub(crate) image: Arc<MetadataImage>,
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<MetadataRecord>,
 }
 
 /// The controller and its request queue. Exists on shard 0 only.
@@ -122,18 +122,28 @@ impl ControllerService {
 }
 
 /// Decides, logs and publishes one request. Requests run in the order of the calls.
-pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> ControllerReply {
-    let service = broker.controller.as_ref().expect("controller requests are sent to shard 0 only");
+pub(crate) async fn control(
+    broker: Rc<BrokerShard>,
+    request: ControllerRequest,
+) -> ControllerReply {
+    let service = broker
+        .controller
+        .as_ref()
+        .expect("controller requests are sent to shard 0 only");
     let _turn = service.turn.acquire(1).await;
     let decide = |controller: &mut Controller| {
         let decision = (request.decide)(controller);
-        let entries: Vec<_> = decision.changes.iter().map(Change::encode).collect();
+        let entries: Vec<_> = decision
+            .changes
+            .iter()
+            .map(MetadataRecord::encode)
+            .collect();
         (decision, entries)
     };
     let (Decision { outcomes, changes }, entries) = if request.is_large {
         // The permit keeps other decisions out, and checkpoints see the old state until the copy replaces it.
         let mut copy = service.controller.borrow().clone();
-        let (decided, copy) = aside(move || (decide(&mut copy), copy)).await;
+        let (decided, copy) = spawn_blocking(move || (decide(&mut copy), copy)).await;
         service.controller.replace(copy);
         decided
     } else {
@@ -145,9 +155,9 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
     }
     warn_if_clamped(service, &changes);
     if !changes.is_empty() {
-        let position = Position::Metadata(broker.storage.metadata_end());
-        if !changes.iter().any(is_answered_early) {
-            Until::durable(&broker, position).await?;
+        let required_offset = RequiredOffset::Metadata(broker.storage.metadata_end());
+        if !changes.iter().any(responds_early) {
+            AckWaiter::durable(&broker, required_offset).await?;
         }
         publish(&broker, service, changes).await;
     }
@@ -155,7 +165,7 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
 }
 
 /// Logs one warning if the changes set a batch size limit above what storage can hold.
-fn warn_if_clamped(service: &ControllerService, changes: &[Change]) {
+fn warn_if_clamped(service: &ControllerService, changes: &[MetadataRecord]) {
     let last_warning = service.last_clamp_warning.get();
     if last_warning.is_some_and(|last| now() - last < CLAMP_WARNING_INTERVAL) {
         return;
@@ -165,10 +175,12 @@ fn warn_if_clamped(service: &ControllerService, changes: &[Change]) {
     let settings = image.settings();
     let mut clamped = changes.iter().filter_map(|change| {
         let (topic, configs) = match change {
-            Change::CreateTopic { id, overrides, .. }
-            | Change::CreateShadow { id, overrides, .. }
-            | Change::SetTopicOverrides { id, overrides } => (image.topic_by_id(*id), overrides),
-            Change::SetBrokerValues { values, .. } => (None, values),
+            MetadataRecord::CreateTopic { id, overrides, .. }
+            | MetadataRecord::CreateShadow { id, overrides, .. }
+            | MetadataRecord::SetTopicOverrides { id, overrides } => {
+                (image.topic_by_id(*id), overrides)
+            }
+            MetadataRecord::SetBrokerValues { values, .. } => (None, values),
             _ => return None,
         };
         Some((topic, settings.clamped(configs).next()?))
@@ -187,38 +199,44 @@ fn warn_if_clamped(service: &ControllerService, changes: &[Change]) {
 }
 
 /// Returns whether the mutant that responds to this kind of change before it is durable is enabled.
-fn is_answered_early(change: &Change) -> bool {
-    planted::is(match change {
-        Change::CreateTopic { .. } | Change::CreateShadow { .. } => Planted::CreateAnsweredEarly,
-        Change::DeleteTopic { .. } => Planted::DeleteAnsweredEarly,
-        Change::SetPartitions { .. } => Planted::PartitionsAnsweredEarly,
-        Change::SetTopicOverrides { .. } | Change::SetBrokerValues { .. } => {
-            Planted::ConfigAnsweredEarly
+fn responds_early(change: &MetadataRecord) -> bool {
+    mutant::is(match change {
+        MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateShadow { .. } => {
+            Mutant::CreateAckedEarly
         }
-        Change::Secure(_) | Change::SetOrigin { .. } => Planted::ConfigAnsweredEarly,
-        Change::GrantProducerIds { .. } => Planted::ProducerIdsReused,
+        MetadataRecord::DeleteTopic { .. } => Mutant::DeleteAckedEarly,
+        MetadataRecord::SetPartitions { .. } => Mutant::PartitionsAckedEarly,
+        MetadataRecord::SetTopicOverrides { .. } | MetadataRecord::SetBrokerValues { .. } => {
+            Mutant::ConfigAckedEarly
+        }
+        MetadataRecord::Secure(_) | MetadataRecord::SetOrigin { .. } => Mutant::ConfigAckedEarly,
+        MetadataRecord::GrantProducerIds { .. } => Mutant::ProducerIdsReused,
     })
 }
 
-pub(crate) fn fresh_topic_id() -> Uuid {
+pub(crate) fn new_topic_id() -> Uuid {
     Uuid::from_bytes(random_uuid())
 }
 
 /// Sends the update to all shards, including this one, and waits until all have applied it.
-async fn publish(broker: &Rc<Inner>, service: &ControllerService, changes: Vec<Change>) {
+async fn publish(
+    broker: &Rc<BrokerShard>,
+    service: &ControllerService,
+    changes: Vec<MetadataRecord>,
+) {
     if changes
         .iter()
-        .all(|change| matches!(change, Change::GrantProducerIds { .. }))
+        .all(|change| matches!(change, MetadataRecord::GrantProducerIds { .. }))
     {
         return;
     }
     let image = Arc::new(service.controller.borrow().state().image().clone());
-    let publication = Arc::new(Publication { image, changes });
+    let delta = Arc::new(MetadataDelta { image, changes });
     let others = (0..broker.shards)
         .map(ShardId)
         .filter(|shard| *shard != broker.shard);
-    let told = others.map(|shard| broker.call(shard, ShardRequest::Publish(publication.clone())));
-    let own = broker.take_over(publication.clone());
+    let told = others.map(|shard| broker.call(shard, ShardRequest::Publish(delta.clone())));
+    let own = broker.apply_metadata(delta.clone());
     // Ignore errors: a shard is unreachable only when the process is shutting down.
     let _ = futures_util::join!(own, join_all(told));
 }

@@ -1,16 +1,16 @@
 //! The authoritative metadata on shard 0: replayed at startup and then changed by the controller.
 
 use super::Origin;
-use super::change::Change;
 use super::image::{MetadataImage, Topic};
-use super::security::SecurityChange;
+use super::record::MetadataRecord;
+use super::security::SecurityRecord;
 use crate::BrokerError;
 use crate::codec::{Decoder, Encoder};
 use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tailwater_storage::TopicEra;
+use tailwater_storage::RecoveryTopicInfo;
 use uuid::Uuid;
 
 /// The current snapshot format version.
@@ -18,10 +18,10 @@ const SNAPSHOT_VERSION: u8 = 3;
 /// The last snapshot version without shadow topics.
 const WITHOUT_ORIGINS: u8 = 2;
 /// The last snapshot version without security metadata.
-const WITHOUT_USERS: u8 = 1;
+const WITHOUT_SECURITY: u8 = 1;
 
 /// The most topics that a warning lists by name.
-const TOLD_TOPICS_MAX: usize = 3;
+const LISTED_TOPICS_MAX: usize = 3;
 
 /// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
@@ -57,13 +57,13 @@ impl MetadataState {
             None => Self::new(settings),
         };
         for entry in entries {
-            state.apply(&Change::decode(entry.as_ref())?)?;
+            state.apply(&MetadataRecord::decode(entry.as_ref())?)?;
         }
         Ok(state)
     }
 
     /// Returns a warning that names the batch size limits that are clamped to what storage can hold.
-    pub fn too_large_batches(&self) -> Option<String> {
+    pub fn clamped_limits_warning(&self) -> Option<String> {
         let settings = self.image.settings();
         let is_over = |value: Option<&str>| {
             value
@@ -76,7 +76,7 @@ impl MetadataState {
         let mut topics = self.image.topics().filter(own).map(|topic| &*topic.name);
         let mut set: Vec<String> = topics
             .by_ref()
-            .take(TOLD_TOPICS_MAX)
+            .take(LISTED_TOPICS_MAX)
             .map(|name| format!("max.message.bytes of topic {name}"))
             .collect();
         let more = topics.count();
@@ -97,8 +97,8 @@ impl MetadataState {
     }
 
     /// Returns the information about live topics that recovery needs.
-    pub fn topic_eras(&self) -> BTreeMap<Uuid, TopicEra> {
-        let era = |partitions| TopicEra { partitions };
+    pub fn recovery_topics(&self) -> BTreeMap<Uuid, RecoveryTopicInfo> {
+        let era = |partitions| RecoveryTopicInfo { partitions };
         let topics = self.image.topics();
         topics.map(|t| (t.id, era(t.partitions))).collect()
     }
@@ -114,9 +114,9 @@ impl MetadataState {
 
     /// Applies a record. Fails only for records that the controller never writes. Idempotent, because checkpoints are
     /// taken concurrently with changes and replay may repeat records that the snapshot already includes.
-    pub(crate) fn apply(&mut self, change: &Change) -> Result<(), BrokerError> {
+    pub(crate) fn apply(&mut self, change: &MetadataRecord) -> Result<(), BrokerError> {
         match change {
-            Change::CreateTopic {
+            MetadataRecord::CreateTopic {
                 id,
                 name,
                 partitions,
@@ -125,10 +125,10 @@ impl MetadataState {
             } => {
                 self.create(*id, name, *partitions, *created_generation, overrides)?;
             }
-            Change::DeleteTopic { id } => {
+            MetadataRecord::DeleteTopic { id } => {
                 self.image.remove(*id);
             }
-            Change::SetPartitions { id, partitions } => {
+            MetadataRecord::SetPartitions { id, partitions } => {
                 if let Some(topic) = self.image.topic_by_id(*id) {
                     let partitions = (*partitions).max(topic.partitions);
                     self.image.insert(Topic {
@@ -137,7 +137,7 @@ impl MetadataState {
                     });
                 }
             }
-            Change::SetTopicOverrides { id, overrides } => {
+            MetadataRecord::SetTopicOverrides { id, overrides } => {
                 if let Some(topic) = self.image.topic_by_id(*id) {
                     let config = TopicConfig::resolve(self.image.settings(), overrides);
                     let overrides = overrides.clone();
@@ -148,15 +148,15 @@ impl MetadataState {
                     });
                 }
             }
-            Change::SetBrokerValues { scope, values } => {
+            MetadataRecord::SetBrokerValues { scope, values } => {
                 let settings = self.image.settings().with_dynamic(*scope, values.clone());
                 self.image.set_settings(Arc::new(settings));
             }
-            Change::GrantProducerIds { end } => {
+            MetadataRecord::GrantProducerIds { end } => {
                 self.next_producer_id = self.next_producer_id.max(*end);
             }
-            Change::Secure(change) => self.image.secure(change),
-            Change::CreateShadow {
+            MetadataRecord::Secure(change) => self.image.secure(change),
+            MetadataRecord::CreateShadow {
                 id,
                 name,
                 overrides,
@@ -165,7 +165,7 @@ impl MetadataState {
                 self.create(*id, name, 1, 0, overrides)?;
                 self.set_origin(*id, origin.clone());
             }
-            Change::SetOrigin { id, origin } => self.set_origin(*id, origin.clone()),
+            MetadataRecord::SetOrigin { id, origin } => self.set_origin(*id, origin.clone()),
         }
         self.image.raise_version();
         Ok(())
@@ -173,8 +173,7 @@ impl MetadataState {
 
     fn set_origin(&mut self, id: Uuid, origin: Arc<Origin>) {
         if let Some(topic) = self.image.topic_by_id(id) {
-            let copied =
-                i32::try_from(origin.epochs.len()).expect("partition count fits in i32");
+            let copied = i32::try_from(origin.epochs.len()).expect("partition count fits in i32");
             self.image.insert(Topic {
                 partitions: topic.partitions.max(copied),
                 origin: Some(origin),
@@ -258,7 +257,7 @@ impl MetadataState {
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, BrokerError> {
         let mut from = Decoder::new(bytes);
         let version = from.u8()?;
-        if !(WITHOUT_USERS..=SNAPSHOT_VERSION).contains(&version) {
+        if !(WITHOUT_SECURITY..=SNAPSHOT_VERSION).contains(&version) {
             return Err(BrokerError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
@@ -278,9 +277,9 @@ impl MetadataState {
             let (partitions, created_generation) = (from.i32()?, from.u64()?);
             state.create(id, &name, partitions, created_generation, &from.map()?)?;
         }
-        if version > WITHOUT_USERS {
+        if version > WITHOUT_SECURITY {
             for _ in 0..from.count(1)? {
-                state.image.secure(&SecurityChange::decode(&mut from)?);
+                state.image.secure(&SecurityRecord::decode(&mut from)?);
             }
         }
         if version > WITHOUT_ORIGINS {

@@ -49,20 +49,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_judged_as_kafka_judges_them() {
+    fn validates_topic_names_like_kafka() {
         for good in ["a", "A-b_c.9", "...", &"x".repeat(249)] {
             check_topic_name(good).unwrap();
         }
-        let sentence = |name: &str| check_topic_name(name).unwrap_err().to_string();
+        let message = |name: &str| check_topic_name(name).unwrap_err().to_string();
         assert_eq!(
-            sentence(""),
+            message(""),
             "Topic name is invalid: the empty string is not allowed"
         );
-        assert_eq!(sentence("."), "Topic name is invalid: '.' is not allowed");
-        assert_eq!(sentence(".."), "Topic name is invalid: '..' is not allowed");
-        assert!(sentence(&"x".repeat(250)).ends_with("is longer than the max allowed length 249"));
+        assert_eq!(message("."), "Topic name is invalid: '.' is not allowed");
+        assert_eq!(message(".."), "Topic name is invalid: '..' is not allowed");
+        assert!(message(&"x".repeat(250)).ends_with("is longer than the max allowed length 249"));
         for bad in ["a b", "ä", "a/b", "a\0"] {
-            assert!(sentence(bad).contains("contains one or more characters other than"));
+            assert!(message(bad).contains("contains one or more characters other than"));
         }
     }
 

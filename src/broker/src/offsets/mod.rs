@@ -1,7 +1,7 @@
 //! Offset requests: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and DescribeLogDirs.
 
-mod answer;
-mod ask;
+mod handlers;
+mod requests;
 
 use crate::BrokerError;
 use crate::metadata::TopicTarget;
@@ -96,7 +96,7 @@ pub enum Isolation {
     ReadCommitted,
 }
 
-pub(crate) use answer::{
-    answer_delete_records, answer_epoch_ends, answer_list_offsets, answer_log_sizes,
-    answer_producers,
+pub(crate) use handlers::{
+    handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_list_offsets,
+    handle_log_sizes,
 };

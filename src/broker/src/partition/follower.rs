@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, batches};
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{wall_clock_ms, yield_now};
 use tailwater_storage::BatchSummary;
 
-use super::{HighWatermark, LastStableOffset, Partition, Service};
+use super::{HighWatermark, LastStableOffset, Partition, PartitionState};
 use crate::BrokerError;
 use crate::producer_state::ProducerStates;
 
@@ -15,7 +15,7 @@ const REPLAY_STEP_BYTES: usize = 256 << 10;
 
 /// The truncation that a shadow partition needs to match its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Back {
+pub enum Truncation {
     /// Keeps the batches that lie entirely below this offset.
     TruncateTo(i64),
     /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of the source's epoch.
@@ -27,7 +27,7 @@ pub enum Back {
 impl Partition {
     /// Fails unless the partition is available and still mirrors its source.
     pub(crate) fn check_following(&self) -> Result<(), BrokerError> {
-        self.check_in_service()?;
+        self.check_available()?;
         self.topic()
             .followed()
             .map(drop)
@@ -35,13 +35,13 @@ impl Partition {
     }
 
     pub(crate) fn is_truncating(&self) -> bool {
-        self.service.get() == Service::Truncating
+        self.service.get() == PartitionState::Truncating
     }
 
     /// Adopts the source's leader epoch from the metadata, so that clients of the shadow topic see it.
-    pub(super) fn learn_epoch(&self) {
+    pub(super) fn observe_epoch(&self) {
         if let Some(origin) = self.topic().followed() {
-            self.log.learn_epoch(origin.epoch(self.tp.partition));
+            self.log.observe_epoch(origin.epoch(self.tp.partition));
         }
     }
 
@@ -58,13 +58,13 @@ impl Partition {
             return Err(BrokerError::UnknownLeaderEpoch { got, current });
         }
         let summary = BatchSummary::of(header, &batch);
-        self.log.append_as_is(batch, header)?;
+        self.log.append_as_follower(batch, header)?;
         let aborted = summary.and_then(|batch| {
             self.producers()
                 .copy(&batch, wall_clock_ms(), expiration_ms)
         });
         if let Some(aborted) = aborted {
-            self.log.note_aborted(aborted);
+            self.log.record_aborted(aborted);
         }
         self.appended(header.next_offset(), header.total_bytes());
         Ok(())
@@ -72,38 +72,40 @@ impl Partition {
 
     /// Truncates the log and awaits `announce` before serving reads again, so that consumers see the new epoch and
     /// validate their position (KIP-320). Not cancellation safe.
-    pub(crate) async fn go_back(
+    pub(crate) async fn truncate(
         &self,
-        back: Back,
+        back: Truncation,
         announce: impl Future<Output = Result<(), BrokerError>>,
     ) -> Result<(), BrokerError> {
         self.check_following()?;
-        self.service.set(Service::Truncating);
-        self.take_notice_down();
+        self.service.set(PartitionState::Truncating);
+        self.invalidate_tail_snapshot();
         let gone = async {
-            self.cut(back).await?;
+            self.truncate_log(back).await?;
             announce.await
         }
         .await;
         if self.is_truncating() {
-            self.service.set(Service::Open);
+            self.service.set(PartitionState::Open);
             self.advance();
             self.mark_all(|marker| marker.mark_urgent());
         }
         gone
     }
 
-    async fn cut(&self, back: Back) -> Result<(), BrokerError> {
+    async fn truncate_log(&self, back: Truncation) -> Result<(), BrokerError> {
         match back {
-            Back::TruncateTo(offset) | Back::StepTo(offset) => {
+            Truncation::TruncateTo(offset) | Truncation::StepTo(offset) => {
                 let producers = self.producers_below(offset).await?;
                 self.log
-                    .truncate_to(offset, |end| self.was_cut(producers, end))
+                    .truncate_to(offset, |end| self.on_truncated(producers, end))
                     .await?
             }
-            Back::RestartAt(offset) => {
+            Truncation::RestartAt(offset) => {
                 self.log
-                    .restart_at(offset, |end| self.was_cut(ProducerStates::default(), end))
+                    .restart_at(offset, |end| {
+                        self.on_truncated(ProducerStates::default(), end)
+                    })
                     .await?
             }
         };
@@ -113,7 +115,7 @@ impl Partition {
     /// Rebuilds producer state from the last batches below `offset`, including every transaction open at that offset.
     async fn producers_below(&self, offset: i64) -> Result<ProducerStates, BrokerError> {
         let mut producers = ProducerStates::default();
-        if planted::is(Planted::ProducersNotCutBack) {
+        if mutant::is(Mutant::ProducerStateNotTruncated) {
             return Ok(producers);
         }
         let mut at = self.log.replay_from(offset);
@@ -134,7 +136,7 @@ impl Partition {
         Ok(producers)
     }
 
-    fn was_cut(&self, mut producers: ProducerStates, end: i64) {
+    fn on_truncated(&self, mut producers: ProducerStates, end: i64) {
         let (before, log_start) = (self.producers.take(), self.log_start());
         if end > log_start {
             producers.take_idle(before, end, wall_clock_ms());

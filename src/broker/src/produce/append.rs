@@ -1,37 +1,37 @@
 //! The owning shard's side of a produce: idempotence checks, the append, and the wait for `acks`.
 
-use super::check::Checked;
-use super::part::{OpenPart, Part};
-use super::{ProduceRefusal, ProduceTimes, Produced};
-use crate::broker::Inner;
+use super::check::ValidatedBatch;
+use super::part::{PendingBatch, ProducePartition};
+use super::{ProduceRejection, ProduceTimes, Produced};
+use crate::ack_waiter::{AckWaiter, RequiredOffset};
+use crate::broker::BrokerShard;
 use crate::partition::{Acks, Partition};
-use crate::producer_state::Verdict;
-use crate::until::{Position, Until};
+use crate::producer_state::SequenceCheck;
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, poll_began, timeout, wall_clock_ms};
-use tailwater_storage::{StorageError, Sync};
+use tailwater_storage::{Durability, StorageError};
 
 /// Partitions of a Produce request. The same value carries the batches to their owning shard and the results back.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct ShardAppend {
     pub(super) acks: Acks,
     pub(super) timeout: Duration,
-    pub(super) parts: Parts<Part>,
+    pub(super) parts: Parts<ProducePartition>,
     pub(super) times: ProduceTimes,
 }
 
 /// Returns whether the WAL has space and no earlier append is queued for it.
-pub(super) fn has_room(broker: &Inner) -> bool {
-    broker.append_gate.available() > 0 && broker.storage.has_room()
+pub(super) fn has_room(broker: &BrokerShard) -> bool {
+    broker.append_gate.available() > 0 && broker.storage.has_capacity()
 }
 
-impl Share {
+impl ShardAppend {
     pub(super) fn new(acks: Acks, timeout: Duration) -> Self {
         Self {
             acks,
@@ -42,25 +42,27 @@ impl Share {
     }
 
     /// Returns the partitions that are still to be appended.
-    pub(super) fn open(&self) -> impl Iterator<Item = &OpenPart> {
-        self.parts.iter().filter_map(Part::open)
+    pub(super) fn open(&self) -> impl Iterator<Item = &PendingBatch> {
+        self.parts.iter().filter_map(ProducePartition::open)
     }
 
-    /// Fails each pending partition for which `refusal` returns an error.
-    pub(super) fn refuse(&mut self, refusal: impl Fn(&OpenPart) -> Option<BrokerError>) {
+    /// Fails each pending partition for which `rejection` returns an error.
+    pub(super) fn reject(&mut self, rejection: impl Fn(&PendingBatch) -> Option<BrokerError>) {
         for part in &mut self.parts {
-            if let Some(error) = part.open().and_then(&refusal) {
-                *part = Part::Done(Err(error.into()));
+            if let Some(error) = part.open().and_then(&rejection) {
+                *part = ProducePartition::Done(Err(error.into()));
             }
         }
     }
 
     /// Moves the pending partitions that `owner` owns into a separate value.
-    pub(super) fn split_off(&mut self, owner: ShardId) -> Box<Share> {
-        let mut share = Box::new(Share::new(self.acks, self.timeout));
+    pub(super) fn split_off(&mut self, owner: ShardId) -> Box<ShardAppend> {
+        let mut share = Box::new(ShardAppend::new(self.acks, self.timeout));
         for part in &mut self.parts {
             if part.open().is_some_and(|open| open.owner == owner) {
-                share.parts.push(std::mem::replace(part, Part::Away(owner)));
+                share
+                    .parts
+                    .push(std::mem::replace(part, ProducePartition::Remote(owner)));
             }
         }
         share
@@ -68,12 +70,12 @@ impl Share {
 
     /// Merges in the results from `owner`; `None` means that the shard has stopped. Keeps the timings of the shard that
     /// finished last.
-    pub(super) fn merge(&mut self, owner: ShardId, mut back: Option<Box<Share>>) {
-        let is_away = |part: &&mut Part| matches!(part, Part::Away(at) if *at == owner);
-        for (index, part) in self.parts.iter_mut().filter(is_away).enumerate() {
+    pub(super) fn merge(&mut self, owner: ShardId, mut back: Option<Box<ShardAppend>>) {
+        let is_remote = |part: &&mut ProducePartition| matches!(part, ProducePartition::Remote(at) if *at == owner);
+        for (index, part) in self.parts.iter_mut().filter(is_remote).enumerate() {
             match &mut back {
                 Some(back) => std::mem::swap(part, &mut back.parts[index]),
-                None => *part = Part::Done(Err(BrokerError::ShuttingDown.into())),
+                None => *part = ProducePartition::Done(Err(BrokerError::ShuttingDown.into())),
             }
         }
         if let Some(back) = back.filter(|back| back.times.done_ns >= self.times.done_ns) {
@@ -84,34 +86,34 @@ impl Share {
     /// Appends on the owning shard and waits until `acks` is satisfied. The first poll fixes the order.
     ///
     /// While the WAL is full, appends queue in order, each for at most its request's timeout.
-    pub(crate) async fn append(mut self: Box<Self>, broker: Rc<Inner>) -> Box<Self> {
+    pub(crate) async fn append(mut self: Box<Self>, broker: Rc<BrokerShard>) -> Box<Self> {
         self.times.taken_ns = now().as_nanos();
         let mut turn = None;
         if !has_room(&broker) {
-            count(Counter::WaitsForWalRoom);
+            count(Counter::BackpressureWalSpace);
             let queued = timeout(self.timeout, async {
                 turn = Some(broker.append_gate.acquire(1).await);
-                broker.storage.room().await;
+                broker.storage.wait_for_capacity().await;
             });
             if Box::pin(queued).await.is_err() {
                 self.give_up(&broker);
                 return self;
             }
         }
-        let mut until = Until::new(&broker);
-        append_now(&mut self, &mut until, wall_clock_ms());
+        let mut ack_waiter = AckWaiter::new(&broker);
+        append_now(&mut self, &mut ack_waiter, wall_clock_ms());
         drop(turn);
-        poll_fn(|cx| self.poll_acknowledged(&mut until, cx)).await;
+        poll_fn(|cx| self.poll_acknowledged(&mut ack_waiter, cx)).await;
         self
     }
 
-    fn give_up(&mut self, broker: &Inner) {
+    fn give_up(&mut self, broker: &BrokerShard) {
         tracing::debug!(acks = ?self.acks, "produce timed out waiting for WAL space");
         self.times = ProduceTimes::default();
-        self.refuse(|part| {
+        self.reject(|part| {
             let partition = broker.partitions.borrow().find(part.tp);
             if let (Ok(partition), Ok(batch)) = (partition, &part.batch) {
-                partition.producers().refused(&batch.header);
+                partition.producers().rejected(&batch.header);
             }
             Some(BrokerError::RequestTimedOut)
         });
@@ -120,61 +122,65 @@ impl Share {
     /// Completes when the batches from [`append_now`] satisfy `acks`. If the wait fails, their results become errors.
     pub(super) fn poll_acknowledged(
         &mut self,
-        until: &mut Until,
+        ack_waiter: &mut AckWaiter,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        if until.positions.is_empty() {
+        if ack_waiter.positions.is_empty() {
             return Poll::Ready(());
         }
-        if let Err(error) = ready!(until.poll_unpin(cx)) {
+        if let Err(error) = ready!(ack_waiter.poll_unpin(cx)) {
             for part in &mut self.parts {
-                if let Part::Done(outcome @ Ok(_)) = part {
+                if let ProducePartition::Done(outcome @ Ok(_)) = part {
                     *outcome = Err(error.clone().into());
                 }
             }
         }
-        until.positions.clear();
+        ack_waiter.positions.clear();
         self.times.done_ns = self.times.done_ns.max(poll_began().as_nanos());
-        self.times.commit = until.commit_times();
+        self.times.commit = ack_waiter.wal_batch_times();
         Poll::Ready(())
     }
 }
 
-/// Appends the pending partitions that this shard owns, and registers their end offsets with `until`.
+/// Appends the pending partitions that this shard owns, and registers their end offsets with `ack_waiter`.
 ///
 /// Never inlined, because profiles count requests by the calls of this function.
 #[inline(never)]
-pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
+pub(super) fn append_now(share: &mut ShardAppend, ack_waiter: &mut AckWaiter, now_ms: i64) {
     // A committed transaction must be durable, so its batches are fsynced regardless of the topic's configuration.
     let is_transactional = share.open().any(|part| part.transaction.is_some());
-    let is_transactional = planted::twist(Planted::CachedNotSettled, is_transactional, |_| false);
-    until.acks = match share.acks {
+    let is_transactional = mutant::mutate(
+        Mutant::CachedNotFlushedBeforeCommit,
+        is_transactional,
+        |_| false,
+    );
+    ack_waiter.acks = match share.acks {
         Acks::Leader | Acks::All if is_transactional => Acks::Durable,
         acks => acks,
     };
-    until.due = Some(Instant::from_nanos(share.times.taken_ns) + share.timeout);
+    ack_waiter.due = Some(Instant::from_nanos(share.times.taken_ns) + share.timeout);
     // A new durable batch triggers its own WAL fsync. In all other cases, notify the log now: the first poll may come
     // late, after the connection's earlier responses have been sent.
-    let mut tells_log = until.acks == Acks::Leader;
+    let mut notify_now = ack_waiter.acks == Acks::Leader;
     for part in &mut share.parts {
         let open = match part {
-            Part::Open(open) if open.owner == until.broker.shard => open,
+            ProducePartition::Open(open) if open.owner == ack_waiter.broker.shard => open,
             _ => continue,
         };
-        let outcome = append_part(&until.broker, open, now_ms).map(|done| {
-            tells_log |= done.repeated || done.partition.write_caching();
-            let early = done.repeated && planted::is(Planted::DuplicateAnsweredEarly);
-            if until.acks != Acks::None && !early {
-                until
+        let outcome = append_part(&ack_waiter.broker, open, now_ms).map(|done| {
+            notify_now |= done.repeated || done.partition.write_caching();
+            let early = done.repeated && mutant::is(Mutant::DuplicateAckedEarly);
+            if ack_waiter.acks != Acks::None && !early {
+                ack_waiter
                     .positions
-                    .push(Position::Records(done.partition, done.end));
+                    .push(RequiredOffset::Records(done.partition, done.end));
             }
             done.produced
         });
-        *part = Part::Done(outcome);
+        *part = ProducePartition::Done(outcome);
     }
-    if tells_log {
-        until.tell_log();
+    if notify_now {
+        ack_waiter.notify_log();
     }
     share.times.appended_ns = now().as_nanos();
     share.times.done_ns = share.times.appended_ns;
@@ -191,44 +197,44 @@ struct AppendedBatch {
 }
 
 fn append_part(
-    broker: &Inner,
-    part: &mut OpenPart,
+    broker: &BrokerShard,
+    part: &mut PendingBatch,
     now_ms: i64,
-) -> Result<AppendedBatch, Box<ProduceRefusal>> {
+) -> Result<AppendedBatch, Box<ProduceRejection>> {
     let partition = broker.partitions.borrow().find(part.tp)?;
-    partition.check_in_service()?;
-    let with_log_start = |mut refusal: Box<ProduceRefusal>| {
-        refusal.log_start_offset = partition.log_start();
-        refusal
+    partition.check_available()?;
+    let with_log_start = |mut rejection: Box<ProduceRejection>| {
+        rejection.log_start_offset = partition.log_start();
+        rejection
     };
     let checked = part
         .batch
         .as_mut()
-        .map_err(|refusal| with_log_start(refusal.clone()))?;
+        .map_err(|rejection| with_log_start(rejection.clone()))?;
     let verdict = if checked.header.has_producer_id() {
         let expiration_ms = broker.image().settings().producer_id_expiration_ms;
-        let offset = partition.log().appended_end().0;
+        let offset = partition.log().log_end_offset().0;
         let mut producers = partition.producers();
         let name = || partition.name();
         let verdict = producers.check(&checked.header, offset, &name, now_ms, expiration_ms);
         let verdict = match (verdict, part.transaction) {
-            (Ok(Verdict::New), Some(place)) => producers
+            (Ok(SequenceCheck::New), Some(place)) => producers
                 .check_transaction(&checked.header, place, offset, &name)
-                .map(|()| Verdict::New),
+                .map(|()| SequenceCheck::New),
             (verdict, _) => verdict,
         };
         drop(producers);
         verdict.map_err(|error| with_log_start(error.into()))?
     } else {
-        Verdict::New
+        SequenceCheck::New
     };
     // A duplicate is acknowledged only once the original batch satisfies `acks`.
     let (base_offset, last_offset, repeated) = match verdict {
-        Verdict::New => {
+        SequenceCheck::New => {
             let (base, last) = append_new(broker, &partition, checked, now_ms)?;
             (base, last, false)
         }
-        Verdict::Duplicate {
+        SequenceCheck::Duplicate {
             base_offset,
             last_offset,
         } => (base_offset, last_offset, true),
@@ -249,14 +255,14 @@ fn append_part(
 
 /// Appends a batch and returns its first and last offset.
 fn append_new(
-    broker: &Inner,
+    broker: &BrokerShard,
     partition: &Partition,
-    checked: &mut Checked,
+    checked: &mut ValidatedBatch,
     now_ms: i64,
-) -> Result<(i64, i64), Box<ProduceRefusal>> {
+) -> Result<(i64, i64), Box<ProduceRejection>> {
     let sync = match partition.write_caching() {
-        true => Sync::Cached,
-        false => Sync::Durable,
+        true => Durability::Cached,
+        false => Durability::Durable,
     };
     let bytes = checked.batch.len();
     let appended = partition
@@ -269,9 +275,9 @@ fn append_new(
         )
         .map_err(|error| {
             if matches!(error, StorageError::DiskFull) {
-                partition.producers().refused(&checked.header);
+                partition.producers().rejected(&checked.header);
             }
-            Box::<ProduceRefusal>::from(BrokerError::from(error))
+            Box::<ProduceRejection>::from(BrokerError::from(error))
         })?;
     assert!(
         appended.last_offset >= appended.base_offset,

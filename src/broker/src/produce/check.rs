@@ -1,18 +1,18 @@
 //! Validation of a produced batch that needs no partition state. It runs on the connection's shard.
 
-use super::ProduceRefusal;
+use super::ProduceRejection;
 use crate::BrokerError;
 use crate::config::{Compression, TopicConfig};
 use crate::metadata::Topic;
 use bytes::Bytes;
 use tailwater_record::{
     BatchHeader, Codec, Compression as RecordCompression, ErrorKind, Limits, RecordError, Rewrite,
-    TimestampType, ValidationRules, Walk, Workspace, rewrite, validate,
+    TimestampType, ValidationMode, ValidationRules, Workspace, rewrite, validate,
 };
 
 /// A validated batch, ready to append.
 #[derive(Debug)]
-pub(crate) struct Checked {
+pub(crate) struct ValidatedBatch {
     /// One whole batch.
     pub(crate) batch: Bytes,
     pub(crate) header: BatchHeader,
@@ -22,10 +22,10 @@ pub(crate) struct Checked {
 
 /// A validation failure.
 #[derive(Debug)]
-pub(crate) struct Refused {
-    pub(crate) refusal: Box<ProduceRefusal>,
+pub(crate) struct CheckFailure {
+    pub(crate) rejection: Box<ProduceRejection>,
     /// Whether the response includes the log start offset, as Kafka's does for errors found after partition lookup.
-    pub(crate) tells_log_start: bool,
+    pub(crate) includes_log_start: bool,
     /// Whether Kafka detects this error before it validates `acks`.
     pub(crate) before_acks: bool,
     /// The records decompress to more than the limit that the check was given.
@@ -33,21 +33,21 @@ pub(crate) struct Refused {
 }
 
 /// Returns the batch error that Kafka would report ahead of an invalid `acks`, if any.
-pub(crate) fn refusal_before_acks(
+pub(crate) fn rejection_before_acks(
     batch: &[u8],
     topic: &Topic,
     partition: i32,
     zstd_allowed: bool,
     workspace: &mut Workspace,
-) -> Option<Box<ProduceRefusal>> {
+) -> Option<Box<ProduceRejection>> {
     let rules = ValidationRules {
-        walk: Walk::HeaderOnly,
+        walk: ValidationMode::HeaderOnly,
         ..rules(&topic.config, zstd_allowed)
     };
 
     let error = validate(batch, &rules, 0, workspace).err()?;
-    let refused = refusal(&error, topic, partition, &rules);
-    refused.before_acks.then_some(refused.refusal)
+    let rejected = rejection(&error, topic, partition, &rules);
+    rejected.before_acks.then_some(rejected.rejection)
 }
 
 /// Validates one partition's batch, and rewrites it if the topic's configuration requires that.
@@ -59,29 +59,29 @@ pub(crate) fn check(
     now_ms: i64,
     limits: Limits,
     workspace: &mut Workspace,
-) -> Result<Checked, Refused> {
+) -> Result<ValidatedBatch, CheckFailure> {
     let rules = ValidationRules {
         limits,
         ..rules(&topic.config, zstd_allowed)
     };
 
-    let refuse = |error: &RecordError| refusal(error, topic, partition, &rules);
-    let validated = validate(&batch, &rules, now_ms, workspace).map_err(|error| refuse(&error))?;
+    let reject = |error: &RecordError| rejection(error, topic, partition, &rules);
+    let validated = validate(&batch, &rules, now_ms, workspace).map_err(|error| reject(&error))?;
     let log_append_time_ms = if topic.config.log_append_time {
         now_ms
     } else {
         -1
     };
     if validated.rewrite == Rewrite::None {
-        return Ok(Checked {
+        return Ok(ValidatedBatch {
             batch,
             header: validated.header,
             log_append_time_ms,
         });
     }
     let rewritten =
-        rewrite(&batch, &validated, &rules, workspace).map_err(|error| refuse(&error))?;
-    Ok(Checked {
+        rewrite(&batch, &validated, &rules, workspace).map_err(|error| reject(&error))?;
+    Ok(ValidatedBatch {
         batch: rewritten.batch,
         header: rewritten.header,
         log_append_time_ms,
@@ -92,9 +92,9 @@ fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {
     ValidationRules {
         // Compaction must be able to read every key; an unreadable batch would be kept forever.
         walk: if config.validate_records || config.compact {
-            Walk::Records
+            ValidationMode::Records
         } else {
-            Walk::HeaderOnly
+            ValidationMode::HeaderOnly
         },
         batch_bytes_max: usize::try_from(config.max_message_bytes).expect("config minimum is 0"),
         timestamp_type: match config.log_append_time {
@@ -127,7 +127,12 @@ fn compression(wanted: Compression) -> Option<RecordCompression> {
     )
 }
 
-fn refusal(error: &RecordError, topic: &Topic, partition: i32, rules: &ValidationRules) -> Refused {
+fn rejection(
+    error: &RecordError,
+    topic: &Topic,
+    partition: i32,
+    rules: &ValidationRules,
+) -> CheckFailure {
     let name = || format!("{}-{partition}", topic.name);
     let sentence = error.to_string();
     let (mut message, mut record_errors) = (None, Vec::new());
@@ -162,19 +167,19 @@ fn refusal(error: &RecordError, topic: &Topic, partition: i32, rules: &Validatio
             | RecordError::TrailingBytes { .. }
             | RecordError::CodecNotAllowed { .. }
     );
-    let tells_log_start = !before_acks
+    let includes_log_start = !before_acks
         && matches!(
             problem,
             BrokerError::InvalidTimestamp(_) | BrokerError::InvalidRecord(_)
         );
-    Refused {
-        refusal: Box::new(ProduceRefusal {
+    CheckFailure {
+        rejection: Box::new(ProduceRejection {
             error: problem,
             message,
             record_errors,
             log_start_offset: -1,
         }),
-        tells_log_start,
+        includes_log_start,
         before_acks,
         exceeds_limit: matches!(error, RecordError::DecompressedTooLarge { .. }),
     }

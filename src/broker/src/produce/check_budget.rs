@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tailwater_record::{BatchHeader, Codec, Limits};
 
-use super::ProduceRefusal;
+use super::ProduceRejection;
 use crate::config::{Compression, TopicConfig};
 
 /// Work in one slice, in bytes of records read.
@@ -101,7 +101,7 @@ impl CheckBudget {
     }
 
     /// Records the messages of a rejected batch, which the response copies once more.
-    pub(super) fn add_rejection(&mut self, rejection: &ProduceRefusal) {
+    pub(super) fn add_rejection(&mut self, rejection: &ProduceRejection) {
         let per_record = rejection.record_errors.iter().map(|(_, message)| message);
         let messages = per_record.chain([&rejection.message]).flatten();
         self.grown_bytes += 3 * messages.map(String::len).sum::<usize>();

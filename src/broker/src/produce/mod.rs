@@ -11,11 +11,11 @@ mod transactional;
 use crate::BrokerError;
 use crate::transaction::ProducerTransaction;
 use std::time::Duration;
-use tailwater_storage::CommitTimes;
+use tailwater_storage::WalBatchTimes;
 
 /// The request-level parameters of a Produce request.
 #[derive(Debug)]
-pub struct ProduceTerms {
+pub struct ProduceParams {
     /// The wire value: -1 (all), 0 or 1. Any other value fails every partition.
     pub acks: i16,
     /// Whether zstd is allowed (Produce version 7 and above).
@@ -28,7 +28,7 @@ pub struct ProduceTerms {
     pub timeout: Duration,
 }
 
-impl ProduceTerms {
+impl ProduceParams {
     /// Creates the parameters of a non-transactional request from a current client.
     pub fn new(acks: i16, timeout: Duration) -> Self {
         Self {
@@ -51,7 +51,7 @@ pub struct ProduceTimes {
     /// When the batches were appended in memory.
     pub appended_ns: u64,
     /// The timings of the WAL batch that the produce waited for; zeros if it did not wait.
-    pub commit: CommitTimes,
+    pub commit: WalBatchTimes,
     /// When `acks` was satisfied on the owning shard.
     pub done_ns: u64,
 }
@@ -69,7 +69,7 @@ pub struct Produced {
 
 /// The error details for a rejected batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProduceRefusal {
+pub struct ProduceRejection {
     /// The error of the whole batch.
     pub error: BrokerError,
     /// The response's `error_message`; `None` means null.
@@ -80,11 +80,11 @@ pub struct ProduceRefusal {
     pub log_start_offset: i64,
 }
 
-impl From<BrokerError> for Box<ProduceRefusal> {
+impl From<BrokerError> for Box<ProduceRejection> {
     /// Omits the message, as Kafka does except for record-level errors. Only the shadow topic error keeps it, to name
     /// the source.
     fn from(error: BrokerError) -> Self {
-        Self::new(ProduceRefusal {
+        Self::new(ProduceRejection {
             message: matches!(error, BrokerError::Shadowed { .. }).then(|| error.to_string()),
             error,
             record_errors: Vec::new(),
@@ -94,8 +94,8 @@ impl From<BrokerError> for Box<ProduceRefusal> {
 }
 
 /// The produce result of one partition.
-pub type PartOutcome = Result<Produced, Box<ProduceRefusal>>;
+pub type PartOutcome = Result<Produced, Box<ProduceRejection>>;
 
-pub(crate) use append::Share;
-pub(crate) use part::InTransaction;
+pub(crate) use append::ShardAppend;
+pub(crate) use part::TxnVerification;
 pub use submit::Produce;

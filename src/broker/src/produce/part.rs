@@ -1,53 +1,53 @@
 //! The state of one partition within a Produce request.
 
-use super::check::Checked;
-use super::{PartOutcome, ProduceRefusal};
+use super::check::ValidatedBatch;
+use super::{PartOutcome, ProduceRejection};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
 /// One partition of a produce: first its batch, then replaced in place by its result.
 #[derive(Debug)]
-pub(super) enum Part {
+pub(super) enum ProducePartition {
     /// The batch is waiting to be appended.
-    Open(OpenPart),
+    Open(PendingBatch),
     /// The batch was handed to this shard, which returns the result.
-    Away(ShardId),
+    Remote(ShardId),
     /// The batch was appended or rejected. An append may be acknowledged only after the wait for `acks` completes.
     Done(PartOutcome),
 }
 
 /// A batch that its owning shard has not processed yet.
 #[derive(Debug)]
-pub(super) struct OpenPart {
+pub(super) struct PendingBatch {
     pub(super) owner: ShardId,
     pub(super) tp: TopicPartition,
     /// Set for a transactional batch once the coordinator has confirmed that the partition is in the transaction.
-    pub(super) transaction: Option<InTransaction>,
+    pub(super) transaction: Option<TxnVerification>,
     /// The validated batch, or its rejection, to which the owning shard adds the log start offset.
-    pub(super) batch: Result<Checked, Box<ProduceRefusal>>,
+    pub(super) batch: Result<ValidatedBatch, Box<ProduceRejection>>,
 }
 
 /// The coordinator's verification of a transactional batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct InTransaction {
+pub(crate) struct TxnVerification {
     /// The number that identifies the transaction, used to reject late batches.
-    pub(crate) token: u64,
+    pub(crate) txn_guard: u64,
     /// When verification was requested, in Unix ms. The transaction was still open then.
-    pub(crate) asked_ms: i64,
+    pub(crate) requested_ms: i64,
     /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its sequences start at 0.
     pub(crate) begins_at_zero: bool,
 }
 
-impl Part {
-    pub(super) fn open(&self) -> Option<&OpenPart> {
+impl ProducePartition {
+    pub(super) fn open(&self) -> Option<&PendingBatch> {
         match self {
-            Part::Open(open) => Some(open),
-            Part::Away(_) | Part::Done(_) => None,
+            ProducePartition::Open(open) => Some(open),
+            ProducePartition::Remote(_) | ProducePartition::Done(_) => None,
         }
     }
 }
 
-impl OpenPart {
+impl PendingBatch {
     /// Returns the producer ID and epoch if the batch is transactional.
     pub(super) fn transactional_producer(&self) -> Option<(i64, i16)> {
         let header = &self.batch.as_ref().ok()?.header;

@@ -1,16 +1,16 @@
 //! The connection shard's side of a produce: validates batches, sends them to their owners and collects the results.
 
-use super::append::{Share, append_now, has_room};
-use super::check::{Checked, Refused, check, refusal_before_acks};
+use super::append::{ShardAppend, append_now, has_room};
+use super::check::{CheckFailure, ValidatedBatch, check, rejection_before_acks};
 use super::check_budget::{Attempt, CheckBudget};
-use super::part::{OpenPart, Part};
-use super::{PartOutcome, ProduceRefusal, ProduceTerms, ProduceTimes, transactional};
-use crate::broker::Inner;
+use super::part::{PendingBatch, ProducePartition};
+use super::{PartOutcome, ProduceParams, ProduceRejection, ProduceTimes, transactional};
+use crate::ack_waiter::AckWaiter;
+use crate::broker::BrokerShard;
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, Topic, TopicTarget};
 use crate::partition::Acks;
-use crate::reach::Reach;
-use crate::until::Until;
+use crate::routing::Routing;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -27,16 +27,16 @@ use tailwater_storage::TopicPartition;
 ///
 /// A request for one partition on this shard does not allocate.
 pub struct Produce {
-    terms: ProduceTerms,
-    reach: Reach,
+    params: ProduceParams,
+    routing: Routing,
     /// When the request arrived, in Unix ms.
     now_ms: i64,
     /// All partitions, in request order.
-    all: Share,
+    all: ShardAppend,
     /// The wait for `acks` of the batches that were appended directly on this shard.
-    until: Until,
+    ack_waiter: AckWaiter,
     /// The appends that are pending on other shards or queued for WAL space.
-    away: Parts<(ShardId, ShareBack)>,
+    pending: Parts<(ShardId, PendingAppend)>,
     budget: CheckBudget,
     /// Batches that did not fit in the first slice of validation. They follow `all.parts` in the request.
     deferred: Vec<UncheckedBatch>,
@@ -50,16 +50,16 @@ struct UncheckedBatch {
 }
 
 /// An append whose result has not arrived yet.
-enum ShareBack {
+enum PendingAppend {
     /// Sent to another shard.
     Sent(PendingReply<ShardReply>),
     /// Queued on this shard for WAL space.
-    Queued(LocalBoxFuture<'static, Option<Box<Share>>>),
+    Queued(LocalBoxFuture<'static, Option<Box<ShardAppend>>>),
 }
 
-impl ShareBack {
+impl PendingAppend {
     /// Polls for the result; `None` means that the owning shard has stopped.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<Share>>> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<ShardAppend>>> {
         match self {
             Self::Sent(reply) => reply.poll_unpin(cx).map(|reply| match reply {
                 Ok(ShardReply::Appended(share)) => Some(share),
@@ -72,18 +72,18 @@ impl ShareBack {
 
 impl Produce {
     #[inline]
-    pub(crate) fn new(broker: &Rc<Inner>, reach: Reach, terms: ProduceTerms) -> Self {
+    pub(crate) fn new(broker: &Rc<BrokerShard>, routing: Routing, params: ProduceParams) -> Self {
         // With an invalid `acks`, every partition is rejected before any wait, so the fallback is unused.
-        let acks = acks_of(terms.acks).unwrap_or(Acks::None);
+        let acks = acks_of(params.acks).unwrap_or(Acks::None);
         Self {
             now_ms: wall_clock_ms(),
-            all: Share::new(acks, terms.timeout),
-            until: Until::new(broker),
-            away: Parts::new(),
+            all: ShardAppend::new(acks, params.timeout),
+            ack_waiter: AckWaiter::new(broker),
+            pending: Parts::new(),
             budget: CheckBudget::default(),
             deferred: Vec::new(),
-            terms,
-            reach,
+            params,
+            routing,
         }
     }
 
@@ -103,9 +103,10 @@ impl Produce {
     /// Fast path of [`Self::submit`] for requests that need no wait and no other shard. Returns false if it did
     /// nothing.
     pub fn try_submit(&mut self) -> bool {
-        let broker = &self.until.broker;
-        let is_plain =
-            |part: &OpenPart| part.owner == broker.shard && part.transactional_producer().is_none();
+        let broker = &self.ack_waiter.broker;
+        let is_plain = |part: &PendingBatch| {
+            part.owner == broker.shard && part.transactional_producer().is_none()
+        };
         let at_once = self.deferred.is_empty() && self.all.open().all(is_plain) && has_room(broker);
         if at_once {
             self.append_here(self.now_ms);
@@ -116,7 +117,7 @@ impl Produce {
     /// Submits the batches. Once this completes, later produces are ordered after this one in every partition. May wait
     /// for the transaction coordinator and for mesh capacity. Sends one message to each other owning shard.
     pub async fn submit(&mut self) {
-        let broker = Rc::clone(&self.until.broker);
+        let broker = Rc::clone(&self.ack_waiter.broker);
         if !self.deferred.is_empty() {
             Box::pin(self.check_deferred()).await;
         }
@@ -125,8 +126,8 @@ impl Produce {
             .open()
             .any(|part| part.transactional_producer().is_some())
         {
-            let transaction = self.terms.transaction.as_ref();
-            Box::pin(transactional::join_first(
+            let transaction = self.params.transaction.as_ref();
+            Box::pin(transactional::add_or_verify_first(
                 &broker,
                 transaction,
                 &mut self.all,
@@ -139,12 +140,12 @@ impl Produce {
                 false => self.queue_here(&broker),
             }
         }
-        let next_owner = |all: &Share| all.open().next().map(|part| part.owner);
+        let next_owner = |all: &ShardAppend| all.open().next().map(|part| part.owner);
         while let Some(owner) = next_owner(&self.all) {
             let mut share = self.all.split_off(owner);
             share.times.sent_ns = now().as_nanos();
             let reply = broker.send(owner, ShardRequest::Append(share)).await;
-            self.away.push((owner, ShareBack::Sent(reply)));
+            self.pending.push((owner, PendingAppend::Sent(reply)));
         }
     }
 
@@ -152,10 +153,10 @@ impl Produce {
     #[inline]
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Wait for local appends before merging remote results, so that a local failure does not overwrite them.
-        ready!(self.all.poll_acknowledged(&mut self.until, cx));
-        while let Some((owner, back)) = self.away.last_mut() {
+        ready!(self.all.poll_acknowledged(&mut self.ack_waiter, cx));
+        while let Some((owner, back)) = self.pending.last_mut() {
             self.all.merge(*owner, ready!(back.poll(cx)));
-            self.away.pop();
+            self.pending.pop();
         }
         Poll::Ready(())
     }
@@ -165,10 +166,15 @@ impl Produce {
     /// # Panics
     /// If [`Self::poll`] has not completed.
     pub fn outcomes(&self) -> impl Iterator<Item = &PartOutcome> {
-        assert!(self.until.positions.is_empty(), "produce results read before completion");
+        assert!(
+            self.ack_waiter.positions.is_empty(),
+            "produce results read before completion"
+        );
         self.all.parts.iter().map(|part| match part {
-            Part::Done(outcome) => outcome,
-            Part::Open(_) | Part::Away(_) => unreachable!("produce results read before every shard replied"),
+            ProducePartition::Done(outcome) => outcome,
+            ProducePartition::Open(_) | ProducePartition::Remote(_) => {
+                unreachable!("produce results read before every shard replied")
+            }
         })
     }
 
@@ -185,19 +191,20 @@ impl Produce {
 
     fn append_here(&mut self, now_ms: i64) {
         self.all.times.taken_ns = now().as_nanos();
-        append_now(&mut self.all, &mut self.until, now_ms);
+        append_now(&mut self.all, &mut self.ack_waiter, now_ms);
     }
 
     /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
     /// poll for a long time and would block all appends behind it.
-    fn queue_here(&mut self, broker: &Rc<Inner>) {
+    fn queue_here(&mut self, broker: &Rc<BrokerShard>) {
         let share = self.all.split_off(broker.shard);
         let mut queued = Box::pin(share.append(Rc::clone(broker)));
         let back = match (&mut queued).now_or_never() {
             Some(share) => ready(Some(share)).boxed_local(),
             None => spawn("queued append", queued).map(Result::ok).boxed_local(),
         };
-        self.away.push((broker.shard, ShareBack::Queued(back)));
+        self.pending
+            .push((broker.shard, PendingAppend::Queued(back)));
     }
 
     /// Validates the deferred batches in order, yielding between slices.
@@ -222,12 +229,12 @@ impl Produce {
     /// gets of the current slice.
     #[inline]
     fn try_check(&mut self, batch: &UncheckedBatch, attempt: Attempt) -> bool {
-        let broker = Rc::clone(&self.until.broker);
+        let broker = Rc::clone(&self.ack_waiter.broker);
         let image = broker.image.borrow();
         let topic = match self.writable_topic(&image, batch) {
             Ok(topic) => topic,
             Err(rejection) => {
-                self.all.parts.push(Part::Done(Err(rejection)));
+                self.all.parts.push(ProducePartition::Done(Err(rejection)));
                 return true;
             }
         };
@@ -238,12 +245,15 @@ impl Produce {
             batch.records.clone(),
             topic,
             batch.partition,
-            self.terms.zstd_allowed,
+            self.params.zstd_allowed,
             self.now_ms,
             limits,
             &mut broker.workspace.borrow_mut(),
         );
-        if checked.as_ref().is_err_and(|refused| refused.exceeds_limit) {
+        if checked
+            .as_ref()
+            .is_err_and(|rejected| rejected.exceeds_limit)
+        {
             return false;
         }
         let tp = TopicPartition::new(topic.id, batch.partition);
@@ -253,14 +263,14 @@ impl Produce {
 
     /// Validates `batch` with the full decompression limits, off the shard, and adds its part.
     async fn check_on_worker_thread(&mut self, batch: UncheckedBatch) {
-        let image = self.until.broker.image();
+        let image = self.ack_waiter.broker.image();
         let topic = match self.writable_topic(&image, &batch) {
             Ok(topic) => topic.clone(),
-            Err(rejection) => return self.all.parts.push(Part::Done(Err(rejection))),
+            Err(rejection) => return self.all.parts.push(ProducePartition::Done(Err(rejection))),
         };
         let tp = TopicPartition::new(topic.id, batch.partition);
         let (bytes, zstd_allowed, now_ms) =
-            (batch.records.len(), self.terms.zstd_allowed, self.now_ms);
+            (batch.records.len(), self.params.zstd_allowed, self.now_ms);
         let checked = offload(move || {
             let (limits, workspace) = (Limits::default(), &mut Workspace::new());
             check(
@@ -283,13 +293,13 @@ impl Produce {
         &self,
         image: &'a MetadataImage,
         batch: &UncheckedBatch,
-    ) -> Result<&'a Topic, Box<ProduceRefusal>> {
-        let broker = &self.until.broker;
-        let (acks, zstd_allowed) = (self.terms.acks, self.terms.zstd_allowed);
+    ) -> Result<&'a Topic, Box<ProduceRejection>> {
+        let broker = &self.ack_waiter.broker;
+        let (acks, zstd_allowed) = (self.params.acks, self.params.zstd_allowed);
         let topic = image.topic_with(batch.topic, batch.partition)?;
         if acks_of(acks).is_none() {
             let workspace = &mut broker.workspace.borrow_mut();
-            let before = refusal_before_acks(
+            let before = rejection_before_acks(
                 &batch.records,
                 topic,
                 batch.partition,
@@ -298,13 +308,13 @@ impl Produce {
             );
             return Err(before.unwrap_or(BrokerError::InvalidRequiredAcks { acks }.into()));
         }
-        if topic.is_internal() && !self.terms.internal_allowed {
+        if topic.is_internal() && !self.params.internal_allowed {
             let sentence = format!("Cannot append to internal topic {}", topic.name);
             return Err(BrokerError::InvalidTopic(sentence).into());
         }
-        topic.check_own()?;
+        topic.check_writable()?;
         let tp = TopicPartition::new(topic.id, batch.partition);
-        if !self.reach.covers_partition(broker, tp) {
+        if !self.routing.covers_partition(broker, tp) {
             return Err(BrokerError::NotLeaderOrFollower.into());
         }
         if self.budget.is_exhausted() {
@@ -315,18 +325,25 @@ impl Produce {
 
     /// Adds the part for a batch that had `bytes` bytes in the request.
     #[inline]
-    fn add_checked(&mut self, tp: TopicPartition, bytes: usize, checked: Result<Checked, Refused>) {
+    fn add_checked(
+        &mut self,
+        tp: TopicPartition,
+        bytes: usize,
+        checked: Result<ValidatedBatch, CheckFailure>,
+    ) {
         match &checked {
             Ok(checked) => self.budget.add_batch(bytes, checked.batch.len()),
-            Err(refused) => self.budget.add_rejection(&refused.refusal),
+            Err(rejected) => self.budget.add_rejection(&rejected.rejection),
         }
         self.all.parts.push(match checked {
-            Err(refused) if !refused.tells_log_start => Part::Done(Err(refused.refusal)),
-            checked => Part::Open(OpenPart {
-                owner: self.until.broker.owner(tp),
+            Err(rejected) if !rejected.includes_log_start => {
+                ProducePartition::Done(Err(rejected.rejection))
+            }
+            checked => ProducePartition::Open(PendingBatch {
+                owner: self.ack_waiter.broker.owner(tp),
                 tp,
                 transaction: None,
-                batch: checked.map_err(|refused| refused.refusal),
+                batch: checked.map_err(|rejected| rejected.rejection),
             }),
         });
     }

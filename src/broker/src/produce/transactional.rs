@@ -7,27 +7,27 @@ use std::rc::Rc;
 use tailwater_shards::wall_clock_ms;
 use tailwater_transaction::{Partitions, TransactionError};
 
-use super::append::Share;
-use super::part::{InTransaction, OpenPart, Part};
-use crate::broker::Inner;
-use crate::transaction::{ProducerTransaction, join, not_joined};
+use super::append::ShardAppend;
+use super::part::{PendingBatch, ProducePartition, TxnVerification};
+use crate::broker::BrokerShard;
+use crate::transaction::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
 use crate::{BrokerError, Parts};
 
 /// Adds or verifies the partitions of all transactional batches, and fails the batches for which that is rejected.
-pub(super) async fn join_first(
-    broker: &Rc<Inner>,
+pub(super) async fn add_or_verify_first(
+    broker: &Rc<BrokerShard>,
     transaction: Option<&ProducerTransaction>,
-    all: &mut Share,
+    all: &mut ShardAppend,
 ) {
     let Some(transaction) = transaction else {
         // As in Kafka, this fails the whole request.
-        return all.refuse(|_| Some(BrokerError::NoTransactionalId));
+        return all.reject(|_| Some(BrokerError::NoTransactionalId));
     };
-    let producer_of = OpenPart::transactional_producer;
+    let producer_of = PendingBatch::transactional_producer;
     let mut producers: BTreeSet<_> = all.open().filter_map(producer_of).collect();
     let (Some(producer), true) = (producers.pop_first(), producers.is_empty()) else {
         let error = BrokerError::Transaction(TransactionError::InvalidProducerIdMapping);
-        return all.refuse(|_| Some(error.clone()));
+        return all.reject(|_| Some(error.clone()));
     };
     let image = broker.image();
     let (mut partitions, mut owners) = (Partitions::new(), Parts::new());
@@ -40,25 +40,26 @@ pub(super) async fn join_first(
             owners.push(part.owner);
         }
     }
-    let asked_ms = wall_clock_ms();
-    let joined = match join(broker, transaction, producer, partitions, &owners).await {
-        Ok(joined) => joined,
-        Err(error) => return all.refuse(|part| producer_of(part).map(|_| error.clone())),
-    };
-    all.refuse(|part| {
+    let requested_ms = wall_clock_ms();
+    let joined =
+        match add_or_verify_partitions(broker, transaction, producer, partitions, &owners).await {
+            Ok(joined) => joined,
+            Err(error) => return all.reject(|part| producer_of(part).map(|_| error.clone())),
+        };
+    all.reject(|part| {
         let missing = joined
             .missing
             .get(&image.topic_by_id(part.tp.topic)?.name)?;
         let is_missing = producer_of(part).is_some() && missing.contains(&part.tp.partition);
-        is_missing.then(|| not_joined(transaction))
+        is_missing.then(|| not_in_transaction(transaction))
     });
-    let within = InTransaction {
-        token: joined.token,
-        asked_ms,
+    let within = TxnVerification {
+        txn_guard: joined.txn_guard,
+        requested_ms,
         begins_at_zero: transaction.adds,
     };
     for part in &mut all.parts {
-        if let Part::Open(part) = part {
+        if let ProducePartition::Open(part) = part {
             part.transaction = producer_of(part).map(|_| within);
         }
     }

@@ -1,9 +1,9 @@
 //! Rebuilds producer state from batches that were already validated, by an earlier run or by a shadow topic's source.
 
-use tailwater_record::EndMarker;
+use tailwater_record::EndTxnMarker;
 use tailwater_storage::{AbortedTransaction, BatchSummary};
 
-use super::{Appended, ProducerStates, TransactionEnd};
+use super::{Appended, ProducerStates, TxnMarker};
 use crate::BrokerError;
 
 impl ProducerStates {
@@ -26,7 +26,7 @@ impl ProducerStates {
             .iter()
             .filter_map(|batch| states.replay(batch, now_ms))
             .collect();
-        states.cut_back(end);
+        states.truncate_to(end);
         Ok((states, aborted))
     }
 
@@ -43,11 +43,11 @@ impl ProducerStates {
 
     fn replay(&mut self, batch: &BatchSummary, now_ms: i64) -> Option<AbortedTransaction> {
         if let Some(marker) = batch.marker {
-            let end = TransactionEnd {
+            let end = TxnMarker {
                 producer_id: batch.producer_id,
                 epoch: batch.producer_epoch,
                 marker,
-                token: 0,
+                txn_guard: 0,
             };
             return self.end(end, batch.base_offset, now_ms);
         }
@@ -66,14 +66,14 @@ impl ProducerStates {
 
     /// Drops all state at or above offset `end`. A transaction whose marker is dropped is not reopened; that takes a
     /// replay from an earlier offset (see [`Self::take_idle`]).
-    pub(crate) fn cut_back(&mut self, end: i64) {
+    pub(crate) fn truncate_to(&mut self, end: i64) {
         self.producers.retain(|_, producer| {
             let had_batches = !producer.batches.is_empty();
             producer.batches.retain(|batch| batch.last_offset < end);
             producer.open_from = producer.open_from.filter(|first| *first < end);
             !had_batches || !producer.batches.is_empty() || producer.open_from.is_some()
         });
-        self.transactions.cut_back(end);
+        self.transactions.truncate_to(end);
     }
 
     /// Completes a state that was replayed from the middle of the log up to the truncation offset `end`. Adds the
@@ -84,7 +84,7 @@ impl ProducerStates {
                 .batches
                 .iter()
                 .map(|batch| batch.last_offset)
-                .fold(producer.last_end.offset, i64::max);
+                .fold(producer.last_marker.offset, i64::max);
             if last < end && !self.producers.contains_key(&id) {
                 self.make_room(id, now_ms, i64::MAX);
                 self.transactions
@@ -96,18 +96,18 @@ impl ProducerStates {
     }
 
     /// Returns an abort marker for each open transaction, with a bumped epoch that fences its producer.
-    pub(crate) fn aborts(&self) -> Vec<TransactionEnd> {
+    pub(crate) fn aborts(&self) -> Vec<TxnMarker> {
         let abort = |id: &i64| {
             let producer = &self.producers[id];
-            let marker = EndMarker {
+            let marker = EndTxnMarker {
                 commits: false,
-                coordinator_epoch: producer.last_end.coordinator_epoch.max(0),
+                coordinator_epoch: producer.last_marker.coordinator_epoch.max(0),
             };
-            TransactionEnd {
+            TxnMarker {
                 producer_id: *id,
                 epoch: producer.epoch.saturating_add(1),
                 marker,
-                token: 0,
+                txn_guard: 0,
             }
         };
         self.transactions.open.values().map(abort).collect()
@@ -115,7 +115,10 @@ impl ProducerStates {
 
     /// Drops all producers whose ID is at least `first`. No transaction may be open.
     pub(crate) fn forget_ids_from(&mut self, first: i64) {
-        assert!(self.transactions.open.is_empty(), "open transactions must be aborted first");
+        assert!(
+            self.transactions.open.is_empty(),
+            "open transactions must be aborted first"
+        );
         self.producers.retain(|id, _| *id < first);
     }
 }

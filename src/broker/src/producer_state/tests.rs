@@ -1,7 +1,7 @@
 use super::*;
-use crate::produce::InTransaction;
-use tailwater_record::{BatchBuilder, EndMarker, NewRecord};
-use tailwater_shards::planted::{self, Planted};
+use crate::produce::TxnVerification;
+use tailwater_record::{BatchBuilder, EndTxnMarker, NewRecord};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::BatchSummary;
 
 const DAY_MS: i64 = 86_400_000;
@@ -27,7 +27,7 @@ struct Log {
 }
 
 impl Log {
-    fn check(&mut self, header: &BatchHeader) -> Result<Verdict, BrokerError> {
+    fn check(&mut self, header: &BatchHeader) -> Result<SequenceCheck, BrokerError> {
         self.states
             .check(header, self.end, &|| "t-0".to_owned(), self.now_ms, DAY_MS)
     }
@@ -38,10 +38,10 @@ impl Log {
         epoch: i16,
         base_sequence: i32,
         records: i32,
-    ) -> Result<Verdict, BrokerError> {
+    ) -> Result<SequenceCheck, BrokerError> {
         let header = header(id, epoch, base_sequence, records);
         let verdict = self.check(&header)?;
-        if verdict == Verdict::New {
+        if verdict == SequenceCheck::New {
             self.states.append(&header, self.end, self.now_ms, DAY_MS);
             self.end += i64::from(records);
         }
@@ -51,17 +51,17 @@ impl Log {
 }
 
 #[test]
-fn an_unknown_producer_may_begin_with_any_sequence() {
+fn unknown_producer_may_start_at_any_sequence() {
     let mut log = Log::default();
-    assert_eq!(log.produce(1, 0, 17, 3), Ok(Verdict::New));
-    assert_eq!(log.produce(1, 0, 20, 1), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 0, 17, 3), Ok(SequenceCheck::New));
+    assert_eq!(log.produce(1, 0, 20, 1), Ok(SequenceCheck::New));
 }
 
 #[test]
-fn an_unknown_producer_begins_with_the_batch_that_was_refused() {
+fn unknown_producer_must_start_with_its_rejected_batch() {
     let mut log = Log::default();
-    log.states.refused(&header(1, 0, 4, 3));
-    log.states.refused(&header(1, 0, 7, 2));
+    log.states.rejected(&header(1, 0, 4, 3));
+    log.states.rejected(&header(1, 0, 7, 2));
     assert!(matches!(
         log.produce(1, 0, 7, 2),
         Err(BrokerError::OutOfOrderSequence {
@@ -70,38 +70,46 @@ fn an_unknown_producer_begins_with_the_batch_that_was_refused() {
             ..
         })
     ));
-    assert_eq!(log.produce(2, 0, 7, 2), Ok(Verdict::New), "other producers are unaffected");
-    assert_eq!(log.produce(1, 0, 4, 3), Ok(Verdict::New));
-    assert_eq!(log.produce(1, 0, 7, 2), Ok(Verdict::New));
+    assert_eq!(
+        log.produce(2, 0, 7, 2),
+        Ok(SequenceCheck::New),
+        "other producers are unaffected"
+    );
+    assert_eq!(log.produce(1, 0, 4, 3), Ok(SequenceCheck::New));
+    assert_eq!(log.produce(1, 0, 7, 2), Ok(SequenceCheck::New));
     // A producer that abandons the batch moves to a new epoch or ID.
-    log.states.refused(&header(3, 0, 4, 3));
-    assert_eq!(log.produce(3, 1, 0, 1), Ok(Verdict::New));
-    assert_eq!(log.produce(3, 1, 1, 1), Ok(Verdict::New));
+    log.states.rejected(&header(3, 0, 4, 3));
+    assert_eq!(log.produce(3, 1, 0, 1), Ok(SequenceCheck::New));
+    assert_eq!(log.produce(3, 1, 1, 1), Ok(SequenceCheck::New));
 }
 
 #[test]
-fn refused_beginnings_are_bounded() {
+fn rejected_first_batches_are_bounded() {
     let mut log = Log::default();
     for id in 0..1000 {
-        log.states.refused(&header(id, 0, 0, 1));
+        log.states.rejected(&header(id, 0, 0, 1));
         log.states.check_invariants(0);
     }
-    assert_eq!(log.produce(0, 0, 1, 1), Ok(Verdict::New), "the oldest entry was dropped");
+    assert_eq!(
+        log.produce(0, 0, 1, 1),
+        Ok(SequenceCheck::New),
+        "the oldest entry was dropped"
+    );
     assert!(log.produce(999, 0, 1, 1).is_err());
 }
 
 #[test]
-fn each_of_the_last_five_batches_is_recognized_and_an_older_one_is_out_of_order() {
+fn deduplicates_last_five_batches_only() {
     let mut log = Log::default();
     for batch in 0..6 {
-        assert_eq!(log.produce(1, 0, batch * 2, 2), Ok(Verdict::New));
+        assert_eq!(log.produce(1, 0, batch * 2, 2), Ok(SequenceCheck::New));
     }
     for batch in 1..6 {
         let base_offset = i64::from(batch) * 2;
         let verdict = log.produce(1, 0, batch * 2, 2);
         assert_eq!(
             verdict,
-            Ok(Verdict::Duplicate {
+            Ok(SequenceCheck::Duplicate {
                 base_offset,
                 last_offset: base_offset + 1
             })
@@ -119,7 +127,7 @@ fn each_of_the_last_five_batches_is_recognized_and_an_older_one_is_out_of_order(
 }
 
 #[test]
-fn a_gap_or_a_partly_repeated_batch_is_out_of_order() {
+fn sequence_gap_or_overlap_is_out_of_order() {
     let mut log = Log::default();
     log.produce(1, 0, 0, 4).unwrap();
     for (base_sequence, records) in [(5, 1), (3, 2), (0, 3), (0, 5)] {
@@ -129,11 +137,11 @@ fn a_gap_or_a_partly_repeated_batch_is_out_of_order() {
             crate::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
         );
     }
-    assert_eq!(log.produce(1, 0, 4, 1), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 0, 4, 1), Ok(SequenceCheck::New));
 }
 
 #[test]
-fn a_higher_epoch_begins_at_zero_and_fences_the_lower_one() {
+fn higher_epoch_starts_at_zero_and_fences_lower() {
     let mut log = Log::default();
     log.produce(1, 3, 0, 4).unwrap();
     let error = log.produce(1, 4, 4, 1).unwrap_err();
@@ -141,13 +149,13 @@ fn a_higher_epoch_begins_at_zero_and_fences_the_lower_one() {
         error.code(),
         crate::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
     );
-    assert_eq!(log.produce(1, 4, 0, 4), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 4, 0, 4), Ok(SequenceCheck::New));
     let error = log.produce(1, 3, 4, 1).unwrap_err();
     assert_eq!(error.code(), crate::error_code::INVALID_PRODUCER_EPOCH);
     // The same sequences with the new epoch match the new epoch's batch.
     assert_eq!(
         log.produce(1, 4, 0, 4),
-        Ok(Verdict::Duplicate {
+        Ok(SequenceCheck::Duplicate {
             base_offset: 4,
             last_offset: 7
         })
@@ -155,17 +163,17 @@ fn a_higher_epoch_begins_at_zero_and_fences_the_lower_one() {
 }
 
 #[test]
-fn sequences_wrap_after_the_largest() {
+fn sequence_wraps_to_zero() {
     let mut log = Log::default();
     log.produce(1, 0, i32::MAX, 1).unwrap();
-    assert_eq!(log.produce(1, 0, 0, 2), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 0, 0, 2), Ok(SequenceCheck::New));
     let mut log = Log::default();
     // This batch spans the wraparound; its last sequence is 1.
     log.produce(2, 0, i32::MAX - 1, 4).unwrap();
-    assert_eq!(log.produce(2, 0, 2, 1), Ok(Verdict::New));
+    assert_eq!(log.produce(2, 0, 2, 1), Ok(SequenceCheck::New));
     assert_eq!(
         log.produce(2, 0, i32::MAX - 1, 4),
-        Ok(Verdict::Duplicate {
+        Ok(SequenceCheck::Duplicate {
             base_offset: 0,
             last_offset: 3
         })
@@ -173,17 +181,17 @@ fn sequences_wrap_after_the_largest() {
 }
 
 #[test]
-fn a_producer_is_forgotten_when_it_was_idle_long_enough() {
+fn idle_producer_expires() {
     let mut log = Log::default();
     log.produce(1, 5, 0, 1).unwrap();
     log.now_ms = DAY_MS - 1;
     log.produce(1, 4, 1, 1).unwrap_err();
     log.now_ms = DAY_MS;
-    assert_eq!(log.produce(1, 4, 9, 1), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 4, 9, 1), Ok(SequenceCheck::New));
 }
 
 #[test]
-fn at_the_bound_the_longest_idle_producers_are_forgotten() {
+fn evicts_longest_idle_producers_at_limit() {
     let mut log = Log::default();
     let bound = i64::try_from(PRODUCERS_MAX).unwrap();
     for id in 0..bound {
@@ -206,7 +214,7 @@ fn at_the_bound_the_longest_idle_producers_are_forgotten() {
 }
 
 #[test]
-fn a_snapshot_gives_the_same_state_back() {
+fn producer_snapshot_round_trips() {
     let mut log = Log::default();
     for sequence in 0..7 {
         log.now_ms = 1000 + i64::from(sequence);
@@ -246,16 +254,16 @@ fn batches_after_the_snapshot_are_replayed() {
     };
     assert_eq!(
         log.produce(1, 0, 2, 3),
-        Ok(Verdict::Duplicate {
+        Ok(SequenceCheck::Duplicate {
             base_offset: 2,
             last_offset: 4
         })
     );
-    assert_eq!(log.produce(1, 0, 5, 1), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 0, 5, 1), Ok(SequenceCheck::New));
 }
 
 #[test]
-fn a_batch_that_the_log_has_lost_is_no_duplicate() {
+fn batch_lost_from_log_is_not_a_duplicate() {
     let mut log = Log::default();
     for sequence in 0..3 {
         log.produce(1, 0, sequence, 1).unwrap();
@@ -267,33 +275,33 @@ fn a_batch_that_the_log_has_lost_is_no_duplicate() {
     log.states.check_invariants(2);
     assert!(matches!(
         log.produce(1, 0, 1, 1),
-        Ok(Verdict::Duplicate { .. })
+        Ok(SequenceCheck::Duplicate { .. })
     ));
-    assert_eq!(log.produce(1, 0, 2, 1), Ok(Verdict::New));
-    assert_eq!(log.produce(2, 0, 0, 1), Ok(Verdict::New));
+    assert_eq!(log.produce(1, 0, 2, 1), Ok(SequenceCheck::New));
+    assert_eq!(log.produce(2, 0, 0, 1), Ok(SequenceCheck::New));
 }
 
 /// Before `transaction.version` 2 the epoch stays the same between transactions, so the transaction number decides.
 #[test]
-fn a_batch_whose_transaction_has_ended_meanwhile_is_refused() {
+fn rejects_batch_of_ended_transaction() {
     let mut log = Log::default();
     let mut first = header(1, 0, 0, 1);
     first.attributes = first.attributes.with_transactional(true);
     log.states.append(&first, 0, 0, DAY_MS);
-    let end = TransactionEnd {
+    let end = TxnMarker {
         producer_id: 1,
         epoch: 0,
-        marker: EndMarker {
+        marker: EndTxnMarker {
             commits: true,
             coordinator_epoch: 0,
         },
-        token: 5,
+        txn_guard: 5,
     };
     log.states.end(end, 1, 0);
-    let joins = |token| {
-        let place = InTransaction {
-            token,
-            asked_ms: 0,
+    let joins = |txn_guard| {
+        let place = TxnVerification {
+            txn_guard,
+            requested_ms: 0,
             begins_at_zero: false,
         };
         let late = header(1, 0, 1, 1);
@@ -301,37 +309,41 @@ fn a_batch_whose_transaction_has_ended_meanwhile_is_refused() {
     };
     assert!(matches!(joins(5), Err(BrokerError::InvalidTxnState(_))));
     assert_eq!(joins(6), Ok(()));
-    planted::set(Some(Planted::LateRecordTaken));
+    mutant::set(Some(Mutant::LateRecordAccepted));
     assert_eq!(joins(5), Ok(()), "the mutant accepts the late batch");
-    planted::set(None);
+    mutant::set(None);
 }
 
 #[test]
-fn a_late_batch_is_refused_also_when_its_producer_was_forgotten_meanwhile() {
+fn rejects_late_batch_after_producer_expired() {
     let mut log = Log {
         now_ms: 100 + DAY_MS,
         ..Log::default()
     };
-    let marker = EndMarker {
+    let marker = EndTxnMarker {
         commits: false,
         coordinator_epoch: 0,
     };
     log.states.end(
-        TransactionEnd {
+        TxnMarker {
             producer_id: 1,
             epoch: 1,
             marker,
-            token: 5,
+            txn_guard: 5,
         },
         0,
         100,
     );
     let late = header(1, 0, 0, 1);
-    assert_eq!(log.check(&late), Ok(Verdict::New), "the producer has expired");
-    let joins = |asked_ms| {
-        let place = InTransaction {
-            token: 5,
-            asked_ms,
+    assert_eq!(
+        log.check(&late),
+        Ok(SequenceCheck::New),
+        "the producer has expired"
+    );
+    let joins = |requested_ms| {
+        let place = TxnVerification {
+            txn_guard: 5,
+            requested_ms,
             begins_at_zero: true,
         };
         log.states.check_transaction(&late, place, 1, &String::new)
@@ -341,17 +353,17 @@ fn a_late_batch_is_refused_also_when_its_producer_was_forgotten_meanwhile() {
 }
 
 #[test]
-fn markers_of_strangers_keep_the_bound_of_producers() {
+fn markers_of_unknown_producers_respect_producer_limit() {
     let mut log = Log::default();
     for producer_id in 0..i64::try_from(PRODUCERS_MAX).unwrap() + 100 {
-        let end = TransactionEnd {
+        let end = TxnMarker {
             producer_id,
             epoch: 0,
-            marker: EndMarker {
+            marker: EndTxnMarker {
                 commits: true,
                 coordinator_epoch: 0,
             },
-            token: 0,
+            txn_guard: 0,
         };
         log.states.end(end, producer_id, producer_id);
     }

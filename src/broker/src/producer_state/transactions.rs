@@ -4,27 +4,27 @@
 //! consumer sees never changes.
 //!
 //! A late batch is one whose transaction has already ended. With `transaction.version` 2 its epoch is stale by then.
-//! With older clients the epoch is unchanged, so the coordinator numbers transactions ([`TransactionEnd::token`]). A
+//! With older clients the epoch is unchanged, so the coordinator numbers transactions ([`TxnMarker::txn_guard`]). A
 //! verified batch carries that number and is rejected once that transaction, or a later one, has ended in the
 //! partition.
 
 use std::collections::BTreeMap;
 
-use tailwater_record::{BatchHeader, EndMarker};
-use tailwater_shards::planted::{self, Planted};
+use tailwater_record::{BatchHeader, EndTxnMarker};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::AbortedTransaction;
 use tailwater_transaction::TransactionError;
 
 use super::{Producer, ProducerStates};
 use crate::BrokerError;
-use crate::produce::InTransaction;
+use crate::produce::TxnVerification;
 
 /// The transaction version from which every commit or abort bumps the producer epoch (KIP-890).
-const EPOCH_RISES_FROM: i8 = 2;
+const EPOCH_BUMP_VERSION: i8 = 2;
 
 /// The transactions of a partition that hold back its last stable offset.
 #[derive(Debug, Default)]
-pub(super) struct Transactions {
+pub(super) struct PartitionTransactions {
     /// Maps the first offset of each open transaction to its producer ID.
     pub(super) open: BTreeMap<i64, i64>,
     /// Maps the first offset of each ended transaction whose marker may not be visible yet to the marker's offset.
@@ -33,15 +33,15 @@ pub(super) struct Transactions {
     forgotten_ms: Option<i64>,
 }
 
-impl Transactions {
+impl PartitionTransactions {
     /// Records that `producer` was evicted.
     pub(super) fn forget(&mut self, producer: &Producer) {
-        if producer.last_end.token > 0 {
+        if producer.last_marker.txn_guard > 0 {
             self.forgotten_ms = self.forgotten_ms.max(Some(producer.last_used_ms));
         }
     }
 
-    pub(super) fn cut_back(&mut self, end: i64) {
+    pub(super) fn truncate_to(&mut self, end: i64) {
         self.open.retain(|first, _| *first < end);
         self.ending.retain(|_, marker| *marker < end);
     }
@@ -49,32 +49,32 @@ impl Transactions {
 
 /// A producer's most recent transaction marker in this partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LastEnd {
+pub(super) struct LastMarker {
     /// The marker's offset, or -1 if there is none.
     pub(super) offset: i64,
     pub(super) coordinator_epoch: i32,
-    /// See [`TransactionEnd::token`]. Not persisted, because no batch is in flight across a restart.
-    token: u64,
+    /// See [`TxnMarker::txn_guard`]. Not persisted, because no batch is in flight across a restart.
+    txn_guard: u64,
 }
 
-impl Default for LastEnd {
+impl Default for LastMarker {
     fn default() -> Self {
         Self {
             offset: -1,
             coordinator_epoch: -1,
-            token: 0,
+            txn_guard: 0,
         }
     }
 }
 
 /// A commit or abort marker for a producer's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TransactionEnd {
+pub(crate) struct TxnMarker {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
-    pub(crate) marker: EndMarker,
+    pub(crate) marker: EndTxnMarker,
     /// The coordinator's number for the transaction, or 0 if it gave none.
-    pub(crate) token: u64,
+    pub(crate) txn_guard: u64,
 }
 
 /// A producer's state, as DescribeProducers reports it.
@@ -110,12 +110,12 @@ impl ProducerStates {
     pub(crate) fn check_transaction(
         &self,
         header: &BatchHeader,
-        place: InTransaction,
+        place: TxnVerification,
         offset: i64,
         partition: &dyn Fn() -> String,
     ) -> Result<(), BrokerError> {
         let Some(producer) = self.producers.get(&header.producer_id) else {
-            if self.transactions.forgotten_ms >= Some(place.asked_ms) {
+            if self.transactions.forgotten_ms >= Some(place.requested_ms) {
                 // The transaction may have ended here and its producer been evicted since. The retry is verified again.
                 return Err(BrokerError::NotVerified(
                     TransactionError::ConcurrentTransactions,
@@ -132,33 +132,33 @@ impl ProducerStates {
                 false => Ok(()),
             };
         };
-        if planted::is(Planted::LateRecordTaken) {
+        if mutant::is(Mutant::LateRecordAccepted) {
             return Ok(());
         }
-        if producer.last_end.token >= place.token {
-            let sentence = "Record was not part of an ongoing transaction".to_owned();
-            return Err(BrokerError::InvalidTxnState(sentence));
+        if producer.last_marker.txn_guard >= place.txn_guard {
+            let message = "Record was not part of an ongoing transaction".to_owned();
+            return Err(BrokerError::InvalidTxnState(message));
         }
         Ok(())
     }
 
     /// Returns whether the transaction may still append here: it has not ended, and its producer is not fenced.
-    pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, token: u64) -> bool {
+    pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, txn_guard: u64) -> bool {
         let producer = self.producers.get(&producer_id);
-        producer.is_none_or(|known| epoch >= known.epoch && token > known.last_end.token)
+        producer.is_none_or(|known| epoch >= known.epoch && txn_guard > known.last_marker.txn_guard)
     }
 
     /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo`: a stale producer or coordinator epoch is
     /// fenced. `version` is the client's transaction version.
-    pub(crate) fn check_end(&self, end: &TransactionEnd, version: i8) -> Result<(), BrokerError> {
+    pub(crate) fn check_marker(&self, end: &TxnMarker, version: i8) -> Result<(), BrokerError> {
         let Some(producer) = self.producers.get(&end.producer_id) else {
             return Ok(());
         };
         // A reloaded coordinator may resend an old marker, which must not end a transaction that started later.
-        let is_past = end.token != 0 && end.token < producer.last_end.token;
+        let is_past = end.txn_guard != 0 && end.txn_guard < producer.last_marker.txn_guard;
         let is_again =
             end.epoch == producer.epoch && (producer.open_from.is_none() || end.epoch == i16::MAX);
-        let rises = version >= EPOCH_RISES_FROM;
+        let rises = version >= EPOCH_BUMP_VERSION;
         if is_past
             || end.epoch < producer.epoch
             || (rises && end.epoch == producer.epoch && !is_again)
@@ -172,10 +172,12 @@ impl ProducerStates {
             });
         }
         // Markers from this broker's coordinator carry a transaction number and need no coordinator epoch check.
-        if end.token == 0 && end.marker.coordinator_epoch < producer.last_end.coordinator_epoch {
+        if end.txn_guard == 0
+            && end.marker.coordinator_epoch < producer.last_marker.coordinator_epoch
+        {
             return Err(BrokerError::TransactionCoordinatorFenced {
                 got: end.marker.coordinator_epoch,
-                current: producer.last_end.coordinator_epoch,
+                current: producer.last_marker.coordinator_epoch,
             });
         }
         Ok(())
@@ -184,7 +186,7 @@ impl ProducerStates {
     /// Records a marker appended at `offset`. Returns the transaction if it was aborted.
     pub(crate) fn end(
         &mut self,
-        end: TransactionEnd,
+        end: TxnMarker,
         offset: i64,
         now_ms: i64,
     ) -> Option<AbortedTransaction> {
@@ -195,10 +197,10 @@ impl ProducerStates {
             producer.batches.clear();
         }
         producer.last_used_ms = now_ms;
-        producer.last_end = LastEnd {
+        producer.last_marker = LastMarker {
             offset,
             coordinator_epoch: end.marker.coordinator_epoch,
-            token: end.token.max(producer.last_end.token),
+            txn_guard: end.txn_guard.max(producer.last_marker.txn_guard),
         };
         let first_offset = producer.open_from.take()?;
         self.transactions.open.remove(&first_offset);
@@ -223,7 +225,7 @@ impl ProducerStates {
                 .ending
                 .retain(|_, marker| *marker >= high_watermark);
         }
-        if planted::is(Planted::OpenTransactionRead) {
+        if mutant::is(Mutant::OpenTransactionRead) {
             return high_watermark;
         }
         let open = transactions.open.keys().next();
@@ -239,7 +241,7 @@ impl ProducerStates {
             epoch: producer.epoch,
             last_sequence: producer.last_sequence(),
             last_used_ms: producer.last_used_ms,
-            coordinator_epoch: producer.last_end.coordinator_epoch,
+            coordinator_epoch: producer.last_marker.coordinator_epoch,
             open_from: producer.open_from.unwrap_or(-1),
         };
         let mut active: Vec<_> = self.producers.iter().map(told).collect();

@@ -1,20 +1,20 @@
 //! The broker's interface for mirroring topics from another cluster (shadow topics), and for the promotion that ends
 //! mirroring. It must not depend on how the source is fetched. See docs/decisions/shadow.md.
 
+mod partition;
 mod promotion;
-mod replica;
 
 use std::collections::BTreeMap;
 
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
+pub use self::partition::ShadowPartition;
 pub(crate) use self::promotion::{hand_over, promote, source_entry, to_promote};
-pub use self::replica::Replica;
 use crate::BrokerError;
-use crate::broker::{Broker, Inner};
+use crate::broker::{Broker, BrokerShard};
 use crate::config::{SET, alter_topic};
-use crate::metadata::{Change, Controller, SourceTopic, fresh_topic_id};
+use crate::metadata::{Controller, MetadataRecord, SourceTopic, new_topic_id};
 
 impl Broker {
     /// Creates a shadow topic, or updates its partitions and configuration to match the source. Returns once the change
@@ -24,7 +24,7 @@ impl Broker {
     /// `TopicAlreadyExists` if the name belongs to a topic that does not mirror this source; `PolicyViolation` above
     /// the partition limits.
     pub async fn follow(&self, topic: SourceTopic) -> Result<(), BrokerError> {
-        ask(&self.inner, |it| it.follow(topic, fresh_topic_id)).await
+        apply_on_controller(&self.inner, |it| it.follow(topic, new_topic_id)).await
     }
 
     /// Deletes a shadow topic, unless its promotion has started.
@@ -32,7 +32,7 @@ impl Broker {
     /// # Errors
     /// Fails if the broker is shutting down.
     pub async fn delete_shadow(&self, id: Uuid) -> Result<(), BrokerError> {
-        ask(&self.inner, move |it| Ok(it.delete_shadow(id))).await
+        apply_on_controller(&self.inner, move |it| Ok(it.delete_shadow(id))).await
     }
 
     /// Raises the leader epochs that shadow partitions report to clients. Batches of a new epoch are accepted only
@@ -47,7 +47,7 @@ impl Broker {
         if epochs.is_empty() {
             return Ok(());
         }
-        ask(&self.inner, move |it| Ok(it.raise_epochs(&epochs))).await
+        apply_on_controller(&self.inner, move |it| Ok(it.raise_epochs(&epochs))).await
     }
 
     /// Returns the source's configs that a topic can have here, and a note on each one that is dropped
@@ -74,9 +74,9 @@ impl Broker {
 }
 
 /// Runs `decide` on the controller and applies the records that it returns.
-async fn ask(
-    broker: &Inner,
-    decide: impl FnOnce(&Controller) -> Result<Vec<Change>, BrokerError> + Send + 'static,
+async fn apply_on_controller(
+    broker: &BrokerShard,
+    decide: impl FnOnce(&Controller) -> Result<Vec<MetadataRecord>, BrokerError> + Send + 'static,
 ) -> Result<(), BrokerError> {
     let decide = |it: &mut Controller| match decide(it) {
         Ok(changes) => it.take_all(Ok(()), changes),

@@ -8,14 +8,14 @@ use futures_util::future::join_all;
 use tailwater_shards::{ShardId, now, sleep, wall_clock_ms};
 use uuid::Uuid;
 
-use super::ask;
+use super::apply_on_controller;
 use crate::BrokerError;
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::config::{
     Alteration, ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
 };
 use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_OF_GENERATION, SOURCE_CONFIG, Topic};
+use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG, Topic};
 use crate::partition::Partition;
 
 /// The timeout for a shard's wait for truncations and WAL space during a promotion.
@@ -25,7 +25,8 @@ const WAIT_STEP: Duration = Duration::from_millis(10);
 /// Returns the `shadow.source` entry that DescribeConfigs adds for a shadow topic.
 pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<ConfigEntry> {
     let origin = topic.shadow().filter(|_| listing.wants(SOURCE_CONFIG))?;
-    let documentation = "The cluster that this shadow topic mirrors. Deleting this key promotes the topic.";
+    let documentation =
+        "The cluster that this shadow topic mirrors. Deleting this key promotes the topic.";
     Some(ConfigEntry {
         name: SOURCE_CONFIG.to_owned(),
         value: Some(origin.source.to_string()),
@@ -50,9 +51,9 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
 }
 
 /// Runs all three promotion steps for topic `id`.
-pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerError> {
-    ask(broker, move |it| Ok(it.begin_promotion(id))).await?;
-    let turn = broker.disk_asks.acquire(1).await;
+pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), BrokerError> {
+    apply_on_controller(broker, move |it| Ok(it.begin_promotion(id))).await?;
+    let turn = broker.disk_requests.acquire(1).await;
     let asked =
         (0..broker.shards).map(|shard| broker.call(ShardId(shard), ShardRequest::HandOver(id)));
     let mut all = Vec::new();
@@ -65,7 +66,7 @@ pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerEr
     drop(turn);
     all.sort_unstable_by_key(|(partition, _)| *partition);
     let handovers = all.into_iter().map(|(_, handover)| handover).collect();
-    ask(broker, move |it| {
+    apply_on_controller(broker, move |it| {
         Ok(Vec::from_iter(it.end_promotion(id, handovers)))
     })
     .await
@@ -73,7 +74,7 @@ pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerEr
 
 /// Runs the second promotion step for this shard's partitions.
 pub(crate) async fn hand_over(
-    broker: &Inner,
+    broker: &BrokerShard,
     id: Uuid,
 ) -> Result<Vec<(i32, Handover)>, BrokerError> {
     let topic = broker
@@ -117,7 +118,7 @@ pub(crate) async fn hand_over(
 /// Makes a partition that mirrored up to `source_epoch` its own leader in `epoch`.
 fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover, BrokerError> {
     let log = partition.log();
-    let end = log.appended_end().0;
+    let end = log.log_end_offset().0;
     if log.health().is_err() {
         // An offline partition serves no requests anyway, and must not block the promotion of the others.
         return Ok(Handover {
@@ -126,7 +127,7 @@ fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover
         });
     }
     log.begin_epoch(epoch)?;
-    partition.take_notice_down();
+    partition.invalidate_tail_snapshot();
     let offset = log
         .epoch_end(source_epoch, end)
         .map_or(end, |(_, offset)| offset);
@@ -139,10 +140,10 @@ fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover
     // for a duplicate.
     partition
         .producers()
-        .forget_ids_from(PRODUCER_IDS_OF_GENERATION);
+        .forget_ids_from(PRODUCER_IDS_PER_GENERATION);
     Ok(Handover {
         offset,
         // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
-        aborted: i32::try_from(log.appended_end().0 - offset).unwrap_or(i32::MAX),
+        aborted: i32::try_from(log.log_end_offset().0 - offset).unwrap_or(i32::MAX),
     })
 }

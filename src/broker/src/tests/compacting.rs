@@ -30,7 +30,7 @@ fn keyed_at(timestamp: i64, key: &str, value: u32) -> Bytes {
 }
 
 /// Sets configurations of topic `t`.
-pub(super) fn set(machine: &mut Machine, configs: &[(&str, &str)]) {
+pub(super) fn set(machine: &mut SimMachine, configs: &[(&str, &str)]) {
     let operation = |(name, value): &(&str, &str)| (name.to_string(), 0, Some(value.to_string()));
     let change = ConfigChange {
         resource: ConfigResource {
@@ -46,7 +46,7 @@ pub(super) fn set(machine: &mut Machine, configs: &[(&str, &str)]) {
 }
 
 /// Returns the values that remain in `t-0`.
-fn left(machine: &mut Machine) -> Vec<u32> {
+fn left(machine: &mut SimMachine) -> Vec<u32> {
     let mut found = Vec::new();
     let mut from = 0;
     let end = machine.list_offset("t", 0, -1).unwrap().offset;
@@ -64,9 +64,9 @@ fn left(machine: &mut Machine) -> Vec<u32> {
 }
 
 #[test]
-fn records_without_a_key_are_refused_one_by_one() {
+fn compacted_topic_reports_each_record_without_key() {
     for validation in ["full", "header"] {
-        let mut machine = Machine::new(31, 2);
+        let mut machine = SimMachine::new(31, 2);
         let configs = [
             ("cleanup.policy", "compact"),
             ("record.validation", validation),
@@ -77,10 +77,10 @@ fn records_without_a_key_are_refused_one_by_one() {
                 .produce(0, "t", partition, -1, batch(&["a", "b"]))
                 .unwrap_err();
             assert_eq!(refusal.error.code(), code::INVALID_RECORD);
-            let sentence = format!(
+            let message = format!(
                 "Compacted topic cannot accept message without key in topic partition t-{partition}"
             );
-            let named = [(0, Some(sentence.clone())), (1, Some(sentence))];
+            let named = [(0, Some(message.clone())), (1, Some(message))];
             assert_eq!(refusal.record_errors, named);
             machine
                 .produce(0, "t", partition, -1, keyed("k", 1))
@@ -90,8 +90,8 @@ fn records_without_a_key_are_refused_one_by_one() {
 }
 
 #[test]
-fn a_topic_is_compacted_from_the_moment_it_is_told_to_be() {
-    let mut machine = Machine::new(32, 1);
+fn enabling_compaction_compacts_existing_records() {
+    let mut machine = SimMachine::new(32, 1);
     let configs = [("segment.bytes", "1048576"), ("retention.ms", "-1")];
     machine.create("t", 1, &configs);
     for value in 0..44 {
@@ -111,8 +111,8 @@ fn a_topic_is_compacted_from_the_moment_it_is_told_to_be() {
 }
 
 #[test]
-fn a_record_without_a_time_is_not_compacted_before_its_lag_is_over() {
-    let mut machine = Machine::new(33, 1);
+fn record_without_timestamp_respects_min_compaction_lag() {
+    let mut machine = SimMachine::new(33, 1);
     let configs = [
         ("segment.bytes", "1048576"),
         ("cleanup.policy", "compact"),
@@ -148,14 +148,14 @@ pub(super) fn commit_all(offset: i64) -> Request {
         member: "".into(),
         instance: None,
         retention_ms: None,
-        knows_epochs: true,
+        supports_member_epochs: true,
         transaction: None,
         offsets: offsets.collect(),
     })
 }
 
 /// Counts the records in the offsets topic's only partition.
-fn kept_of_groups(machine: &mut Machine) -> usize {
+fn kept_of_groups(machine: &mut SimMachine) -> usize {
     let mut kept = 0;
     let mut from = 0;
     let end = machine.list_offset(OFFSETS_TOPIC, 0, -1).unwrap().offset;
@@ -171,7 +171,7 @@ fn kept_of_groups(machine: &mut Machine) -> usize {
 }
 
 /// Starts committing increasing offsets, recording the last one sent and the last one acknowledged.
-fn begin_commits(machine: &mut Machine, sent: &Rc<Cell<i64>>, acked: &Rc<Cell<i64>>) {
+fn begin_commits(machine: &mut SimMachine, sent: &Rc<Cell<i64>>, acked: &Rc<Cell<i64>>) {
     let (sent, acked) = (sent.clone(), acked.clone());
     // The task may be killed with the process.
     let _commits = machine.begin(0, move |broker| async move {
@@ -187,7 +187,7 @@ fn begin_commits(machine: &mut Machine, sent: &Rc<Cell<i64>>, acked: &Rc<Cell<i6
 }
 
 #[test]
-fn the_offsets_of_groups_outlive_compaction_and_whatever_ends_it() {
+fn committed_offsets_survive_restarts_during_compaction() {
     let settings = [
         ("offsets.topic.num.partitions", "1"),
         ("offsets.topic.segment.bytes", "1048576"),

@@ -5,28 +5,28 @@ use std::time::Duration;
 use tailwater_group::{DeleteOffsets, Reply, Request};
 
 use super::groups::{ask, commit};
-use super::harness::Machine;
+use super::harness::SimMachine;
 use super::transactions::{Producer, commit_offset, committed, group_offset, machine};
 use crate::transaction::State;
 
-const RESTARTS: [fn(&mut Machine, u16); 3] = [
-    Machine::restart_after_kill,
-    Machine::restart_after_power_cut,
-    Machine::restart_cleanly,
+const RESTARTS: [fn(&mut SimMachine, u16); 3] = [
+    SimMachine::restart_after_kill,
+    SimMachine::restart_after_power_cut,
+    SimMachine::restart_cleanly,
 ];
 
-fn recreate_topic(machine: &mut Machine) {
+fn recreate_topic(machine: &mut SimMachine) {
     machine.delete("t").unwrap();
     machine.create("t", 4, &[]);
 }
 
-fn end_transaction(machine: &mut Machine, producer: &mut Producer, commits: bool) {
+fn end_transaction(machine: &mut SimMachine, producer: &mut Producer, commits: bool) {
     producer.end(machine, commits);
     machine.sim.run_for(Duration::from_millis(100));
 }
 
 /// Starts a transaction that commits offset 3 of `t-0`.
-fn with_pending_offset(seed: u64) -> (Machine, Producer) {
+fn with_pending_offset(seed: u64) -> (SimMachine, Producer) {
     let mut machine = machine(seed);
     let producer = Producer::new(&mut machine, "a");
     assert_eq!(commit_offset(&mut machine, &producer, 3), Ok(vec![Ok(())]));

@@ -13,8 +13,8 @@ fn parked(partitions: &[(&str, i32, i64)], min_bytes: i32) -> FetchRequest {
 }
 
 #[test]
-fn a_parked_fetch_wakes_for_a_record_of_any_owner() {
-    let mut machine = Machine::new(1, 2);
+fn waiting_fetch_wakes_for_append_on_any_shard() {
+    let mut machine = SimMachine::new(1, 2);
     machine.create("t", 4, &[]);
     for partition in 0..4 {
         let wanted: Vec<(&str, i32, i64)> = (0..4)
@@ -48,15 +48,15 @@ fn a_parked_fetch_wakes_for_a_record_of_any_owner() {
 }
 
 #[test]
-fn parked_fetches_cost_nothing_while_nothing_comes() {
-    let mut machine = Machine::new(2, 2);
+fn waiting_fetches_do_not_poll() {
+    let mut machine = SimMachine::new(2, 2);
     machine.create("t", 2, &[]);
     let calls: Vec<_> = (0..100)
         .map(|count| machine.begin_fetch(count % 2, parked(&[("t", 0, 0), ("t", 1, 0)], 1)))
         .collect();
     machine.sim.run_for(SECOND);
     // Storage has its own timers, so compare against a run without fetches.
-    let steps = |machine: &mut Machine| {
+    let steps = |machine: &mut SimMachine| {
         let before = machine.sim.trace_steps();
         machine.sim.run_for(10 * SECOND);
         machine.sim.trace_steps() - before
@@ -79,8 +79,8 @@ fn parked_fetches_cost_nothing_while_nothing_comes() {
 }
 
 #[test]
-fn the_wait_is_for_min_bytes_over_all_owners() {
-    let mut machine = Machine::new(3, 2);
+fn min_bytes_counts_all_shards() {
+    let mut machine = SimMachine::new(3, 2);
     machine.create("t", 2, &[]);
     let size = i32::try_from(batch(&["x"]).len()).unwrap();
     let call = machine.begin_fetch(0, parked(&[("t", 0, 0), ("t", 1, 0)], 3 * size));
@@ -101,8 +101,8 @@ fn the_wait_is_for_min_bytes_over_all_owners() {
 }
 
 #[test]
-fn a_fetch_ends_with_what_there_is_when_its_wait_is_over() {
-    let mut machine = Machine::new(4, 2);
+fn fetch_returns_available_data_at_deadline() {
+    let mut machine = SimMachine::new(4, 2);
     machine.create("t", 2, &[]);
     machine.produce(0, "t", 1, -1, batch(&["x"])).unwrap();
     let begun = machine.sim.now();
@@ -117,8 +117,8 @@ fn a_fetch_ends_with_what_there_is_when_its_wait_is_over() {
 }
 
 #[test]
-fn a_deletion_ends_a_parked_fetch() {
-    let mut machine = Machine::new(5, 2);
+fn topic_deletion_completes_waiting_fetch() {
+    let mut machine = SimMachine::new(5, 2);
     machine.create("t", 2, &[]);
     // Use one fetch per shard, because a fetch of both partitions completes as soon as either shard sees the deletion.
     let calls = [0, 1].map(|index| machine.begin_fetch(0, parked(&[("t", index, 0)], 1)));
@@ -134,8 +134,8 @@ fn a_deletion_ends_a_parked_fetch() {
 }
 
 #[test]
-fn a_stop_of_the_broker_ends_a_parked_fetch() {
-    let mut machine = Machine::new(6, 2);
+fn shutdown_completes_waiting_fetch() {
+    let mut machine = SimMachine::new(6, 2);
     machine.create("t", 1, &[]);
     let call = machine.begin_fetch(0, parked(&[("t", 0, 0)], 1));
     machine.sim.run_for(SECOND);
@@ -147,8 +147,8 @@ fn a_stop_of_the_broker_ends_a_parked_fetch() {
 }
 
 #[test]
-fn the_first_batch_comes_whatever_the_limits_say_and_no_second() {
-    let mut machine = Machine::new(7, 2);
+fn only_first_batch_may_exceed_byte_limits() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 4, &[]);
     for partition in 0..4 {
         for _ in 0..3 {
@@ -185,8 +185,8 @@ fn the_first_batch_comes_whatever_the_limits_say_and_no_second() {
 }
 
 #[test]
-fn no_answer_is_larger_than_fetch_max_bytes() {
-    let mut machine = Machine::with(7, 2, &[("fetch.max.bytes", "2000")]);
+fn response_respects_fetch_max_bytes() {
+    let mut machine = SimMachine::with(7, 2, &[("fetch.max.bytes", "2000")]);
     machine.create("t", 4, &[]);
     let value = "x".repeat(900);
     let one = batch(&[&value]);
@@ -200,8 +200,8 @@ fn no_answer_is_larger_than_fetch_max_bytes() {
 }
 
 #[test]
-fn the_first_with_anything_gets_a_batch_larger_than_its_owners_share() {
-    let mut machine = Machine::new(7, 2);
+fn first_partition_with_data_gets_oversized_batch() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 4, &[]);
     let (large, small) = ("x".repeat(5_000), "y".repeat(10));
     for partition in 0..4 {
@@ -230,8 +230,8 @@ fn the_first_with_anything_gets_a_batch_larger_than_its_owners_share() {
 }
 
 #[test]
-fn a_fetch_does_not_wait_for_what_it_has_no_room_for() {
-    let mut machine = Machine::new(7, 2);
+fn fetch_does_not_wait_when_more_data_is_available_than_fits() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 4, &[]);
     let value = "x".repeat(900);
     for _ in 0..20 {
@@ -252,8 +252,8 @@ fn a_fetch_does_not_wait_for_what_it_has_no_room_for() {
 }
 
 #[test]
-fn who_reads_little_or_nothing_does_not_wait_in_the_line_for_reply_memory() {
-    let mut machine = Machine::new(7, 2);
+fn small_cached_fetch_does_not_wait_for_response_memory() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 4, &[]);
     for partition in 0..4 {
         machine
@@ -294,8 +294,8 @@ fn who_reads_little_or_nothing_does_not_wait_in_the_line_for_reply_memory() {
 }
 
 #[test]
-fn who_would_have_to_read_the_disk_waits_in_the_line_for_reply_memory_however_little_it_is() {
-    let mut machine = Machine::new(9, 2);
+fn disk_read_waits_for_response_memory() {
+    let mut machine = SimMachine::new(9, 2);
     machine.create("t", 2, &[]);
     machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
     // Write more than the tail cache's part of the shard's 8 MiB.
@@ -310,14 +310,20 @@ fn who_would_have_to_read_the_disk_waits_in_the_line_for_reply_memory_however_li
     });
     let waits = machine.begin_fetch(0, parked(&[("t", 0, 0)], 1));
     machine.sim.run_for(SECOND);
-    assert!(!waits.is_done(), "a disk read must wait for response memory");
+    assert!(
+        !waits.is_done(),
+        "a disk read must wait for response memory"
+    );
     // Cached data is served without a reservation, unless an uncached partition comes first in the order.
     let outcome = machine.fetch(0, fetch_request(&[("t", 1, 0), ("t", 0, 0)]));
     let read: Vec<_> = outcome.partitions.iter().map(|p| p.bytes() > 0).collect();
     assert_eq!(read, [true, false]);
     let starves = machine.begin_fetch(0, fetch_request(&[("t", 0, 0), ("t", 1, 0)]));
     machine.sim.run_for(SECOND);
-    assert!(!starves.is_done(), "the uncached partition must not be starved");
+    assert!(
+        !starves.is_done(),
+        "the uncached partition must not be starved"
+    );
     drop(held);
     for waited in [waits, starves] {
         let outcome = machine.finish(waited);
@@ -326,13 +332,13 @@ fn who_would_have_to_read_the_disk_waits_in_the_line_for_reply_memory_however_li
 }
 
 #[test]
-fn offsets_and_epochs_out_of_range_are_told_as_kafka_does() {
-    let mut machine = Machine::new(8, 2);
+fn offset_and_epoch_errors_match_kafka() {
+    let mut machine = SimMachine::new(8, 2);
     machine.create("t", 1, &[]);
     machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
     machine.restart_after_kill(2);
     machine.produce(0, "t", 0, -1, batch(&["y"])).unwrap();
-    let ask = |machine: &mut Machine, offset: i64, epoch: i32, last_epoch: i32| {
+    let ask = |machine: &mut SimMachine, offset: i64, epoch: i32, last_epoch: i32| {
         let mut request = fetch_request(&[("t", 0, offset)]);
         request.partitions[0].current_leader_epoch = epoch;
         request.partitions[0].last_fetched_epoch = last_epoch;
@@ -367,8 +373,8 @@ fn offsets_and_epochs_out_of_range_are_told_as_kafka_does() {
 }
 
 #[test]
-fn deleted_records_are_gone_for_readers_and_the_lowest_offset_is_durable() {
-    let mut machine = Machine::new(9, 2);
+fn delete_records_durably_advances_log_start() {
+    let mut machine = SimMachine::new(9, 2);
     machine.create("t", 2, &[]);
     for partition in 0..2 {
         machine
@@ -378,7 +384,7 @@ fn deleted_records_are_gone_for_readers_and_the_lowest_offset_is_durable() {
             .produce(0, "t", partition, -1, batch(&["d"]))
             .unwrap();
     }
-    let delete = |machine: &mut Machine, partition: i32, offset: i64| {
+    let delete = |machine: &mut SimMachine, partition: i32, offset: i64| {
         machine.on(0, move |broker| async move {
             let topic = broker.image().resolve_name("t");
             let part = crate::offsets::DeleteRecords {
@@ -418,12 +424,12 @@ fn deleted_records_are_gone_for_readers_and_the_lowest_offset_is_durable() {
 }
 
 #[test]
-fn a_log_start_that_moved_already_is_told_only_once_it_is_durable() {
-    let mut machine = Machine::new(9, 2);
+fn delete_records_waits_for_earlier_advance_to_be_durable() {
+    let mut machine = SimMachine::new(9, 2);
     machine.create("t", 1, &[]);
     let records = ["a", "b", "c"];
     machine.produce(0, "t", 0, -1, batch(&records)).unwrap();
-    let delete = |machine: &mut Machine, offset: i64| {
+    let delete = |machine: &mut SimMachine, offset: i64| {
         machine.begin(0, move |broker| async move {
             let part = crate::offsets::DeleteRecords {
                 topic: broker.image().resolve_name("t"),
@@ -447,10 +453,10 @@ fn a_log_start_that_moved_already_is_told_only_once_it_is_durable() {
 }
 
 #[test]
-fn offsets_are_listed_as_kafka_lists_them() {
-    let mut machine = Machine::new(10, 2);
+fn list_offsets_matches_kafka() {
+    let mut machine = SimMachine::new(10, 2);
     machine.create("t", 1, &[]);
-    let found = |machine: &mut Machine, timestamp| {
+    let found = |machine: &mut SimMachine, timestamp| {
         let found = machine.list_offset("t", 0, timestamp).unwrap();
         (found.offset, found.timestamp)
     };

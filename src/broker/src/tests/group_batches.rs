@@ -1,7 +1,7 @@
 //! Coordinator steps whose records exceed the maximum batch size.
 
 use super::groups::{ask, fetch};
-use super::harness::Machine;
+use super::harness::SimMachine;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::{CommitOffsets, GroupError, OffsetToCommit, Reply, Request, TopicRef};
@@ -28,15 +28,15 @@ fn commit(partitions: std::ops::Range<i32>) -> Request {
         member: "".into(),
         instance: None,
         retention_ms: None,
-        knows_epochs: true,
+        supports_member_epochs: true,
         transaction: None,
         offsets: offsets.collect(),
     })
 }
 
 /// Creates a group whose offset tombstones together exceed one batch.
-fn with_large_group() -> Machine {
-    let mut machine = Machine::bounded(3, 1);
+fn with_large_group() -> SimMachine {
+    let mut machine = SimMachine::bounded(3, 1);
     let ensured = machine.on(0, |broker| async move {
         broker.ensure_group_coordinators().await
     });
@@ -52,7 +52,7 @@ fn with_large_group() -> Machine {
 }
 
 /// Returns the group's offset count. Panics if the coordinator does not respond.
-fn offsets(machine: &mut Machine) -> usize {
+fn offsets(machine: &mut SimMachine) -> usize {
     machine.on(0, |broker| async move {
         let asked = timeout(Duration::from_secs(600), async {
             ask(&broker, &group(), fetch(&group())).await
@@ -69,7 +69,7 @@ fn offsets(machine: &mut Machine) -> usize {
 }
 
 #[test]
-fn a_topic_that_goes_with_many_offsets_takes_no_coordinator_with_it() {
+fn coordinator_survives_deleting_topic_with_many_offsets() {
     let mut machine = with_large_group();
     machine.delete("wide").unwrap();
     assert_eq!(offsets(&mut machine), 0);
@@ -90,7 +90,7 @@ fn a_group_with_many_offsets_can_be_deleted() {
 }
 
 #[test]
-fn a_commit_that_would_not_fit_a_batch_is_refused_and_the_coordinator_serves_on() {
+fn oversized_offset_commit_is_rejected_without_reload() {
     let mut machine = with_large_group();
     let answer = machine.on(0, |broker| async move {
         ask(&broker, &group(), commit(0..PARTITIONS)).await

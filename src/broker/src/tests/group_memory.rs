@@ -1,7 +1,7 @@
 //! Tests of the memory budget that a shard's coordinators share.
 
 use super::groups::{ask, commit, committed, with_coordinators};
-use super::harness::Machine;
+use super::harness::SimMachine;
 use crate::Broker;
 use crate::metadata::TopicKey;
 use std::time::Duration;
@@ -27,10 +27,10 @@ fn group(number: usize) -> String {
 }
 
 #[test]
-fn the_coordinators_of_a_shard_share_one_budget_and_a_start_reads_what_is_there() {
+fn coordinators_share_one_budget_and_load_ignores_it() {
     let mut machine = with_coordinators(21, 1, &[]);
     let taken = machine.on(0, |broker| async move {
-        broker.bound_coordinators(BUDGET);
+        broker.set_coordinator_memory_limit(BUDGET);
         let mut taken = 0;
         while try_commit(&broker, &group(taken), 1).await {
             taken += 1;
@@ -41,40 +41,43 @@ fn the_coordinators_of_a_shard_share_one_budget_and_a_start_reads_what_is_there(
     // The limit applies to all eight coordinators together.
     assert!((20..60).contains(&taken), "{taken}");
     let refused = move |broker: Broker| async move {
-        broker.bound_coordinators(BUDGET);
+        broker.set_coordinator_memory_limit(BUDGET);
         for number in taken..taken + 16 {
             assert!(!try_commit(&broker, &group(number), 1).await);
         }
         for number in 0..taken {
-            assert!(try_commit(&broker, &group(number), 2).await, "existing groups can still commit");
+            assert!(
+                try_commit(&broker, &group(number), 2).await,
+                "existing groups can still commit"
+            );
         }
-        assert_eq!(counters().total(Counter::RefusedCoordinatorMemory), 17);
+        assert_eq!(counters().total(Counter::RejectedCoordinatorMemory), 17);
     };
     machine.on(0, refused);
     machine.restart_after_kill(1);
     machine.on(0, move |broker| async move {
         // Loading restores all state, even above the limit.
-        broker.bound_coordinators(BUDGET / 10);
+        broker.set_coordinator_memory_limit(BUDGET / 10);
         for number in 0..taken {
             assert_eq!(committed(&broker, &group(number)).await, 2);
         }
         assert!(broker.coordinator_bytes() > BUDGET / 2);
         assert!(!try_commit(&broker, &group(taken), 1).await);
         assert!(try_commit(&broker, &group(0), 3).await);
-        broker.bound_coordinators(2 * BUDGET);
+        broker.set_coordinator_memory_limit(2 * BUDGET);
         assert!(try_commit(&broker, &group(taken), 1).await);
     });
 }
 
 #[test]
-fn what_goes_gives_its_memory_back() {
+fn deleting_offsets_releases_memory() {
     let mut machine = with_coordinators(22, 2, &[]);
     machine.on(0, |broker| async move {
         for number in 0..20 {
             assert!(try_commit(&broker, &group(number), 1).await);
         }
     });
-    let taken = |machine: &mut Machine| -> u64 {
+    let taken = |machine: &mut SimMachine| -> u64 {
         let bytes = |broker: Broker| async move { broker.coordinator_bytes() };
         machine.on(0, bytes) + machine.on(1, bytes)
     };
@@ -85,10 +88,10 @@ fn what_goes_gives_its_memory_back() {
 }
 
 #[test]
-fn a_walk_over_many_offsets_lets_the_shard_look_around_after_each_step() {
+fn offset_scan_yields_between_steps() {
     const PARTITIONS: i32 = 1_000;
     const GROUPS: usize = 8;
-    let mut machine = Machine::with(23, 1, &[("offsets.topic.num.partitions", "1")]);
+    let mut machine = SimMachine::with(23, 1, &[("offsets.topic.num.partitions", "1")]);
     machine.create("wide", PARTITIONS, &[]);
     let seen = machine.on(0, |broker| async move {
         broker.ensure_group_coordinators().await.unwrap();
@@ -122,6 +125,9 @@ fn a_walk_over_many_offsets_lets_the_shard_look_around_after_each_step() {
         }
         seen
     });
-    assert!(seen.len() > GROUPS - 3, "too few intermediate steps observed: {seen:?}");
+    assert!(
+        seen.len() > GROUPS - 3,
+        "too few intermediate steps observed: {seen:?}"
+    );
     assert!(seen[seen.len() - 1] < seen[0] / 10, "{seen:?}");
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::compacting::{COMMITTED_AT_ONCE, commit_all};
 use super::groups::{ask, commit, committed, settled};
-use super::harness::Machine;
+use super::harness::SimMachine;
 use crate::metadata::OFFSETS_TOPIC;
 use crate::{Broker, BrokerSettings};
 use tailwater_group::{GroupError, Reply, Request};
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::{CutKind, CutMoment, IoKind, Matching};
 use tailwater_shards::sleep;
 
@@ -19,8 +19,8 @@ use tailwater_shards::sleep;
 const GROUPS: usize = 5;
 
 /// Starts a broker with one group coordinator, which takes a snapshot after at least `bytes_min` bytes.
-fn with_snapshots(seed: u64, shards: u16, bytes_min: u64) -> Machine {
-    let mut machine = Machine::with_settings(seed, shards, settings(bytes_min));
+fn with_snapshots(seed: u64, shards: u16, bytes_min: u64) -> SimMachine {
+    let mut machine = SimMachine::with_settings(seed, shards, settings(bytes_min));
     machine.create("t", 1, &[]);
     let ensured = machine.on(0, |broker| async move {
         broker.ensure_group_coordinators().await
@@ -49,7 +49,7 @@ fn group(index: usize) -> String {
 }
 
 /// Waits for the coordinator to load, and returns the snapshot bytes and log bytes that it read.
-fn loaded(machine: &mut Machine, shards: u16) -> (u64, u64) {
+fn loaded(machine: &mut SimMachine, shards: u16) -> (u64, u64) {
     let found: Vec<_> = (0..shards)
         .map(|shard| {
             machine.on(shard, |broker| async move {
@@ -74,7 +74,7 @@ fn large_commit(group: &str, offset: i64) -> Request {
 }
 
 /// Returns the path of the coordinator's snapshot file.
-fn path(machine: &mut Machine) -> PathBuf {
+fn path(machine: &mut SimMachine) -> PathBuf {
     let topic = machine.on(0, |broker| async move {
         broker.image().topic(OFFSETS_TOPIC).unwrap().id
     });
@@ -82,7 +82,7 @@ fn path(machine: &mut Machine) -> PathBuf {
 }
 
 #[test]
-fn a_load_after_a_hundred_thousand_commits_reads_little() {
+fn snapshot_bounds_load_after_many_commits() {
     const COMMITS: i64 = 100_000;
     let mut machine = with_snapshots(1, 1, 1 << 20);
     machine.on(0, |broker| async move {
@@ -93,7 +93,7 @@ fn a_load_after_a_hundred_thousand_commits_reads_little() {
                 (Arc::from(group), request)
             });
             let budget = crate::ResponseBudget::new(1 << 20);
-            for answer in broker.ask_groups(asks, &budget).await {
+            for answer in broker.call_group_coordinators(asks, &budget).await {
                 assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
             }
         }
@@ -118,7 +118,7 @@ fn a_load_after_a_hundred_thousand_commits_reads_little() {
 
 /// A workload that commits to groups round-robin and tracks each group's last sent and last acknowledged offset.
 struct History {
-    machine: Machine,
+    machine: SimMachine,
     acknowledged: Vec<i64>,
     sent: Vec<i64>,
     turn: usize,
@@ -225,14 +225,14 @@ fn cut(seed: u64) -> u64 {
 }
 
 #[test]
-fn cut_at_any_operation_of_the_disk_nothing_acknowledged_is_lost() {
+fn acknowledged_commits_survive_crash_at_any_disk_operation() {
     let read: Vec<u64> = (0..HISTORIES).map(cut).collect();
     let with_snapshot = read.iter().filter(|read| **read > 0).count();
     assert!(with_snapshot > 200, "only {with_snapshot} read a snapshot");
 }
 
 #[test]
-fn a_snapshot_that_is_damaged_or_of_another_log_is_left_aside() {
+fn corrupt_or_unreadable_snapshot_is_ignored() {
     let mut machine = {
         let mut history = History::new(3, 1);
         history.commit(150);
@@ -262,7 +262,7 @@ fn a_snapshot_that_is_damaged_or_of_another_log_is_left_aside() {
 }
 
 #[test]
-fn what_compaction_has_removed_does_not_come_back_with_an_old_snapshot() {
+fn stale_snapshot_does_not_restore_compacted_records() {
     let mut machine = with_snapshots(8, 1, 1);
     machine.create("u", COMMITTED_AT_ONCE, &[]);
     machine.on(0, |broker| async move {
@@ -296,7 +296,7 @@ fn what_compaction_has_removed_does_not_come_back_with_an_old_snapshot() {
 }
 
 #[test]
-fn a_snapshot_has_groups_with_members_too() {
+fn snapshot_includes_group_members() {
     let mut machine = with_snapshots(5, 2, 600);
     for round in 0..10 {
         machine.on(round % 2, move |broker| async move {
@@ -315,14 +315,14 @@ fn a_snapshot_has_groups_with_members_too() {
 }
 
 #[test]
-fn mistakes_in_snapshots_are_caught() {
-    for bug in [Planted::SnapshotSkipsRecords, Planted::SnapshotAheadOfLog] {
-        planted::set(Some(bug));
+fn snapshot_mutants_are_detected() {
+    for bug in [Mutant::SnapshotSkipsRecords, Mutant::SnapshotAheadOfLog] {
+        mutant::set(Some(bug));
         let caught = (0..HISTORIES).find(|seed| {
             let ran = catch_unwind(AssertUnwindSafe(|| cut(*seed)));
             ran.is_err()
         });
-        planted::set(None);
+        mutant::set(None);
         assert!(caught.is_some(), "{bug:?} was not caught");
         println!("{bug:?}: seed {caught:?}");
     }

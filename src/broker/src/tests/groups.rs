@@ -1,6 +1,6 @@
 //! Tests of group coordinators: recovery after every kind of restart, and cross-shard requests.
 
-use super::harness::{DISK_RESERVE_BYTES, Machine, batch};
+use super::harness::{DISK_RESERVE_BYTES, SimMachine, batch};
 use crate::metadata::OFFSETS_TOPIC;
 use crate::{Broker, BrokerError};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::{
     CommitOffsets, FetchOffsets, GroupError, Heartbeat, Identity, JoinGroup, Joined, ListGroups,
-    OffsetToCommit, Reply, Request, SyncGroup, TopicRef, WantedOffsets,
+    OffsetSelection, OffsetToCommit, Reply, Request, SyncGroup, TopicRef,
 };
 use tailwater_shards::{Counter, counters, now, sleep, timeout, yield_now};
 
@@ -31,7 +31,7 @@ pub(super) fn join(group: &str, member: &str) -> Request {
         protocols: vec![("range".into(), Bytes::from_static(b"m"))],
         session_timeout_ms: 10_000,
         rebalance_timeout_ms: 60_000,
-        needs_known_member: false,
+        requires_known_member_id: false,
         can_skip_assignment: false,
         reason: None,
         has_denied_topics: false,
@@ -45,7 +45,7 @@ pub(super) fn commit(group: &str, generation: i32, member: &str, offset: i64) ->
         member: member.into(),
         instance: None,
         retention_ms: None,
-        knows_epochs: true,
+        supports_member_epochs: true,
         transaction: None,
         offsets: vec![OffsetToCommit {
             topic: TopicRef::Name("t".into()),
@@ -62,7 +62,7 @@ pub(super) fn fetch(group: &str) -> Request {
         group: group.into(),
         member: None,
         member_epoch: -1,
-        wanted: WantedOffsets::All,
+        wanted: OffsetSelection::All,
         require_stable: true,
     })
 }
@@ -74,7 +74,10 @@ pub(super) async fn ask(
     request: Request,
 ) -> Result<Reply, GroupError> {
     loop {
-        match broker.ask_group(Arc::from(group), request.clone()).await {
+        match broker
+            .call_group_coordinator(Arc::from(group), request.clone())
+            .await
+        {
             Err(GroupError::CoordinatorLoadInProgress) => sleep(Duration::from_millis(1)).await,
             answer => return answer,
         }
@@ -83,7 +86,7 @@ pub(super) async fn ask(
 
 pub(super) async fn joined(broker: &Broker, group: &str) -> Joined {
     let answer = broker
-        .ask_group_and_wait(group, join(group, ""), || {})
+        .call_group_coordinator_parked(group, join(group, ""), || {})
         .await;
     let Ok(Reply::Joined(Ok(joined))) = answer else {
         panic!("{answer:?}")
@@ -113,7 +116,9 @@ pub(super) async fn settled(broker: &Broker, group: &str, offset: i64) -> Joined
         protocol_name: None,
         assignments: vec![(joined.member.clone(), Bytes::from_static(b"all"))],
     });
-    let answer = broker.ask_group_and_wait(group, sync, || {}).await;
+    let answer = broker
+        .call_group_coordinator_parked(group, sync, || {})
+        .await;
     assert!(
         matches!(&answer, Ok(Reply::Synced(Ok(synced))) if synced.assignment == "all"),
         "{answer:?}"
@@ -124,9 +129,9 @@ pub(super) async fn settled(broker: &Broker, group: &str, offset: i64) -> Joined
     joined
 }
 
-pub(super) fn with_coordinators(seed: u64, shards: u16, settings: &[(&str, &str)]) -> Machine {
+pub(super) fn with_coordinators(seed: u64, shards: u16, settings: &[(&str, &str)]) -> SimMachine {
     let settings = [SETTINGS, settings].concat();
-    let mut machine = Machine::with(seed, shards, &settings);
+    let mut machine = SimMachine::with(seed, shards, &settings);
     machine.create("t", 1, &[]);
     let ensured = machine.on(shards - 1, |broker| async move {
         broker.ensure_group_coordinators().await
@@ -136,7 +141,7 @@ pub(super) fn with_coordinators(seed: u64, shards: u16, settings: &[(&str, &str)
 }
 
 /// Returns `count` group IDs whose coordinators are on `shard`.
-fn groups_of(machine: &mut Machine, shard: u16, count: usize) -> Vec<String> {
+fn groups_of(machine: &mut SimMachine, shard: u16, count: usize) -> Vec<String> {
     machine.on(0, move |broker| async move {
         let image = broker.image();
         let topic = image.topic(OFFSETS_TOPIC).unwrap();
@@ -151,7 +156,7 @@ fn groups_of(machine: &mut Machine, shard: u16, count: usize) -> Vec<String> {
 }
 
 #[test]
-fn groups_and_offsets_outlive_every_kind_of_end_and_another_number_of_shards() {
+fn groups_survive_restarts_and_shard_count_changes() {
     for (seed, shards, after) in [(1, 1, 2), (2, 2, 1), (3, 2, 3)] {
         let mut machine = with_coordinators(seed, shards, &[]);
         let mut member = machine.on(0, |broker| async move { settled(&broker, "g", 5).await });
@@ -170,7 +175,11 @@ fn groups_and_offsets_outlive_every_kind_of_end_and_another_number_of_shards() {
                     instance: None,
                 });
                 let answer = ask(&broker, "g", heartbeat).await;
-                assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))), "the member survives the restart");
+                assert_eq!(
+                    answer,
+                    Ok(Reply::Heartbeat(Ok(()))),
+                    "the member survives the restart"
+                );
                 let commit = commit("g", member.generation, &member.member, offset);
                 let answer = ask(&broker, "g", commit).await;
                 assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
@@ -181,7 +190,7 @@ fn groups_and_offsets_outlive_every_kind_of_end_and_another_number_of_shards() {
 }
 
 #[test]
-fn joins_that_wait_for_another_shard_hold_no_credit_of_the_mesh() {
+fn parked_joins_hold_no_mesh_credit() {
     let delay = &[("group.initial.rebalance.delay.ms", "3000")];
     let mut machine = with_coordinators(7, 2, delay);
     let groups = groups_of(&mut machine, 1, 300);
@@ -201,7 +210,10 @@ fn joins_that_wait_for_another_shard_hold_no_credit_of_the_mesh() {
         assert_eq!(committed(&broker, &group).await, -1);
         began.elapsed()
     });
-    assert!(took < Duration::from_secs(1), "other requests were blocked for {took:?}");
+    assert!(
+        took < Duration::from_secs(1),
+        "other requests were blocked for {took:?}"
+    );
     assert!(joins.iter().all(|join| !join.is_done()));
     for join in joins {
         assert_eq!(machine.finish(join).generation, 1);
@@ -209,20 +221,24 @@ fn joins_that_wait_for_another_shard_hold_no_credit_of_the_mesh() {
 }
 
 #[test]
-fn who_goes_away_is_forgotten_on_both_sides() {
+fn cancelled_join_is_removed_on_both_shards() {
     let delay = &[("group.initial.rebalance.delay.ms", "3000")];
     for seed in 0..3 {
         let mut machine = with_coordinators(seed, 2, delay);
         let group = groups_of(&mut machine, 1, 1).remove(0);
         machine.on(0, move |broker| async move {
-            let wait = broker.ask_group_and_wait(&group, join(&group, ""), || {});
+            let wait = broker.call_group_coordinator_parked(&group, join(&group, ""), || {});
             let gone = timeout(Duration::from_millis(50), wait).await;
             assert!(gone.is_err(), "the join waits for the rebalance delay");
             sleep(Duration::from_millis(50)).await;
             assert_eq!(broker.inner.groups.waits(), 0);
             let filters = ListGroups::default();
             let listed = broker.list_groups(filters).await.unwrap();
-            assert_eq!(listed.len(), 1, "the member stays until its session times out");
+            assert_eq!(
+                listed.len(),
+                1,
+                "the member stays until its session times out"
+            );
         });
         let waits = machine.on(1, |broker| async move { broker.inner.groups.waits() });
         assert_eq!(waits, 0);
@@ -230,7 +246,7 @@ fn who_goes_away_is_forgotten_on_both_sides() {
 }
 
 #[test]
-fn a_commit_that_cannot_be_written_is_neither_acknowledged_nor_shown() {
+fn unwritten_offset_commit_is_neither_acknowledged_nor_visible() {
     let mut machine = with_coordinators(11, 2, &[]);
     machine.on(0, |broker| async move {
         let answer = ask(&broker, "g", commit("g", -1, "", 5)).await;
@@ -258,7 +274,7 @@ fn a_commit_that_cannot_be_written_is_neither_acknowledged_nor_shown() {
 }
 
 #[test]
-fn a_coordinator_whose_log_lost_all_to_damage_says_nothing_of_its_groups() {
+fn coordinator_with_corrupt_log_returns_not_coordinator() {
     let mut machine = with_coordinators(12, 1, &[]);
     machine.on(0, |broker| async move {
         let answer = ask(&broker, "g", commit("g", -1, "", 5)).await;
@@ -279,7 +295,7 @@ fn a_coordinator_whose_log_lost_all_to_damage_says_nothing_of_its_groups() {
             assert_eq!(answer, Err(GroupError::NotCoordinator));
             sleep(Duration::from_millis(300)).await;
         }
-        assert!(counters().total(Counter::FailedCoordinatorLoads) > 0);
+        assert!(counters().total(Counter::CoordinatorLoadFailures) > 0);
         // Groups of other coordinators are still listed.
         let other = settled(&broker, "other", 1).await;
         assert_eq!(other.generation, 1);
@@ -290,7 +306,7 @@ fn a_coordinator_whose_log_lost_all_to_damage_says_nothing_of_its_groups() {
 }
 
 #[test]
-fn clients_may_not_write_the_offsets_topic() {
+fn clients_cannot_produce_to_offsets_topic() {
     let mut machine = with_coordinators(3, 2, &[]);
     let refused = machine.produce(0, OFFSETS_TOPIC, 0, -1, batch(&["x"]));
     let error = refused.unwrap_err().error;
@@ -319,7 +335,7 @@ fn groups_of_all_shards_are_listed() {
 }
 
 #[test]
-fn a_list_of_groups_lets_others_go_on_between_its_coordinators() {
+fn list_groups_yields_between_coordinators() {
     let mut machine = with_coordinators(15, 1, &[]);
     let turns = machine.on(0, |broker| async move {
         settled(&broker, "g", 5).await;
@@ -349,7 +365,7 @@ fn offsets_topic_configs(broker: &Broker) -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_offsets_topic_is_compacted_also_one_of_before_there_was_compaction() {
+fn offsets_topic_is_compacted_and_legacy_topic_is_migrated() {
     let pair = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     let kafkas = [
         ("cleanup.policy", "compact"),
@@ -367,7 +383,7 @@ fn the_offsets_topic_is_compacted_also_one_of_before_there_was_compaction() {
     ];
     let set = [("cleanup.policy", "delete"), ("retention.ms", "-1")];
     for (found, becomes) in [(&before[..], &kafkas[..]), (&set[..], &set[..])] {
-        let mut machine = Machine::with(14, 2, SETTINGS);
+        let mut machine = SimMachine::with(14, 2, SETTINGS);
         machine.create(OFFSETS_TOPIC, 8, found);
         machine.on(1, |broker| async move {
             assert_eq!(broker.ensure_group_coordinators().await, Ok(()));
@@ -381,7 +397,7 @@ fn the_offsets_topic_is_compacted_also_one_of_before_there_was_compaction() {
 }
 
 #[test]
-fn without_its_topic_nobody_coordinates_and_a_new_one_begins_empty() {
+fn deleting_offsets_topic_resets_coordinators() {
     let mut machine = with_coordinators(9, 2, &[]);
     machine.on(0, |broker| async move {
         settled(&broker, "g", 5).await;

@@ -1,7 +1,7 @@
 //! Tests of groups on a full disk: reads are served, writes are rejected, and no coordinator is reloaded.
 
 use super::groups::{ask, commit, fetch, join, joined, settled, with_coordinators};
-use super::harness::{DISK_RESERVE_BYTES, Machine};
+use super::harness::{DISK_RESERVE_BYTES, SimMachine};
 use crate::Broker;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tailwater_group::{
 use tailwater_shards::{sleep, timeout};
 
 /// Reduces the free space below the reserve and waits for the broker to detect that.
-fn fill(machine: &mut Machine) {
+fn fill(machine: &mut SimMachine) {
     // Let WAL preallocation finish first, or it would use up the remaining space.
     machine.sim.run_for(Duration::from_millis(100));
     let used = machine.sim.disk_used_bytes();
@@ -21,7 +21,7 @@ fn fill(machine: &mut Machine) {
     machine.sim.run_for(Duration::from_secs(5));
 }
 
-fn free(machine: &mut Machine) {
+fn free(machine: &mut SimMachine) {
     machine.sim.faults().disk_bytes(u64::MAX);
     machine.sim.run_for(Duration::from_secs(5));
 }
@@ -42,7 +42,7 @@ fn beat(epoch: i32) -> ConsumerHeartbeat {
         topic_regex: None,
         assignor: None,
         owned: (epoch == 0).then(Vec::new),
-        may_lack_member: false,
+        allows_empty_member_id: false,
         access_scope: None,
         regex_matches: None,
     }
@@ -68,7 +68,7 @@ fn leave(group: &str, member: &Arc<str>) -> Request {
 }
 
 #[test]
-fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew() {
+fn full_disk_rejects_group_writes_without_reload() {
     let delay = &[("group.initial.rebalance.delay.ms", "20000")];
     let mut machine = with_coordinators(31, 1, delay);
     let member = machine.on(0, |broker| async move {
@@ -87,7 +87,7 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
     let id = member.member.clone();
     let beating = heartbeat.clone();
     machine.on(0, move |broker| async move {
-        let machines = broker.inner.groups.machines();
+        let load_count = broker.inner.groups.load_count();
         let writing = [
             commit("g", member.generation, &id, 6),
             commit("new", -1, "", 6),
@@ -108,7 +108,11 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
             }
             let answer = ask(&broker, "g", beating.clone()).await;
             assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))));
-            assert_eq!(beats(&broker, beat(1)).await, Ok(1), "the member epoch is unchanged");
+            assert_eq!(
+                beats(&broker, beat(1)).await,
+                Ok(1),
+                "the member epoch is unchanged"
+            );
             for epoch in [0, -1] {
                 let refused = beats(&broker, beat(epoch)).await;
                 assert_eq!(refused, Err(GroupError::CoordinatorNotAvailable));
@@ -125,14 +129,22 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
             assert_eq!(listed.len(), 3);
             sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(broker.inner.groups.machines(), machines, "a coordinator was reloaded");
+        assert_eq!(
+            broker.inner.groups.load_count(),
+            load_count,
+            "a coordinator was reloaded"
+        );
     });
     assert!(!waits.is_done(), "the join cannot complete on a full disk");
     free(&mut machine);
     assert_eq!(machine.finish(waits).generation, 1);
     machine.on(0, move |broker| async move {
         let answer = ask(&broker, "g", heartbeat).await;
-        assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))), "the member was not removed");
+        assert_eq!(
+            answer,
+            Ok(Reply::Heartbeat(Ok(()))),
+            "the member was not removed"
+        );
         assert_eq!(beats(&broker, beat(1)).await, Ok(1));
         let commit = commit("g", member.generation, &member.member, 7);
         let answer = ask(&broker, "g", commit).await;
@@ -141,7 +153,7 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
 }
 
 #[test]
-fn on_a_full_disk_groups_are_served_though_topics_of_theirs_were_deleted() {
+fn full_disk_serves_groups_after_topic_deletion() {
     let mut machine = with_coordinators(12, 1, &[]);
     machine.create("u", 1, &[]);
     let of_u = |offset| match commit("g", -1, "", offset) {
@@ -159,7 +171,7 @@ fn on_a_full_disk_groups_are_served_though_topics_of_theirs_were_deleted() {
     });
     fill(&mut machine);
     machine.delete("t").unwrap();
-    let shown = |machine: &mut Machine| {
+    let shown = |machine: &mut SimMachine| {
         let asked = machine.on(0, |broker| async move {
             timeout(Duration::from_secs(60), ask(&broker, "g", fetch("g"))).await
         });

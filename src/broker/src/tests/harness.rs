@@ -1,14 +1,15 @@
 //! Test harness: a broker on a simulated machine, with helpers for common requests.
 
-use crate::broker::Inner;
+use crate::broker::BrokerShard;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
 use crate::metadata::{CreateTopic, MetadataState, TopicKey, TopicTarget};
 use crate::nodes::Nodes;
 use crate::offsets::{Isolation, OffsetFound, OffsetQuery};
-use crate::produce::{PartOutcome, Produce, ProduceTerms, Produced};
-use crate::reach::Reach;
+use crate::produce::{PartOutcome, Produce, ProduceParams, Produced};
+use crate::routing::Routing;
 use crate::{
-    Broker, BrokerConfig, BrokerError, BrokerMeshEnds, BrokerSeed, BrokerSettings, broker_mesh,
+    Broker, BrokerConfig, BrokerError, BrokerMeshEnds, BrokerSettings, RecoveredMetadata,
+    broker_mesh,
 };
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -20,8 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::{Process, Simulation};
-use tailwater_shards::{Marker, ReadySet, ShardId, sleep, spawn};
-use tailwater_storage::{ShardSeed, Storage, StorageConfig, TopicEra, recover};
+use tailwater_shards::{ReadyMarker, ReadySet, ShardId, sleep, spawn};
+use tailwater_storage::{RecoveredShard, RecoveryTopicInfo, Storage, StorageConfig, recover};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 20;
@@ -32,17 +33,17 @@ type Job = Box<dyn FnOnce(Broker) -> LocalBoxFuture<'static, ()>>;
 #[derive(Default)]
 struct Shared {
     ends: RefCell<BTreeMap<u16, BrokerMeshEnds>>,
-    seeds: RefCell<BTreeMap<u16, (ShardSeed, BrokerSeed)>>,
-    brokers: RefCell<BTreeMap<u16, Weak<Inner>>>,
+    seeds: RefCell<BTreeMap<u16, (RecoveredShard, RecoveredMetadata)>>,
+    brokers: RefCell<BTreeMap<u16, Weak<BrokerShard>>>,
     jobs: RefCell<BTreeMap<u16, VecDeque<Job>>>,
-    wakers: RefCell<BTreeMap<u16, Marker>>,
+    wakers: RefCell<BTreeMap<u16, ReadyMarker>>,
     stopping: RefCell<bool>,
     /// The number of shards whose broker has stopped.
     stopped: RefCell<u16>,
 }
 
 /// A simulated machine that runs a broker.
-pub(super) struct Machine {
+pub(super) struct SimMachine {
     pub(super) sim: Simulation,
     shards: u16,
     settings: Arc<BrokerSettings>,
@@ -60,7 +61,7 @@ impl<T> Call<T> {
     }
 }
 
-impl Machine {
+impl SimMachine {
     pub(super) fn new(seed: u64, shards: u16) -> Self {
         Self::with(seed, shards, &[])
     }
@@ -243,7 +244,7 @@ impl Machine {
         partition: i32,
         acks: i16,
         batch: Bytes,
-    ) -> Result<Produced, Box<crate::produce::ProduceRefusal>> {
+    ) -> Result<Produced, Box<crate::produce::ProduceRejection>> {
         let call = self.begin_produce(shard, topic, acks, vec![(partition, batch)]);
         self.finish(call).remove(0)
     }
@@ -309,13 +310,13 @@ impl Machine {
 
 /// Batches for partitions of one topic.
 pub(super) struct ProduceRequest {
-    pub(super) terms: ProduceTerms,
+    pub(super) params: ProduceParams,
     batches: Vec<(TopicTarget, i32, Bytes)>,
 }
 
 impl ProduceRequest {
     pub(super) async fn submit(self, broker: &Broker) -> Produce {
-        broker.submit_produce(self.terms, self.batches).await
+        broker.submit_produce(self.params, self.batches).await
     }
 
     pub(super) async fn answered(self, broker: &Broker) -> Vec<PartOutcome> {
@@ -330,7 +331,7 @@ pub(super) fn produce_request(
 ) -> ProduceRequest {
     let part = |(partition, batch)| (topic, partition, batch);
     ProduceRequest {
-        terms: ProduceTerms::new(acks, SECOND),
+        params: ProduceParams::new(acks, SECOND),
         batches: batches.into_iter().map(part).collect(),
     }
 }
@@ -425,7 +426,7 @@ impl Shared {
         for broker in self.brokers.borrow().values().filter_map(Weak::upgrade) {
             let broker = Broker {
                 inner: broker,
-                reach: Reach::All,
+                routing: Routing::AnyShard,
             };
             broker.check_invariants();
         }
@@ -476,7 +477,7 @@ async fn run(
             let eras = state.image().topics().map(|topic| {
                 (
                     topic.id,
-                    TopicEra {
+                    RecoveryTopicInfo {
                         partitions: topic.partitions,
                     },
                 )
@@ -486,13 +487,13 @@ async fn run(
             Ok(eras)
         });
         let recovered = recovered.await.unwrap();
-        let seed = BrokerSeed {
+        let seed = RecoveredMetadata {
             generation: recovered.generation,
             cluster_id: recovered.cluster_id,
             metadata: replayed.unwrap(),
         };
         let seeds = recovered
-            .seeds
+            .shard_states
             .into_iter()
             .map(|storage| (storage, seed.clone()));
         *shared.seeds.borrow_mut() = (0..).zip(seeds).collect();

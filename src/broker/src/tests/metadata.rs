@@ -14,8 +14,8 @@ fn on_topic(name: &str) -> ConfigResource {
 }
 
 #[test]
-fn a_topic_is_known_to_every_shard_when_its_creation_is_answered() {
-    let mut machine = Machine::new(1, 3);
+fn created_topic_is_known_to_all_shards_on_response() {
+    let mut machine = SimMachine::new(1, 3);
     for name in ["a", "b", "c"] {
         machine.create(name, 3, &[]);
         for shard in 0..3 {
@@ -28,8 +28,8 @@ fn a_topic_is_known_to_every_shard_when_its_creation_is_answered() {
 }
 
 #[test]
-fn a_name_is_free_after_its_deletion_and_the_new_topic_is_empty() {
-    let mut machine = Machine::new(2, 2);
+fn recreated_topic_is_empty() {
+    let mut machine = SimMachine::new(2, 2);
     for round in 0..3_u8 {
         machine.create("t", 2, &[]);
         assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 0);
@@ -58,8 +58,8 @@ fn a_name_is_free_after_its_deletion_and_the_new_topic_is_empty() {
 }
 
 #[test]
-fn changes_of_many_clients_at_once_all_come_about() {
-    let mut machine = Machine::new(3, 3);
+fn concurrent_creations_create_each_topic_once() {
+    let mut machine = SimMachine::new(3, 3);
     let calls: Vec<_> = (0..30_u16)
         .map(|count| {
             machine.begin(count % 3, move |broker| async move {
@@ -88,8 +88,8 @@ fn changes_of_many_clients_at_once_all_come_about() {
 }
 
 #[test]
-fn changes_that_wait_for_the_controller_hold_no_credit_that_a_produce_needs() {
-    let mut machine = Machine::new(9, 2);
+fn queued_metadata_changes_do_not_block_produce() {
+    let mut machine = SimMachine::new(9, 2);
     machine.create("t", 4, &[]);
     let changes: Vec<_> = (0..600)
         .map(|number| {
@@ -117,8 +117,8 @@ fn changes_that_wait_for_the_controller_hold_no_credit_that_a_produce_needs() {
 }
 
 #[test]
-fn a_caller_that_goes_away_stops_no_change_in_its_midst() {
-    let mut machine = Machine::new(4, 2);
+fn cancelled_caller_does_not_abort_metadata_change() {
+    let mut machine = SimMachine::new(4, 2);
     machine.on(1, |broker| async move {
         let names = vec!["t".into()];
         let creation = broker.auto_create_topics(names);
@@ -139,9 +139,9 @@ fn a_caller_that_goes_away_stops_no_change_in_its_midst() {
 }
 
 #[test]
-fn metadata_creates_topics_if_the_broker_is_told_to() {
-    let mut machine = Machine::with(5, 2, &[("num.partitions", "3")]);
-    let create = |machine: &mut Machine| {
+fn auto_creates_topics_only_if_enabled() {
+    let mut machine = SimMachine::with(5, 2, &[("num.partitions", "3")]);
+    let create = |machine: &mut SimMachine| {
         let names = || vec!["new".into(), "a b".into(), "new".into()];
         let outcomes = machine.on(1, move |broker| async move {
             broker.auto_create_topics(names()).await
@@ -163,7 +163,7 @@ fn metadata_creates_topics_if_the_broker_is_told_to() {
         }),
         3
     );
-    let mut machine = Machine::with(5, 2, &[("auto.create.topics.enable", "false")]);
+    let mut machine = SimMachine::with(5, 2, &[("auto.create.topics.enable", "false")]);
     let unknown = code::UNKNOWN_TOPIC_OR_PARTITION;
     assert_eq!(
         create(&mut machine),
@@ -172,8 +172,8 @@ fn metadata_creates_topics_if_the_broker_is_told_to() {
 }
 
 #[test]
-fn added_partitions_take_records_at_once() {
-    let mut machine = Machine::new(6, 2);
+fn added_partitions_accept_records_immediately() {
+    let mut machine = SimMachine::new(6, 2);
     machine.create("t", 1, &[]);
     let more = CreatePartitions {
         name: "t".to_owned(),
@@ -196,8 +196,8 @@ fn added_partitions_take_records_at_once() {
 }
 
 #[test]
-fn a_changed_configuration_holds_at_once_and_after_a_restart() {
-    let mut machine = Machine::new(7, 2);
+fn config_change_applies_immediately_and_survives_restart() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 2, &[]);
     let large = "x".repeat(1000);
     machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
@@ -239,8 +239,8 @@ fn a_changed_configuration_holds_at_once_and_after_a_restart() {
 }
 
 #[test]
-fn what_has_no_effect_is_kept_over_restarts_and_one_replica_is_enough() {
-    let mut machine = Machine::new(12, 2);
+fn configs_without_effect_survive_restart() {
+    let mut machine = SimMachine::new(12, 2);
     let kept = [
         ("min.insync.replicas", "2"),
         ("preallocate", "true"),
@@ -267,8 +267,8 @@ fn what_has_no_effect_is_kept_over_restarts_and_one_replica_is_enough() {
 }
 
 #[test]
-fn configurations_of_what_is_not_there_are_refused() {
-    let mut machine = Machine::new(8, 2);
+fn describe_configs_rejects_unknown_resources() {
+    let mut machine = SimMachine::new(8, 2);
     let query = |kind, name: &str| ConfigQuery {
         resource: ConfigResource {
             kind,
@@ -301,13 +301,13 @@ fn configurations_of_what_is_not_there_are_refused() {
 }
 
 #[test]
-fn producer_ids_are_given_once_over_all_shards_and_restarts() {
-    let mut machine = Machine::new(9, 3);
+fn producer_ids_are_unique_across_shards_and_restarts() {
+    let mut machine = SimMachine::new(9, 3);
     let mut given = BTreeSet::new();
     for round in 0..3 {
         for shard in 0..3 {
             let ids = machine.on(shard, |broker| async move {
-                let asked = (0..1100).map(|_| broker.fresh_producer_id());
+                let asked = (0..1100).map(|_| broker.allocate_producer_id());
                 futures_util::future::join_all(asked).await
             });
             for outcome in ids {
@@ -323,8 +323,8 @@ fn producer_ids_are_given_once_over_all_shards_and_restarts() {
 }
 
 #[test]
-fn sizes_of_partitions_are_real() {
-    let mut machine = Machine::new(10, 2);
+fn describe_log_dirs_reports_partition_sizes() {
+    let mut machine = SimMachine::new(10, 2);
     machine.create("t", 2, &[]);
     machine.create("u", 1, &[]);
     let bytes = i64::try_from(batch(&["x"]).len()).unwrap();
@@ -349,8 +349,8 @@ fn sizes_of_partitions_are_real() {
 }
 
 #[test]
-fn a_topic_is_deleted_by_its_id_too() {
-    let mut machine = Machine::new(11, 2);
+fn deletes_topic_by_id() {
+    let mut machine = SimMachine::new(11, 2);
     machine.create("t", 1, &[]);
     let id = machine.on(
         0,
@@ -376,7 +376,7 @@ fn a_topic_is_deleted_by_its_id_too() {
 fn a_shadow_keeps_a_batch_size_limit_above_the_wal_and_notes_the_clamp() {
     let configs = [("max.message.bytes".to_owned(), i32::MAX.to_string())];
     let (overrides, notes) =
-        Machine::bounded(8, 1).on(
+        SimMachine::bounded(8, 1).on(
             0,
             move |broker| async move { broker.usable_overrides(&configs) },
         );

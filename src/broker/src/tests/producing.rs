@@ -2,18 +2,18 @@ use super::harness::*;
 use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code as code;
 use crate::metadata::TopicTarget;
-use crate::produce::ProduceRefusal;
+use crate::produce::ProduceRejection;
 use bytes::Bytes;
 use tailwater_record::{Codec, TimestampType};
 use tailwater_shards::sim::{IoKind, Matching};
 
-fn code_of(outcome: Result<crate::produce::Produced, Box<ProduceRefusal>>) -> i16 {
+fn code_of(outcome: Result<crate::produce::Produced, Box<ProduceRejection>>) -> i16 {
     outcome.unwrap_err().error.code()
 }
 
 #[test]
 fn one_request_reaches_partitions_of_every_shard_from_any_shard() {
-    let mut machine = Machine::new(1, 3);
+    let mut machine = SimMachine::new(1, 3);
     machine.create("t", 6, &[]);
     for shard in 0..3 {
         let values: Vec<String> = (0..6)
@@ -35,8 +35,8 @@ fn one_request_reaches_partitions_of_every_shard_from_any_shard() {
 }
 
 #[test]
-fn what_is_acknowledged_at_all_is_visible_at_once_on_every_shard() {
-    let mut machine = Machine::new(2, 2);
+fn acks_all_records_are_immediately_visible_on_every_shard() {
+    let mut machine = SimMachine::new(2, 2);
     machine.create("t", 2, &[]);
     for count in 0..20_i64 {
         for partition in 0..2 {
@@ -50,8 +50,8 @@ fn what_is_acknowledged_at_all_is_visible_at_once_on_every_shard() {
 }
 
 #[test]
-fn produces_of_one_caller_keep_their_order_while_none_is_acknowledged() {
-    let mut machine = Machine::new(3, 2);
+fn pipelined_produces_keep_their_order() {
+    let mut machine = SimMachine::new(3, 2);
     machine.create("t", 2, &[]);
     let calls = machine.on(0, |broker| async move {
         let topic = broker.image().resolve_name("t");
@@ -81,8 +81,8 @@ fn produces_of_one_caller_keep_their_order_while_none_is_acknowledged() {
 }
 
 #[test]
-fn a_repeated_batch_gets_the_first_offset_also_while_the_first_is_on_its_way() {
-    let mut machine = Machine::new(4, 2);
+fn duplicate_of_in_flight_batch_gets_original_offset() {
+    let mut machine = SimMachine::new(4, 2);
     machine.create("t", 2, &[]);
     machine.produce(0, "t", 0, -1, batch(&["before"])).unwrap();
     for acks in [-1, 1] {
@@ -117,8 +117,8 @@ fn a_repeated_batch_gets_the_first_offset_also_while_the_first_is_on_its_way() {
 }
 
 #[test]
-fn what_cannot_be_appended_is_refused_with_kafkas_codes() {
-    let mut machine = Machine::new(5, 2);
+fn invalid_batches_get_kafka_error_codes() {
+    let mut machine = SimMachine::new(5, 2);
     machine.create("t", 2, &[("max.message.bytes", "200")]);
     let good = batch(&["x"]);
     let mut bad_crc = good.to_vec();
@@ -160,8 +160,8 @@ fn what_cannot_be_appended_is_refused_with_kafkas_codes() {
 }
 
 #[test]
-fn what_has_no_partition_or_asks_for_other_acks_is_refused_in_kafkas_order() {
-    let mut machine = Machine::new(5, 2);
+fn produce_to_unknown_topic_or_partition_is_rejected() {
+    let mut machine = SimMachine::new(5, 2);
     machine.create("t", 2, &[]);
     let good = batch(&["x"]);
     assert_eq!(
@@ -190,8 +190,8 @@ fn what_has_no_partition_or_asks_for_other_acks_is_refused_in_kafkas_order() {
 
 /// Kafka checks `acks` after the request-level errors and before it validates the batch.
 #[test]
-fn wrong_acks_are_refused_after_the_request_and_before_the_batch() {
-    let mut machine = Machine::new(5, 2);
+fn invalid_acks_is_reported_in_kafka_order() {
+    let mut machine = SimMachine::new(5, 2);
     machine.create("t", 2, &[]);
     let good = batch(&["x"]);
     let mut wrong_crc = good.to_vec();
@@ -210,8 +210,8 @@ fn wrong_acks_are_refused_after_the_request_and_before_the_batch() {
 }
 
 #[test]
-fn records_at_fault_are_named_with_the_log_start() {
-    let mut machine = Machine::new(6, 2);
+fn record_errors_include_log_start_offset() {
+    let mut machine = SimMachine::new(6, 2);
     machine.create("t", 2, &[("message.timestamp.before.max.ms", "1000")]);
     for partition in 0..2 {
         let refusal = machine
@@ -235,8 +235,8 @@ fn records_at_fault_are_named_with_the_log_start() {
 }
 
 #[test]
-fn one_bad_part_spoils_no_other() {
-    let mut machine = Machine::new(7, 2);
+fn failed_partition_does_not_affect_others() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 3, &[]);
     let call = machine.begin_produce(
         0,
@@ -261,8 +261,8 @@ fn one_bad_part_spoils_no_other() {
 }
 
 #[test]
-fn the_topic_rewrites_what_it_wants_otherwise() {
-    let mut machine = Machine::new(8, 2);
+fn batch_is_rewritten_for_topic_timestamp_type_and_codec() {
+    let mut machine = SimMachine::new(8, 2);
     machine.create("time", 1, &[("message.timestamp.type", "LogAppendTime")]);
     machine.create("codec", 1, &[("compression.type", "lz4")]);
     let produced = machine
@@ -294,8 +294,8 @@ fn the_topic_rewrites_what_it_wants_otherwise() {
 }
 
 #[test]
-fn without_acks_the_answer_waits_for_the_owner_and_not_for_the_disk() {
-    let mut machine = Machine::new(9, 2);
+fn acks_0_does_not_wait_for_disk() {
+    let mut machine = SimMachine::new(9, 2);
     machine.create("t", 2, &[]);
     let begun = machine.sim.now();
     let call = machine.begin_produce(0, "t", 0, vec![(0, batch(&["a"])), (1, batch(&["b"]))]);
@@ -310,8 +310,8 @@ fn without_acks_the_answer_waits_for_the_owner_and_not_for_the_disk() {
 }
 
 #[test]
-fn a_cached_topic_shows_what_is_written() {
-    let mut machine = Machine::new(10, 2);
+fn write_caching_makes_written_records_visible() {
+    let mut machine = SimMachine::new(10, 2);
     machine.create(
         "cached",
         1,
@@ -323,8 +323,8 @@ fn a_cached_topic_shows_what_is_written() {
 }
 
 #[test]
-fn an_answer_after_the_end_of_write_caching_is_durable() {
-    let mut machine = Machine::new(14, 2);
+fn in_flight_produce_is_durable_after_disabling_write_caching() {
+    let mut machine = SimMachine::new(14, 2);
     let cached = [("write.caching", "true"), ("flush.ms", "10000")];
     machine.create("t", 2, &cached);
     let write = Matching::kind(IoKind::Write).on("-00001-");
@@ -356,8 +356,8 @@ fn an_answer_after_the_end_of_write_caching_is_durable() {
 }
 
 #[test]
-fn one_shard_alone_does_it_all() {
-    let mut machine = Machine::new(11, 1);
+fn works_with_single_shard() {
+    let mut machine = SimMachine::new(11, 1);
     machine.create("t", 3, &[]);
     machine.produce(0, "t", 2, -1, batch(&["a"])).unwrap();
     machine.restart_after_power_cut(1);
@@ -368,8 +368,8 @@ fn one_shard_alone_does_it_all() {
 }
 
 #[test]
-fn a_full_disk_refuses_records_and_still_serves_and_deletes() {
-    let mut machine = Machine::new(12, 2);
+fn full_disk_rejects_produce_but_serves_fetch_and_delete() {
+    let mut machine = SimMachine::new(12, 2);
     machine.create("t", 2, &[("retention.ms", "-1")]);
     machine.produce(0, "t", 0, -1, batch(&["a"])).unwrap();
     machine.sim.run_for(60 * SECOND);
@@ -390,15 +390,15 @@ fn a_full_disk_refuses_records_and_still_serves_and_deletes() {
 }
 
 #[test]
-fn what_was_sent_behind_a_refused_beginning_does_not_overtake_it() {
-    let mut machine = Machine::new(14, 2);
+fn later_batch_does_not_overtake_rejected_first_batch() {
+    let mut machine = SimMachine::new(14, 2);
     machine.create("t", 1, &[]);
     machine.sim.run_for(60 * SECOND);
     let used = machine.sim.disk_used_bytes();
     let faults = machine.sim.faults();
     faults.disk_bytes(used + DISK_RESERVE_BYTES / 2);
     machine.sim.run_for(60 * SECOND);
-    let send = |machine: &mut Machine, sequence, value| {
+    let send = |machine: &mut SimMachine, sequence, value| {
         let batch = idempotent_batch(9, 0, sequence, &[value]);
         machine.produce(0, "t", 0, -1, batch)
     };
@@ -413,8 +413,8 @@ fn what_was_sent_behind_a_refused_beginning_does_not_overtake_it() {
 }
 
 #[test]
-fn a_slow_disk_makes_a_produce_time_out_and_its_records_stay_in_order() {
-    let mut machine = Machine::new(13, 2);
+fn retry_after_produce_timeout_is_deduplicated() {
+    let mut machine = SimMachine::new(13, 2);
     machine.create("t", 1, &[]);
     machine
         .sim
@@ -436,8 +436,8 @@ fn a_slow_disk_makes_a_produce_time_out_and_its_records_stay_in_order() {
 }
 
 #[test]
-fn a_produce_in_line_for_the_log_holds_up_no_other_while_nobody_polls_it() {
-    let mut machine = Machine::new(15, 1);
+fn unpolled_queued_produce_does_not_block_others() {
+    let mut machine = SimMachine::new(15, 1);
     machine.create("t", 1, &[]);
     let last = machine.on(0, |broker| async move {
         let topic = broker.image().resolve_name("t");
@@ -453,8 +453,8 @@ fn a_produce_in_line_for_the_log_holds_up_no_other_while_nobody_polls_it() {
 }
 
 #[test]
-fn a_timeout_that_lies_far_ahead_comes_on_time() {
-    let mut machine = Machine::new(13, 2);
+fn long_produce_timeout_fires_on_time() {
+    let mut machine = SimMachine::new(13, 2);
     machine.create("t", 1, &[]);
     machine.sim.run_for(10 * SECOND);
     machine
@@ -469,7 +469,7 @@ fn a_timeout_that_lies_far_ahead_comes_on_time() {
                 -1,
                 vec![(0, batch(&["a"]))],
             );
-            request.terms.timeout = SECOND * 15 / 2;
+            request.params.timeout = SECOND * 15 / 2;
             request.answered(&broker).await.remove(0)
         });
         assert_eq!(code_of(outcome), code::REQUEST_TIMED_OUT);

@@ -3,7 +3,7 @@ use crate::error_code as code;
 use crate::offsets::EpochQuery;
 
 /// Produces ten records per partition with acks=all and adds their values to `acknowledged`.
-fn produce_some(machine: &mut Machine, round: i32, acknowledged: &mut [Vec<String>]) {
+fn produce_some(machine: &mut SimMachine, round: i32, acknowledged: &mut [Vec<String>]) {
     for count in 0..10 {
         for (partition, values) in (0..).zip(acknowledged.iter_mut()) {
             let value = format!("{round}-{count}");
@@ -18,8 +18,8 @@ fn produce_some(machine: &mut Machine, round: i32, acknowledged: &mut [Vec<Strin
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_kills_power_cuts_and_stops_on_other_numbers_of_shards() {
-    let mut machine = Machine::new(1, 2);
+fn acknowledged_records_survive_restarts_and_shard_count_changes() {
+    let mut machine = SimMachine::new(1, 2);
     machine.create("t", 3, &[]);
     let mut acknowledged = vec![Vec::new(); 3];
     for (round, shards) in (0..).zip([2_u16, 3, 2, 4]) {
@@ -40,8 +40,8 @@ fn what_was_acknowledged_is_there_after_kills_power_cuts_and_stops_on_other_numb
 }
 
 #[test]
-fn a_producer_that_goes_on_after_a_crash_writes_nothing_twice() {
-    let mut machine = Machine::new(2, 2);
+fn retries_after_restart_are_deduplicated() {
+    let mut machine = SimMachine::new(2, 2);
     machine.create("t", 1, &[]);
     for sequence in 0..8 {
         machine
@@ -70,14 +70,14 @@ fn a_producer_that_goes_on_after_a_crash_writes_nothing_twice() {
 }
 
 #[test]
-fn each_start_has_an_epoch_of_its_own_and_its_end_is_told() {
-    let mut machine = Machine::new(3, 2);
+fn each_restart_starts_new_leader_epoch() {
+    let mut machine = SimMachine::new(3, 2);
     machine.create("t", 1, &[]);
     for _ in 0..3 {
         machine.produce(0, "t", 0, -1, batch(&["x", "y"])).unwrap();
         machine.restart_after_kill(2);
     }
-    let ask = |machine: &mut Machine, leader_epoch: i32, current_leader_epoch: i32| {
+    let ask = |machine: &mut SimMachine, leader_epoch: i32, current_leader_epoch: i32| {
         machine.on(1, move |broker| async move {
             let topic = broker.image().resolve_name("t");
             let query = EpochQuery {
@@ -110,10 +110,10 @@ fn each_start_has_an_epoch_of_its_own_and_its_end_is_told() {
 }
 
 #[test]
-fn topics_configurations_and_their_ids_survive_a_power_cut() {
-    let mut machine = Machine::new(4, 2);
+fn topic_metadata_survives_power_loss() {
+    let mut machine = SimMachine::new(4, 2);
     machine.create("t", 3, &[("retention.ms", "12345")]);
-    let of = |machine: &mut Machine| {
+    let of = |machine: &mut SimMachine| {
         machine.on(1, |broker| async move {
             broker.image().topic("t").unwrap().as_ref().clone()
         })
@@ -127,7 +127,7 @@ fn topics_configurations_and_their_ids_survive_a_power_cut() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let run = || {
-        let mut machine = Machine::new(5, 2);
+        let mut machine = SimMachine::new(5, 2);
         machine.create("t", 3, &[]);
         let mut acknowledged = vec![Vec::new(); 3];
         produce_some(&mut machine, 0, &mut acknowledged);

@@ -29,19 +29,21 @@ fn groups() -> Vec<Arc<str>> {
 }
 
 /// Returns the messages sent by each shard and the total of cross-shard client requests.
-fn sent(machine: &mut Machine) -> (Vec<u64>, u64) {
+fn sent(machine: &mut SimMachine) -> (Vec<u64>, u64) {
     let mut messages = Vec::new();
     for shard in 0..SHARDS {
         messages.push(machine.on(shard, |broker| async move {
             broker.inner.mesh.stats().messages_sent
         }));
     }
-    let requests = machine.on(0, |_| async { counters().total(Counter::MeshRequests) });
+    let requests = machine.on(0, |_| async {
+        counters().total(Counter::CrossShardRequests)
+    });
     (messages, requests)
 }
 
 /// Returns the increase of [`sent`] during `call`.
-fn sent_by(machine: &mut Machine, call: impl FnOnce(&mut Machine)) -> (Vec<u64>, u64) {
+fn sent_by(machine: &mut SimMachine, call: impl FnOnce(&mut SimMachine)) -> (Vec<u64>, u64) {
     let before = sent(machine);
     call(machine);
     let after = sent(machine);
@@ -51,8 +53,8 @@ fn sent_by(machine: &mut Machine, call: impl FnOnce(&mut Machine)) -> (Vec<u64>,
 }
 
 /// Starts a broker with a topic, and with loaded coordinators that hold a committed offset per group.
-fn prepared(seed: u64) -> Machine {
-    let mut machine = Machine::with(seed, SHARDS, &[("offsets.topic.num.partitions", "6")]);
+fn prepared(seed: u64) -> SimMachine {
+    let mut machine = SimMachine::with(seed, SHARDS, &[("offsets.topic.num.partitions", "6")]);
     machine.create("t", PARTITIONS, &[]);
     machine.on(0, |broker| async move {
         broker.ensure_group_coordinators().await.unwrap();
@@ -70,7 +72,7 @@ async fn ask_all_groups(broker: &Broker) -> Vec<Result<(), GroupError>> {
         (group, request)
     });
     let budget = crate::ResponseBudget::new(1 << 20);
-    let answers = broker.ask_groups(asks, &budget).await;
+    let answers = broker.call_group_coordinators(asks, &budget).await;
     answers.into_iter().map(|answer| answer.map(drop)).collect()
 }
 
@@ -86,7 +88,7 @@ fn queries(broker: &Broker) -> Vec<OffsetQuery> {
 }
 
 #[test]
-fn a_request_costs_one_message_each_way_for_each_other_shard() {
+fn request_costs_one_round_trip_per_remote_shard() {
     let mut machine = prepared(1);
     // Shard 0 sends one request to each other shard and gets one reply from each.
     let once = (vec![2, 1, 1], 2);
@@ -123,7 +125,7 @@ fn a_request_costs_one_message_each_way_for_each_other_shard() {
 }
 
 /// Returns the indexes of the partitions that `shard` owns.
-fn own(machine: &mut Machine, shard: u16) -> Vec<i32> {
+fn own(machine: &mut SimMachine, shard: u16) -> Vec<i32> {
     let own = machine.on(shard, move |broker| async move {
         let image = broker.image();
         let topic = image.topic("t").unwrap();
@@ -156,7 +158,7 @@ fn expected(own: &[i32]) -> Vec<(i32, i16)> {
 }
 
 #[test]
-fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
+fn direct_port_serves_only_local_partitions() {
     let mut machine = prepared(2);
     let shard = 1;
     let own = own(&mut machine, shard);
@@ -174,7 +176,7 @@ fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
         assert_eq!(codes.collect::<Vec<_>>(), expected(&own));
 
         // Fetch without a session, then with one: neither registers watches on other shards.
-        let fetch = |machine: &mut Machine, request: FetchRequest| {
+        let fetch = |machine: &mut SimMachine, request: FetchRequest| {
             machine.on(shard, |broker| async move {
                 broker.direct().fetch(request).await
             })
@@ -219,7 +221,7 @@ fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
 }
 
 #[test]
-fn a_session_is_found_on_its_own_shards_port_only() {
+fn direct_port_does_not_forward_fetch_sessions() {
     let mut machine = prepared(3);
     let begun = machine.fetch(
         0,
@@ -242,7 +244,7 @@ fn a_session_is_found_on_its_own_shards_port_only() {
 }
 
 #[test]
-fn offsets_groups_and_lists_on_a_shards_own_port_are_that_shards() {
+fn direct_port_serves_only_local_offsets_and_groups() {
     let mut machine = prepared(4);
     let shard = 2;
     let own = own(&mut machine, shard);
@@ -290,7 +292,9 @@ fn offsets_groups_and_lists_on_a_shards_own_port_are_that_shards() {
                 let refused = answer == Err(GroupError::NotCoordinator);
                 assert_eq!(refused, !here, "{group}");
                 let request = Request::Describe(group.clone());
-                let answer = broker.ask_group_and_wait(group, request, || {}).await;
+                let answer = broker
+                    .call_group_coordinator_parked(group, request, || {})
+                    .await;
                 assert_eq!(answer.is_err(), !here, "{group}, waiting");
             }
         });
@@ -328,8 +332,8 @@ fn offsets_groups_and_lists_on_a_shards_own_port_are_that_shards() {
 }
 
 #[test]
-fn no_layout_is_promised_that_shards_cannot_keep() {
-    let mut machine = Machine::with_nodes(5, SHARDS, Nodes::each_shard(1, vec![Vec::new(); 3]));
+fn rejects_replication_and_manual_assignment_across_shards() {
+    let mut machine = SimMachine::with_nodes(5, SHARDS, Nodes::each_shard(1, vec![Vec::new(); 3]));
     let topic = |factor, assignments| CreateTopic {
         name: "t".to_owned(),
         num_partitions: if factor == -1 { -1 } else { 1 },
@@ -337,7 +341,7 @@ fn no_layout_is_promised_that_shards_cannot_keep() {
         assignments,
         configs: Vec::new(),
     };
-    let create = |machine: &mut Machine, topic: CreateTopic| {
+    let create = |machine: &mut SimMachine, topic: CreateTopic| {
         let outcomes = machine.on(1, |broker| async move {
             broker
                 .direct()

@@ -16,7 +16,7 @@ struct Consumer {
 impl Consumer {
     /// Creates a session for `partitions`.
     fn begin(
-        machine: &mut Machine,
+        machine: &mut SimMachine,
         shard: u16,
         partitions: &[(&str, i32, i64)],
     ) -> (Self, FetchOutcome) {
@@ -43,7 +43,7 @@ impl Consumer {
         request
     }
 
-    fn fetch(&mut self, machine: &mut Machine, changed: &[(&str, i32, i64)]) -> FetchOutcome {
+    fn fetch(&mut self, machine: &mut SimMachine, changed: &[(&str, i32, i64)]) -> FetchOutcome {
         let request = self.request(changed);
         machine.fetch(self.shard, request)
     }
@@ -65,8 +65,8 @@ fn code_of(outcome: &FetchOutcome) -> i16 {
 const ALL: [(&str, i32, i64); 4] = [("t", 0, 0), ("t", 1, 0), ("t", 2, 0), ("t", 3, 0)];
 
 #[test]
-fn an_incremental_answer_has_only_what_changed() {
-    let mut machine = Machine::new(1, 2);
+fn incremental_response_has_only_changed_partitions() {
+    let mut machine = SimMachine::new(1, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, first) = Consumer::begin(&mut machine, 0, &ALL);
     assert!(consumer.id > 0);
@@ -86,8 +86,8 @@ fn an_incremental_answer_has_only_what_changed() {
 }
 
 #[test]
-fn a_partition_taken_back_right_after_it_was_forgotten_is_watched() {
-    let mut machine = Machine::new(3, 2);
+fn partition_readded_after_forget_is_watched() {
+    let mut machine = SimMachine::new(3, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL);
     consumer.fetch(&mut machine, &[]);
@@ -111,8 +111,8 @@ fn a_partition_taken_back_right_after_it_was_forgotten_is_watched() {
 }
 
 #[test]
-fn a_moved_log_start_is_news() {
-    let mut machine = Machine::new(2, 2);
+fn log_start_change_is_in_incremental_response() {
+    let mut machine = SimMachine::new(2, 2);
     machine.create("t", 4, &[]);
     machine.produce(1, "t", 3, -1, batch(&["x"])).unwrap();
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL);
@@ -137,7 +137,7 @@ fn a_moved_log_start_is_news() {
 
 #[test]
 fn partitions_are_added_and_forgotten() {
-    let mut machine = Machine::new(3, 2);
+    let mut machine = SimMachine::new(3, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL[..2]);
     assert_eq!(
@@ -170,7 +170,7 @@ fn partitions_are_added_and_forgotten() {
 
 #[test]
 fn a_session_is_served_from_every_shard() {
-    let mut machine = Machine::new(4, 3);
+    let mut machine = SimMachine::new(4, 3);
     machine.create("t", 4, &[]);
     for home in 0..3 {
         let (mut consumer, _) = Consumer::begin(&mut machine, home, &ALL);
@@ -195,8 +195,8 @@ fn a_session_is_served_from_every_shard() {
 }
 
 #[test]
-fn a_parked_session_wakes_for_each_partition_again_and_again() {
-    let mut machine = Machine::new(5, 2);
+fn waiting_session_fetch_wakes_repeatedly_for_each_partition() {
+    let mut machine = SimMachine::new(5, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL);
     for round in 0..3 {
@@ -224,8 +224,8 @@ fn a_parked_session_wakes_for_each_partition_again_and_again() {
 }
 
 #[test]
-fn a_wrong_epoch_or_id_is_refused() {
-    let mut machine = Machine::new(6, 2);
+fn rejects_wrong_session_epoch_or_id() {
+    let mut machine = SimMachine::new(6, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL);
     consumer.epoch = 5;
@@ -250,8 +250,8 @@ fn a_wrong_epoch_or_id_is_refused() {
 }
 
 #[test]
-fn a_deleted_topic_is_told_again_and_again_and_its_successor_is_found_by_name() {
-    let mut machine = Machine::new(7, 2);
+fn deleted_topic_error_repeats_until_recreated() {
+    let mut machine = SimMachine::new(7, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL[..1]);
     let request = FetchRequest {
@@ -284,13 +284,13 @@ fn a_deleted_topic_is_told_again_and_again_and_its_successor_is_found_by_name() 
 }
 
 #[test]
-fn a_session_by_ids_is_told_what_became_of_its_topic_s_name() {
-    let mut machine = Machine::new(11, 2);
+fn session_with_topic_ids_reports_recreated_topic() {
+    let mut machine = SimMachine::new(11, 2);
     machine.create("t", 2, &[]);
     let id = machine.on(0, |broker| async move {
         broker.image().topic("t").map(|topic| topic.id).unwrap()
     });
-    let by_id = |machine: &mut Machine, session_id, session_epoch, partitions: &[i32]| {
+    let by_id = |machine: &mut SimMachine, session_id, session_epoch, partitions: &[i32]| {
         let wanted = partitions.iter().map(|partition| FetchPartition {
             topic: TopicKey::Id(id),
             ..fetch_partition("t", *partition, 0)
@@ -325,8 +325,8 @@ fn a_session_by_ids_is_told_what_became_of_its_topic_s_name() {
 }
 
 #[test]
-fn with_little_room_every_partition_gets_its_turn() {
-    let mut machine = Machine::new(8, 2);
+fn partitions_are_served_round_robin_under_byte_limit() {
+    let mut machine = SimMachine::new(8, 2);
     machine.create("t", 4, &[]);
     for partition in 0..4 {
         machine
@@ -363,8 +363,8 @@ fn with_little_room_every_partition_gets_its_turn() {
 }
 
 #[test]
-fn a_new_process_knows_no_session() {
-    let mut machine = Machine::new(9, 2);
+fn sessions_do_not_survive_restart() {
+    let mut machine = SimMachine::new(9, 2);
     machine.create("t", 4, &[]);
     let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL);
     machine.restart_after_kill(2);
@@ -375,8 +375,8 @@ fn a_new_process_knows_no_session() {
 }
 
 #[test]
-fn more_forwarded_fetches_than_the_mesh_shall_hold_begin_anew() {
-    let mut machine = Machine::new(10, 2);
+fn forwarded_fetch_above_limit_gets_session_not_found() {
+    let mut machine = SimMachine::new(10, 2);
     machine.create("t", 4, &[]);
     let bound = usize::try_from(FORWARDED_FETCHES_MAX).unwrap();
     let mut calls = Vec::new();
@@ -407,7 +407,7 @@ fn more_forwarded_fetches_than_the_mesh_shall_hold_begin_anew() {
 }
 
 /// Creates a session for `t-0` on the shard that does not own it.
-fn consumer_elsewhere(machine: &mut Machine) -> Consumer {
+fn consumer_elsewhere(machine: &mut SimMachine) -> Consumer {
     let owner = machine.on(0, |broker| async move {
         broker.owner(broker.image().topic("t").unwrap(), 0)
     });
@@ -415,11 +415,11 @@ fn consumer_elsewhere(machine: &mut Machine) -> Consumer {
 }
 
 #[test]
-fn a_reader_that_keeps_up_asks_the_owner_nothing() {
+fn caught_up_consumer_sends_no_cross_shard_reads() {
     let mut machine = transactions::machine(1);
     let mut consumer = consumer_elsewhere(&mut machine);
     let shard = consumer.shard;
-    let sent = |machine: &mut Machine| {
+    let sent = |machine: &mut SimMachine| {
         machine.on(shard, |broker| async move {
             broker.inner.mesh.stats().messages_sent
         })
@@ -446,7 +446,7 @@ fn a_reader_that_keeps_up_asks_the_owner_nothing() {
 }
 
 #[test]
-fn a_bulletin_answers_as_the_owner_does() {
+fn tail_snapshot_matches_owner_response() {
     let mut machine = transactions::machine(2);
     let mut producer = Producer::new(&mut machine, "a");
     let mut consumer = consumer_elsewhere(&mut machine);
@@ -467,13 +467,13 @@ fn a_bulletin_answers_as_the_owner_does() {
             _ => drop(machine.produce(0, "t", 0, -1, batch(&["x"]))),
         }
         machine.sim.run_for(SECOND);
-        for (offset, twist) in (0..10).flat_map(|offset| twists.map(|twist| (offset, twist))) {
+        for (offset, mutate) in (0..10).flat_map(|offset| twists.map(|mutate| (offset, mutate))) {
             // Provoke an error, so that the next response includes the partition again.
             consumer.fetch(&mut machine, &[("t", 0, 99)]);
             let wanted = [("t", 0, offset)];
             let [posted, asked] =
                 [consumer.request(&wanted), fetch_request(&wanted)].map(|mut request| {
-                    twist(&mut request);
+                    mutate(&mut request);
                     format!("{:?}", machine.fetch(consumer.shard, request).partitions)
                 });
             assert_eq!(posted, asked, "step {step}, offset {offset}");

@@ -6,13 +6,15 @@ use super::harness::*;
 use crate::BrokerError;
 use crate::error_code as code;
 use crate::offsets::{DeleteRecords, Isolation, OffsetQuery};
-use crate::produce::{ProduceRefusal, Produced};
-use crate::transaction::{EndRequest, ProducerTransaction, State, TransactionError, WrittenEnd};
+use crate::produce::{ProduceRejection, Produced};
+use crate::transaction::{
+    EndRequest, ProducerTransaction, State, TransactionError, TxnMarkerEntry,
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tailwater_group::{GroupError, Reply, Request, TopicRef, WantedOffsets};
+use tailwater_group::{GroupError, OffsetSelection, Reply, Request, TopicRef};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sleep;
 
@@ -30,7 +32,7 @@ pub(super) struct Producer {
 }
 
 /// Retries a request while the coordinator is loading or unavailable.
-async fn patiently<T, F>(mut ask: impl FnMut() -> F) -> Result<T, TransactionError>
+async fn with_retries<T, F>(mut ask: impl FnMut() -> F) -> Result<T, TransactionError>
 where
     F: Future<Output = Result<T, TransactionError>>,
 {
@@ -47,16 +49,16 @@ where
 }
 
 impl Producer {
-    pub(super) fn new(machine: &mut Machine, id: &str) -> Producer {
+    pub(super) fn new(machine: &mut SimMachine, id: &str) -> Producer {
         Self::with_timeout(machine, id, 60_000)
     }
 
-    fn with_timeout(machine: &mut Machine, id: &str, timeout_ms: i32) -> Producer {
+    fn with_timeout(machine: &mut SimMachine, id: &str, timeout_ms: i32) -> Producer {
         let own: Arc<str> = id.into();
         let given = machine.on(0, move |broker| async move {
             broker.ensure_transaction_coordinators().await.unwrap();
             broker.ensure_group_coordinators().await.unwrap();
-            patiently(|| broker.init_transactional_id(own.clone(), timeout_ms, None)).await
+            with_retries(|| broker.init_transactional_id(own.clone(), timeout_ms, None)).await
         });
         Producer {
             id: id.into(),
@@ -75,10 +77,10 @@ impl Producer {
 
     fn begin_produce(
         &mut self,
-        machine: &mut Machine,
+        machine: &mut SimMachine,
         partition: i32,
         value: &str,
-    ) -> Call<Result<Produced, Box<ProduceRefusal>>> {
+    ) -> Call<Result<Produced, Box<ProduceRejection>>> {
         let sequence = self.sequences.entry(partition).or_default();
         let (id, epoch) = self.given;
         let batch = builder(&[value]).producer(id, epoch, *sequence);
@@ -88,19 +90,19 @@ impl Producer {
         machine.begin(0, move |broker| async move {
             let topic = broker.image().resolve_name("t");
             let mut request = produce_request(topic, -1, vec![(partition, batch)]);
-            request.terms.transaction = Some(transaction);
+            request.params.transaction = Some(transaction);
             request.answered(&broker).await.remove(0)
         })
     }
 
-    pub(super) fn produce(&mut self, machine: &mut Machine, partition: i32, value: &str) -> i64 {
+    pub(super) fn produce(&mut self, machine: &mut SimMachine, partition: i32, value: &str) -> i64 {
         let call = self.begin_produce(machine, partition, value);
         machine.finish(call).unwrap().base_offset
     }
 
     pub(super) fn begin_end(
         &self,
-        machine: &mut Machine,
+        machine: &mut SimMachine,
         commits: bool,
     ) -> Call<Result<(i64, i16), TransactionError>> {
         let end = EndRequest {
@@ -109,23 +111,23 @@ impl Producer {
             epoch: self.given.1,
             version: 2,
             commits,
-            fresh: -1,
+            new_producer_id: -1,
         };
         machine.begin(1, move |broker| async move {
-            patiently(|| broker.end_transaction(end.clone())).await
+            with_retries(|| broker.end_transaction(end.clone())).await
         })
     }
 
-    pub(super) fn end(&mut self, machine: &mut Machine, commits: bool) {
+    pub(super) fn end(&mut self, machine: &mut SimMachine, commits: bool) {
         let call = self.begin_end(machine, commits);
         self.given = machine.finish(call).unwrap();
         self.sequences.clear();
     }
 
-    pub(super) fn state(&self, machine: &mut Machine) -> State {
+    pub(super) fn state(&self, machine: &mut SimMachine) -> State {
         let id = self.id.clone();
         let described = machine.on(0, move |broker| async move {
-            let described = patiently(async || broker.describe_transaction(id.clone()).await);
+            let described = with_retries(async || broker.describe_transaction(id.clone()).await);
             described.await
         });
         described.unwrap().state
@@ -133,7 +135,7 @@ impl Producer {
 }
 
 /// Returns the values that a `read_committed` consumer reads from a partition, and its last stable offset.
-pub(super) fn committed(machine: &mut Machine, partition: i32) -> (Vec<String>, i64) {
+pub(super) fn committed(machine: &mut SimMachine, partition: i32) -> (Vec<String>, i64) {
     let mut values = Vec::new();
     let mut from = machine.list_offset("t", partition, -2).unwrap().offset;
     loop {
@@ -164,14 +166,14 @@ pub(super) fn committed(machine: &mut Machine, partition: i32) -> (Vec<String>, 
     }
 }
 
-pub(super) fn machine(seed: u64) -> Machine {
-    let mut machine = Machine::with(seed, 2, SETTINGS);
+pub(super) fn machine(seed: u64) -> SimMachine {
+    let mut machine = SimMachine::with(seed, 2, SETTINGS);
     machine.create("t", 4, &[]);
     machine
 }
 
 #[test]
-fn committed_records_are_read_and_aborted_ones_are_not() {
+fn read_committed_skips_aborted_records() {
     let mut machine = machine(1);
     let mut producer = Producer::new(&mut machine, "a");
     for round in 0..4 {
@@ -195,7 +197,7 @@ fn committed_records_are_read_and_aborted_ones_are_not() {
 }
 
 #[test]
-fn a_produce_that_arrives_after_its_transaction_has_ended_is_refused() {
+fn produce_after_transaction_end_is_rejected() {
     let mut machine = machine(2);
     let mut producer = Producer::new(&mut machine, "a");
     producer.produce(&mut machine, 0, "x");
@@ -233,7 +235,7 @@ fn markers_repeated_after_a_restart_change_nothing() {
     let known = producers.unwrap().remove(0);
     assert_eq!((known.producer_id, known.epoch), (producer_id, epoch + 1));
     assert_eq!(known.open_from, -1);
-    let end = |commits| WrittenEnd {
+    let end = |commits| TxnMarkerEntry {
         producer_id,
         epoch: epoch + 1,
         commits,
@@ -243,7 +245,9 @@ fn markers_repeated_after_a_restart_change_nothing() {
     };
     for commits in [true, false, true] {
         let end = end(commits);
-        let written = machine.on(1, move |broker| async move { broker.write_end(end).await });
+        let written = machine.on(1, move |broker| async move {
+            broker.write_txn_marker(end).await
+        });
         assert_eq!(written, [Ok(()), Err(BrokerError::UnknownTopicOrPartition)]);
         assert_eq!(committed(&mut machine, 0).0, ["x"]);
     }
@@ -255,7 +259,7 @@ fn markers_repeated_after_a_restart_change_nothing() {
 }
 
 #[test]
-fn a_transaction_of_a_dead_producer_is_aborted_and_its_readers_go_on() {
+fn timed_out_transaction_is_aborted() {
     let mut machine = machine(5);
     let mut dead = Producer::with_timeout(&mut machine, "a", 2_000);
     let mut other = Producer::new(&mut machine, "b");
@@ -272,7 +276,7 @@ fn a_transaction_of_a_dead_producer_is_aborted_and_its_readers_go_on() {
 }
 
 #[test]
-fn of_two_producers_with_one_id_the_second_fences_the_first() {
+fn new_producer_fences_previous_with_same_id() {
     let mut machine = machine(6);
     let mut first = Producer::new(&mut machine, "a");
     first.produce(&mut machine, 0, "first");
@@ -290,7 +294,7 @@ fn of_two_producers_with_one_id_the_second_fences_the_first() {
 }
 
 /// Produces a large transactional record, so that minimum-size segments roll quickly.
-fn push(machine: &mut Machine, producer: &mut Producer, key: &str, value: &str) {
+fn push(machine: &mut SimMachine, producer: &mut Producer, key: &str, value: &str) {
     let sequence = producer.sequences.entry(0).or_default();
     let (id, epoch) = producer.given;
     let value = format!("{value:0>60000}");
@@ -310,21 +314,21 @@ fn push(machine: &mut Machine, producer: &mut Producer, key: &str, value: &str) 
     let outcome = machine.on(0, move |broker| async move {
         let topic = broker.image().resolve_name("t");
         let mut request = produce_request(topic, -1, vec![(0, batch)]);
-        request.terms.transaction = Some(transaction);
+        request.params.transaction = Some(transaction);
         request.answered(&broker).await.remove(0)
     });
     outcome.unwrap();
 }
 
 /// Returns the numeric values that a `read_committed` consumer reads.
-fn numbers(machine: &mut Machine) -> Vec<u32> {
+fn numbers(machine: &mut SimMachine) -> Vec<u32> {
     let values = committed(machine, 0).0.into_iter();
     values.map(|value| value.parse().unwrap()).collect()
 }
 
 #[test]
-fn aborted_records_stay_unread_over_rolled_segments_restarts_a_trimmed_start_and_a_compaction() {
-    let mut machine = Machine::with(7, 2, SETTINGS);
+fn aborted_records_stay_hidden_across_roll_restart_trim_and_compaction() {
+    let mut machine = SimMachine::with(7, 2, SETTINGS);
     machine.create("t", 1, &[("segment.bytes", "1048576")]);
     let mut good = Producer::new(&mut machine, "good");
     let mut bad = Producer::new(&mut machine, "bad");
@@ -376,8 +380,8 @@ fn aborted_records_stay_unread_over_rolled_segments_restarts_a_trimmed_start_and
 
 /// Aborted transactions are indexed per segment, so a fetch reads only the indexes that it needs.
 #[test]
-fn a_fetch_asks_for_no_more_aborted_transactions_than_reach_into_its_records() {
-    let mut machine = Machine::with(12, 2, SETTINGS);
+fn fetch_reads_only_overlapping_aborted_transactions() {
+    let mut machine = SimMachine::with(12, 2, SETTINGS);
     machine.create("t", 1, &[("segment.ms", "1")]);
     let mut producer = Producer::new(&mut machine, "a");
     for _ in 0..60 {
@@ -398,9 +402,9 @@ fn a_fetch_asks_for_no_more_aborted_transactions_than_reach_into_its_records() {
 }
 
 #[test]
-fn what_commits_is_durable_first_also_where_write_caching_acknowledges_earlier() {
+fn committed_transaction_is_durable_with_write_caching() {
     for seed in 0..20 {
-        let mut machine = Machine::with(200 + seed, 2, SETTINGS);
+        let mut machine = SimMachine::with(200 + seed, 2, SETTINGS);
         machine.create("t", 4, &[("write.caching", "true"), ("flush.ms", "60000")]);
         let mut producer = Producer::new(&mut machine, "a");
         for partition in 0..4 {
@@ -424,9 +428,9 @@ fn what_commits_is_durable_first_also_where_write_caching_acknowledges_earlier()
 }
 
 #[test]
-fn an_acknowledged_record_of_a_transaction_outlives_a_power_cut_whatever_write_caching_says() {
+fn acknowledged_transactional_record_is_durable_with_write_caching() {
     for seed in 0..10 {
-        let mut machine = Machine::with(300 + seed, 2, SETTINGS);
+        let mut machine = SimMachine::with(300 + seed, 2, SETTINGS);
         machine.create("t", 4, &[("write.caching", "true"), ("flush.ms", "60000")]);
         let mut producer = Producer::new(&mut machine, "a");
         producer.produce(&mut machine, 0, "x");
@@ -439,12 +443,12 @@ fn an_acknowledged_record_of_a_transaction_outlives_a_power_cut_whatever_write_c
 }
 
 /// Fetches the offset of group `g` with `require_stable`.
-pub(super) fn group_offset(machine: &mut Machine) -> Result<i64, GroupError> {
+pub(super) fn group_offset(machine: &mut SimMachine) -> Result<i64, GroupError> {
     machine.on(1, |broker| async move {
         let Request::Fetch(mut wanted) = fetch("g") else {
             unreachable!()
         };
-        wanted.wanted = WantedOffsets::Of(vec![(TopicRef::Name("t".into()), vec![0])]);
+        wanted.wanted = OffsetSelection::Of(vec![(TopicRef::Name("t".into()), vec![0])]);
         let answer = ask(&broker, "g", Request::Fetch(wanted)).await?;
         let Reply::Fetched(fetched) = answer else {
             panic!("{answer:?}")
@@ -455,7 +459,7 @@ pub(super) fn group_offset(machine: &mut Machine) -> Result<i64, GroupError> {
 }
 
 pub(super) fn commit_offset(
-    machine: &mut Machine,
+    machine: &mut SimMachine,
     producer: &Producer,
     offset: i64,
 ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
@@ -479,7 +483,7 @@ pub(super) fn commit_offset(
 }
 
 #[test]
-fn offsets_count_once_their_transaction_commits_and_never_if_it_aborts() {
+fn transactional_offsets_apply_only_on_commit() {
     let mut machine = machine(8);
     let mut producer = Producer::new(&mut machine, "a");
     for (offset, commits, expected) in [(5, true, 5), (9, false, 5), (7, true, 7)] {
@@ -500,7 +504,7 @@ fn offsets_count_once_their_transaction_commits_and_never_if_it_aborts() {
 }
 
 #[test]
-fn offsets_that_arrive_after_their_transaction_has_ended_are_refused() {
+fn offsets_after_transaction_end_are_rejected() {
     let mut machine = machine(9);
     let mut producer = Producer::new(&mut machine, "a");
     let first = Producer {
@@ -517,7 +521,7 @@ fn offsets_that_arrive_after_their_transaction_has_ended_are_refused() {
 }
 
 #[test]
-fn a_topic_deleted_in_the_middle_of_a_transaction_does_not_hang_it() {
+fn transaction_completes_after_topic_deletion() {
     let mut machine = machine(10);
     machine.create("gone", 1, &[]);
     let mut producer = Producer::new(&mut machine, "a");
@@ -527,7 +531,7 @@ fn a_topic_deleted_in_the_middle_of_a_transaction_does_not_hang_it() {
         let topic = broker.image().resolve_name("gone");
         let batch = builder(&["x"]).producer(id, epoch, 0).transactional(true);
         let mut request = produce_request(topic, -1, vec![(0, batch.build())]);
-        request.terms.transaction = Some(transaction);
+        request.params.transaction = Some(transaction);
         request.answered(&broker).await.remove(0)
     });
     joined.unwrap();
@@ -539,7 +543,7 @@ fn a_topic_deleted_in_the_middle_of_a_transaction_does_not_hang_it() {
 }
 
 #[test]
-fn the_largest_timestamp_is_told_to_readers_of_committed_records_once_its_record_is_committed() {
+fn max_timestamp_is_hidden_from_read_committed_until_stable() {
     let mut machine = machine(11);
     machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
     let mut open = Producer::new(&mut machine, "a");
@@ -548,7 +552,7 @@ fn the_largest_timestamp_is_told_to_readers_of_committed_records_once_its_record
     other.produce(&mut machine, 0, "y");
     other.end(&mut machine, true);
     machine.sim.run_for(Duration::from_millis(100));
-    let largest = |machine: &mut Machine, isolation| {
+    let largest = |machine: &mut SimMachine, isolation| {
         let found = machine.on(0, move |broker| async move {
             let query = OffsetQuery {
                 topic: broker.image().resolve_name("t"),

@@ -5,42 +5,42 @@
 //! transaction therefore ends, despite any failure: the coordinator decides on EndTxn or on timeout, and retries the
 //! markers until all are written, also across restarts.
 
-mod end;
-mod join;
+mod add_partitions;
+mod markers;
 mod offsets;
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tailwater_coordinator::Trouble;
-use tailwater_record::EndMarker;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_coordinator::CoordinatorError;
+use tailwater_record::EndTxnMarker;
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{ShardId, YieldBudget};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
-    Added, EndTransaction, Init, Reply, Request, TransactionConfig, Transactions,
+    Added, Init, Reply, Request, TransactionConfig, TransactionCoordinatorShard, TxnMarkerRequest,
 };
 
-use crate::broker::{Broker, Inner};
+use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
-    self, Answered, Ask, Coordinators, Hosted, InternalTopic, Runtime, ask, ask_all, ask_one,
-    ask_parked, coordinator_of,
+    self, CoordinatorKind, CoordinatorRequest, CoordinatorResponse, CoordinatorRuntime,
+    Coordinators, InternalTopic, ask, call_all, call_one, call_parked, coordinator_of,
 };
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::TRANSACTIONS_TOPIC;
-use crate::producer_ids::fresh_producer_id;
-use crate::producer_state::TransactionEnd;
+use crate::producer_ids::allocate_producer_id;
+use crate::producer_state::TxnMarker;
 use crate::{BrokerError, ResponseBudget};
 
 pub use crate::producer_state::ActiveProducer;
-pub(crate) use end::{Ending, end_here, end_in};
-pub use join::ProducerTransaction;
-pub(crate) use join::{join, not_joined};
+pub use add_partitions::ProducerTransaction;
+pub(crate) use add_partitions::{add_or_verify_partitions, not_in_transaction};
+pub(crate) use markers::{TxnMarkerBatch, append_markers, append_markers_local};
 pub use tailwater_transaction::{
     AddPartitions, Described, EndRequest, Filters, Listed, Partitions, State, TransactionError,
 };
 
-impl Hosted for Transactions {
+impl CoordinatorKind for TransactionCoordinatorShard {
     const TOPIC: &'static InternalTopic = &InternalTopic {
         name: TRANSACTIONS_TOPIC,
         partitions_key: "transaction.state.log.num.partitions",
@@ -51,37 +51,42 @@ impl Hosted for Transactions {
             ("min.insync.replicas", "1"),
         ],
     };
-    const WHAT: &'static str = "transactions";
+    const NAME: &'static str = "transactions";
     // Transactional IDs are kept for days after their last use, so leave half of the budget for groups.
-    const MEMORY_PART: u64 = 2;
+    const MEMORY_DIVISOR: u64 = 2;
 
-    fn coordinators(broker: &Inner) -> &Coordinators<Self> {
+    fn coordinators(broker: &BrokerShard) -> &Coordinators<Self> {
         &broker.transactions
     }
 
-    fn config(broker: &Inner) -> Arc<TransactionConfig> {
+    fn config(broker: &BrokerShard) -> Arc<TransactionConfig> {
         Arc::new(broker.settings().transaction_config())
     }
 
-    fn request(ask: Ask<Self>) -> ShardRequest {
+    fn request(ask: CoordinatorRequest<Self>) -> ShardRequest {
         ShardRequest::Transactions(Box::new(ask))
     }
 
-    fn answered(reply: ShardReply) -> Option<Answered<Self>> {
+    fn unwrap_response(reply: ShardReply) -> Option<CoordinatorResponse<Self>> {
         match reply {
-            ShardReply::Transactions(answered) => Some(*answered),
+            ShardReply::Transactions(unwrap_response) => Some(*unwrap_response),
             _ => None,
         }
     }
 
-    fn work(broker: &Rc<Inner>, runtime: &Rc<Runtime<Self>>, work: EndTransaction, durable: i64) {
-        end::carry_out(broker, runtime, work, durable);
+    fn work(
+        broker: &Rc<BrokerShard>,
+        runtime: &Rc<CoordinatorRuntime<Self>>,
+        work: TxnMarkerRequest,
+        durable: i64,
+    ) {
+        markers::write_markers(broker, runtime, work, durable);
     }
 
     fn recorded(reply: &Reply, end: i64) -> Option<i64> {
         match reply {
             Reply::Added(Ok(added)) => Some(added.recorded),
-            Reply::Ended(_) if planted::is(Planted::TransactionEndAnsweredEarly) => None,
+            Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => None,
             _ => Some(end),
         }
     }
@@ -90,35 +95,35 @@ impl Hosted for Transactions {
 /// Markers of a WriteTxnMarkers request that are appended without yielding.
 const MARKERS_PER_STEP: usize = 512;
 
-type Answer<T> = Result<T, TransactionError>;
+type TxnResult<T> = Result<T, TransactionError>;
 
-fn foreign(reply: &Reply) -> ! {
+fn unexpected_response(reply: &Reply) -> ! {
     unreachable!("unexpected transaction coordinator reply: {reply:?}")
 }
 
 /// Unwraps the reply to `Add` or `Verify`.
-fn added(reply: Reply) -> Answer<Added> {
+fn added(reply: Reply) -> TxnResult<Added> {
     match reply {
         Reply::Added(result) => result,
-        other => foreign(&other),
+        other => unexpected_response(&other),
     }
 }
 
-fn described(reply: Result<Reply, Trouble>) -> Answer<Described> {
+fn described(reply: Result<Reply, CoordinatorError>) -> TxnResult<Described> {
     match reply? {
         Reply::Described(result) => result,
-        other => foreign(&other),
+        other => unexpected_response(&other),
     }
 }
 
-async fn fresh(broker: &Rc<Inner>) -> Answer<i64> {
-    let fresh = fresh_producer_id(broker).await;
+async fn fresh(broker: &Rc<BrokerShard>) -> TxnResult<i64> {
+    let fresh = allocate_producer_id(broker).await;
     fresh.map_err(|_| TransactionError::CoordinatorNotAvailable)
 }
 
 /// One marker of a WriteTxnMarkers request from another broker or an administrator.
 #[derive(Debug, Clone)]
-pub struct WrittenEnd {
+pub struct TxnMarkerEntry {
     /// The producer ID.
     pub producer_id: i64,
     /// The producer epoch.
@@ -137,12 +142,12 @@ pub struct WrittenEnd {
 impl Broker {
     /// Creates `__transaction_state` if it does not exist, which starts the transaction coordinators.
     pub async fn ensure_transaction_coordinators(&self) -> Result<(), BrokerError> {
-        coordinator::ensure(&self.inner, Transactions::TOPIC).await
+        coordinator::ensure(&self.inner, TransactionCoordinatorShard::TOPIC).await
     }
 
     /// Returns the shard that coordinates a transactional ID, or `None` until `__transaction_state` exists.
     pub fn transaction_coordinator(&self, id: &str) -> Option<ShardId> {
-        let found = coordinator_of::<Transactions>(&self.inner, id).ok();
+        let found = coordinator_of::<TransactionCoordinatorShard>(&self.inner, id).ok();
         found.map(|(_, shard)| shard)
     }
 
@@ -154,7 +159,7 @@ impl Broker {
         timeout_ms: i32,
         expected: Option<(i64, i16)>,
     ) -> Result<(i64, i16), TransactionError> {
-        if planted::is(Planted::ZombieNotFenced)
+        if mutant::is(Mutant::ZombieNotFenced)
             && let Ok(known) = self.describe_transaction(id.clone()).await
             && known.state == State::Ongoing
         {
@@ -168,48 +173,55 @@ impl Broker {
             id: id.clone(),
             timeout_ms,
             expected,
-            fresh: fresh(&self.inner).await?,
+            new_producer_id: fresh(&self.inner).await?,
         };
-        match self.ask_transaction(&id, Request::Init(init)).await? {
+        match self.call_txn_coordinator(&id, Request::Init(init)).await? {
             Reply::Initialised(result) => result,
-            other => foreign(&other),
+            other => unexpected_response(&other),
         }
     }
 
     /// Adds partitions to a producer's transaction.
-    pub async fn add_to_transaction(&self, add: AddPartitions) -> Answer<()> {
+    pub async fn add_to_transaction(&self, add: AddPartitions) -> TxnResult<()> {
         let id = add.id.clone();
-        added(self.ask_transaction(&id, Request::Add(add)).await?).map(|_| ())
+        added(self.call_txn_coordinator(&id, Request::Add(add)).await?).map(|_| ())
     }
 
     /// Returns the partitions that are not in the producer's transaction.
-    pub async fn verify_in_transaction(&self, add: AddPartitions) -> Answer<Partitions> {
+    pub async fn verify_in_transaction(&self, add: AddPartitions) -> TxnResult<Partitions> {
         let id = add.id.clone();
-        Ok(added(self.ask_transaction(&id, Request::Verify(add)).await?)?.missing)
+        Ok(added(self.call_txn_coordinator(&id, Request::Verify(add)).await?)?.missing)
     }
 
     /// Handles EndTxn. Returns, once the decision is durable, the producer ID and epoch to continue with; -1 for
     /// clients that keep theirs.
-    pub async fn end_transaction(&self, mut end: EndRequest) -> Answer<(i64, i16)> {
+    pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
         let id = end.id.clone();
         if end.epoch >= i16::MAX - 1 {
-            end.fresh = fresh(&self.inner).await?;
+            end.new_producer_id = fresh(&self.inner).await?;
         }
-        match self.ask_transaction(&id, Request::End(end)).await? {
+        match self.call_txn_coordinator(&id, Request::End(end)).await? {
             Reply::Ended(result) => result,
-            other => foreign(&other),
+            other => unexpected_response(&other),
         }
     }
 
     /// Sends a request that may wait until the ID's previous transaction has completed. Dropping the future cancels it.
-    async fn ask_transaction(&self, id: &str, request: Request) -> Result<Reply, Trouble> {
-        ask_parked::<Transactions>(&self.inner, self.reach, id, request, || {}).await
+    async fn call_txn_coordinator(
+        &self,
+        id: &str,
+        request: Request,
+    ) -> Result<Reply, CoordinatorError> {
+        call_parked::<TransactionCoordinatorShard>(&self.inner, self.routing, id, request, || {})
+            .await
     }
 
     /// Describes one transactional id.
-    pub async fn describe_transaction(&self, id: Arc<str>) -> Answer<Described> {
+    pub async fn describe_transaction(&self, id: Arc<str>) -> TxnResult<Described> {
         let request = Request::Describe(id.clone());
-        described(ask_one::<Transactions>(&self.inner, self.reach, &id, request).await)
+        described(
+            call_one::<TransactionCoordinatorShard>(&self.inner, self.routing, &id, request).await,
+        )
     }
 
     /// Describes transactional ids, in order. Results that do not fit in `budget` are replaced by
@@ -218,25 +230,30 @@ impl Broker {
         &self,
         ids: impl Iterator<Item = Arc<str>>,
         budget: &ResponseBudget,
-    ) -> Vec<Answer<Described>> {
+    ) -> Vec<TxnResult<Described>> {
         let asks = ids.map(|id| (id.clone(), Request::Describe(id)));
-        let answers = ask::<Transactions>(&self.inner, self.reach, asks, budget).await;
+        let answers =
+            ask::<TransactionCoordinatorShard>(&self.inner, self.routing, asks, budget).await;
         answers.into_iter().map(described).collect()
     }
 
     /// Lists transactional IDs; only this shard's on a [`Broker::direct`] handle.
-    pub async fn list_transactions(&self, filters: Filters) -> Answer<Vec<Listed>> {
-        let asked = ask_all::<Transactions>(&self.inner, self.reach, Request::List(filters));
+    pub async fn list_transactions(&self, filters: Filters) -> TxnResult<Vec<Listed>> {
+        let asked = call_all::<TransactionCoordinatorShard>(
+            &self.inner,
+            self.routing,
+            Request::List(filters),
+        );
         let listed = asked.await?.into_iter().map(|reply| match reply {
             Reply::Listed(listed) => listed,
-            other => foreign(&other),
+            other => unexpected_response(&other),
         });
         Ok(listed.flatten().collect())
     }
 
     /// Writes a transaction marker to partitions. Returns one result per partition, in order, once the markers are
     /// durable.
-    pub async fn write_end(&self, end: WrittenEnd) -> Vec<Result<(), BrokerError>> {
+    pub async fn write_txn_marker(&self, end: TxnMarkerEntry) -> Vec<Result<(), BrokerError>> {
         let image = self.inner.image();
         let tp_of = |(name, partition): &(Arc<str>, i32)| {
             let topic = image.topic(name)?;
@@ -244,15 +261,15 @@ impl Broker {
             has.then(|| TopicPartition::new(topic.id, *partition))
         };
         let tps: Vec<_> = end.partitions.iter().map(tp_of).collect();
-        let ending = |tps: &[TopicPartition]| Ending {
-            end: TransactionEnd {
+        let ending = |tps: &[TopicPartition]| TxnMarkerBatch {
+            end: TxnMarker {
                 producer_id: end.producer_id,
                 epoch: end.epoch,
-                marker: EndMarker {
+                marker: EndTxnMarker {
                     commits: end.commits,
                     coordinator_epoch: end.coordinator_epoch,
                 },
-                token: 0,
+                txn_guard: 0,
             },
             version: end.version,
             tps: tps.to_vec(),
@@ -260,7 +277,7 @@ impl Broker {
         let known: Vec<_> = tps.iter().flatten().copied().collect();
         let (mut ended, mut work) = (Vec::new(), YieldBudget::default());
         for some in known.chunks(MARKERS_PER_STEP) {
-            ended.extend(end_in(&self.inner, ending(some)).await);
+            ended.extend(append_markers(&self.inner, ending(some)).await);
             work.spend(some.len()).await;
         }
         let mut ended = ended.into_iter();

@@ -4,20 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tailwater_group::{
-    CommitOffsets, Coordinator as Groups, GroupError, OfTransaction, Reply, Request,
+    CommitOffsets, CommitTransaction, GroupCoordinatorShard, GroupError, Reply, Request,
 };
 use tailwater_transaction::Partitions;
 
-use super::join::{ProducerTransaction, join, not_joined};
+use super::add_partitions::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
 use crate::BrokerError;
 use crate::broker::Broker;
-use crate::coordinator::{Hosted, coordinator_of};
+use crate::coordinator::{CoordinatorKind, coordinator_of};
 
 impl Broker {
     /// Returns the group's `__consumer_offsets` partition, for adding it to a transaction; `None` until that topic
     /// exists.
     pub fn partition_of_group(&self, group: &str) -> Option<Partitions> {
-        let (partition, _) = coordinator_of::<Groups>(&self.inner, group).ok()?;
+        let (partition, _) = coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok()?;
         Some(of_groups(partition))
     }
 
@@ -31,21 +31,26 @@ impl Broker {
     ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
         let (broker, count) = (&self.inner, commit.offsets.len());
         let refused = |error: GroupError| Ok(vec![Err(error); count]);
-        let (partitions, owner) = match coordinator_of::<Groups>(broker, &commit.group) {
-            Ok((partition, owner)) => (of_groups(partition), owner),
-            Err(trouble) => return refused(trouble.into()),
-        };
-        let joined = join(broker, transaction, producer, partitions, &[owner]).await?;
+        let (partitions, owner) =
+            match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
+                Ok((partition, owner)) => (of_groups(partition), owner),
+                Err(trouble) => return refused(trouble.into()),
+            };
+        let joined =
+            add_or_verify_partitions(broker, transaction, producer, partitions, &[owner]).await?;
         if !joined.missing.is_empty() {
-            return Err(not_joined(transaction));
+            return Err(not_in_transaction(transaction));
         }
-        commit.transaction = Some(OfTransaction {
+        commit.transaction = Some(CommitTransaction {
             producer_id: producer.0,
             epoch: producer.1,
-            token: joined.token,
+            txn_guard: joined.txn_guard,
         });
         let group = commit.group.clone();
-        match self.ask_group(group, Request::Commit(commit)).await {
+        match self
+            .call_group_coordinator(group, Request::Commit(commit))
+            .await
+        {
             Ok(Reply::Committed(results)) => Ok(results),
             Ok(other) => unreachable!("unexpected reply to an offset commit: {other:?}"),
             Err(error) => refused(error),
@@ -55,5 +60,8 @@ impl Broker {
 
 /// Returns the set that contains only this `__consumer_offsets` partition.
 fn of_groups(partition: i32) -> Partitions {
-    BTreeMap::from([(Groups::TOPIC.name.into(), BTreeSet::from([partition]))])
+    BTreeMap::from([(
+        GroupCoordinatorShard::TOPIC.name.into(),
+        BTreeSet::from([partition]),
+    )])
 }

@@ -15,7 +15,7 @@ const VOTERS: &str = "controller.quorum.voters";
 const CONTROLLERS: &str = "controller.quorum.bootstrap.servers";
 
 /// Kafka keys that this module handles. They are omitted from the example configuration.
-pub(super) const READ_HERE: &[&str] = &[
+pub(super) const TRANSLATED_KEYS: &[&str] = &[
     ADVERTISED,
     "broker.id",
     "controller.listener.names",
@@ -31,7 +31,7 @@ pub(super) const READ_HERE: &[&str] = &[
 ///
 /// # Errors
 /// A setting is invalid. The error names the key, its value and its source.
-pub(super) fn settle(settings: &mut Settings) -> Result<(), SettingsError> {
+pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
     check_controllers(settings)?;
     // As in Kafka, `broker.id=-1` means unset, and `log.dirs` overrides `log.dir`.
     if text(settings, "broker.id") == Some("-1") || settings.value("node.id").is_some() {
@@ -42,12 +42,12 @@ pub(super) fn settle(settings: &mut Settings) -> Result<(), SettingsError> {
         settings.remove("log.dir");
     }
     for id in ["node.id", "broker.id"] {
-        settings.take_over(id, "node-id", |text| Ok(text.trim().to_owned()))?;
+        settings.translate_key(id, "node-id", |text| Ok(text.trim().to_owned()))?;
     }
     for directory in ["log.dirs", "log.dir"] {
-        settings.take_over(directory, "data-dir", one_directory)?;
+        settings.translate_key(directory, "data-dir", one_directory)?;
     }
-    settle_addresses(settings)
+    translate_addresses(settings)
 }
 
 fn text<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
@@ -75,7 +75,7 @@ fn one_directory(text: &str) -> Result<String, String> {
     }
 }
 
-fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
+fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     let known = Listeners::of(settings);
     let mut unnamed = Vec::new();
     if let Some(text) = text(settings, LISTENERS) {
@@ -88,7 +88,7 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     if text(settings, ADVERTISED).is_none_or(str::is_empty) {
         settings.remove(ADVERTISED);
     }
-    settings.take_over(ADVERTISED, "advertise", |text| {
+    settings.translate_key(ADVERTISED, "advertise", |text| {
         let mut all = known.for_clients(text, None)?;
         for listener in &mut all {
             listener.address = with_host(&listener.address, &machine::host_name());
@@ -99,15 +99,15 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         Ok(list(&all))
     })?;
     let direct = text(settings, "shard-direct") == Some("true");
-    let told = settings.value("advertise").is_some() || direct;
-    let taken = settings.take_over(LISTENERS, "listen", |text| {
+    let advertised_hosts = settings.value("advertise").is_some() || direct;
+    let taken = settings.translate_key(LISTENERS, "listen", |text| {
         let mut all = known.for_clients(text, None)?;
         for listener in &mut all {
             listener.address = with_host(&listener.address, "0.0.0.0");
         }
         Ok(list(&all))
     })?;
-    if taken && !unnamed.is_empty() && !told {
+    if taken && !unnamed.is_empty() && !advertised_hosts {
         // Like Kafka, advertise the host name if the host is empty. Port 0 stands for the bound port.
         for listener in &mut unnamed {
             listener.address = format!("{}:0", machine::host_name());
@@ -141,8 +141,8 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     for key in [VOTERS, CONTROLLERS] {
         let controllers: Vec<&str> = items(text(settings, key).unwrap_or_default()).collect();
         let is_own = |controller: &str| match controller.split_once('@') {
-            Some((id, address)) => id == own_id || is_here(settings, address),
-            None => is_here(settings, controller),
+            Some((id, address)) => id == own_id || is_local(settings, address),
+            None => is_local(settings, controller),
         };
         let elsewhere = controllers.iter().find(|controller| !is_own(controller));
         let other = elsewhere.or_else(|| controllers.get(1));
@@ -158,7 +158,7 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
 
 /// Returns whether HOST:PORT refers to this machine, without a DNS lookup: the host is a local address, the host name,
 /// or a listener's host.
-fn is_here(settings: &Settings, address: &str) -> bool {
+fn is_local(settings: &Settings, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);
     if let Ok(ip) = host.parse::<IpAddr>()
@@ -168,7 +168,11 @@ fn is_here(settings: &Settings, address: &str) -> bool {
     }
     let own = machine::host_name();
     let is_own_name = host == own || host.split('.').next() == Some(own.as_str());
-    let told = [LISTENERS, ADVERTISED].map(|key| text(settings, key).unwrap_or_default());
-    let is_told = |list: &str| items(list).any(|item| item.contains(&format!("://{host}:")));
-    host.is_empty() || host == "localhost" || is_own_name || told.into_iter().any(is_told)
+    let advertised_hosts =
+        [LISTENERS, ADVERTISED].map(|key| text(settings, key).unwrap_or_default());
+    let has_host = |list: &str| items(list).any(|item| item.contains(&format!("://{host}:")));
+    host.is_empty()
+        || host == "localhost"
+        || is_own_name
+        || advertised_hosts.into_iter().any(has_host)
 }

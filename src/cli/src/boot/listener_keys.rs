@@ -113,7 +113,7 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
     }
     if key == RECEIVE_SIZE {
         let size = |name| settings.value(name)?.0.trim().parse::<usize>().ok();
-        let shared = size(key).unwrap_or_else(|| BrokerSettings::default().login_bytes_max);
+        let shared = size(key).unwrap_or_else(|| BrokerSettings::default().sasl_message_bytes_max);
         let reason = format!("all listeners share one limit, now {shared}: set {key}");
         match size(name) {
             Some(own) if own < shared => return Err(reason),

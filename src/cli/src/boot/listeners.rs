@@ -96,7 +96,9 @@ impl Listeners {
         }
         let protocol = match (self.protocols.get(&name), bare) {
             (Some(protocol), _) => Protocol::from_name(protocol).ok_or_else(|| {
-                format!("listener.security.protocol.map maps {name} to the unknown protocol {protocol}")
+                format!(
+                    "listener.security.protocol.map maps {name} to the unknown protocol {protocol}"
+                )
             })?,
             (None, Some(bare)) if bare.name() == name => bare,
             (None, _) => {
@@ -129,7 +131,7 @@ mod tests {
     };
 
     #[test]
-    fn the_listeners_of_controllers_are_none_of_a_brokers() {
+    fn controller_listeners_are_ignored() {
         let listeners = Listeners::new(None, Some("CONTROLLER"));
         let all = listeners.for_clients("PLAINTEXT://:9092, controller://:9093", None);
         assert_eq!(list(&all.unwrap()), "PLAINTEXT://:9092");
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_what_the_map_says() {
+    fn listener_names_resolve_through_protocol_map() {
         let map = Some("inside:PLAINTEXT,OUTSIDE:SASL_SSL,ODD:KERBEROS");
         let listeners = Listeners::new(map, None);
         let all = listeners
@@ -146,19 +148,19 @@ mod tests {
             .unwrap();
         let protocols = all.iter().map(|listener| listener.protocol.name());
         assert_eq!(protocols.collect::<Vec<_>>(), ["PLAINTEXT", "SASL_SSL"]);
-        for (text, says) in [
+        for (text, expected_message) in [
             ("PLAINTEXT://:1", "listener.security.protocol.map"),
             ("ODD://:1", "unknown protocol"),
             ("h:1", "NAME://HOST:PORT"),
             ("INSIDE://:1,INSIDE://:2", "twice"),
         ] {
-            let said = listeners.for_clients(text, None).unwrap_err();
-            assert!(said.contains(says), "{text}: {said}");
+            let message = listeners.for_clients(text, None).unwrap_err();
+            assert!(message.contains(expected_message), "{text}: {message}");
         }
     }
 
     #[test]
-    fn an_address_without_a_name_is_called_as_its_protocol() {
+    fn unnamed_listener_is_named_after_its_protocol() {
         let listeners = Listeners::new(Some("A:SSL"), None);
         let all = listeners
             .for_clients("h:1,A://h:2", Some(PLAINTEXT))

@@ -2,9 +2,9 @@
 //! that does not need the data directory.
 
 mod clamp;
-mod entrances;
 mod from_kafka;
 mod listener_keys;
+mod listener_security;
 mod listeners;
 mod unsecured_validator;
 
@@ -15,17 +15,19 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tailwater_admin::Guard;
+use tailwater_admin::AdminAuth;
 use tailwater_broker::BrokerSettings;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
-use tailwater_server::{ConnectionLimits, Engine, FirstUser, Poll, SecurityConfig, ServerConfig};
+use tailwater_server::{
+    ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, ServerConfig,
+};
 use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
 
 use crate::machine;
 use crate::settings::{
-    BrokerKeys, CommandLine, Settings, SettingsError, Source, cpu_list, duration, listened, number,
-    size, words,
+    BrokerKeys, CommandLine, Settings, SettingsError, Source, cpu_list, duration, number,
+    parse_listen_address, size, words,
 };
 
 /// The Kafka broker keys that the `broker` crate defines.
@@ -33,11 +35,11 @@ pub(crate) struct KafkaKeys;
 
 impl BrokerKeys for KafkaKeys {
     fn has(&self, name: &str) -> bool {
-        BrokerSettings::knows(name)
+        BrokerSettings::is_known_key(name)
     }
 
     fn had(&self, name: &str) -> bool {
-        BrokerSettings::knew(name)
+        BrokerSettings::is_removed_key(name)
     }
 
     fn names(&self) -> Vec<&str> {
@@ -59,7 +61,7 @@ fn settings_of(
 ) -> Result<Settings, SettingsError> {
     let mut settings = Settings::load(line, environment, &KafkaKeys)?;
     clamp::clamp_values(&mut settings);
-    from_kafka::settle(&mut settings)?;
+    from_kafka::translate(&mut settings)?;
     Ok(settings)
 }
 
@@ -72,14 +74,14 @@ pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
 /// Returns the name, default and description of each Kafka broker key that has an effect and no Tailwater equivalent.
 pub(crate) fn kafka_keys()
 -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {
-    BrokerSettings::documented().filter(|(name, _, _)| !from_kafka::READ_HERE.contains(name))
+    BrokerSettings::documented().filter(|(name, _, _)| !from_kafka::TRANSLATED_KEYS.contains(name))
 }
 
 const WAL_BYTES_MIN: u64 = 32 << 20;
 /// Allowed WAL batch sizes. The maximum number of in-flight WAL batches of the maximum size fits in one file of the
 /// smallest WAL, so none has to wait for the previous file. A single record batch may be larger, and then waits.
-const COMMIT_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
-const COMMITS_IN_FLIGHT_MAX: usize = 4;
+const WAL_BATCH_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
+const WAL_IN_FLIGHT_MAX: usize = 4;
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
 const SHARDS_MAX: u16 = 256;
 /// Range of the latency target. No disk syncs faster than the minimum, and no client waits longer than the maximum.
@@ -103,7 +105,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     let wal_bytes = required(settings, "wal-size", |text| at_least(text, WAL_BYTES_MIN))?;
     let mut limits = limits(settings, &broker)?;
     limits.connections_max = connections_max(settings, &limits, cpus.len(), wal_bytes)?;
-    let listeners = entrances::listener_configs(settings, cpus.len())?;
+    let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
     Ok(ServerConfig {
         listeners,
@@ -112,9 +114,9 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         wal_dir: settings.parse("wal-dir", directory)?,
         staging_dir: required(settings, "staging-dir", staging_dir)?,
         wal_bytes,
-        commit_bytes_max: required(settings, "wal-batch-size", commit_size)?,
-        commits_in_flight_max: required(settings, "wal-max-in-flight", |text| {
-            number(text, 1, COMMITS_IN_FLIGHT_MAX)
+        wal_batch_bytes_max: required(settings, "wal-batch-size", wal_batch_size)?,
+        wal_in_flight_max: required(settings, "wal-max-in-flight", |text| {
+            number(text, 1, WAL_IN_FLIGHT_MAX)
         })?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
@@ -199,14 +201,14 @@ fn first_line(file: &str) -> Result<Secret, String> {
 ///
 /// # Errors
 /// The admin settings are invalid or inconsistent, or the certificate cannot be loaded.
-pub(crate) fn admin_guard(settings: &Settings, config: &ServerConfig) -> Result<Guard, String> {
+pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<AdminAuth, String> {
     let said = |error: SettingsError| error.to_string();
     let switch = |text: &str| words(text, &[("true", true), ("false", false)]);
     let encrypts = required(settings, "admin-tls", switch).map_err(said)?;
     let trust = settings
         .value("admin-client-ca")
         .map(|(file, _)| Keystore::file(file));
-    let mut guard = Guard {
+    let mut guard = AdminAuth {
         token: settings.parse("admin-token", first_line).map_err(said)?,
         tls: None,
         is_mutual: trust.is_some(),
@@ -242,7 +244,7 @@ pub(crate) fn admin_guard(settings: &Settings, config: &ServerConfig) -> Result<
 /// # Errors
 /// Same as [`server_config`].
 pub(crate) fn admin_address(settings: &Settings) -> Result<Option<SocketAddr>, SettingsError> {
-    settings.parse("admin", listened)
+    settings.parse("admin", parse_listen_address)
 }
 
 /// Returns whether the web console may show records.
@@ -275,9 +277,9 @@ fn at_least(text: &str, least: u64) -> Result<u64, String> {
     }
 }
 
-fn commit_size(text: &str) -> Result<usize, String> {
+fn wal_batch_size(text: &str) -> Result<usize, String> {
     let bytes = size(text)?;
-    if COMMIT_BYTES.contains(&bytes) {
+    if WAL_BATCH_BYTES.contains(&bytes) {
         Ok(bytes as usize)
     } else {
         Err("expected a size from 16KiB to 512KiB".to_owned())
@@ -304,23 +306,23 @@ fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
     absolute.map(Some).map_err(|error| error.to_string())
 }
 
-fn poll(settings: &Settings) -> Result<Poll, SettingsError> {
+fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
     let spin = required(settings, "spin-us", |text| number(text, 1, 1_000_000u64))?;
     let spin = Duration::from_micros(spin);
     required(settings, "poll", |text| {
         words(
             text,
             &[
-                ("park", Poll::Park),
-                ("adaptive", Poll::Adaptive { spin }),
-                ("spin", Poll::Spin),
+                ("park", PollMode::Park),
+                ("adaptive", PollMode::Adaptive { spin }),
+                ("spin", PollMode::Spin),
             ],
         )
     })
 }
 
 /// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this process.
-fn cpus(settings: &Settings, poll: Poll) -> Result<Vec<usize>, SettingsError> {
+fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError> {
     let shards = settings.parse("shards", |text| number(text, 1, SHARDS_MAX))?;
     let usable = machine::usable_cpus();
     let named = settings.parse("cpus", |text| {
@@ -336,14 +338,14 @@ fn cpus(settings: &Settings, poll: Poll) -> Result<Vec<usize>, SettingsError> {
     let Some(shards) = shards else {
         return Ok(match named {
             Some(cpus) => cpus,
-            None => around(&usable, machine::shards_default(poll == Poll::Spin)),
+            None => round_robin(&usable, machine::shards_default(poll == PollMode::Spin)),
         });
     };
-    if poll == Poll::Spin && usize::from(shards) > cores.len() {
+    if poll == PollMode::Spin && usize::from(shards) > cores.len() {
         // Fail through the parser so that the error names the value's source.
         settings.parse("shards", |_| Err::<u16, _>(too_few_to_spin(cores)))?;
     }
-    Ok(around(cores, shards))
+    Ok(round_robin(cores, shards))
 }
 
 fn too_few_to_spin(cores: &[usize]) -> String {
@@ -354,7 +356,7 @@ fn too_few_to_spin(cores: &[usize]) -> String {
 }
 
 /// Assigns `shards` shards to `cpus` round-robin.
-fn around(cpus: &[usize], shards: u16) -> Vec<usize> {
+fn round_robin(cpus: &[usize], shards: u16) -> Vec<usize> {
     cpus.iter()
         .copied()
         .cycle()

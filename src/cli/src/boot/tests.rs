@@ -8,7 +8,7 @@ use tailwater_server::Mechanism;
 
 use super::*;
 
-fn of_kafka(name: &str) -> PathBuf {
+fn kafka_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../tests/kafka")
         .join(name)
@@ -36,8 +36,8 @@ fn value<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn the_file_that_kafka_comes_with_says_where_and_who() {
-    let settings = load(&of_kafka("server.properties"), &[]).unwrap();
+fn kafka_sample_configuration_is_translated() {
+    let settings = load(&kafka_file("server.properties"), &[]).unwrap();
     for (name, expected) in [
         ("listen", "PLAINTEXT://0.0.0.0:9092"),
         ("advertise", "PLAINTEXT://localhost:9092"),
@@ -48,15 +48,18 @@ fn the_file_that_kafka_comes_with_says_where_and_who() {
         assert_eq!(value(&settings, name), Some(expected), "{name}");
     }
     let config = server_config(&settings).unwrap();
-    let told = without_effect(&config);
+    let ignored = without_effect(&config);
     for name in ["num.network.threads", "socket.send.buffer.bytes"] {
-        assert!(told.iter().any(|told| told == name), "{told:?}");
+        assert!(ignored.iter().any(|ignored| ignored == name), "{ignored:?}");
     }
     for name in ["num.partitions", "listeners", "log.dirs", "process.roles"] {
-        assert!(!told.iter().any(|told| told == name), "{told:?}");
+        assert!(
+            !ignored.iter().any(|ignored| ignored == name),
+            "{ignored:?}"
+        );
     }
 
-    let settings = load(&of_kafka("broker.properties"), &[]).unwrap();
+    let settings = load(&kafka_file("broker.properties"), &[]).unwrap();
     assert_eq!(
         value(&settings, "listen"),
         Some("PLAINTEXT://localhost:9092")
@@ -66,26 +69,26 @@ fn the_file_that_kafka_comes_with_says_where_and_who() {
 }
 
 #[test]
-fn who_is_nearer_is_heard_whichever_name_is_used() {
+fn source_precedence_applies_across_key_aliases() {
     let environment = [
         ("TAILWATER_DATA_DIR", "/data"),
         ("TAILWATER_ADVERTISED_LISTENERS", "PLAINTEXT://outside:9092"),
     ];
-    let settings = load(&of_kafka("server.properties"), &environment).unwrap();
+    let settings = load(&kafka_file("server.properties"), &environment).unwrap();
     assert_eq!(value(&settings, "data-dir"), Some("/data"));
     assert_eq!(
         value(&settings, "advertise"),
         Some("PLAINTEXT://outside:9092")
     );
-    let said = load_text("log.dirs=/a\ndata-dir=/b", &[]).unwrap_err();
+    let message = load_text("log.dirs=/a\ndata-dir=/b", &[]).unwrap_err();
     assert!(
-        said.contains("log.dirs") && said.contains("`data-dir`"),
-        "{said}"
+        message.contains("log.dirs") && message.contains("`data-dir`"),
+        "{message}"
     );
 }
 
 #[test]
-fn without_a_host_clients_are_told_the_machines_name_as_of_kafka() {
+fn empty_host_advertises_the_host_name() {
     let settings = load_text("listeners=PLAINTEXT://:9095", &[]).unwrap();
     let name = machine::host_name();
     assert_eq!(value(&settings, "listen"), Some("PLAINTEXT://0.0.0.0:9095"));
@@ -105,7 +108,7 @@ fn without_a_host_clients_are_told_the_machines_name_as_of_kafka() {
 }
 
 #[test]
-fn older_spellings_count_as_in_kafka() {
+fn legacy_keys_behave_as_in_kafka() {
     let settings = load_text("broker.id=-1\nlog.dir=/old\nadvertised.listeners=", &[]).unwrap();
     assert_eq!(value(&settings, "node-id"), Some("1"));
     assert_eq!(value(&settings, "data-dir"), Some("/old"));
@@ -117,8 +120,8 @@ fn older_spellings_count_as_in_kafka() {
 }
 
 #[test]
-fn what_would_be_open_or_apart_is_refused_with_the_reason() {
-    for (text, says) in [
+fn unsupported_topology_is_rejected_with_reason() {
+    for (text, expected_message) in [
         (
             "listeners=CONTROLLER://:9093",
             "unknown listener name CONTROLLER",
@@ -134,7 +137,10 @@ fn what_would_be_open_or_apart_is_refused_with_the_reason() {
         ),
         ("log.dirs=/a,/b", "found 2 directories"),
         ("broker.id=1\nnode.id=2", "node.id, which is 2"),
-        ("process.roles=controller", "controller-only nodes are not supported"),
+        (
+            "process.roles=controller",
+            "controller-only nodes are not supported",
+        ),
         (
             "controller.quorum.voters=1@a:9093,2@b:9093,3@c:9093\nnode.id=1",
             "`2@b:9093` is another",
@@ -148,23 +154,23 @@ fn what_would_be_open_or_apart_is_refused_with_the_reason() {
             "`elsewhere:9093` is another",
         ),
     ] {
-        let said = load_text(text, &[]).unwrap_err();
-        assert!(said.contains(says), "{text}: {said}");
-        assert!(said.contains(".properties"), "{said}");
+        let message = load_text(text, &[]).unwrap_err();
+        assert!(message.contains(expected_message), "{text}: {message}");
+        assert!(message.contains(".properties"), "{message}");
     }
     for text in [
         "default.replication.factor=3",
         "remote.log.storage.system.enable=true",
     ] {
-        let said = server_config(&load_text(text, &[]).unwrap())
+        let message = server_config(&load_text(text, &[]).unwrap())
             .unwrap_err()
             .to_string();
-        assert!(said.contains("supports only"), "{said}");
+        assert!(message.contains("supports only"), "{message}");
     }
 }
 
 #[test]
-fn controllers_on_this_machine_are_this_broker() {
+fn local_controller_addresses_are_accepted() {
     for text in [
         "controller.quorum.voters=1@localhost:9093",
         "controller.quorum.voters=1@kafka-0.kafka:9093\nnode.id=1",
@@ -178,15 +184,18 @@ fn controllers_on_this_machine_are_this_broker() {
 }
 
 #[test]
-fn a_key_that_kafka_does_not_have_either_is_refused_with_the_nearest_name() {
-    let said = load_text("num.io.thread=3", &[]).unwrap_err();
-    assert!(said.contains("did you mean `num.io.threads`?"), "{said}");
-    let said = load_text("zookeeper.connect=localhost:2181", &[]).unwrap_err();
-    assert!(said.contains("Kafka 4"), "{said}");
+fn unknown_key_is_rejected_with_suggestion() {
+    let message = load_text("num.io.thread=3", &[]).unwrap_err();
+    assert!(
+        message.contains("did you mean `num.io.threads`?"),
+        "{message}"
+    );
+    let message = load_text("zookeeper.connect=localhost:2181", &[]).unwrap_err();
+    assert!(message.contains("Kafka 4"), "{message}");
 }
 
 #[test]
-fn no_key_is_spelled_like_a_variable_of_kubernetes() {
+fn no_key_collides_with_kubernetes_variables() {
     // Kubernetes variables are recognized by name and value, so try each kind of value.
     for value in ["10.0.0.7", "9092", "tcp://10.0.0.7:9092", "tcp"] {
         let own = crate::settings::KEYS.iter().map(|key| key.name);
@@ -201,7 +210,7 @@ fn no_key_is_spelled_like_a_variable_of_kubernetes() {
 }
 
 #[test]
-fn each_listener_has_its_own_settings() {
+fn per_listener_settings_override_global_ones() {
     let text = "listeners=INSIDE://:9092,OUTSIDE://127.0.0.1:9093,CTL://:9094\n\
                 advertised.listeners=INSIDE://in:9092,OUTSIDE://out:443\n\
                 controller.listener.names=CTL\n\
@@ -228,9 +237,9 @@ fn each_listener_has_its_own_settings() {
 }
 
 #[test]
-fn what_would_let_the_wrong_ones_in_is_refused() {
+fn unsupported_security_settings_are_rejected() {
     let secret = "user_alice=\"wonderland\"";
-    for (text, says) in [
+    for (text, expected_message) in [
         ("listeners=SSL://h:1", "needs a certificate"),
         (
             "listeners=SASL_PLAINTEXT://localhost:1\nsasl.enabled.mechanisms=GSSAPI",
@@ -248,11 +257,11 @@ fn what_would_let_the_wrong_ones_in_is_refused() {
             "tailwater users add",
         ),
     ] {
-        let said = server_config(&load_text(&text.replace("h:1", "localhost:1"), &[]).unwrap());
-        let said = said.unwrap_err().to_string();
+        let message = server_config(&load_text(&text.replace("h:1", "localhost:1"), &[]).unwrap());
+        let message = message.unwrap_err().to_string();
         assert!(
-            said.contains(says) && !said.contains("wonderland"),
-            "{text}: {said}"
+            message.contains(expected_message) && !message.contains("wonderland"),
+            "{text}: {message}"
         );
     }
     let text = "listeners=SASL_PLAINTEXT://localhost:1";

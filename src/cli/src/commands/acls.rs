@@ -7,8 +7,8 @@ use tailwater_client::block_on;
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType};
 
 use super::Usage;
-use super::output::{Column, Question};
-use super::plan::Execute;
+use super::dry_run::Execute;
+use super::output::{ClusterArgs, Column};
 
 /// The `acls` subcommands.
 #[derive(Debug, Subcommand)]
@@ -32,7 +32,7 @@ pub(crate) struct List {
     #[arg(long = "resource", value_name = "TYPE:NAME")]
     on: Option<String>,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ pub(crate) struct Entry {
     #[arg(long, default_value = "*")]
     host: String,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -61,7 +61,7 @@ pub(crate) struct Remove {
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const COLUMNS: [Column; 6] = [
@@ -81,7 +81,7 @@ fn principal(who: &str) -> String {
     }
 }
 
-fn spelled(word: &str) -> String {
+fn normalize(word: &str) -> String {
     word.trim().to_uppercase().replace('-', "_")
 }
 
@@ -89,13 +89,17 @@ fn resource(text: &str) -> Result<(ResourceType, NamePattern, String), Usage> {
     let (kind, name) = text.split_once(':').unwrap_or((text, ""));
     let found = ResourceType::ALL
         .iter()
-        .find(|of| of.name() == spelled(kind));
+        .find(|of| of.name() == normalize(kind));
     let kind = *found.ok_or_else(|| {
         Usage(format!("invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or cluster"))
     })?;
     let (pattern, name) = match (kind, name) {
         (ResourceType::Cluster, _) => (NamePattern::Literal, "kafka-cluster"),
-        (_, "") => return Err(Usage(format!("resource `{text}` needs a name; use {text}:* for all"))),
+        (_, "") => {
+            return Err(Usage(format!(
+                "resource `{text}` needs a name; use {text}:* for all"
+            )));
+        }
         (_, "*") => (NamePattern::Literal, "*"),
         (_, name) => match name.strip_suffix('*') {
             Some(prefix) => (NamePattern::Prefixed, prefix),
@@ -106,7 +110,7 @@ fn resource(text: &str) -> Result<(ResourceType, NamePattern, String), Usage> {
 }
 
 /// Formats an ACL's resource in the syntax that [`resource`] parses.
-fn shown(acl: &Acl) -> String {
+fn format_resource(acl: &Acl) -> String {
     let kind = acl.resource.name().to_lowercase().replace('_', "-");
     match (acl.resource, acl.pattern) {
         (ResourceType::Cluster, _) => kind,
@@ -119,7 +123,9 @@ impl Entry {
     fn add(&self, permission: Permission) -> anyhow::Result<()> {
         let (kind, pattern, name) = resource(&self.resource)?;
         let acl = |word: &str| {
-            let found = Operation::ALL.iter().find(|of| of.name() == spelled(word));
+            let found = Operation::ALL
+                .iter()
+                .find(|of| of.name() == normalize(word));
             let operation = *found.ok_or_else(|| {
                 let all: Vec<_> = Operation::ALL
                     .iter()
@@ -142,14 +148,14 @@ impl Entry {
         };
         let acls: Result<Vec<Acl>, Usage> = self.operations.split(',').map(acl).collect();
         let acls = acls?;
-        self.question.change(&self.resource, |target| {
+        self.cluster_args.change(&self.resource, |target| {
             block_on(target.connect()?.add_acls(&acls))?;
             Ok(true)
         })
     }
 }
 
-fn picked(all: Vec<Acl>, who: Option<&str>, on: Option<&str>) -> Result<Vec<Acl>, Usage> {
+fn filter_acls(all: Vec<Acl>, who: Option<&str>, on: Option<&str>) -> Result<Vec<Acl>, Usage> {
     let who = who.map(principal);
     let on = on.map(resource).transpose()?;
     let is_picked = |acl: &Acl| {
@@ -168,7 +174,7 @@ fn rows(acls: &[Acl]) -> Vec<Vec<serde_json::Value>> {
             json!(&*acl.principal),
             lower(acl.permission.name()),
             lower(acl.operation.name()),
-            json!(shown(acl)),
+            json!(format_resource(acl)),
             json!(&*acl.host),
             lower(acl.pattern.name()),
         ]
@@ -181,24 +187,28 @@ impl Acls {
         match self {
             Acls::Allow(entry) => entry.add(Permission::Allow),
             Acls::Deny(entry) => entry.add(Permission::Deny),
-            Acls::List(list) => list.question.show(&COLUMNS, |client| {
+            Acls::List(list) => list.cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.acls())?;
-                Ok(rows(&picked(all, list.of.as_deref(), list.on.as_deref())?))
+                Ok(rows(&filter_acls(
+                    all,
+                    list.of.as_deref(),
+                    list.on.as_deref(),
+                )?))
             }),
             Acls::Remove(remove) => {
-                let mut gone = Vec::new();
-                let client = remove.question.answer(&COLUMNS, |client| {
+                let mut removed = Vec::new();
+                let client = remove.cluster_args.query(&COLUMNS, |client| {
                     let all = block_on(client.acls())?;
-                    gone = picked(all, Some(&remove.who), remove.resource.as_deref())?;
-                    if gone.is_empty() {
+                    removed = filter_acls(all, Some(&remove.who), remove.resource.as_deref())?;
+                    if removed.is_empty() {
                         anyhow::bail!("no matching ACLs for {}", principal(&remove.who));
                     }
-                    Ok(rows(&gone))
+                    Ok(rows(&removed))
                 })?;
                 if let Some(mut client) = client
-                    && remove.execute.is_meant()
+                    && remove.execute.is_confirmed()
                 {
-                    block_on(client.remove_acls(&gone))?;
+                    block_on(client.remove_acls(&removed))?;
                 }
                 Ok(())
             }
@@ -211,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resources_are_read_as_they_are_shown() {
+    fn resource_syntax_round_trips() {
         for text in [
             "topic:orders",
             "topic:orders-*",
@@ -229,10 +239,10 @@ mod tests {
                 operation: Operation::Read,
                 permission: Permission::Allow,
             };
-            assert_eq!(shown(&acl), text);
+            assert_eq!(format_resource(&acl), text);
         }
-        for wrong in ["", "topic", "topic:", "table:t"] {
-            assert!(resource(wrong).is_err(), "{wrong}");
+        for invalid in ["", "topic", "topic:", "table:t"] {
+            assert!(resource(invalid).is_err(), "{invalid}");
         }
     }
 }

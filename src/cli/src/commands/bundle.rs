@@ -7,8 +7,8 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use tailwater_client::block_on;
 
-use super::operators::Operators;
-use super::output::Question;
+use super::admin_api::AdminApiClient;
+use super::output::ClusterArgs;
 use crate::escape::notice;
 
 /// Arguments of `bundle`.
@@ -23,9 +23,9 @@ pub(crate) struct Bundle {
     )]
     output: PathBuf,
     #[command(flatten)]
-    operators: Operators,
+    admin_api: AdminApiClient,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 /// The value of a configuration is omitted if its name contains one of these.
@@ -37,23 +37,23 @@ fn is_secret(name: &str) -> bool {
 }
 
 /// Returns the value, or an object that says why it is unavailable.
-fn either(had: anyhow::Result<Value>) -> Value {
+fn value_or_error(had: anyhow::Result<Value>) -> Value {
     had.unwrap_or_else(|error| json!({"missing": format!("{error:#}")}))
 }
 
 impl Bundle {
     fn cluster(&self) -> anyhow::Result<Value> {
-        let mut client = self.question.target.connect()?;
+        let mut client = self.cluster_args.target.connect()?;
         let cluster = block_on(client.describe(None))?;
         let mut topics = Map::new();
         for (name, topic) in &cluster.topics {
             let configs = block_on(client.configs(name))?.into_iter();
-            let configs = configs.filter(|config| config.is_own).map(|config| {
+            let configs = configs.filter(|config| config.is_override).map(|config| {
                 let value = config.value.filter(|_| !is_secret(&config.name));
                 (config.name, json!(value))
             });
             let partitions = topic.partitions.iter().map(|partition| {
-                json!({"leader": partition.leader, "replicas": partition.replicas, "isr": partition.in_sync})
+                json!({"leader": partition.leader, "replicas": partition.replicas, "isr": partition.isr})
             });
             let of = json!({
                 "partitions": partitions.collect::<Vec<_>>(),
@@ -77,25 +77,26 @@ impl Bundle {
     }
 
     fn text(&self, path: &str) -> anyhow::Result<Value> {
-        Ok(json!(self.operators.get(path)?.1))
+        Ok(json!(self.admin_api.get(path)?.1))
     }
 
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        self.question.change(&self.output.to_string_lossy(), |_| {
-            self.write().map(|()| true)
-        })
+        self.cluster_args
+            .change(&self.output.to_string_lossy(), |_| {
+                self.write().map(|()| true)
+            })
     }
 
     fn write(&self) -> anyhow::Result<()> {
         let bundle = json!({
             "version": crate::version::version(),
-            "cluster": either(self.cluster()),
-            "ready": either(self.text("/readyz")),
-            "metrics": either(self.text("/metrics")),
-            "latency": either(self.operators.json("/v1/latency?percentile=50,99,99.9,100")),
-            "latency_last_minute": either(self.operators.json("/v1/latency?last=60")),
-            "slowest": either(self.operators.json("/v1/slow")),
-            "connections": either(self.operators.json("/v1/connections")),
+            "cluster": value_or_error(self.cluster()),
+            "ready": value_or_error(self.text("/readyz")),
+            "metrics": value_or_error(self.text("/metrics")),
+            "latency": value_or_error(self.admin_api.json("/v1/latency?percentile=50,99,99.9,100")),
+            "latency_last_minute": value_or_error(self.admin_api.json("/v1/latency?last=60")),
+            "slowest": value_or_error(self.admin_api.json("/v1/slow")),
+            "connections": value_or_error(self.admin_api.json("/v1/connections")),
         });
         let text = serde_json::to_string_pretty(&bundle)? + "\n";
         std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;

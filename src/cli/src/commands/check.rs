@@ -6,8 +6,8 @@ use std::io::Write as _;
 use clap::{Args, Subcommand};
 use tailwater_client::block_on;
 
+use super::admin_api::{AdminApiClient, duration};
 use super::latency::seconds;
-use super::operators::{Operators, duration};
 use super::output::{Column, Output};
 use super::target::Target;
 
@@ -19,7 +19,7 @@ pub(crate) enum Check {
         /// Consumer group
         group: String,
         #[command(flatten)]
-        bounds: Bounds,
+        bounds: Thresholds,
         #[command(flatten)]
         target: Target,
     },
@@ -35,27 +35,27 @@ pub(crate) enum Check {
         #[arg(long, default_value = "5m")]
         last: String,
         #[command(flatten)]
-        bounds: Bounds,
+        bounds: Thresholds,
         #[command(flatten)]
-        operators: Operators,
+        admin_api: AdminApiClient,
     },
     /// Check the disk usage of the fullest log directory, in percent
     Disk {
         #[command(flatten)]
-        bounds: Bounds,
+        bounds: Thresholds,
         #[command(flatten)]
         target: Target,
     },
     /// Check that the broker is ready to serve clients
     Ready {
         #[command(flatten)]
-        operators: Operators,
+        admin_api: AdminApiClient,
     },
 }
 
 /// Warning and critical thresholds.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Bounds {
+pub(crate) struct Thresholds {
     /// Report WARNING at or above this value
     #[arg(long, value_name = "N")]
     warn: Option<f64>,
@@ -66,22 +66,25 @@ pub(crate) struct Bounds {
 
 const COLUMNS: [Column; 2] = [
     Column("state", "OK, WARNING, CRITICAL or UNKNOWN"),
-    Column("message", "description of the result, followed by `|` and Nagios performance data"),
+    Column(
+        "message",
+        "description of the result, followed by `|` and Nagios performance data",
+    ),
 ];
 
-const WELL: u8 = 0;
+const OK: u8 = 0;
 const WARNING: u8 = 1;
 const CRITICAL: u8 = 2;
 /// Exit code when the state cannot be determined, including after a usage error.
 pub(crate) const UNKNOWN: u8 = 3;
 
-impl Bounds {
-    fn judge(self, found: f64) -> u8 {
+impl Thresholds {
+    fn exit_code(self, found: f64) -> u8 {
         let is_over = |bound: Option<f64>| bound.is_some_and(|bound| found >= bound);
         match (is_over(self.crit), is_over(self.warn)) {
             (true, _) => CRITICAL,
             (false, true) => WARNING,
-            (false, false) => WELL,
+            (false, false) => OK,
         }
     }
 }
@@ -90,15 +93,13 @@ impl Check {
     /// Runs the check, prints one line and returns the exit code.
     pub(super) fn run(&self, output: &Output) -> u8 {
         if output.is_help() {
-            return output
-                .print(&COLUMNS, Vec::new())
-                .map_or(UNKNOWN, |()| WELL);
+            return output.print(&COLUMNS, Vec::new()).map_or(UNKNOWN, |()| OK);
         }
         let (code, line) = self
-            .look()
+            .evaluate()
             .unwrap_or_else(|error| (UNKNOWN, format!("{error:#}")));
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
-        let said = match output.is_chosen() {
+        let said = match output.is_non_default() {
             true => output.print(&COLUMNS, vec![vec![word.into(), line.into()]]),
             false => writeln!(
                 std::io::stdout(),
@@ -110,7 +111,7 @@ impl Check {
         if said.is_ok() { code } else { UNKNOWN }
     }
 
-    fn look(&self) -> anyhow::Result<(u8, String)> {
+    fn evaluate(&self) -> anyhow::Result<(u8, String)> {
         match self {
             Check::Lag {
                 group,
@@ -124,7 +125,7 @@ impl Check {
                 }
                 let lag: i64 = lag.values().map(|lag| lag.offsets()).sum();
                 Ok((
-                    bounds.judge(lag as f64),
+                    bounds.exit_code(lag as f64),
                     format!("group {group} has a lag of {lag} records | lag={lag}"),
                 ))
             }
@@ -133,20 +134,21 @@ impl Check {
                 api,
                 last,
                 bounds,
-                operators,
+                admin_api,
             } => {
                 let percentile = percentile.trim_start_matches('p');
                 let last = seconds(last)?;
                 let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
-                let answer = operators.json(&path)?;
-                let Some(nanos) = answer["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64() else {
-                    return Ok((WELL, format!("no {api} requests in this period")));
+                let response = admin_api.json(&path)?;
+                let Some(nanos) = response["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64()
+                else {
+                    return Ok((OK, format!("no {api} requests in this period")));
                 };
                 let ms = nanos as f64 / 1e6;
                 let shown = duration(nanos);
                 let line =
                     format!("p{percentile} of {api} is below {shown} | p{percentile}={ms}ms");
-                Ok((bounds.judge(ms), line))
+                Ok((bounds.exit_code(ms), line))
             }
             Check::Disk { bounds, target } => {
                 let used = block_on(target.connect()?.fullest_disk())?;
@@ -155,17 +157,19 @@ impl Check {
                 };
                 let percent = (used * 100.0).round();
                 Ok((
-                    bounds.judge(percent),
+                    bounds.exit_code(percent),
                     format!("disk of broker {broker} is {percent}% full | used={percent}%"),
                 ))
             }
-            Check::Ready { operators } => {
-                let (status, text) = operators.get("/readyz")?;
+            Check::Ready { admin_api } => {
+                let (status, text) = admin_api.get("/readyz")?;
                 let code = match status {
-                    200 => WELL,
+                    200 => OK,
                     // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.
                     503 if !text.trim().is_empty() => CRITICAL,
-                    _ => anyhow::bail!("unexpected response: this address is not a Tailwater admin API"),
+                    _ => anyhow::bail!(
+                        "unexpected response: this address is not a Tailwater admin API"
+                    ),
                 };
                 Ok((code, text.trim().to_owned()))
             }

@@ -10,14 +10,14 @@ use clap_complete::env::{CompleteEnv, Shells};
 use tailwater_client::{Client, Thread, block_on};
 
 use super::Usage;
-use super::target::{Blocking, Target};
+use super::target::{BlockingClient, Target};
 use super::terminal::is_shell_word;
 
 /// The environment variable through which a shell requests completions.
-const ASKED_BY: &str = "COMPLETE";
+const COMPLETE_VARIABLE: &str = "COMPLETE";
 
 /// Timeout of broker requests during tab completion.
-const PATIENCE: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
@@ -30,29 +30,45 @@ impl Completions {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let shells = Shells::builtins();
         let shell = shells.completer(&self.shell);
-        let shell = shell.ok_or_else(|| Usage(format!("unsupported shell `{}`: expected bash, zsh, fish or elvish", self.shell)))?;
+        let shell = shell.ok_or_else(|| {
+            Usage(format!(
+                "unsupported shell `{}`: expected bash, zsh, fish or elvish",
+                self.shell
+            ))
+        })?;
         let mut script = Vec::new();
-        shell.write_registration(ASKED_BY, "tailwater", "tailwater", "tailwater", &mut script)?;
+        shell.write_registration(
+            COMPLETE_VARIABLE,
+            "tailwater",
+            "tailwater",
+            "tailwater",
+            &mut script,
+        )?;
         Ok(std::io::stdout().lock().write_all(&script)?)
     }
 }
 
 /// If a shell is requesting completions, prints them and exits.
 pub(crate) fn complete(command: fn() -> clap::Command) {
-    CompleteEnv::with_factory(command).var(ASKED_BY).complete();
+    CompleteEnv::with_factory(command)
+        .var(COMPLETE_VARIABLE)
+        .complete();
 }
 
 /// Returns the names in the cluster that are safe to insert into a command line, or none if it does not respond
 /// quickly. Any client can choose a group's name, and bash inserts candidates unquoted.
-fn known(current: &OsStr, names: fn(&mut Blocking) -> Vec<String>) -> Vec<CompletionCandidate> {
+fn known(
+    current: &OsStr,
+    names: fn(&mut BlockingClient) -> Vec<String>,
+) -> Vec<CompletionCandidate> {
     let Some(current) = current.to_str() else {
         return Vec::new();
     };
     let Ok(mut config) = Target::default().config() else {
         return Vec::new();
     };
-    (config.connect_max, config.answer_max) = (PATIENCE, PATIENCE);
-    config.timeout = PATIENCE;
+    (config.connect_timeout, config.request_timeout) = (REQUEST_TIMEOUT, REQUEST_TIMEOUT);
+    config.timeout = REQUEST_TIMEOUT;
     let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
         return Vec::new();
     };

@@ -3,17 +3,17 @@
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 
-use super::operators::{Operators, us};
+use super::admin_api::{AdminApiClient, us};
 use super::output::{Column, Output};
 
 /// The sort key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum By {
+enum SortKey {
     Rate,
     Requests,
     Received,
     Sent,
-    Held,
+    Memory,
     Idle,
 }
 
@@ -22,9 +22,9 @@ enum By {
 pub(crate) struct Connections {
     /// Sort by this column, in descending order
     #[arg(long, value_enum, default_value = "rate")]
-    by: By,
+    by: SortKey,
     #[command(flatten)]
-    operators: Operators,
+    admin_api: AdminApiClient,
     #[command(flatten)]
     output: Output,
 }
@@ -34,14 +34,26 @@ const COLUMNS: [Column; 12] = [
     Column("client", "client ID"),
     Column("shard", "shard that serves the connection"),
     Column("open_s", "seconds since the connection was opened"),
-    Column("idle_s", "seconds since the last activity; empty while a request is in flight"),
+    Column(
+        "idle_s",
+        "seconds since the last activity; empty while a request is in flight",
+    ),
     Column("requests_per_s", "requests completed in the last second"),
     Column("requests", "total requests completed"),
     Column("bytes_received", "total bytes received"),
     Column("bytes_sent", "total bytes sent"),
-    Column("memory_bytes", "request and response memory held by the connection"),
-    Column("slow_requests", "number of recent slow requests with this client ID"),
-    Column("max_us", "latency of the slowest of those requests, in microseconds"),
+    Column(
+        "memory_bytes",
+        "request and response memory held by the connection",
+    ),
+    Column(
+        "slow_requests",
+        "number of recent slow requests with this client ID",
+    ),
+    Column(
+        "max_us",
+        "latency of the slowest of those requests, in microseconds",
+    ),
 ];
 
 impl Connections {
@@ -49,8 +61,8 @@ impl Connections {
         if self.output.is_help() {
             return self.output.print(&COLUMNS, Vec::new());
         }
-        let mut answer = self.operators.json("/v1/connections")?;
-        let Value::Array(mut all) = answer["connections"].take() else {
+        let mut response = self.admin_api.json("/v1/connections")?;
+        let Value::Array(mut all) = response["connections"].take() else {
             anyhow::bail!("invalid response from the admin API: `connections` is missing");
         };
         for one in &mut all {
@@ -58,12 +70,12 @@ impl Connections {
             one["max_us"] = us(&one["max_duration_ns"]);
         }
         let by = match self.by {
-            By::Rate => "requests_per_s",
-            By::Requests => "requests",
-            By::Received => "bytes_received",
-            By::Sent => "bytes_sent",
-            By::Held => "memory_bytes",
-            By::Idle => "idle_s",
+            SortKey::Rate => "requests_per_s",
+            SortKey::Requests => "requests",
+            SortKey::Received => "bytes_received",
+            SortKey::Sent => "bytes_sent",
+            SortKey::Memory => "memory_bytes",
+            SortKey::Idle => "idle_s",
         };
         all.sort_by_key(|one| std::cmp::Reverse(one[by].as_u64()));
         let row = |one: &Value| {

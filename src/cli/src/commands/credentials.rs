@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, bail};
 use tailwater_client::security::Scram;
 use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
-use tailwater_client::{Config, Login};
+use tailwater_client::{Config, SaslCredentials};
 use tailwater_server::Protocol;
 
 use super::Usage;
@@ -41,7 +41,7 @@ pub(super) fn warn_of_command_line_secret(argument: &str) {
 }
 
 /// Rejects a setting that contains a literal secret, which must not be stored in a profile.
-pub(super) fn check_kept(setting: &str) -> Result<(), Usage> {
+pub(super) fn check_no_secret(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
     match SECRETS.contains(&key) && !is_reference(value) {
         true => Err(Usage(format!(
@@ -62,7 +62,9 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
         value.with_context(|| format!("the variable {name} is not set, or is not UTF-8"))?
     } else if let Some(words) = value.strip_prefix("command:") {
         let words = shlex::split(words).unwrap_or_default();
-        let (program, arguments) = words.split_first().context("`command:` must be followed by a program")?;
+        let (program, arguments) = words
+            .split_first()
+            .context("`command:` must be followed by a program")?;
         let output = Command::new(program)
             .args(arguments)
             .stderr(Stdio::inherit())
@@ -71,7 +73,8 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
         if !output.status.success() {
             bail!("{program} failed: {}", output.status);
         }
-        let text = String::from_utf8(output.stdout).context("the secret command's output is not UTF-8")?;
+        let text =
+            String::from_utf8(output.stdout).context("the secret command's output is not UTF-8")?;
         text.trim_end_matches(['\r', '\n']).to_owned()
     } else {
         value.to_owned()
@@ -215,7 +218,7 @@ impl Credentials {
         })
     }
 
-    fn login(&self) -> anyhow::Result<Login> {
+    fn login(&self) -> anyhow::Result<SaslCredentials> {
         let missing = |key: &str| Usage(format!("security.protocol requires SASL: set {key}"));
         let mechanism = self.text("sasl.mechanism").unwrap_or("SCRAM-SHA-256");
         let jaas = self
@@ -226,7 +229,7 @@ impl Credentials {
         let option = |name: &str| jaas.as_ref()?.options.get(name).cloned();
         if mechanism == "OAUTHBEARER" {
             let token = self.secret("sasl.oauthbearer.token")?;
-            return Ok(Login::OAuthBearer(
+            return Ok(SaslCredentials::OAuthBearer(
                 token.ok_or_else(|| missing("sasl.oauthbearer.token"))?,
             ));
         }
@@ -239,8 +242,8 @@ impl Credentials {
             password.ok_or_else(|| missing("sasl.password"))?,
         );
         match (mechanism, Scram::from_name(mechanism)) {
-            ("PLAIN", _) => Ok(Login::Plain { user, password }),
-            (_, Some(mechanism)) => Ok(Login::Scram {
+            ("PLAIN", _) => Ok(SaslCredentials::Plain { user, password }),
+            (_, Some(mechanism)) => Ok(SaslCredentials::Scram {
                 mechanism,
                 user,
                 password,
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_of_java_s_clients_and_of_librdkafka_mean_the_same() {
+    fn java_and_librdkafka_settings_are_equivalent() {
         let jaas = "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
                     username=\"alice\" password=\"a b;c\";";
         let of_java = [
@@ -290,23 +293,23 @@ mod tests {
         let login = config(&of_java).unwrap().login.unwrap();
         assert_eq!(config(&of_kcat).unwrap().login.unwrap(), login);
         assert!(!format!("{login:?}").contains("a b"), "{login:?}");
-        for wrong in [
+        for invalid in [
             "security.protocol=KERBEROS",
             "security.protocol=SASL_PLAINTEXT",
         ] {
-            assert!(config(&[wrong]).is_err(), "{wrong}");
+            assert!(config(&[invalid]).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_profile_keeps_where_a_secret_is_and_never_the_secret() {
-        assert!(check_kept("sasl.password=secret").is_err());
+    fn profile_accepts_secret_references_but_not_literals() {
+        assert!(check_no_secret("sasl.password=secret").is_err());
         for kept in [
             "sasl.password=env:PASSWORD",
             "sasl.username=alice",
             "client.id=a=b",
         ] {
-            assert!(check_kept(kept).is_ok(), "{kept}");
+            assert!(check_no_secret(kept).is_ok(), "{kept}");
         }
         assert_eq!(secret("command:echo 'a b'").unwrap().0, "a b");
         assert!(secret("command:false").is_err() && secret("env:NOBODY_SETS_THIS").is_err());

@@ -3,7 +3,7 @@
 use super::Usage;
 
 /// Decodes the escapes `\n`, `\t`, `\r`, `\0`, `\\` and `\xFF`.
-pub(super) fn unescaped(text: &str) -> Result<Vec<u8>, Usage> {
+pub(super) fn unescape(text: &str) -> Result<Vec<u8>, Usage> {
     let mut bytes = Vec::new();
     let mut rest = text.chars();
     while let Some(c) = rest.next() {
@@ -21,7 +21,11 @@ pub(super) fn unescaped(text: &str) -> Result<Vec<u8>, Usage> {
             Some('x') => {
                 let digits: String = rest.by_ref().take(2).collect();
                 let byte = u8::from_str_radix(&digits, 16);
-                byte.map_err(|_| Usage(format!("invalid escape `\\x{digits}`: expected two hexadecimal digits")))?
+                byte.map_err(|_| {
+                    Usage(format!(
+                        "invalid escape `\\x{digits}`: expected two hexadecimal digits"
+                    ))
+                })?
             }
             other => {
                 let shown = other.map_or(String::new(), String::from);

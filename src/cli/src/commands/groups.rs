@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
-use tailwater_client::{Committed, Consumer, Lag, When, block_on};
+use tailwater_client::{Committed, Consumer, Lag, OffsetQuery, block_on};
 
+use super::dry_run::Execute;
 use super::offsets::{OffsetSpec, Range};
-use super::output::{Column, Question};
-use super::plan::Execute;
-use super::target::Blocking;
+use super::output::{ClusterArgs, Column};
+use super::target::BlockingClient;
 use super::{Usage, completions};
 use crate::escape::notice;
 
@@ -22,12 +22,12 @@ pub(crate) enum Groups {
     /// List consumer groups
     List {
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
     /// Show a group's members and their assigned partitions
-    Describe(One),
+    Describe(GroupArgs),
     /// Show a group's lag per partition, in offsets and seconds
-    Lag(One),
+    Lag(GroupArgs),
     /// Reset the committed offsets of an inactive consumer group
     Reset(Reset),
     /// Delete inactive consumer groups and their committed offsets
@@ -35,12 +35,12 @@ pub(crate) enum Groups {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct One {
+pub(crate) struct GroupArgs {
     /// Consumer group
     #[arg(add = completions::groups())]
     group: String,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ pub(crate) struct Reset {
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(crate) struct Delete {
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const LIST: [Column; 3] = [
@@ -92,7 +92,10 @@ const LAG: [Column; 6] = [
     Column("committed_offset", "offset at which the group resumes"),
     Column("log_end_offset", "offset of the next record to be written"),
     Column("lag", "log end offset minus committed offset"),
-    Column("lag_seconds", "age of the oldest unconsumed record, in seconds"),
+    Column(
+        "lag_seconds",
+        "age of the oldest unconsumed record, in seconds",
+    ),
 ];
 
 const RESET: [Column; 4] = [
@@ -109,31 +112,35 @@ const DELETED: [Column; 3] = [
 ];
 
 /// A partition, its committed offset (-1 if none) and its new offset.
-type Change = ((Arc<str>, i32), i64, i64);
+type OffsetChange = ((Arc<str>, i32), i64, i64);
 
 /// Looks up the offset at `when` for each partition. Returns the end offset if no record is that recent.
-fn offsets(client: &mut Blocking, of: &Committed, when: When) -> anyhow::Result<Committed> {
+fn offsets(
+    client: &mut BlockingClient,
+    of: &Committed,
+    when: OffsetQuery,
+) -> anyhow::Result<Committed> {
     let wanted: Vec<_> = of
         .keys()
         .map(|(topic, index)| (Arc::clone(topic), *index, when))
         .collect();
-    let found = block_on(client.places(&wanted))?;
+    let found = block_on(client.offsets_or_end(&wanted))?;
     Ok(of.keys().cloned().zip(found).collect())
 }
 
 /// Returns the age in seconds of the oldest unconsumed record, for each partition that has one.
-pub(super) fn behind(
-    client: Blocking,
+pub(super) fn lag_seconds(
+    client: BlockingClient,
     lag: &BTreeMap<(Arc<str>, i32), Lag>,
 ) -> anyhow::Result<BTreeMap<(Arc<str>, i32), f64>> {
-    const PATIENCE: Duration = Duration::from_secs(2);
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
     let lagging = lag.iter().filter(|(_, lag)| lag.offsets() > 0);
     let lagging: Committed = lagging
         .map(|(place, lag)| (place.clone(), lag.committed))
         .collect();
     let mut consumer = Consumer::new(client);
-    consumer.reset = Some(When::Earliest);
-    let times = block_on(consumer.times_of(&lagging, PATIENCE))?;
+    consumer.reset = Some(OffsetQuery::Earliest);
+    let times = block_on(consumer.timestamps_at(&lagging, REQUEST_TIMEOUT))?;
     let now = Timestamp::now().as_millisecond();
     let times = times.into_iter().filter(|(_, ms)| *ms > 0);
     Ok(times
@@ -144,15 +151,15 @@ pub(super) fn behind(
 impl Groups {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Groups::List { question } => {
-                let rows = |client: &mut Blocking| {
+            Groups::List { cluster_args } => {
+                let rows = |client: &mut BlockingClient| {
                     let groups = block_on(client.list_groups())?.into_iter();
                     let rows = groups.map(|group| {
                         vec![json!(group.group), json!(group.state), json!(group.kind)]
                     });
                     Ok(rows.collect())
                 };
-                question.show(&LIST, rows)
+                cluster_args.show(&LIST, rows)
             }
             Groups::Describe(one) => one.members(),
             Groups::Lag(one) => one.lag(),
@@ -162,9 +169,9 @@ impl Groups {
     }
 }
 
-impl One {
+impl GroupArgs {
     fn members(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             let group = block_on(client.describe_group(&self.group))?;
             let rows = group.members.iter().map(|member| {
                 let partitions = member.assigned.iter();
@@ -180,17 +187,17 @@ impl One {
             });
             Ok(rows.collect())
         };
-        self.question.show(&MEMBERS, rows)
+        self.cluster_args.show(&MEMBERS, rows)
     }
 
     fn lag(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             let lag = block_on(client.lag(&self.group))?;
             if lag.is_empty() {
                 // This fails if the group does not exist.
                 block_on(client.describe_group(&self.group))?;
             }
-            let behind = behind(self.question.target.connect()?, &lag)?;
+            let lag_seconds = lag_seconds(self.cluster_args.target.connect()?, &lag)?;
             let rows = lag.iter().map(|(place, lag)| {
                 vec![
                     json!(&*place.0),
@@ -198,18 +205,18 @@ impl One {
                     json!(lag.committed),
                     json!(lag.end),
                     json!(lag.offsets()),
-                    json!(behind.get(place)),
+                    json!(lag_seconds.get(place)),
                 ]
             });
             Ok(rows.collect())
         };
-        self.question.show(&LAG, rows)
+        self.cluster_args.show(&LAG, rows)
     }
 }
 
 impl Reset {
     /// Returns the committed offsets of the selected partitions, with -1 where there is none.
-    fn places(&self, client: &mut Blocking) -> anyhow::Result<Committed> {
+    fn places(&self, client: &mut BlockingClient) -> anyhow::Result<Committed> {
         let mut committed = block_on(client.committed(&self.group))?;
         if self.topic.is_empty() {
             return Ok(committed);
@@ -226,7 +233,7 @@ impl Reset {
     }
 
     /// Returns each selected partition with its current and new offset.
-    fn changes(&self, client: &mut Blocking) -> anyhow::Result<Vec<Change>> {
+    fn changes(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<OffsetChange>> {
         let Range { from: to, to: None } = Range::parse(&self.to, &Zoned::now())? else {
             return Err(Usage("--to takes a single offset or time, not a range".to_owned()).into());
         };
@@ -235,10 +242,10 @@ impl Reset {
             let group = &self.group;
             anyhow::bail!("group {group} has no committed offsets: select a topic with --topic");
         }
-        let first = offsets(client, &now, When::Earliest)?;
-        let end = offsets(client, &now, When::Latest)?;
+        let first = offsets(client, &now, OffsetQuery::Earliest)?;
+        let end = offsets(client, &now, OffsetQuery::Latest)?;
         let timed = match to {
-            OffsetSpec::At(ms) => offsets(client, &now, When::At(ms))?,
+            OffsetSpec::At(ms) => offsets(client, &now, OffsetQuery::At(ms))?,
             _ => Committed::new(),
         };
         let change = |(place, from): ((Arc<str>, i32), i64)| {
@@ -259,7 +266,7 @@ impl Reset {
 
     fn run(&self) -> anyhow::Result<()> {
         let mut changes = Vec::new();
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             changes = self.changes(client)?;
             let rows = changes.iter().map(|(place, from, to)| {
                 let from = Some(*from).filter(|from| *from >= 0);
@@ -267,11 +274,11 @@ impl Reset {
             });
             Ok(rows.collect())
         };
-        let Some(mut client) = self.question.answer(&RESET, rows)? else {
+        let Some(mut client) = self.cluster_args.query(&RESET, rows)? else {
             return Ok(());
         };
-        self.say_who_is_in_the_way(&mut client);
-        if self.execute.is_meant() {
+        self.warn_if_active(&mut client);
+        if self.execute.is_confirmed() {
             let offsets: Committed = changes
                 .into_iter()
                 .map(|(place, _, to)| (place, to))
@@ -281,7 +288,7 @@ impl Reset {
         Ok(())
     }
 
-    fn say_who_is_in_the_way(&self, client: &mut Blocking) {
+    fn warn_if_active(&self, client: &mut BlockingClient) {
         let Ok(group) = block_on(client.describe_group(&self.group)) else {
             return;
         };
@@ -302,7 +309,7 @@ impl Reset {
 
 impl Delete {
     fn run(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             let row = |name: &String| {
                 let state = block_on(client.describe_group(name))?.state;
                 let committed = block_on(client.committed(name))?;
@@ -310,10 +317,10 @@ impl Delete {
             };
             self.groups.iter().map(row).collect()
         };
-        let Some(mut client) = self.question.answer(&DELETED, rows)? else {
+        let Some(mut client) = self.cluster_args.query(&DELETED, rows)? else {
             return Ok(());
         };
-        if self.execute.is_meant() {
+        if self.execute.is_confirmed() {
             for name in &self.groups {
                 block_on(client.delete_group(name))?;
             }

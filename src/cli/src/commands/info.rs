@@ -4,14 +4,14 @@ use clap::Args;
 use serde_json::json;
 use tailwater_client::block_on;
 
-use super::output::{Column, Question};
-use super::target::Blocking;
+use super::output::{ClusterArgs, Column};
+use super::target::BlockingClient;
 
 /// Arguments of `info`.
 #[derive(Debug, Args)]
 pub(crate) struct Info {
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const COLUMNS: [Column; 6] = [
@@ -19,13 +19,16 @@ const COLUMNS: [Column; 6] = [
     Column("address", "advertised address"),
     Column("rack", "rack ID"),
     Column("controller", "whether this broker is the controller"),
-    Column("leader_count", "number of partitions that this broker leads"),
+    Column(
+        "leader_count",
+        "number of partitions that this broker leads",
+    ),
     Column("cluster", "cluster ID"),
 ];
 
 impl Info {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             let cluster = block_on(client.describe(None))?;
             let partitions = || cluster.topics.values().flat_map(|topic| &topic.partitions);
             let rows = cluster.brokers.iter().map(|(id, broker)| {
@@ -41,6 +44,6 @@ impl Info {
             });
             Ok(rows.collect())
         };
-        self.question.show(&COLUMNS, rows)
+        self.cluster_args.show(&COLUMNS, rows)
     }
 }

@@ -16,11 +16,11 @@ use serde_json::value::RawValue;
 use tailwater_client::{Header, Record};
 
 /// Serializer for optional bytes. If the flag is set, bytes that are valid JSON are embedded as JSON.
-struct Written<'a>(Option<&'a Bytes>, AsItIs);
+struct JsonBytes<'a>(Option<&'a Bytes>, EmbedJson);
 
-type AsItIs = bool;
+type EmbedJson = bool;
 
-impl Serialize for Written<'_> {
+impl Serialize for JsonBytes<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
         struct Binary {
@@ -45,39 +45,39 @@ impl Serialize for Written<'_> {
 }
 
 #[derive(Serialize)]
-struct WrittenHeader<'a> {
-    key: Written<'a>,
-    value: Written<'a>,
+struct JsonHeader<'a> {
+    key: JsonBytes<'a>,
+    value: JsonBytes<'a>,
 }
 
 #[derive(Serialize)]
-struct WrittenRecord<'a> {
+struct JsonRecord<'a> {
     topic: &'a str,
     partition: i32,
     offset: i64,
     timestamp: i64,
-    key: Written<'a>,
-    value: Written<'a>,
-    headers: Vec<WrittenHeader<'a>>,
+    key: JsonBytes<'a>,
+    value: JsonBytes<'a>,
+    headers: Vec<JsonHeader<'a>>,
 }
 
-fn written<'a>(
+fn to_json_record<'a>(
     topic: &'a str,
     partition: i32,
     record: &'a Record,
-    as_it_is: AsItIs,
-) -> WrittenRecord<'a> {
-    let headers = record.headers.iter().map(|header| WrittenHeader {
-        key: Written(Some(&header.key), false),
-        value: Written(header.value.as_ref(), false),
+    embed_json: EmbedJson,
+) -> JsonRecord<'a> {
+    let headers = record.headers.iter().map(|header| JsonHeader {
+        key: JsonBytes(Some(&header.key), false),
+        value: JsonBytes(header.value.as_ref(), false),
     });
-    WrittenRecord {
+    JsonRecord {
         topic,
         partition,
         offset: record.offset,
         timestamp: record.timestamp,
-        key: Written(record.key.as_ref(), as_it_is),
-        value: Written(record.value.as_ref(), as_it_is),
+        key: JsonBytes(record.key.as_ref(), embed_json),
+        value: JsonBytes(record.value.as_ref(), embed_json),
         headers: headers.collect(),
     }
 }
@@ -89,14 +89,14 @@ pub(super) fn write_record(
     partition: i32,
     record: &Record,
 ) -> anyhow::Result<()> {
-    let wrote = serde_json::to_writer(&mut *out, &written(topic, partition, record, false));
+    let wrote = serde_json::to_writer(&mut *out, &to_json_record(topic, partition, record, false));
     wrote.map_err(std::io::Error::from)?;
     Ok(out.write_all(b"\n")?)
 }
 
 /// Returns a record as JSON in which keys and values that are valid JSON are embedded, for use with jq.
-pub(super) fn looked_into(topic: &str, partition: i32, record: &Record) -> String {
-    let text = serde_json::to_string(&written(topic, partition, record, true));
+pub(super) fn with_parsed_json(topic: &str, partition: i32, record: &Record) -> String {
+    let text = serde_json::to_string(&to_json_record(topic, partition, record, true));
     text.expect("a record always serializes to JSON")
 }
 
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_come_back() {
+    fn arbitrary_bytes_round_trip() {
         let binary = Bytes::from_static(&[0, 159, 146, 150]);
         let record = Record {
             offset: 7,
@@ -216,7 +216,7 @@ mod tests {
             (partition, bare.value.as_deref()),
             (None, Some(&br#"{"a": 1.10}"#[..]))
         );
-        for wrong in [
+        for invalid in [
             "",
             "[]",
             r#"{"value": "", "key": 5}"#,
@@ -225,7 +225,7 @@ mod tests {
             r#"{"headers": 1}"#,
             r#"{"value": {"base64": "!"}}"#,
         ] {
-            assert!(to_record(wrong).is_err(), "{wrong}");
+            assert!(to_record(invalid).is_err(), "{invalid}");
         }
     }
 }

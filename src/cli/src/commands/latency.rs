@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tailwater_client::block_on;
 
 use super::Usage;
-use super::operators::{Operators, duration, longest};
+use super::admin_api::{AdminApiClient, duration, longest};
 use super::output::{Column, Output};
 use super::target::Target;
 use crate::escape::notice;
@@ -33,7 +33,7 @@ pub(crate) struct Latency {
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "1000", conflicts_with = "slow")]
     probe: Option<u32>,
     #[command(flatten)]
-    operators: Operators,
+    admin_api: AdminApiClient,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -42,7 +42,10 @@ pub(crate) struct Latency {
 
 const STAGES: [Column; 4] = [
     Column("stage", "request processing stage"),
-    Column("duration_us", "average time in this stage for requests at the percentile, in microseconds"),
+    Column(
+        "duration_us",
+        "average time in this stage for requests at the percentile, in microseconds",
+    ),
     Column("percent", "percentage of the total latency"),
     Column("chart", "waterfall chart"),
 ];
@@ -64,16 +67,20 @@ const PROBE: [Column; 2] = [
 
 /// Parses a duration such as `90`, `1m` or `1h` into seconds.
 pub(super) fn seconds(text: &str) -> Result<u64, Usage> {
-    let wrong = || Usage(format!("invalid duration `{text}`: expected a value such as 30s, 1m or 1h"));
+    let invalid = || {
+        Usage(format!(
+            "invalid duration `{text}`: expected a value such as 30s, 1m or 1h"
+        ))
+    };
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let count: u64 = digits.parse().map_err(|_| wrong())?;
+    let count: u64 = digits.parse().map_err(|_| invalid())?;
     let unit = match text.get(digits.len()..) {
         Some("" | "s") => 1,
         Some("m") => 60,
         Some("h") => 3_600,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    count.checked_mul(unit).ok_or_else(wrong)
+    count.checked_mul(unit).ok_or_else(invalid)
 }
 
 /// Draws one bar of the waterfall chart, starting where the previous bar ends.
@@ -141,13 +148,13 @@ impl Latency {
         if let Some(shard) = self.shard {
             path += &format!("&shard={shard}");
         }
-        let answer = self.operators.json(&path)?;
-        let api = &answer["apis"][0];
+        let response = self.admin_api.json(&path)?;
+        let api = &response["apis"][0];
         let at = &api["percentiles"][0];
         let Some(requests) = api["requests"].as_u64() else {
             anyhow::bail!("no {api_name} requests in this period");
         };
-        let since = match answer["since"]["seconds"].as_u64() {
+        let since = match response["since"]["seconds"].as_u64() {
             Some(seconds) => format!("in the last {seconds} s"),
             None => "since startup".to_owned(),
         };
@@ -162,8 +169,8 @@ impl Latency {
     }
 
     fn slow(&self, count: usize) -> anyhow::Result<()> {
-        let answer = self.operators.json("/v1/slow")?;
-        let slowest = answer["slowest"].as_array().into_iter().flatten();
+        let response = self.admin_api.json("/v1/slow")?;
+        let slowest = response["slowest"].as_array().into_iter().flatten();
         let is_wanted = |slow: &&Value| {
             let is_asked = |api: &String| slow["api"] == api.as_str();
             self.shard.is_none_or(|shard| slow["shard"] == shard)
@@ -215,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stages_follow_each_other_and_sum_up() {
+    fn waterfall_orders_stages_and_fills_the_width() {
         let stages = json!({"wal_fsync": 600, "validate": 100, "wal_write": 300, "nothing": 5});
         let rows = waterfall(&stages);
         let names: Vec<&Value> = rows.iter().map(|row| &row[0]).collect();
@@ -236,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_units() {
+    fn durations_parse_and_format_with_units() {
         assert_eq!(
             ["90", "30s", "2m", "1h"].map(|text| seconds(text).unwrap()),
             [90, 30, 120, 3_600]

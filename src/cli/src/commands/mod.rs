@@ -8,28 +8,28 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod acls;
+mod admin_api;
 mod bundle;
 mod check;
 mod client_file;
 mod completions;
 mod connections;
 mod consume;
-mod copies;
 mod credentials;
+mod demo_data;
+mod dry_run;
 mod escapes;
+mod export;
 mod groups;
 mod info;
 mod json;
 mod latency;
+mod offset_range;
 mod offsets;
-mod operators;
-mod orders;
 mod output;
-mod plan;
 mod produce;
 mod profiles;
 mod quotas;
-mod reading;
 mod shadow;
 mod shell;
 mod target;
@@ -49,7 +49,7 @@ use crate::escape::notice;
 
 pub(crate) use check::UNKNOWN;
 pub(crate) use completions::complete;
-pub(crate) use orders::keep_ordering;
+pub(crate) use demo_data::produce_demo_orders;
 pub(crate) use shadow::Source;
 pub(crate) use terminal::shell_word;
 
@@ -57,9 +57,9 @@ pub(crate) use terminal::shell_word;
 const TOPIC_UNKNOWN: i16 = 3;
 
 /// Exit code when a request is rejected or a problem is found.
-const REFUSED: u8 = 1;
-const WRONG_USAGE: u8 = 2;
-const NO_ANSWER: u8 = 3;
+const FAILURE: u8 = 1;
+const USAGE_ERROR: u8 = 2;
+const NO_RESPONSE: u8 = 3;
 /// The exit status that shells report after SIGINT.
 const INTERRUPTED: i32 = 130;
 
@@ -131,7 +131,7 @@ pub(crate) struct Usage(pub(crate) String);
 /// The broker is unreachable or did not respond in time.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Silence(pub(crate) String);
+pub(crate) struct NoResponse(pub(crate) String);
 
 /// Returns whether the error means that the reader of standard output has closed the pipe.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
@@ -144,19 +144,19 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 /// Lists the SCRAM credentials of all users, connecting with the client properties file `settings`.
 pub(crate) fn credentials_of(
     settings: &std::path::Path,
-) -> anyhow::Result<Vec<tailwater_client::KnownCredential>> {
+) -> anyhow::Result<Vec<tailwater_client::ScramCredentialInfo>> {
     let mut client = target::Target::of_file(settings).connect()?;
     Ok(tailwater_client::block_on(client.credentials())?)
 }
 
 fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<Error>() {
-        Some(error) if error.is_silence() => NO_ANSWER,
-        Some(Error::Usage(_)) => WRONG_USAGE,
-        Some(_) => REFUSED,
-        None if error.downcast_ref::<Usage>().is_some() => WRONG_USAGE,
-        None if error.downcast_ref::<Silence>().is_some() => NO_ANSWER,
-        None => REFUSED,
+        Some(error) if error.is_connection_failure() => NO_RESPONSE,
+        Some(Error::Usage(_)) => USAGE_ERROR,
+        Some(_) => FAILURE,
+        None if error.downcast_ref::<Usage>().is_some() => USAGE_ERROR,
+        None if error.downcast_ref::<NoResponse>().is_some() => NO_RESPONSE,
+        None => FAILURE,
     }
 }
 
@@ -189,7 +189,7 @@ pub(crate) fn run(command: &Command) -> u8 {
         Err(error) if is_closed_pipe(&error) => 0,
         Err(error) => {
             notice!("tailwater: {error:#}");
-            if let Some(step) = next_step(&error) {
+            if let Some(step) = hint(&error) {
                 notice!("  {step}");
             }
             exit_code(&error)
@@ -198,22 +198,22 @@ pub(crate) fn run(command: &Command) -> u8 {
 }
 
 /// Returns a hint on how to fix the error, if one is known.
-fn next_step(error: &anyhow::Error) -> Option<&'static str> {
+fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const TOPIC_EXISTS: i16 = 36;
-    const LOGIN_FAILED: i16 = 58;
+    const SASL_AUTHENTICATION_FAILED: i16 = 58;
     let error = error.downcast_ref::<Error>()?;
     let step = match error {
         Error::Unreachable { .. } => {
             "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
         }
-        Error::Misdirected { .. } => {
+        Error::AdvertisedUnreachable { .. } => {
             "the broker must advertise an address that clients can reach: set --advertise (advertised.listeners in Kafka)"
         }
         Error::NotKafka { .. } => {
             "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client properties file (-F FILE)"
         }
-        Error::NotEncrypted { .. } => {
+        Error::TlsHandshake { .. } => {
             "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's certificate has \
              this host name, and the client certificate (ssl.keystore.location) if one is required"
         }
@@ -222,7 +222,9 @@ fn next_step(error: &anyhow::Error) -> Option<&'static str> {
             Some(NO_LEADER) => {
                 "check the partition leaders with `tailwater topics describe`, or select other partitions with -p"
             }
-            Some(LOGIN_FAILED) => "check the credentials; the broker's log has the reason",
+            Some(SASL_AUTHENTICATION_FAILED) => {
+                "check the credentials; the broker's log has the reason"
+            }
             Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
             _ => return None,
         },

@@ -35,19 +35,19 @@ impl Range {
             None => (text, None),
         };
         Ok(Self {
-            from: place(from)?,
-            to: to.map(place).transpose()?,
+            from: parse_offset(from)?,
+            to: to.map(parse_offset).transpose()?,
         })
     }
 }
 
-fn place(text: &str) -> Result<OffsetSpec, Usage> {
-    let wrong = || {
+fn parse_offset(text: &str) -> Result<OffsetSpec, Usage> {
+    let invalid = || {
         Usage(format!(
             "invalid offset `{text}`: expected start, end, 100, 100:200, -5 (last five), +5 (skip five) or @TIME"
         ))
     };
-    let count = |text: &str| text.parse::<u64>().map_err(|_| wrong());
+    let count = |text: &str| text.parse::<u64>().map_err(|_| invalid());
     match text {
         "start" | "beginning" | "earliest" => Ok(OffsetSpec::Start),
         "end" | "latest" => Ok(OffsetSpec::End),
@@ -55,7 +55,7 @@ fn place(text: &str) -> Result<OffsetSpec, Usage> {
             (Some(last), _) => Ok(OffsetSpec::BeforeEnd(count(last)?)),
             (_, Some(after)) => Ok(OffsetSpec::AfterStart(count(after)?)),
             _ => Ok(OffsetSpec::Offset(
-                i64::try_from(count(text)?).map_err(|_| wrong())?,
+                i64::try_from(count(text)?).map_err(|_| invalid())?,
             )),
         },
     }
@@ -66,7 +66,7 @@ fn place(text: &str) -> Result<OffsetSpec, Usage> {
 fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
     let at = |text: &str| match text {
         "end" => Ok(OffsetSpec::End),
-        _ => times::moment(text, now).map(OffsetSpec::At),
+        _ => times::parse_time(text, now).map(OffsetSpec::At),
     };
     let whole = at(text);
     if let Ok(from) = whole {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_read_as_people_write_them() {
+    fn parses_offset_and_time_ranges() {
         let now: Zoned = "2026-03-02T10:00:00+00:00[UTC]".parse().unwrap();
         let hour = 1_772_445_600_000 - 3_600_000;
         for (text, from, to) in [
@@ -115,8 +115,8 @@ mod tests {
                 "{text}"
             );
         }
-        for wrong in ["", "1.5", "-", "@", "@x:y", "5:x", "99999999999999999999"] {
-            assert!(Range::parse(wrong, &now).is_err(), "{wrong}");
+        for invalid in ["", "1.5", "-", "@", "@x:y", "5:x", "99999999999999999999"] {
+            assert!(Range::parse(invalid, &now).is_err(), "{invalid}");
         }
     }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tailwater_security::escape::is_unsafe;
 
 use super::Usage;
-use super::target::{Blocking, Target};
+use super::target::{BlockingClient, Target};
 use super::terminal::TerminalSafe;
 
 /// The output format.
@@ -38,7 +38,7 @@ pub(super) struct Column(pub(super) &'static str, pub(super) &'static str);
 
 /// The connection and output options shared by commands that query a cluster.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Question {
+pub(crate) struct ClusterArgs {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -48,14 +48,14 @@ pub(crate) struct Question {
 /// One value per column.
 pub(super) type Row = Vec<Value>;
 
-impl Question {
+impl ClusterArgs {
     /// Connects, computes the rows and prints them. Returns the client for follow-up requests, or `None` with `--format
     /// help`.
-    pub(super) fn answer(
+    pub(super) fn query(
         &self,
         columns: &[Column],
-        rows: impl FnOnce(&mut Blocking) -> anyhow::Result<Vec<Row>>,
-    ) -> anyhow::Result<Option<Blocking>> {
+        rows: impl FnOnce(&mut BlockingClient) -> anyhow::Result<Vec<Row>>,
+    ) -> anyhow::Result<Option<BlockingClient>> {
         if self.output.is_help() {
             self.output.print(columns, Vec::new())?;
             return Ok(None);
@@ -66,13 +66,13 @@ impl Question {
         Ok(Some(client))
     }
 
-    /// Like [`Question::answer`], for commands without follow-up requests.
+    /// Like [`ClusterArgs::query`], for commands without follow-up requests.
     pub(super) fn show(
         &self,
         columns: &[Column],
-        rows: impl FnOnce(&mut Blocking) -> anyhow::Result<Vec<Row>>,
+        rows: impl FnOnce(&mut BlockingClient) -> anyhow::Result<Vec<Row>>,
     ) -> anyhow::Result<()> {
-        self.answer(columns, rows).map(drop)
+        self.query(columns, rows).map(drop)
     }
 
     /// Like [`Output::change`], for a change to the cluster.
@@ -84,9 +84,9 @@ impl Question {
         self.output.change(name, || change(&self.target))
     }
 
-    /// Rejects output formats that cannot be printed repeatedly, like [`Output::may_repeat`].
-    pub(super) fn may_repeat(&self) -> Result<(), Usage> {
-        self.output.may_repeat()
+    /// Rejects output formats that cannot be printed repeatedly, like [`Output::check_repeatable`].
+    pub(super) fn check_repeatable(&self) -> Result<(), Usage> {
+        self.output.check_repeatable()
     }
 
     /// Prints additional rows.
@@ -102,7 +102,7 @@ impl Output {
     }
 
     /// Rejects `--format json` for repeated output, since consecutive arrays are not valid JSON.
-    pub(super) fn may_repeat(&self) -> Result<(), Usage> {
+    pub(super) fn check_repeatable(&self) -> Result<(), Usage> {
         match self.format {
             Format::Json => Err(Usage(
                 "--format json cannot be used for repeated output: use --format jsonl, or print only once".to_owned(),
@@ -112,7 +112,7 @@ impl Output {
     }
 
     /// Returns whether a format other than the default table was selected.
-    pub(super) fn is_chosen(&self) -> bool {
+    pub(super) fn is_non_default(&self) -> bool {
         self.format != Format::Table
     }
 
@@ -179,7 +179,7 @@ fn terminal_width() -> Option<usize> {
     Some(usize::from(size.ws_col)).filter(|width| *width > 0)
 }
 
-fn shown(value: &Value) -> String {
+fn display_value(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::Bool(true) => "yes".to_owned(),
@@ -191,7 +191,7 @@ fn shown(value: &Value) -> String {
             .map(|c| if is_unsafe(c) { '?' } else { c })
             .collect(),
         Value::Array(values) => {
-            let values: Vec<String> = values.iter().map(shown).collect();
+            let values: Vec<String> = values.iter().map(display_value).collect();
             values.join(",")
         }
         other => other.to_string(),
@@ -203,7 +203,7 @@ fn shown(value: &Value) -> String {
 fn table(columns: &[Column], rows: &[Vec<Value>], width: Option<usize>) -> String {
     let cells: Vec<Vec<String>> = rows
         .iter()
-        .map(|row| row.iter().map(shown).collect())
+        .map(|row| row.iter().map(display_value).collect())
         .collect();
     let length = |text: &str| text.chars().count();
     let widths: Vec<usize> = columns
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_fits_what_is_in_it_and_a_narrow_terminal() {
+    fn table_aligns_columns_and_adapts_to_narrow_terminal() {
         let columns = [
             Column("topic", ""),
             Column("partitions", ""),

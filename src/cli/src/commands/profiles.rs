@@ -66,7 +66,7 @@ impl Default for Cluster {
 
 /// The contents of the profiles file.
 #[derive(Debug, Default)]
-struct Kept {
+struct ProfileStore {
     used: Option<String>,
     profiles: BTreeMap<String, Cluster>,
 }
@@ -80,11 +80,11 @@ const COLUMNS: [Column; 4] = [
 
 /// Returns the named profile, or else the active one, or else the defaults.
 pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
-    let mut kept = read()?;
-    let Some(name) = name.map(str::to_owned).or(kept.used) else {
+    let mut store = read()?;
+    let Some(name) = name.map(str::to_owned).or(store.used) else {
         return Ok(Cluster::default());
     };
-    let found = kept.profiles.remove(&name);
+    let found = store.profiles.remove(&name);
     found.ok_or_else(|| {
         Usage(format!(
             "profile {name} does not exist: see `tailwater profile list`"
@@ -101,19 +101,21 @@ fn path() -> anyhow::Result<PathBuf> {
     Ok(dir.join("tailwater").join("profiles.json"))
 }
 
-fn read() -> anyhow::Result<Kept> {
+fn read() -> anyhow::Result<ProfileStore> {
     // Without a home directory there are no profiles.
     let Ok(path) = path() else {
-        return Ok(Kept::default());
+        return Ok(ProfileStore::default());
     };
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Kept::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Ok(ProfileStore::default());
+        }
         Err(error) => return Err(error).context(path.display().to_string()),
     };
-    let kept: Value = serde_json::from_str(&text).context(path.display().to_string())?;
+    let store: Value = serde_json::from_str(&text).context(path.display().to_string())?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let profiles = kept["profiles"].as_object().into_iter().flatten();
+    let profiles = store["profiles"].as_object().into_iter().flatten();
     let profiles = profiles.map(|(name, of)| {
         let settings = of["settings"].as_array().into_iter().flatten();
         let cluster = Cluster {
@@ -122,20 +124,20 @@ fn read() -> anyhow::Result<Kept> {
         };
         (name.clone(), cluster)
     });
-    Ok(Kept {
-        used: kept["used"].as_str().map(str::to_owned),
+    Ok(ProfileStore {
+        used: store["used"].as_str().map(str::to_owned),
         profiles: profiles.collect(),
     })
 }
 
 /// Replaces the profiles file atomically.
-fn write(kept: &Kept) -> anyhow::Result<()> {
-    let profiles = kept.profiles.iter().map(|(name, cluster)| {
+fn write(store: &ProfileStore) -> anyhow::Result<()> {
+    let profiles = store.profiles.iter().map(|(name, cluster)| {
         let of = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
         (name.clone(), of)
     });
     let profiles: serde_json::Map<String, Value> = profiles.collect();
-    let text = serde_json::to_string_pretty(&json!({"used": kept.used, "profiles": profiles}))?;
+    let text = serde_json::to_string_pretty(&json!({"used": store.used, "profiles": profiles}))?;
     let path = path()?;
     let fresh = path.with_extension("new");
     let written = path
@@ -148,8 +150,8 @@ fn write(kept: &Kept) -> anyhow::Result<()> {
 
 impl Profile {
     pub(super) fn run(&self, output: &Output) -> anyhow::Result<()> {
-        let mut kept = read()?;
-        let known = |kept: &Kept, name: &str| match kept.profiles.contains_key(name) {
+        let mut store = read()?;
+        let known = |store: &ProfileStore, name: &str| match store.profiles.contains_key(name) {
             true => Ok(()),
             false => Err(Usage(format!("profile {name} does not exist"))),
         };
@@ -158,43 +160,45 @@ impl Profile {
                 // Validate the settings before saving them.
                 add.setting
                     .iter()
-                    .try_for_each(|one| credentials::check_kept(one))?;
+                    .try_for_each(|one| credentials::check_no_secret(one))?;
                 target::config(&add.bootstrap, &add.setting)?;
                 let cluster = Cluster {
                     bootstrap: add.bootstrap.clone(),
                     settings: add.setting.clone(),
                 };
-                kept.profiles.insert(add.name.clone(), cluster);
-                kept.used.get_or_insert_with(|| add.name.clone());
+                store.profiles.insert(add.name.clone(), cluster);
+                store.used.get_or_insert_with(|| add.name.clone());
                 &add.name
             }
             Profile::Use { name } => {
-                known(&kept, name)?;
-                kept.used = Some(name.clone());
+                known(&store, name)?;
+                store.used = Some(name.clone());
                 name
             }
             Profile::Remove { name } => {
-                known(&kept, name)?;
-                kept.profiles.remove(name);
-                kept.used = kept.used.filter(|used| used != name);
+                known(&store, name)?;
+                store.profiles.remove(name);
+                store.used = store.used.filter(|used| used != name);
                 name
             }
-            Profile::List => return output.print(&COLUMNS, kept.rows()),
+            Profile::List => return output.print(&COLUMNS, store.rows()),
             Profile::Show { name } => {
-                let name = name
-                    .clone()
-                    .or(kept.used.clone())
-                    .ok_or_else(|| Usage("no profile is active: select one with `tailwater profile use NAME`".to_owned()))?;
-                known(&kept, &name)?;
-                kept.profiles.retain(|other, _| *other == name);
-                return output.print(&COLUMNS, kept.rows());
+                let name = name.clone().or(store.used.clone()).ok_or_else(|| {
+                    Usage(
+                        "no profile is active: select one with `tailwater profile use NAME`"
+                            .to_owned(),
+                    )
+                })?;
+                known(&store, &name)?;
+                store.profiles.retain(|other, _| *other == name);
+                return output.print(&COLUMNS, store.rows());
             }
         };
-        output.change(name, || write(&kept).map(|()| true))
+        output.change(name, || write(&store).map(|()| true))
     }
 }
 
-impl Kept {
+impl ProfileStore {
     fn rows(&self) -> Vec<Row> {
         let row = |(name, cluster): (&String, &Cluster)| {
             vec![

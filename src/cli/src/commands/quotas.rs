@@ -6,7 +6,7 @@ use tailwater_client::security::QuotaKey;
 use tailwater_client::{QuotaEntity, block_on};
 
 use super::Usage;
-use super::output::{Column, Question};
+use super::output::{ClusterArgs, Column};
 
 /// The `quotas` subcommands.
 #[derive(Debug, Subcommand)]
@@ -14,7 +14,7 @@ pub(crate) enum Quotas {
     /// List quotas
     List {
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
     /// Set quotas, or remove them with NAME=none
     Set(Set),
@@ -36,7 +36,7 @@ pub(crate) struct Set {
     #[arg(required = true, value_name = "NAME=VALUE")]
     quotas: Vec<String>,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 /// Short names of the quota keys.
@@ -51,11 +51,14 @@ const NAMES: [(&str, QuotaKey); 5] = [
 const COLUMNS: [Column; 4] = [
     Column("entity", "user, client ID or IP address"),
     Column("quota", "quota type"),
-    Column("value", "limit per second, or percent of one CPU for request"),
+    Column(
+        "value",
+        "limit per second, or percent of one CPU for request",
+    ),
     Column("kafka_name", "Kafka's name for the quota"),
 ];
 
-fn shown(entity: &QuotaEntity) -> String {
+fn format_entity(entity: &QuotaEntity) -> String {
     let part = |(kind, name): &(String, Option<String>)| {
         format!("{kind}={}", name.as_deref().unwrap_or("default"))
     };
@@ -63,12 +66,12 @@ fn shown(entity: &QuotaEntity) -> String {
 }
 
 fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
-    let wrong = || {
+    let invalid = || {
         Usage(format!(
             "invalid quota `{text}`: expected NAME=VALUE, such as produce=10MB or fetch=none"
         ))
     };
-    let (name, value) = text.split_once('=').ok_or_else(wrong)?;
+    let (name, value) = text.split_once('=').ok_or_else(invalid)?;
     let known = NAMES
         .iter()
         .find(|(own, kafkas)| *own == name || kafkas.name() == name);
@@ -83,7 +86,7 @@ fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
         "none" => None,
         value => {
             let size = || Some(value.parse::<bytesize::ByteSize>().ok()?.as_u64() as f64);
-            Some(value.parse().ok().or_else(size).ok_or_else(wrong)?)
+            Some(value.parse().ok().or_else(size).ok_or_else(invalid)?)
         }
     };
     Ok((name.name().to_owned(), value))
@@ -105,9 +108,7 @@ impl Set {
         });
         let entity: QuotaEntity = named.collect();
         match entity.is_empty() {
-            true => Err(Usage(
-                "specify --user, --client-id or --ip".to_owned(),
-            )),
+            true => Err(Usage("specify --user, --client-id or --ip".to_owned())),
             false => Ok(entity),
         }
     }
@@ -121,19 +122,19 @@ impl Quotas {
                 let quotas: Result<Vec<_>, Usage> =
                     set.quotas.iter().map(|one| quota(one)).collect();
                 let quotas = quotas?;
-                set.question.change(&shown(&entity), |target| {
+                set.cluster_args.change(&format_entity(&entity), |target| {
                     block_on(target.connect()?.set_quotas(&entity, &quotas))?;
                     Ok(true)
                 })
             }
-            Quotas::List { question } => question.show(&COLUMNS, |client| {
+            Quotas::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let mut rows = Vec::new();
                 for (entity, quotas) in block_on(client.quotas())? {
                     for (name, value) in quotas {
                         let own = NAMES.iter().find(|(_, kafkas)| kafkas.name() == name);
                         let own = own.map_or(name.as_str(), |(own, _)| own);
                         rows.push(vec![
-                            json!(shown(&entity)),
+                            json!(format_entity(&entity)),
                             json!(own),
                             json!(value),
                             json!(name),
@@ -151,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotas_are_read_as_people_write_them() {
+    fn parses_quota_names_and_values() {
         let produce = || "producer_byte_rate".to_owned();
         assert_eq!(quota("produce=10MB").unwrap(), (produce(), Some(10e6)));
         assert_eq!(
@@ -159,8 +160,8 @@ mod tests {
             (produce(), Some(1.5))
         );
         assert_eq!(quota("produce=none").unwrap(), (produce(), None));
-        for wrong in ["produce", "produce=", "records=5"] {
-            assert!(quota(wrong).is_err(), "{wrong}");
+        for invalid in ["produce", "produce=", "records=5"] {
+            assert!(quota(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::escape::notice;
 pub(crate) struct Shell {}
 
 /// The line editor's tab completion.
-struct Completed(RefCell<clap::Command>);
+struct ShellHelper(RefCell<clap::Command>);
 
 fn commands() -> clap::Command {
     let command = clap::Command::new("tailwater")
@@ -30,7 +30,7 @@ fn commands() -> clap::Command {
     Command::augment_subcommands(command)
 }
 
-impl Completer for Completed {
+impl Completer for ShellHelper {
     type Candidate = String;
 
     fn complete(
@@ -56,20 +56,20 @@ impl Completer for Completed {
     }
 }
 
-impl Hinter for Completed {
+impl Hinter for ShellHelper {
     type Hint = String;
 }
-impl Highlighter for Completed {}
-impl Validator for Completed {}
-impl Helper for Completed {}
+impl Highlighter for ShellHelper {}
+impl Validator for ShellHelper {}
+impl Helper for ShellHelper {}
 
 impl Shell {
     #[expect(clippy::unused_self, reason = "same signature as the other commands")]
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let mut editor: Editor<Completed, _> = Editor::new()?;
+        let mut editor: Editor<ShellHelper, _> = Editor::new()?;
         // The completer's copy of the command expects a program name.
         let completed = commands().no_binary_name(false);
-        editor.set_helper(Some(Completed(RefCell::new(completed))));
+        editor.set_helper(Some(ShellHelper(RefCell::new(completed))));
         // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored signal.
         let unread = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(signal_hook::consts::SIGINT, unread)?;
@@ -83,7 +83,7 @@ impl Shell {
                         if ["exit", "quit"].contains(&line.trim()) {
                             return Ok(());
                         }
-                        if let Err(error) = carried_out(line) {
+                        if let Err(error) = run_line(line) {
                             notice!("{error}");
                         }
                     }
@@ -98,7 +98,7 @@ impl Shell {
 }
 
 /// Runs a line in a child process, so that Ctrl-C stops the command but not the shell.
-fn carried_out(line: &str) -> anyhow::Result<()> {
+fn run_line(line: &str) -> anyhow::Result<()> {
     let words = shlex::split(line).ok_or_else(|| Usage("unterminated quote".to_owned()))?;
     if !words.is_empty() {
         // The child prints its own errors, so its exit status is ignored.

@@ -15,7 +15,7 @@ use crate::escape::notice;
 const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
 
 /// The blocking client that the commands use.
-pub(super) type Blocking = Client<Thread>;
+pub(super) type BlockingClient = Client<Thread>;
 
 /// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
@@ -104,7 +104,7 @@ impl Target {
         let secrets = self
             .setting
             .iter()
-            .filter(|setting| credentials::check_kept(setting).is_err());
+            .filter(|setting| credentials::check_no_secret(setting).is_err());
         let secret_keys: Vec<_> = secrets
             .filter_map(|setting| Some(setting.split_once('=')?.0))
             .collect();
@@ -132,7 +132,7 @@ impl Target {
     }
 
     /// Connects to the cluster.
-    pub(super) fn connect(&self) -> anyhow::Result<Blocking> {
+    pub(super) fn connect(&self) -> anyhow::Result<BlockingClient> {
         let config = self.config()?;
         Ok(block_on(Client::connect(Thread::default(), config))?)
     }
@@ -168,23 +168,23 @@ fn is_supported(key: &str, value: &str) -> bool {
 
 /// Applies a setting that is not about security. Returns whether the key is known.
 fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<bool> {
-    let wrong = || Usage(format!("-X {key}={value}: invalid value"));
+    let invalid = || Usage(format!("-X {key}={value}: invalid value"));
     let milliseconds = || {
         value
             .parse()
             .map(Duration::from_millis)
-            .map_err(|_| wrong())
+            .map_err(|_| invalid())
     };
     match key {
         "client.id" => value.clone_into(&mut config.client_id),
-        "request.timeout.ms" => config.answer_max = milliseconds()?,
-        "socket.connection.setup.timeout.ms" => config.connect_max = milliseconds()?,
+        "request.timeout.ms" => config.request_timeout = milliseconds()?,
+        "socket.connection.setup.timeout.ms" => config.connect_timeout = milliseconds()?,
         "default.api.timeout.ms" | "delivery.timeout.ms" => config.timeout = milliseconds()?,
         "isolation.level" => {
             config.reads_uncommitted = match value {
                 "read_committed" => false,
                 "read_uncommitted" => true,
-                _ => return Err(wrong().into()),
+                _ => return Err(invalid().into()),
             };
         }
         _ => return Ok(false),
@@ -197,13 +197,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_have_kafka_s_names_and_what_is_not_there_is_refused() {
+    fn accepts_kafka_properties_and_rejects_unsupported_ones() {
         let settings = ["client.id=c", "isolation.level=read_uncommitted"].map(str::to_owned);
         let config = config("a:1, b", &settings).unwrap();
         assert_eq!(config.bootstrap[1].to_string(), "b:9092");
         assert!(config.reads_uncommitted && config.client_id == "c");
-        for wrong in ["security.protocol=KERBEROS", "acks", "isolation.level=x"] {
-            assert!(super::config("a", &[wrong.to_owned()]).is_err(), "{wrong}");
+        for invalid in ["security.protocol=KERBEROS", "acks", "isolation.level=x"] {
+            assert!(
+                super::config("a", &[invalid.to_owned()]).is_err(),
+                "{invalid}"
+            );
         }
         assert!(super::config("a:b", &[]).is_err());
     }

@@ -7,38 +7,38 @@ use super::Usage;
 
 /// Parses a time into Unix milliseconds. Accepts `now`, `today`, `yesterday`, `-5m` (five minutes ago),
 /// `2026-01-15T14:30` (local time), `2026-01-15T14:30Z`, or Unix milliseconds.
-pub(super) fn moment(text: &str, now: &Zoned) -> Result<i64, Usage> {
-    let wrong = || {
+pub(super) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
+    let invalid = || {
         Usage(format!(
             "invalid time `{text}`: expected a value such as yesterday, -5m, 2026-01-15T14:30 or Unix milliseconds"
         ))
     };
     let ms = |at: &Zoned| at.timestamp().as_millisecond();
-    let day = |at: &Zoned| at.start_of_day().map(|at| ms(&at)).map_err(|_| wrong());
+    let day = |at: &Zoned| at.start_of_day().map(|at| ms(&at)).map_err(|_| invalid());
     match text {
         "now" => return Ok(ms(now)),
         "today" => return day(now),
-        "yesterday" => return day(&now.checked_sub(1.day()).map_err(|_| wrong())?),
+        "yesterday" => return day(&now.checked_sub(1.day()).map_err(|_| invalid())?),
         _ => {}
     }
     if let Some(ago) = text.strip_prefix('-') {
-        return past(ago, now).ok_or_else(wrong);
+        return time_before(ago, now).ok_or_else(invalid);
     }
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return text.parse().map_err(|_| wrong());
+        return text.parse().map_err(|_| invalid());
     }
     if let Ok(at) = text.parse::<Timestamp>() {
         return Ok(at.as_millisecond());
     }
-    let civil: DateTime = text.parse().map_err(|_| wrong())?;
+    let civil: DateTime = text.parse().map_err(|_| invalid())?;
     let at = civil
         .to_zoned(now.time_zone().clone())
-        .map_err(|_| wrong())?;
+        .map_err(|_| invalid())?;
     Ok(ms(&at))
 }
 
 /// Returns the Unix time in milliseconds that lies `span` before `now`, for a span such as `5m`, `1h30m` or `2 days`.
-pub(super) fn past(span: &str, now: &Zoned) -> Option<i64> {
+pub(super) fn time_before(span: &str, now: &Zoned) -> Option<i64> {
     let span: Span = span.parse().ok()?;
     let at = now.checked_sub(span).ok()?;
     (at <= *now).then(|| at.timestamp().as_millisecond())
@@ -53,9 +53,9 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_read_as_people_write_them() {
+    fn parses_absolute_and_relative_times() {
         let now: Zoned = "2026-03-02T10:00:00+01:00[Europe/Berlin]".parse().unwrap();
-        let at = |text: &str| moment(text, &now).map(shown).unwrap_or_default();
+        let at = |text: &str| parse_time(text, &now).map(shown).unwrap_or_default();
         assert_eq!(at("now"), "2026-03-02T09:00:00.000Z");
         assert_eq!(at("-1h30m"), "2026-03-02T07:30:00.000Z");
         assert_eq!(at("-2 days"), "2026-02-28T09:00:00.000Z");
@@ -63,8 +63,8 @@ mod tests {
         assert_eq!(at("2026-01-15T14:30"), "2026-01-15T13:30:00.000Z");
         assert_eq!(at("2026-01-15T14:30Z"), "2026-01-15T14:30:00.000Z");
         assert_eq!(at("1700000000000"), "2023-11-14T22:13:20.000Z");
-        for wrong in ["", "-", "soon", "2026-13-01", "--5m"] {
-            assert!(moment(wrong, &now).is_err(), "{wrong}");
+        for invalid in ["", "-", "soon", "2026-13-01", "--5m"] {
+            assert!(parse_time(invalid, &now).is_err(), "{invalid}");
         }
     }
 }

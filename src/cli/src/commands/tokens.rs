@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tailwater_client::{DelegationToken, block_on};
 
-use super::output::{Column, Question};
+use super::output::{ClusterArgs, Column};
 use super::target::Target;
 use crate::escape::notice;
 use crate::settings::properties;
@@ -21,7 +21,7 @@ pub(crate) enum Tokens {
     /// List delegation tokens
     List {
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
     /// Create a delegation token for the authenticated user
     Create(Create),
@@ -30,7 +30,7 @@ pub(crate) enum Tokens {
         /// Token ID
         id: String,
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
 }
 
@@ -46,13 +46,16 @@ pub(crate) struct Create {
     #[arg(long, value_name = "HOURS")]
     hours: Option<u32>,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const COLUMNS: [Column; 4] = [
     Column("token", "token ID"),
     Column("owner", "principal that the token authenticates as"),
-    Column("expiry_time", "time at which the token expires unless it is renewed"),
+    Column(
+        "expiry_time",
+        "time at which the token expires unless it is renewed",
+    ),
     Column("max_time", "time beyond which the token cannot be renewed"),
 ];
 
@@ -105,7 +108,12 @@ impl Create {
             }
         };
         file.write_all(settings(&token, target)?.as_bytes())?;
-        notice!("created token {} for {}; client properties written to {}", token.id, token.owner, path.display());
+        notice!(
+            "created token {} for {}; client properties written to {}",
+            token.id,
+            token.owner,
+            path.display()
+        );
         Ok(true)
     }
 }
@@ -115,13 +123,15 @@ impl Tokens {
         match self {
             Tokens::Create(create) => {
                 let name = create.to.to_string_lossy();
-                create.question.change(&name, |target| create.make(target))
+                create
+                    .cluster_args
+                    .change(&name, |target| create.make(target))
             }
-            Tokens::Expire { id, question } => question.change(id, |target| {
-                block_on(target.connect()?.end_token(id))?;
+            Tokens::Expire { id, cluster_args } => cluster_args.change(id, |target| {
+                block_on(target.connect()?.expire_token(id))?;
                 Ok(true)
             }),
-            Tokens::List { question } => question.show(&COLUMNS, |client| {
+            Tokens::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.tokens())?.into_iter();
                 let row = |of: DelegationToken| {
                     vec![

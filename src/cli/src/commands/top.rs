@@ -8,14 +8,14 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use tailwater_client::block_on;
 
+use super::admin_api::{AdminApiClient, longest, shard_values, us};
 use super::groups;
-use super::operators::{Operators, longest, of_shards, us};
 use super::output::{Column, Output};
 use super::target::Target;
 
 /// The grouping of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum By {
+enum GroupBy {
     Shard,
     Stage,
     Partition,
@@ -28,7 +28,7 @@ enum By {
 pub(crate) struct Top {
     /// Show one row per shard, stage, partition, client or group
     #[arg(long, value_enum, default_value = "shard")]
-    by: By,
+    by: GroupBy,
     /// Kafka API whose latency is shown
     #[arg(long, default_value = "Produce")]
     api: String,
@@ -36,7 +36,7 @@ pub(crate) struct Top {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    operators: Operators,
+    admin_api: AdminApiClient,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -47,7 +47,7 @@ pub(crate) struct Top {
 #[derive(Debug, Args)]
 pub(crate) struct Partitions {
     #[command(flatten)]
-    operators: Operators,
+    admin_api: AdminApiClient,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -57,10 +57,10 @@ pub(crate) struct Partitions {
 impl Partitions {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let top = Top {
-            by: By::Partition,
+            by: GroupBy::Partition,
             api: String::new(),
             once: true,
-            operators: self.operators.clone(),
+            admin_api: self.admin_api.clone(),
             output: self.output.clone(),
             target: self.target.clone(),
         };
@@ -69,25 +69,46 @@ impl Partitions {
 }
 
 /// The time window for latencies, in seconds.
-const LAST: u64 = 10;
+const WINDOW_SECONDS: u64 = 10;
 
 const SHARDS: [Column; 9] = [
     Column("shard", "shard number"),
-    Column("busy_pct", "percentage of the last second that the shard was busy"),
-    Column("requests_per_s", "request rate over about the last ten seconds"),
+    Column(
+        "busy_pct",
+        "percentage of the last second that the shard was busy",
+    ),
+    Column(
+        "requests_per_s",
+        "request rate over about the last ten seconds",
+    ),
     Column("p50_us", "median latency, in microseconds"),
     Column("p99_us", "99th percentile latency, in microseconds"),
     Column("p999_us", "99.9th percentile latency, in microseconds"),
     Column("p99_stage", "longest stage of the requests at p99"),
-    Column("stalls", "number of times since startup that a task blocked the shard for more than 10 ms"),
-    Column("budget_pct", "percentage of the broker's latency error budget that remains (requires --latency-target)"),
+    Column(
+        "stalls",
+        "number of times since startup that a task blocked the shard for more than 10 ms",
+    ),
+    Column(
+        "budget_pct",
+        "percentage of the broker's latency error budget that remains (requires --latency-target)",
+    ),
 ];
 
 const STAGES: [Column; 4] = [
     Column("stage", "request processing stage"),
-    Column("p50_us", "average time in this stage for requests at the median, in microseconds"),
-    Column("p99_us", "average time in this stage for requests at p99, in microseconds"),
-    Column("p999_us", "average time in this stage for requests at p99.9, in microseconds"),
+    Column(
+        "p50_us",
+        "average time in this stage for requests at the median, in microseconds",
+    ),
+    Column(
+        "p99_us",
+        "average time in this stage for requests at p99, in microseconds",
+    ),
+    Column(
+        "p999_us",
+        "average time in this stage for requests at p99.9, in microseconds",
+    ),
 ];
 
 const PARTITIONS: [Column; 8] = [
@@ -97,14 +118,26 @@ const PARTITIONS: [Column; 8] = [
     Column("bytes_in", "bytes produced in the last second"),
     Column("bytes_out", "bytes fetched in the last second"),
     Column("size_bytes", "partition size"),
-    Column("slow_requests", "number of recent slow requests for this partition"),
-    Column("max_us", "latency of the slowest of those requests, in microseconds"),
+    Column(
+        "slow_requests",
+        "number of recent slow requests for this partition",
+    ),
+    Column(
+        "max_us",
+        "latency of the slowest of those requests, in microseconds",
+    ),
 ];
 
 const CLIENTS: [Column; 6] = [
     Column("client", "client ID"),
-    Column("slow_requests", "number of recent slow requests from this client"),
-    Column("max_us", "latency of the client's slowest request, in microseconds"),
+    Column(
+        "slow_requests",
+        "number of recent slow requests from this client",
+    ),
+    Column(
+        "max_us",
+        "latency of the client's slowest request, in microseconds",
+    ),
     Column("stage", "longest stage of the slowest request"),
     Column("partition", "partition of the slowest request"),
     Column("requests_per_s", "requests in the last second"),
@@ -114,7 +147,10 @@ const GROUPS: [Column; 5] = [
     Column("group", "group ID"),
     Column("state", "group state: Stable, Empty, ..."),
     Column("lag", "total lag, in offsets"),
-    Column("lag_seconds", "age of the oldest unconsumed record, in seconds"),
+    Column(
+        "lag_seconds",
+        "age of the oldest unconsumed record, in seconds",
+    ),
     Column("partitions", "number of partitions with committed offsets"),
 ];
 
@@ -123,27 +159,27 @@ type Rows = Vec<Vec<Value>>;
 impl Top {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let columns: &[Column] = match self.by {
-            By::Shard => &SHARDS,
-            By::Stage => &STAGES,
-            By::Partition => &PARTITIONS,
-            By::Client => &CLIENTS,
-            By::Group => &GROUPS,
+            GroupBy::Shard => &SHARDS,
+            GroupBy::Stage => &STAGES,
+            GroupBy::Partition => &PARTITIONS,
+            GroupBy::Client => &CLIENTS,
+            GroupBy::Group => &GROUPS,
         };
         if self.output.is_help() {
             return self.output.print(columns, Vec::new());
         }
         if !self.once {
-            self.output.may_repeat()?;
+            self.output.check_repeatable()?;
         }
         let clears = std::io::stdout().is_terminal() && !self.once;
         loop {
             let began = Instant::now();
             let rows = match self.by {
-                By::Shard => self.shards()?,
-                By::Stage => self.stages()?,
-                By::Partition => self.partitions()?,
-                By::Client => self.clients()?,
-                By::Group => self.groups()?,
+                GroupBy::Shard => self.shards()?,
+                GroupBy::Stage => self.stages()?,
+                GroupBy::Partition => self.partitions()?,
+                GroupBy::Client => self.clients()?,
+                GroupBy::Group => self.groups()?,
             };
             if clears {
                 // Move the cursor to the top and clear the screen.
@@ -160,29 +196,35 @@ impl Top {
     /// Returns the API's recent request rate per second and its latency percentiles.
     fn latency(&self, shard: Option<usize>) -> anyhow::Result<(u64, Vec<Value>)> {
         let mut path = format!(
-            "/v1/latency?api={}&percentile=50,99,99.9&last={LAST}",
+            "/v1/latency?api={}&percentile=50,99,99.9&last={WINDOW_SECONDS}",
             self.api
         );
         if let Some(shard) = shard {
             path += &format!("&shard={shard}");
         }
-        let answer = self.operators.json(&path)?;
-        let of = &answer["apis"][0];
-        let seconds = answer["since"]["seconds"].as_u64().unwrap_or(LAST).max(1);
+        let response = self.admin_api.json(&path)?;
+        let of = &response["apis"][0];
+        let seconds = response["since"]["seconds"]
+            .as_u64()
+            .unwrap_or(WINDOW_SECONDS)
+            .max(1);
         let requests = of["requests"].as_u64().unwrap_or(0);
         let percentiles = of["percentiles"].as_array().cloned().unwrap_or_default();
         Ok((requests / seconds, percentiles))
     }
 
     fn shards(&self) -> anyhow::Result<Rows> {
-        let (_, metrics) = self.operators.get("/metrics")?;
-        let busy = of_shards(&metrics, "tailwater_shard_utilisation_ratio");
-        let stalls = of_shards(&metrics, "tailwater_reactor_stalls_total");
-        let budget = self.operators.json("/v1/shards")?["error_budget_remaining"].as_f64();
+        let (_, metrics) = self.admin_api.get("/metrics")?;
+        let busy = shard_values(&metrics, "tailwater_shard_utilisation_ratio");
+        let stalls = shard_values(&metrics, "tailwater_reactor_stalls_total");
+        let budget = self.admin_api.json("/v1/shards")?["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
             let (rate, at) = self.latency(Some(shard))?;
-            let below = |place: usize| at.get(place).map_or(Value::Null, |at| us(&at["upper_bound_ns"]));
+            let below = |place: usize| {
+                at.get(place)
+                    .map_or(Value::Null, |at| us(&at["upper_bound_ns"]))
+            };
             let tail = at.get(1).and_then(|at| longest(&at["stages"]));
             Ok(vec![
                 json!(shard),
@@ -218,9 +260,9 @@ impl Top {
 
     /// Returns the slowest requests, grouped by the field `name`.
     fn slowest(&self, name: &str) -> anyhow::Result<BTreeMap<String, Vec<Value>>> {
-        let answer = self.operators.json("/v1/slow")?;
+        let response = self.admin_api.json("/v1/slow")?;
         let mut by: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-        for slow in answer["slowest"].as_array().into_iter().flatten() {
+        for slow in response["slowest"].as_array().into_iter().flatten() {
             let of = slow[name].as_str().unwrap_or_default().to_owned();
             by.entry(of).or_default().push(slow.clone());
         }
@@ -229,11 +271,12 @@ impl Top {
 
     fn clients(&self) -> anyhow::Result<Rows> {
         let (mut slowest, mut rates) = (self.slowest("client")?, BTreeMap::<_, u64>::new());
-        let connections = self.operators.json("/v1/connections")?;
+        let connections = self.admin_api.json("/v1/connections")?;
         for one in connections["connections"].as_array().into_iter().flatten() {
             let client = one["client"].as_str().unwrap_or_default();
             slowest.entry(client.to_owned()).or_default();
-            *rates.entry(client).or_default() += one["per_second"]["requests"].as_u64().unwrap_or(0);
+            *rates.entry(client).or_default() +=
+                one["per_second"]["requests"].as_u64().unwrap_or(0);
         }
         let rows = slowest.into_iter().map(|(client, slow)| {
             let worst = slow.first().cloned().unwrap_or_default();
@@ -253,8 +296,8 @@ impl Top {
     }
 
     fn partitions(&self) -> anyhow::Result<Rows> {
-        let answer = self.operators.json("/v1/partitions")?;
-        let rows = answer["partitions"].as_array().into_iter().flatten();
+        let response = self.admin_api.json("/v1/partitions")?;
+        let rows = response["partitions"].as_array().into_iter().flatten();
         let rows = rows.map(|one| {
             let rates = &one["per_second"];
             vec![
@@ -278,8 +321,8 @@ impl Top {
         let mut rows = Rows::new();
         for group in block_on(client.list_groups())? {
             let lag = block_on(client.lag(&group.group))?;
-            let behind = groups::behind(self.target.connect()?, &lag)?;
-            let longest = behind.into_values().reduce(f64::max);
+            let lag_seconds = groups::lag_seconds(self.target.connect()?, &lag)?;
+            let longest = lag_seconds.into_values().reduce(f64::max);
             rows.push(vec![
                 json!(group.group),
                 json!(group.state),

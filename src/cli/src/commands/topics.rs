@@ -9,12 +9,12 @@ use jiff::Zoned;
 use serde_json::json;
 use tailwater_client::{ConfigChange, NewTopic, Topic, block_on};
 
+use super::dry_run::Execute;
+use super::offset_range::RangeReader;
 use super::offsets::{OffsetSpec, Range};
-use super::output::{Column, Question, Row};
-use super::plan::Execute;
-use super::reading::Reading;
-use super::target::Blocking;
-use super::{Usage, completions, copies};
+use super::output::{ClusterArgs, Column, Row};
+use super::target::BlockingClient;
+use super::{Usage, completions, export};
 
 /// The `topics` subcommands.
 #[derive(Debug, Subcommand)]
@@ -36,9 +36,9 @@ pub(crate) enum Topics {
     /// Show the number of records produced to each topic every second
     Watch(Watch),
     /// Export a topic and its records to a file
-    Export(copies::Export),
+    Export(export::Export),
     /// Import a topic from an export file
-    Import(copies::Import),
+    Import(export::Import),
 }
 
 #[derive(Debug, Args)]
@@ -47,7 +47,7 @@ pub(crate) struct List {
     #[arg(long)]
     internal: bool,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ pub(crate) struct Describe {
     #[arg(long, requires = "configs")]
     all: bool,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -85,7 +85,7 @@ pub(crate) struct Create {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -108,7 +108,7 @@ pub(crate) struct Alter {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -119,7 +119,7 @@ pub(crate) struct Delete {
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -133,7 +133,7 @@ pub(crate) struct AddPartitions {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -150,7 +150,7 @@ pub(crate) struct Trim {
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -162,14 +162,17 @@ pub(crate) struct Watch {
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<u64>,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const LIST: [Column; 4] = [
     Column("topic", "topic name"),
     Column("partitions", "partition count"),
     Column("replicas", "replication factor"),
-    Column("unhealthy_partitions", "number of offline or under-replicated partitions"),
+    Column(
+        "unhealthy_partitions",
+        "number of offline or under-replicated partitions",
+    ),
 ];
 
 const PARTITIONS: [Column; 8] = [
@@ -186,7 +189,10 @@ const PARTITIONS: [Column; 8] = [
 const CONFIGS: [Column; 3] = [
     Column("config", "configuration name"),
     Column("value", "configuration value"),
-    Column("overridden", "whether the value is set on the topic instead of being a default"),
+    Column(
+        "overridden",
+        "whether the value is set on the topic instead of being a default",
+    ),
 ];
 
 const TRIMMED: [Column; 4] = [
@@ -205,15 +211,20 @@ const DELETED: [Column; 3] = [
 const RATES: [Column; 3] = [
     Column("topic", "topic name"),
     Column("records", "records produced in the last second"),
-    Column("log_end_offset", "sum of the log end offsets of all partitions"),
+    Column(
+        "log_end_offset",
+        "sum of the log end offsets of all partitions",
+    ),
 ];
 
 /// Parses `KEY=VALUE` arguments.
 fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
     let pair = |pair: &String| {
-        let (key, value) = pair
-            .split_once('=')
-            .ok_or_else(|| Usage(format!("invalid configuration `{pair}`: expected KEY=VALUE")))?;
+        let (key, value) = pair.split_once('=').ok_or_else(|| {
+            Usage(format!(
+                "invalid configuration `{pair}`: expected KEY=VALUE"
+            ))
+        })?;
         Ok((key.to_owned(), value.to_owned()))
     };
     pairs.iter().map(pair).collect()
@@ -238,49 +249,54 @@ impl Topics {
 
 impl List {
     fn run(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             let cluster = block_on(client.describe(None))?;
             let shown = cluster.topics.values();
             let shown = shown.filter(|topic| self.internal || !topic.is_internal);
             Ok(shown.map(|topic| listed(topic)).collect())
         };
-        self.question.show(&LIST, rows)
+        self.cluster_args.show(&LIST, rows)
     }
 }
 
 fn listed(topic: &Topic) -> Row {
-    let troubled = topic.partitions.iter().filter(|partition| {
-        partition.leader.is_none() || partition.in_sync.len() < partition.replicas.len()
+    let unhealthy = topic.partitions.iter().filter(|partition| {
+        partition.leader.is_none() || partition.isr.len() < partition.replicas.len()
     });
     let replicas = topic.partitions.first();
     vec![
         json!(&*topic.name),
         json!(topic.partitions.len()),
         json!(replicas.map_or(0, |first| first.replicas.len())),
-        json!(Some(troubled.count()).filter(|count| *count > 0)),
+        json!(Some(unhealthy.count()).filter(|count| *count > 0)),
     ]
 }
 
 impl Describe {
     fn run(&self) -> anyhow::Result<()> {
-        let question = &self.question;
+        let cluster_args = &self.cluster_args;
         match self.configs {
-            true => question.show(&CONFIGS, |client| self.configs(client)),
-            false => question.show(&PARTITIONS, |client| self.partitions(client)),
+            true => cluster_args.show(&CONFIGS, |client| self.configs(client)),
+            false => cluster_args.show(&PARTITIONS, |client| self.partitions(client)),
         }
     }
 
-    fn configs(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
+    fn configs(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         // Check that the topic exists, because some brokers return configurations for unknown topics.
         block_on(client.topic(&self.topic))?;
         let entries = block_on(client.configs(&self.topic))?.into_iter();
-        let entries = entries.filter(|entry| self.all || entry.is_own);
-        let rows =
-            entries.map(|entry| vec![json!(entry.name), json!(entry.value), json!(entry.is_own)]);
+        let entries = entries.filter(|entry| self.all || entry.is_override);
+        let rows = entries.map(|entry| {
+            vec![
+                json!(entry.name),
+                json!(entry.value),
+                json!(entry.is_override),
+            ]
+        });
         Ok(rows.collect())
     }
 
-    fn partitions(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
+    fn partitions(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         let topic = block_on(client.topic(&self.topic))?;
         let bounds = block_on(client.bounds(&topic))?;
         // Not every broker reports sizes.
@@ -293,7 +309,7 @@ impl Describe {
                 json!(partition.leader),
                 json!(partition.leader_epoch),
                 json!(partition.replicas),
-                json!(partition.in_sync),
+                json!(partition.isr),
                 json!(bounds.map(|(first, _)| first)),
                 json!(bounds.map(|(_, next)| next)),
                 json!(sizes.get(&(Arc::clone(&topic.name), partition.index))),
@@ -312,7 +328,7 @@ impl Create {
             replicas: self.replicas,
             configs: pairs(&self.config)?,
         };
-        self.question.change(&self.topic, |target| {
+        self.cluster_args.change(&self.topic, |target| {
             match block_on(target.connect()?.create_topic(&topic, self.dry_run)) {
                 Err(error) if self.if_not_exists && error.code() == Some(ALREADY_EXISTS) => {
                     Ok(false)
@@ -329,7 +345,7 @@ impl Alter {
         let set = set.map(|(key, value)| ConfigChange::Set(key, value));
         let reset = self.reset.iter().cloned().map(ConfigChange::Reset);
         let changes: Vec<_> = set.chain(reset).collect();
-        self.question.change(&self.topic, |target| {
+        self.cluster_args.change(&self.topic, |target| {
             let mut client = target.connect()?;
             block_on(client.alter_configs(&self.topic, &changes, self.dry_run))?;
             Ok(!self.dry_run)
@@ -339,7 +355,7 @@ impl Alter {
 
 impl Delete {
     fn run(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut Blocking| {
+        let rows = |client: &mut BlockingClient| {
             let row = |name: &String| {
                 let topic = block_on(client.topic(name))?;
                 let bounds = block_on(client.bounds(&topic))?;
@@ -352,10 +368,10 @@ impl Delete {
             };
             self.topics.iter().map(row).collect()
         };
-        let Some(mut client) = self.question.answer(&DELETED, rows)? else {
+        let Some(mut client) = self.cluster_args.query(&DELETED, rows)? else {
             return Ok(());
         };
-        if self.execute.is_meant() {
+        if self.execute.is_confirmed() {
             for name in &self.topics {
                 block_on(client.delete_topic(name))?;
             }
@@ -367,9 +383,11 @@ impl Delete {
 impl AddPartitions {
     fn run(&self) -> anyhow::Result<()> {
         if self.count < 1 {
-            return Err(Usage("the number of partitions to add must be at least 1".to_owned()).into());
+            return Err(
+                Usage("the number of partitions to add must be at least 1".to_owned()).into(),
+            );
         }
-        self.question.change(&self.topic, |target| {
+        self.cluster_args.change(&self.topic, |target| {
             let mut client = target.connect()?;
             let now = block_on(client.topic(&self.topic))?.partitions.len();
             let count = i32::try_from(now)
@@ -391,19 +409,24 @@ impl Trim {
             } => return Err(Usage("--before does not accept +N".to_owned()).into()),
             Range { from, to: None } => from,
             Range { .. } => {
-                return Err(Usage("--before takes a single offset or time, not a range".to_owned()).into());
+                return Err(Usage(
+                    "--before takes a single offset or time, not a range".to_owned(),
+                )
+                .into());
             }
         };
         let wanted: Vec<i32> = self.partition.into_iter().collect();
-        let client = self.question.target.connect()?;
-        let mut reading = Reading::begin(client, &self.topic, &wanted, false)?;
-        let places = reading.places(place)?.into_iter();
-        Ok(places.filter(|(_, first, below)| below > first).collect())
+        let client = self.cluster_args.target.connect()?;
+        let mut reader = RangeReader::begin(client, &self.topic, &wanted, false)?;
+        let resolve_offsets = reader.resolve_offsets(place)?.into_iter();
+        Ok(resolve_offsets
+            .filter(|(_, first, below)| below > first)
+            .collect())
     }
 
     fn run(&self) -> anyhow::Result<()> {
         let mut changes = Vec::new();
-        let rows = |_: &mut Blocking| {
+        let rows = |_: &mut BlockingClient| {
             changes = self.changes()?;
             let rows = changes.iter().map(|(partition, first, below)| {
                 vec![
@@ -415,10 +438,10 @@ impl Trim {
             });
             Ok(rows.collect())
         };
-        let Some(mut client) = self.question.answer(&TRIMMED, rows)? else {
+        let Some(mut client) = self.cluster_args.query(&TRIMMED, rows)? else {
             return Ok(());
         };
-        if !changes.is_empty() && self.execute.is_meant() {
+        if !changes.is_empty() && self.execute.is_confirmed() {
             for (partition, _, below) in changes {
                 block_on(client.trim(&self.topic, partition, below))?;
             }
@@ -429,7 +452,7 @@ impl Trim {
 
 impl Watch {
     /// Returns the sum of the log end offsets of each topic.
-    fn ends(&self, client: &mut Blocking) -> anyhow::Result<BTreeMap<Arc<str>, i64>> {
+    fn ends(&self, client: &mut BlockingClient) -> anyhow::Result<BTreeMap<Arc<str>, i64>> {
         let names: Vec<&str> = self.topics.iter().map(String::as_str).collect();
         let wanted = Some(names.as_slice()).filter(|names| !names.is_empty());
         let cluster = block_on(client.describe(wanted))?;
@@ -450,10 +473,10 @@ impl Watch {
 
     fn run(&self) -> anyhow::Result<()> {
         if self.count != Some(1) {
-            self.question.may_repeat()?;
+            self.cluster_args.check_repeatable()?;
         }
         let mut before = BTreeMap::new();
-        let mut second = |client: &mut Blocking| {
+        let mut second = |client: &mut BlockingClient| {
             if before.is_empty() {
                 before = self.ends(client)?;
             }
@@ -467,12 +490,12 @@ impl Watch {
             before = now;
             Ok(rows)
         };
-        let Some(mut client) = self.question.answer(&RATES, &mut second)? else {
+        let Some(mut client) = self.cluster_args.query(&RATES, &mut second)? else {
             return Ok(());
         };
         for _ in 1..self.count.unwrap_or(u64::MAX) {
             let rows = second(&mut client)?;
-            self.question.print(&RATES, rows)?;
+            self.cluster_args.print(&RATES, rows)?;
         }
         Ok(())
     }

@@ -8,10 +8,10 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 use tailwater_client::block_on;
 use tailwater_client::security::tls::Secret;
-use tailwater_client::security::{ITERATIONS_GOOD, Scram};
+use tailwater_client::security::{ITERATIONS_DEFAULT, Scram};
 
-use super::output::{Column, Question};
-use super::plan::Execute;
+use super::dry_run::Execute;
+use super::output::{ClusterArgs, Column};
 
 use super::{Usage, credentials};
 
@@ -21,7 +21,7 @@ pub(crate) enum Users {
     /// List users
     List {
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
     /// Create a user, or change a user's password
     Add(Add),
@@ -32,7 +32,7 @@ pub(crate) enum Users {
         #[command(flatten)]
         execute: Execute,
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
 }
 
@@ -44,24 +44,27 @@ pub(crate) struct Add {
     #[arg(long, value_name = "file:PATH|env:NAME|command:WORDS")]
     password: Option<String>,
     /// SCRAM iteration count. Higher values make stolen credentials harder to crack
-    #[arg(long, default_value_t = ITERATIONS_GOOD)]
+    #[arg(long, default_value_t = ITERATIONS_DEFAULT)]
     iterations: i32,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const COLUMNS: [Column; 3] = [
     Column("user", "user name"),
-    Column("mechanism", "SCRAM mechanism; either credential also works for PLAIN"),
+    Column(
+        "mechanism",
+        "SCRAM mechanism; either credential also works for PLAIN",
+    ),
     Column("iterations", "SCRAM iteration count"),
 ];
 
 impl Users {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Users::List { question } => question.show(&COLUMNS, |client| {
+            Users::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.credentials())?.into_iter();
-                let row = |of: tailwater_client::KnownCredential| {
+                let row = |of: tailwater_client::ScramCredentialInfo| {
                     vec![
                         json!(of.user),
                         json!(of.mechanism.map(Scram::name)),
@@ -70,7 +73,7 @@ impl Users {
                 };
                 Ok(all.map(row).collect())
             }),
-            Users::Add(add) => add.question.change(&add.name, |target| {
+            Users::Add(add) => add.cluster_args.change(&add.name, |target| {
                 let password = match &add.password {
                     Some(place) => {
                         if !credentials::is_reference(place) {
@@ -78,7 +81,7 @@ impl Users {
                         }
                         credentials::secret(place)?
                     }
-                    None => asked(&add.name)?,
+                    None => prompt_password(&add.name)?,
                 };
                 if password.0.is_empty() {
                     return Err(Usage("the password must not be empty".to_owned()).into());
@@ -91,8 +94,8 @@ impl Users {
             Users::Remove {
                 name,
                 execute,
-                question,
-            } => question.change(name, |target| {
+                cluster_args,
+            } => cluster_args.change(name, |target| {
                 let mut client = target.connect()?;
                 let all = block_on(client.credentials())?;
                 let own = all.into_iter().filter(|of| of.user == *name);
@@ -100,18 +103,18 @@ impl Users {
                 if own.is_empty() {
                     bail!("user {name} does not exist");
                 }
-                let is_meant = execute.is_meant();
-                if is_meant {
-                    block_on(client.forget_password(name, &own))?;
+                let is_confirmed = execute.is_confirmed();
+                if is_confirmed {
+                    block_on(client.delete_credentials(name, &own))?;
                 }
-                Ok(is_meant)
+                Ok(is_confirmed)
             }),
         }
     }
 }
 
 /// Reads a password from standard input, with echo disabled on a terminal.
-fn asked(name: &str) -> anyhow::Result<Secret> {
+fn prompt_password(name: &str) -> anyhow::Result<Secret> {
     let input = std::io::stdin();
     let mut before = None;
     if input.is_terminal() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tailwater_server::ServerConfig;
 
-use super::Asked;
+use super::CheckInputs;
 use super::finding::Finding;
 
 const LISTENERS: &str = "listeners";
@@ -14,25 +14,25 @@ const KEYS: &str = "private keys";
 
 /// The access-related properties of a listener.
 #[derive(Debug, Clone)]
-pub(super) struct Door {
+pub(super) struct ListenerAccess {
     pub(super) name: String,
     pub(super) address: IpAddr,
     /// Whether the listener requires SASL or a client certificate.
-    pub(super) is_guarded: bool,
+    pub(super) requires_authentication: bool,
 }
 
 /// Returns the access-related properties of each listener.
-pub(super) fn doors(config: &ServerConfig) -> Vec<Door> {
+pub(super) fn listener_access(config: &ServerConfig) -> Vec<ListenerAccess> {
     let door = |listener: &tailwater_server::ListenerConfig| {
         use tailwater_security::tls::ClientAuth::Required;
         let shows = listener
             .tls
             .as_ref()
             .is_some_and(|tls| tls.client_auth == Required);
-        Door {
+        ListenerAccess {
             name: listener.name.clone(),
             address: listener.listen.ip(),
-            is_guarded: listener.sasl.is_some() || shows,
+            requires_authentication: listener.sasl.is_some() || shows,
         }
     };
     config.listeners.iter().map(door).collect()
@@ -53,25 +53,28 @@ pub(super) fn keys(config: &ServerConfig) -> Vec<PathBuf> {
     files
 }
 
-pub(super) fn examine(asked: &Asked) -> Vec<Finding> {
+pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if asked.doors.is_empty() {
+    if inputs.listeners.is_empty() {
         return findings;
     }
-    let open = asked
-        .doors
+    let open = inputs
+        .listeners
         .iter()
-        .find(|door| !door.is_guarded && !door.address.is_loopback());
+        .find(|door| !door.requires_authentication && !door.address.is_loopback());
     findings.push(match open {
         None => Finding::ok(LISTENERS, "all remote clients must authenticate"),
         Some(door) => Finding::advice(
             LISTENERS,
-            format!("{} on {} accepts unauthenticated clients", door.name, door.address),
+            format!(
+                "{} on {} accepts unauthenticated clients",
+                door.name, door.address
+            ),
             "tailwater serve --secure, or --listen SASL_SSL://HOST:PORT (docs/security.md)",
             "anyone who can reach this address can read, write and delete all data",
         ),
     });
-    for key in &asked.keys {
+    for key in &inputs.keys {
         let shown = key.display();
         findings.push(match std::fs::metadata(key) {
             Err(error) => Finding::not_readable(KEYS, format!("{shown}: {error}")),
@@ -90,7 +93,7 @@ pub(super) fn examine(asked: &Asked) -> Vec<Finding> {
 /// Checks the SCRAM iteration counts on a running broker.
 #[cfg(feature = "tools")]
 pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
-    use tailwater_client::security::ITERATIONS_GOOD;
+    use tailwater_client::security::ITERATIONS_DEFAULT;
 
     use crate::commands::shell_word;
     use crate::escape::one_line;
@@ -98,7 +101,7 @@ pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
     let all = crate::commands::credentials_of(client).map_err(|error| format!("{error:#}"))?;
     let weakest = all.iter().min_by_key(|of| of.iterations);
     Ok(match weakest {
-        Some(of) if of.iterations < ITERATIONS_GOOD => Finding::advice(
+        Some(of) if of.iterations < ITERATIONS_DEFAULT => Finding::advice(
             PASSWORDS,
             format!(
                 "the password of {} uses only {} SCRAM iterations",
@@ -113,7 +116,7 @@ pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
         ),
         _ => Finding::ok(
             PASSWORDS,
-            format!("all use at least {ITERATIONS_GOOD} SCRAM iterations"),
+            format!("all use at least {ITERATIONS_DEFAULT} SCRAM iterations"),
         ),
     })
 }

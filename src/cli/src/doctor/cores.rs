@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use tailwater_server::Poll;
+use tailwater_server::PollMode;
 
 use super::finding::Finding;
 use super::system::{System, cores, list};
-use super::{Asked, disk};
+use super::{CheckInputs, disk};
 
 const CORES: &str = "CPUs";
 const SIBLINGS: &str = "hyperthreads";
@@ -14,48 +14,48 @@ const GOVERNOR: &str = "CPU governor";
 const DISK_INTERRUPTS: &str = "disk interrupts";
 const NETWORK_INTERRUPTS: &str = "network interrupts";
 
-pub(crate) fn examine(system: &System, asked: &Asked) -> Vec<Finding> {
+pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> {
     vec![
-        own_cores(system, asked),
-        siblings(system, asked),
-        governor(system, asked),
-        disk_interrupts(system, asked),
-        network_interrupts(system, asked),
+        own_cores(system, inputs),
+        siblings(system, inputs),
+        governor(system, inputs),
+        disk_interrupts(system, inputs),
+        network_interrupts(system, inputs),
     ]
 }
 
-fn own_cores(system: &System, asked: &Asked) -> Finding {
+fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
     let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
     let Some(allowed) = allowed.and_then(|text| cores(&text)) else {
         return Finding::not_readable(CORES, "Cpus_allowed_list of /proc/self/status");
     };
-    let (shards, own) = (asked.cpus.len(), asked.cores());
-    let seen = format!(
+    let (shards, own) = (inputs.cpus.len(), inputs.cores());
+    let observed = format!(
         "{shards} shards on CPUs {}; available to this process: {}",
         list(&own),
         list(&allowed)
     );
-    let is_spinning = asked.poll != Poll::Park;
+    let is_spinning = inputs.poll != PollMode::Park;
     let takes_all = is_spinning && own.len() == allowed.len();
     if let Some(cpu) = own.iter().find(|cpu| !allowed.contains(cpu)) {
         let change = format!("remove {cpu} from --cpus, or add it to the cpuset and CPU affinity");
         let why = "each shard is a thread that must be pinned to its CPU";
-        Finding::problem(CORES, seen, change, why)
+        Finding::problem(CORES, observed, change, why)
     } else if shards > own.len() {
         let change = format!("--shards {}", own.len());
         let why = "shards that share a CPU preempt each other for milliseconds at a time";
-        Finding::advice(CORES, seen, change, why)
+        Finding::advice(CORES, observed, change, why)
     } else if takes_all && own.len() > 1 {
         let change = format!("--shards {}", own.len() - 1);
         let why = "busy-polling shards leave no CPU for the kernel threads that handle interrupts and fsyncs";
-        Finding::advice(CORES, seen, change, why)
+        Finding::advice(CORES, observed, change, why)
     } else {
-        Finding::ok(CORES, seen)
+        Finding::ok(CORES, observed)
     }
 }
 
-fn siblings(system: &System, asked: &Asked) -> Finding {
-    let own = asked.cores();
+fn siblings(system: &System, inputs: &CheckInputs) -> Finding {
+    let own = inputs.cores();
     let mut shared = BTreeSet::new();
     for cpu in &own {
         let path = format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list");
@@ -81,13 +81,13 @@ fn siblings(system: &System, asked: &Asked) -> Finding {
     )
 }
 
-fn governor(system: &System, asked: &Asked) -> Finding {
+fn governor(system: &System, inputs: &CheckInputs) -> Finding {
     let path = |cpu: &usize| format!("/sys/devices/system/cpu/cpu{cpu}/cpufreq/scaling_governor");
     let (mut slow, mut name) = (Vec::new(), String::new());
-    for cpu in &asked.cores() {
+    for cpu in &inputs.cores() {
         let Some(governor) = system.read(&path(cpu)) else {
-            let seen = format!("{} (usually absent in virtual machines)", path(cpu));
-            return Finding::not_readable(GOVERNOR, seen);
+            let observed = format!("{} (usually absent in virtual machines)", path(cpu));
+            return Finding::not_readable(GOVERNOR, observed);
         };
         if governor != "performance" {
             slow.push(*cpu);
@@ -105,22 +105,19 @@ fn governor(system: &System, asked: &Asked) -> Finding {
     )
 }
 
-fn disk_interrupts(system: &System, asked: &Asked) -> Finding {
-    let device = disk::commit_mount(system, asked).and_then(|mount| disk::device(system, &mount));
+fn disk_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
+    let device = disk::wal_mount(system, inputs).and_then(|mount| disk::device(system, &mount));
     let Some(device) = device else {
-        return Finding::not_readable(
-            DISK_INTERRUPTS,
-            "the block device of the WAL",
-        );
+        return Finding::not_readable(DISK_INTERRUPTS, "the block device of the WAL");
     };
     let numbers = system.interrupts_of(&device.dir);
     let taking = system.cores_of(&numbers).filter(|cores| !cores.is_empty());
     let Some(taking) = taking else {
-        let seen = format!("interrupts of {} in /sys and /proc/interrupts", device.name);
-        return Finding::not_readable(DISK_INTERRUPTS, seen);
+        let observed = format!("interrupts of {} in /sys and /proc/interrupts", device.name);
+        return Finding::not_readable(DISK_INTERRUPTS, observed);
     };
-    let own = asked.cores();
-    let seen = format!(
+    let own = inputs.cores();
+    let observed = format!(
         "{} on CPUs {}; shards on {}",
         device.name,
         list(&taking),
@@ -131,46 +128,46 @@ fn disk_interrupts(system: &System, asked: &Asked) -> Finding {
         .copied()
         .filter(|cpu| taking.contains(cpu))
         .collect();
-    match (asked.poll, met.is_empty()) {
-        (Poll::Spin, false) => Finding::advice(
+    match (inputs.poll, met.is_empty()) {
+        (PollMode::Spin, false) => Finding::advice(
             DISK_INTERRUPTS,
-            seen,
+            observed,
             format!(
                 "remove {} from --cpus, or set another CPU in /proc/irq/N/smp_affinity_list for IRQs {numbers:?}",
                 list(&met)
             ),
             "a busy-polling shard competes with the disk's interrupt handling on the same CPU",
         ),
-        (Poll::Park | Poll::Adaptive { .. }, true) => Finding::advice(
+        (PollMode::Park | PollMode::Adaptive { .. }, true) => Finding::advice(
             DISK_INTERRUPTS,
-            seen,
+            observed,
             format!(
                 "try --cpus {} for the shard with the most writes",
                 list(&taking)
             ),
             "a shard on the CPU that handles disk interrupts avoids a cross-CPU wakeup for each durable write",
         ),
-        _ => Finding::ok(DISK_INTERRUPTS, seen),
+        _ => Finding::ok(DISK_INTERRUPTS, observed),
     }
 }
 
-fn network_interrupts(system: &System, asked: &Asked) -> Finding {
+fn network_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
     let mut taking = BTreeSet::new();
-    let mut seen = Vec::new();
+    let mut observed = Vec::new();
     for name in system.list("/sys/class/net") {
         let dir = system.path(&format!("/sys/class/net/{name}/device"));
         let numbers = system.interrupts_of(&dir);
         if let Some(cores) = system.cores_of(&numbers).filter(|cores| !cores.is_empty()) {
-            seen.push(format!("{name} on CPUs {}", list(&cores)));
+            observed.push(format!("{name} on CPUs {}", list(&cores)));
             taking.extend(cores);
         }
     }
-    if seen.is_empty() {
+    if observed.is_empty() {
         let what = "no network device with dedicated interrupts in /sys/class/net";
         return Finding::not_readable(NETWORK_INTERRUPTS, what);
     }
-    let own = asked.cores();
-    let seen = format!("{}; shards on {}", seen.join("; "), list(&own));
+    let own = inputs.cores();
+    let observed = format!("{}; shards on {}", observed.join("; "), list(&own));
     let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
     let allowed = allowed.and_then(|text| cores(&text)).unwrap_or_default();
     let free: Vec<usize> = allowed
@@ -182,7 +179,7 @@ fn network_interrupts(system: &System, asked: &Asked) -> Finding {
     if is_met && !free.is_empty() {
         return Finding::advice(
             NETWORK_INTERRUPTS,
-            seen,
+            observed,
             format!(
                 "echo {} > /proc/irq/N/smp_affinity_list (stop irqbalance first)",
                 list(&free)
@@ -190,5 +187,5 @@ fn network_interrupts(system: &System, asked: &Asked) -> Finding {
             "network interrupts take CPU time from that shard, including for other shards' traffic",
         );
     }
-    Finding::ok(NETWORK_INTERRUPTS, seen)
+    Finding::ok(NETWORK_INTERRUPTS, observed)
 }

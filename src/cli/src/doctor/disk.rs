@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::finding::Finding;
 use super::system::{System, chosen, read, size};
-use super::{Asked, Probes};
+use super::{CheckInputs, Probes};
 
 const FILE_SYSTEM: &str = "file system";
 const OPTIONS: &str = "mount options";
@@ -58,8 +58,8 @@ pub(crate) fn mount_of(system: &System, path: &Path) -> Option<Mount> {
 }
 
 /// Returns the mount that contains the WAL.
-pub(crate) fn commit_mount(system: &System, asked: &Asked) -> Option<Mount> {
-    mount_of(system, asked.wal_dir.as_ref().unwrap_or(&asked.data_dir))
+pub(crate) fn wal_mount(system: &System, inputs: &CheckInputs) -> Option<Mount> {
+    mount_of(system, inputs.wal_dir.as_ref().unwrap_or(&inputs.data_dir))
 }
 
 /// A block device in /sys. For a partition, this is the whole disk.
@@ -91,16 +91,16 @@ pub(crate) fn device(system: &System, mount: &Mount) -> Option<Device> {
     Some(Device { name, dir: whole })
 }
 
-pub(crate) fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
-    let mut findings = examine_dir(system, &asked.data_dir, probes.direct_io);
-    if let Some(dir) = &asked.wal_dir {
+pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
+    let mut findings = examine_dir(system, &inputs.data_dir, probes.direct_io);
+    if let Some(dir) = &inputs.wal_dir {
         let of_wal = examine_dir(system, dir, probes.wal_direct_io);
         findings.extend(of_wal.into_iter().map(|finding| Finding {
-            seen: format!("--wal-dir: {}", finding.seen),
+            observed: format!("--wal-dir: {}", finding.observed),
             ..finding
         }));
     }
-    findings.push(space(asked, probes));
+    findings.push(space(inputs, probes));
     findings
 }
 
@@ -124,23 +124,23 @@ fn examine_dir(system: &System, dir: &Path, direct_io: Option<bool>) -> Vec<Find
 }
 
 fn file_system(mount: &Mount) -> Finding {
-    let seen = format!(
+    let observed = format!(
         "{} on {}, mounted at {}",
         mount.kind,
         mount.source,
         mount.at.display()
     );
     match mount.kind.as_str() {
-        "ext4" | "xfs" => Finding::ok(FILE_SYSTEM, seen),
+        "ext4" | "xfs" => Finding::ok(FILE_SYSTEM, observed),
         "tmpfs" | "ramfs" => Finding::problem(
             FILE_SYSTEM,
-            seen,
+            observed,
             "--data-dir on ext4 or xfs",
             "data in an in-memory file system is lost on power loss or reboot",
         ),
         _ => Finding::advice(
             FILE_SYSTEM,
-            seen,
+            observed,
             "--data-dir on ext4 or xfs",
             "the broker is tested on ext4 and xfs; other file systems may use copy-on-write or have different fsync behaviour",
         ),
@@ -149,21 +149,26 @@ fn file_system(mount: &Mount) -> Finding {
 
 /// Checks the mount options. Returns either one problem or all applicable advice.
 fn options(mount: &Mount) -> Vec<Finding> {
-    let seen = mount.options.join(",");
+    let observed = mount.options.join(",");
     let at = mount.at.display();
     let remount = |options: &str| format!("mount -o remount,{options} {at}");
     if mount.has("nobarrier") || mount.has("barrier=0") {
         let why = "without write barriers, fdatasync does not flush the disk's volatile cache, so acknowledged records can be lost on power loss";
-        return vec![Finding::problem(OPTIONS, seen, remount("barrier=1"), why)];
+        return vec![Finding::problem(
+            OPTIONS,
+            observed,
+            remount("barrier=1"),
+            why,
+        )];
     }
     if mount.has("ro") {
         let why = "the file system is mounted read-only";
-        return vec![Finding::problem(OPTIONS, seen, remount("rw"), why)];
+        return vec![Finding::problem(OPTIONS, observed, remount("rw"), why)];
     }
     if mount.has("data=journal") {
         let why = "data=journal disables direct I/O and writes all data twice";
         let change = format!("mount {at} with data=ordered, in /etc/fstab");
-        return vec![Finding::problem(OPTIONS, seen, change, why)];
+        return vec![Finding::problem(OPTIONS, observed, change, why)];
     }
     let advice = [
         (
@@ -184,19 +189,19 @@ fn options(mount: &Mount) -> Vec<Finding> {
     ];
     let found = advice.into_iter().filter(|(option, ..)| mount.has(option));
     let mut findings: Vec<Finding> = found
-        .map(|(_, instead, why)| Finding::advice(OPTIONS, seen.clone(), remount(instead), why))
+        .map(|(_, instead, why)| Finding::advice(OPTIONS, observed.clone(), remount(instead), why))
         .collect();
     if mount.kind == "ext4" && !mount.has("lazytime") && !mount.has("noatime") {
         let why = "lazytime avoids journal writes for file timestamps (the benefit has not been measured)";
         findings.push(Finding::advice(
             OPTIONS,
-            seen.clone(),
+            observed.clone(),
             remount("lazytime"),
             why,
         ));
     }
     if findings.is_empty() {
-        findings.push(Finding::ok(OPTIONS, seen));
+        findings.push(Finding::ok(OPTIONS, observed));
     }
     findings
 }
@@ -218,14 +223,13 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
     };
     // A device without a choice of schedulers lists its value without brackets.
     let scheduler = chosen(&text).unwrap_or(&text);
-    let seen = format!("{scheduler} on {}", device.name);
+    let observed = format!("{scheduler} on {}", device.name);
     if scheduler == "none" {
-        return Finding::ok(SCHEDULER, seen);
+        return Finding::ok(SCHEDULER, observed);
     }
     let change = format!("echo none > /sys/block/{}/queue/scheduler", device.name);
-    let why =
-        "the scheduler delays writes to reorder them, which a device with its own queues does better";
-    Finding::advice(SCHEDULER, seen, change, why)
+    let why = "the scheduler delays writes to reorder them, which a device with its own queues does better";
+    Finding::advice(SCHEDULER, observed, change, why)
 }
 
 fn write_cache(device: Option<&Device>, mount: &Mount) -> Finding {
@@ -259,7 +263,10 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     });
     let why = "the broker needs direct I/O to know that written data is on disk";
     match (works, block) {
-        (None, _) => Finding::not_readable(DIRECT, "cannot open a temporary file (O_TMPFILE) in the directory"),
+        (None, _) => Finding::not_readable(
+            DIRECT,
+            "cannot open a temporary file (O_TMPFILE) in the directory",
+        ),
         (Some(false), _) => Finding::problem(
             DIRECT,
             "not supported by this file system",
@@ -276,27 +283,26 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     }
 }
 
-fn space(asked: &Asked, probes: &Probes) -> Finding {
+fn space(inputs: &CheckInputs, probes: &Probes) -> Finding {
     let Some(space) = probes.space else {
-        return Finding::not_readable(SPACE, asked.data_dir.display().to_string());
+        return Finding::not_readable(SPACE, inputs.data_dir.display().to_string());
     };
-    let logs = asked.wal_bytes.saturating_mul(asked.cpus.len() as u64);
-    let seen = format!(
+    let logs = inputs.wal_bytes.saturating_mul(inputs.cpus.len() as u64);
+    let observed = format!(
         "{} of {} free; reserve {}, WALs {}",
         size(space.free_bytes),
         size(space.total_bytes),
-        size(asked.reserve_bytes),
+        size(inputs.reserve_bytes),
         size(logs)
     );
     let change = "free up disk space, or lower --disk-reserve or --wal-size";
-    if space.free_bytes < asked.reserve_bytes {
+    if space.free_bytes < inputs.reserve_bytes {
         let why = "produce requests are rejected while free space is below the reserve";
-        Finding::problem(SPACE, seen, change, why)
-    } else if space.free_bytes < asked.reserve_bytes.saturating_add(logs) {
-        let why =
-            "unless the WALs already exist, creating them would use all free space above the reserve";
-        Finding::advice(SPACE, seen, change, why)
+        Finding::problem(SPACE, observed, change, why)
+    } else if space.free_bytes < inputs.reserve_bytes.saturating_add(logs) {
+        let why = "unless the WALs already exist, creating them would use all free space above the reserve";
+        Finding::advice(SPACE, observed, change, why)
     } else {
-        Finding::ok(SPACE, seen)
+        Finding::ok(SPACE, observed)
     }
 }

@@ -2,7 +2,7 @@
 
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Verdict {
+pub(crate) enum CheckStatus {
     /// Nothing needs to change.
     Ok,
     /// The broker works, but the setup could be improved.
@@ -13,7 +13,7 @@ pub(crate) enum Verdict {
     NotReadable,
 }
 
-impl Verdict {
+impl CheckStatus {
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -28,9 +28,9 @@ impl Verdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) check: &'static str,
-    pub(crate) verdict: Verdict,
+    pub(crate) status: CheckStatus,
     /// The observed value or, if it could not be read, where it was looked for.
-    pub(crate) seen: String,
+    pub(crate) observed: String,
     /// The suggested fix, as a command where possible. Empty if none is needed.
     pub(crate) change: String,
     /// The reason for the fix.
@@ -38,11 +38,11 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    pub(crate) fn ok(check: &'static str, seen: impl Into<String>) -> Self {
+    pub(crate) fn ok(check: &'static str, observed: impl Into<String>) -> Self {
         Self {
             check,
-            verdict: Verdict::Ok,
-            seen: seen.into(),
+            status: CheckStatus::Ok,
+            observed: observed.into(),
             change: String::new(),
             why: "",
         }
@@ -50,21 +50,21 @@ impl Finding {
 
     pub(crate) fn not_readable(check: &'static str, what: impl Into<String>) -> Self {
         Self {
-            verdict: Verdict::NotReadable,
+            status: CheckStatus::NotReadable,
             ..Self::ok(check, what)
         }
     }
 
     pub(crate) fn advice(
         check: &'static str,
-        seen: impl Into<String>,
+        observed: impl Into<String>,
         change: impl Into<String>,
         why: &'static str,
     ) -> Self {
         Self {
             check,
-            verdict: Verdict::Advice,
-            seen: seen.into(),
+            status: CheckStatus::Advice,
+            observed: observed.into(),
             change: change.into(),
             why,
         }
@@ -72,13 +72,13 @@ impl Finding {
 
     pub(crate) fn problem(
         check: &'static str,
-        seen: impl Into<String>,
+        observed: impl Into<String>,
         change: impl Into<String>,
         why: &'static str,
     ) -> Self {
         Self {
-            verdict: Verdict::Problem,
-            ..Self::advice(check, seen, change, why)
+            status: CheckStatus::Problem,
+            ..Self::advice(check, observed, change, why)
         }
     }
 }

@@ -5,7 +5,7 @@ use tailwater_shards as shards;
 
 use super::finding::Finding;
 use super::system::{System, size};
-use super::{Asked, Probes};
+use super::{CheckInputs, Probes};
 use crate::machine;
 
 const KERNEL: &str = "kernel";
@@ -17,23 +17,23 @@ const FILES: &str = "open files";
 const CAP_SYS_RESOURCE: u32 = 24;
 
 /// The reason given when a requirement of the preferred engine is not met.
-const ANOTHER_ENGINE: &str =
+const FALLBACK_ENGINE_REASON: &str =
     "the broker will fall back to a slower engine with fewer requirements";
 
 /// `doctor` warns if the open file limit allows fewer connections than this.
 const FEW_CONNECTIONS: usize = 10_000;
 
-pub(crate) fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
+pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
     vec![
-        kernel(system, asked.engine),
-        io_uring(asked.engine, probes),
+        kernel(system, inputs.engine),
+        io_uring(inputs.engine, probes),
         clock(system),
-        locked(system, asked),
-        files(system, asked),
+        locked(system, inputs),
+        files(system, inputs),
     ]
 }
 
-fn kernel(system: &System, asked: Option<Engine>) -> Finding {
+fn kernel(system: &System, inputs: Option<Engine>) -> Finding {
     let Some(release) = system.read("/proc/sys/kernel/osrelease") else {
         return Finding::not_readable(KERNEL, "/proc/sys/kernel/osrelease");
     };
@@ -43,13 +43,13 @@ fn kernel(system: &System, asked: Option<Engine>) -> Finding {
     let Some(version) = numbers.next().zip(numbers.next()) else {
         return Finding::not_readable(KERNEL, format!("cannot parse kernel release `{release}`"));
     };
-    let (least, better) = asked.unwrap_or(Engine::Uring).kernels();
+    let (least, better) = inputs.unwrap_or(Engine::Uring).kernels();
     let newer = |(major, minor)| format!("boot Linux {major}.{minor} or newer");
     if version < least {
         let why = "the engine needs features that older kernels lack";
-        match asked {
+        match inputs {
             Some(_) => Finding::problem(KERNEL, release, newer(least), why),
-            None => Finding::advice(KERNEL, release, newer(least), ANOTHER_ENGINE),
+            None => Finding::advice(KERNEL, release, newer(least), FALLBACK_ENGINE_REASON),
         }
     } else if version < better {
         let why = "newer kernels interrupt the shards less often";
@@ -59,13 +59,16 @@ fn kernel(system: &System, asked: Option<Engine>) -> Finding {
     }
 }
 
-fn io_uring(asked: Option<Engine>, probes: &Probes) -> Finding {
-    match (&probes.io_uring, asked) {
+fn io_uring(inputs: Option<Engine>, probes: &Probes) -> Finding {
+    match (&probes.io_uring, inputs) {
         (_, Some(Engine::Epoll)) => Finding::ok(IO_URING, "not used by --engine epoll"),
         (Ok(()), _) => Finding::ok(IO_URING, "available, with all required features"),
-        (Err(refusal), None) => {
-            Finding::advice(IO_URING, &*refusal.why, refusal.remedy, ANOTHER_ENGINE)
-        }
+        (Err(refusal), None) => Finding::advice(
+            IO_URING,
+            &*refusal.why,
+            refusal.remedy,
+            FALLBACK_ENGINE_REASON,
+        ),
         (Err(refusal), Some(_)) => {
             let why = "the selected engine cannot start; without --engine the broker falls back to another one";
             Finding::problem(IO_URING, &*refusal.why, refusal.remedy, why)
@@ -99,18 +102,17 @@ fn clock(system: &System) -> Finding {
         || "boot with clocksource=tsc tsc=reliable if the CPU's TSC is stable".to_owned(),
         |name| format!("echo {name} > {current}"),
     );
-    let why =
-        "each request reads the clock several times, and this clock source costs at least a system call per read";
+    let why = "each request reads the clock several times, and this clock source costs at least a system call per read";
     Finding::advice(CLOCK, source, change, why)
 }
 
-fn locked(system: &System, asked: &Asked) -> Finding {
+fn locked(system: &System, inputs: &CheckInputs) -> Finding {
     let Some((soft, hard)) = system.limit("Max locked memory") else {
         return Finding::not_readable(LOCKED, "/proc/self/limits");
     };
-    let shards = asked.cpus.len();
+    let shards = inputs.cpus.len();
     let needed = shards::locked_bytes_needed(shards);
-    let seen = format!(
+    let observed = format!(
         "{} (hard limit {}), {} needed for {shards} shards",
         size(soft),
         size(hard),
@@ -118,44 +120,49 @@ fn locked(system: &System, asked: &Asked) -> Finding {
     );
     let raises = system.has_capability(CAP_SYS_RESOURCE);
     if soft.max(hard) >= needed {
-        return Finding::ok(LOCKED, seen);
+        return Finding::ok(LOCKED, observed);
     }
     if raises == Some(true) {
-        return Finding::ok(LOCKED, format!("{seen}; this process may raise it"));
+        return Finding::ok(LOCKED, format!("{observed}; this process may raise it"));
     }
     let change = format!(
         "ulimit -l {} (systemd: LimitMEMLOCK=, container: --ulimit memlock=)",
         needed >> 10
     );
     let why = "io_uring rings and registered buffers count as locked memory";
-    match asked.engine {
-        Some(Engine::Epoll) => Finding::ok(LOCKED, format!("{seen}, but not with --engine epoll")),
-        Some(_) => Finding::problem(LOCKED, seen, change, why),
-        None => Finding::advice(LOCKED, seen, change, ANOTHER_ENGINE),
+    match inputs.engine {
+        Some(Engine::Epoll) => {
+            Finding::ok(LOCKED, format!("{observed}, but not with --engine epoll"))
+        }
+        Some(_) => Finding::problem(LOCKED, observed, change, why),
+        None => Finding::advice(LOCKED, observed, change, FALLBACK_ENGINE_REASON),
     }
 }
 
-fn files(system: &System, asked: &Asked) -> Finding {
+fn files(system: &System, inputs: &CheckInputs) -> Finding {
     let Some((_, hard)) = system.limit("Max open files") else {
         return Finding::not_readable(FILES, "/proc/self/limits");
     };
-    let room = machine::connections_within(hard, asked.cpus.len(), asked.wal_bytes);
-    let seen = format!("hard limit {hard}, enough for {room} connections");
+    let room = machine::connections_within(hard, inputs.cpus.len(), inputs.wal_bytes);
+    let observed = format!("hard limit {hard}, enough for {room} connections");
     let change = |files: u64| {
         format!("ulimit -Hn {files} (systemd: LimitNOFILE=, container: --ulimit nofile=)")
     };
-    let why = "each connection needs a file descriptor, in addition to those reserved for log files";
+    let why =
+        "each connection needs a file descriptor, in addition to those reserved for log files";
     // Raise the limit by one file per missing connection.
     let missing = |wanted: usize| hard.saturating_add((wanted - room) as u64);
-    match asked.connections_max {
+    match inputs.connections_max {
         Some(wanted) if wanted > room => {
-            let seen = format!("{seen}, and max.connections is {wanted}");
-            Finding::problem(FILES, seen, change(missing(wanted)), why)
+            let observed = format!("{observed}, and max.connections is {wanted}");
+            Finding::problem(FILES, observed, change(missing(wanted)), why)
         }
-        None if room == 0 => Finding::problem(FILES, seen, change(missing(FEW_CONNECTIONS)), why),
+        None if room == 0 => {
+            Finding::problem(FILES, observed, change(missing(FEW_CONNECTIONS)), why)
+        }
         None if room < FEW_CONNECTIONS => {
-            Finding::advice(FILES, seen, change(missing(FEW_CONNECTIONS)), why)
+            Finding::advice(FILES, observed, change(missing(FEW_CONNECTIONS)), why)
         }
-        _ => Finding::ok(FILES, seen),
+        _ => Finding::ok(FILES, observed),
     }
 }

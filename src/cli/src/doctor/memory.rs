@@ -3,7 +3,7 @@
 use super::disk::mount_of;
 use super::finding::Finding;
 use super::system::{System, chosen, size};
-use super::{Asked, Probes};
+use super::{CheckInputs, Probes};
 
 const MEMORY: &str = "memory";
 const SWAP: &str = "swap";
@@ -16,32 +16,32 @@ pub(crate) const SHM: &str = "/dev/shm";
 /// A tmpfs with less free space than this is of little use for staging.
 const SHM_BYTES_FEW: u64 = 64 << 20;
 
-pub(crate) fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
+pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
     vec![
-        memory(system, asked),
+        memory(system, inputs),
         swap(system),
         huge_pages(system),
-        tmpfs(system, asked, probes),
+        tmpfs(system, inputs, probes),
     ]
 }
 
-fn memory(system: &System, asked: &Asked) -> Finding {
+fn memory(system: &System, inputs: &CheckInputs) -> Finding {
     let available = system.field("/proc/meminfo", "MemAvailable");
     let available = available.and_then(|text| text.strip_suffix(" kB")?.parse::<u64>().ok());
     let Some(available) = available.map(|kib| kib << 10) else {
         return Finding::not_readable(MEMORY, "MemAvailable of /proc/meminfo");
     };
-    let seen = format!(
+    let observed = format!(
         "--memory {}, available {}",
-        size(asked.memory_bytes),
+        size(inputs.memory_bytes),
         size(available)
     );
-    if asked.memory_bytes <= available {
-        return Finding::ok(MEMORY, seen);
+    if inputs.memory_bytes <= available {
+        return Finding::ok(MEMORY, observed);
     }
     let change = format!("--memory {}MiB", (available / 2) >> 20);
     let why = "memory is allocated on demand, so the broker could be killed when the host runs out";
-    Finding::problem(MEMORY, seen, change, why)
+    Finding::problem(MEMORY, observed, change, why)
 }
 
 fn swap(system: &System) -> Finding {
@@ -81,12 +81,12 @@ fn huge_pages(system: &System) -> Finding {
     )
 }
 
-fn tmpfs(system: &System, asked: &Asked, probes: &Probes) -> Finding {
+fn tmpfs(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
     if system.read("/proc/self/mountinfo").is_none() {
         return Finding::not_readable(TMPFS, "/proc/self/mountinfo");
     }
-    let dir = asked.staging_dir.display();
-    let mount = mount_of(system, &asked.staging_dir);
+    let dir = inputs.staging_dir.display();
+    let mount = mount_of(system, &inputs.staging_dir);
     let is_tmpfs = mount.is_some_and(|mount| mount.kind == "tmpfs");
     let why = "with --staging-dir on tmpfs, acks=1 requests are never delayed by the disk";
     match probes.staging.filter(|_| is_tmpfs) {

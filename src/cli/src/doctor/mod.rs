@@ -20,18 +20,18 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-use tailwater_server::{Engine, Poll, ServerConfig};
+use tailwater_server::{Engine, PollMode, ServerConfig};
 use tailwater_shards as shards;
 
 use crate::boot;
 use crate::settings::{CommandLine, Settings};
 
-use finding::{Finding, Verdict};
+use finding::{CheckStatus, Finding};
 use system::System;
 
 /// The broker settings that the checks depend on.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
+pub(crate) struct CheckInputs {
     data_dir: PathBuf,
     /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<PathBuf>,
@@ -40,21 +40,21 @@ pub(crate) struct Asked {
     wal_bytes: u64,
     reserve_bytes: u64,
     cpus: Vec<usize>,
-    poll: Poll,
+    poll: PollMode,
     /// The engine, if one was selected explicitly.
     engine: Option<Engine>,
     memory_bytes: u64,
     /// `max.connections`, if it was set explicitly.
     connections_max: Option<usize>,
     /// The client listeners.
-    doors: Vec<access::Door>,
+    listeners: Vec<access::ListenerAccess>,
     /// The private key files.
     keys: Vec<PathBuf>,
 }
 
 /// The reason why the engine cannot use io_uring, and the fix.
 #[derive(Debug, Clone)]
-struct Refusal {
+struct EngineUnavailable {
     why: String,
     remedy: &'static str,
 }
@@ -63,7 +63,7 @@ struct Refusal {
 #[derive(Debug, Clone)]
 pub(crate) struct Probes {
     /// Whether io_uring supports the selected engine, or the preferred one if none was selected.
-    io_uring: Result<(), Refusal>,
+    io_uring: Result<(), EngineUnavailable>,
     /// Whether the data directory supports direct I/O; `None` if that could not be determined.
     direct_io: Option<bool>,
     /// Whether the separate WAL directory supports direct I/O.
@@ -82,9 +82,9 @@ pub(crate) fn doctor(
     json: bool,
     client: Option<&Path>,
 ) -> Result<(), String> {
-    let sentence = |error: crate::settings::SettingsError| error.to_string();
-    let settings = boot::settings(line).map_err(sentence)?;
-    let config = boot::server_config(&settings).map_err(sentence)?;
+    let to_message = |error: crate::settings::SettingsError| error.to_string();
+    let settings = boot::settings(line).map_err(to_message)?;
+    let config = boot::server_config(&settings).map_err(to_message)?;
     for warning in settings.warnings() {
         eprintln!(
             "warning: {}: {}",
@@ -92,26 +92,26 @@ pub(crate) fn doctor(
             warning.reason
         );
     }
-    let mut asked = Asked::of(&config, &settings);
+    let mut inputs = CheckInputs::of(&config, &settings);
     if secure {
-        asked
-            .doors
+        inputs
+            .listeners
             .iter_mut()
-            .for_each(|door| door.is_guarded = true);
-        asked
+            .for_each(|door| door.requires_authentication = true);
+        inputs
             .keys
             .extend(crate::secure::key_files(&config.data_dir));
     }
-    let mut findings = examine(&System::this(), &asked, &Probes::tried(&asked));
+    let mut findings = run_checks(&System::this(), &inputs, &Probes::run(&inputs));
     if let Some(client) = client {
         findings.push(access::passwords(client)?);
     }
     if json {
         println!("{}", report::json(&findings));
     } else {
-        print!("{}", report::text(&asked, &findings));
+        print!("{}", report::text(&inputs, &findings));
     }
-    let is_problem = |finding: &&Finding| finding.verdict == Verdict::Problem;
+    let is_problem = |finding: &&Finding| finding.status == CheckStatus::Problem;
     match findings.iter().filter(is_problem).count() {
         0 => Ok(()),
         1 => Err("1 problem found".to_owned()),
@@ -119,18 +119,18 @@ pub(crate) fn doctor(
     }
 }
 
-impl Asked {
+impl CheckInputs {
     fn of(config: &ServerConfig, settings: &Settings) -> Self {
         // Use the value as configured; `config` has the clamped value.
         let connections_max = settings.value(boot::CONNECTIONS_MAX);
         Self {
-            data_dir: existing(&config.data_dir),
-            wal_dir: config.wal_dir.as_deref().map(existing),
+            data_dir: nearest_existing_dir(&config.data_dir),
+            wal_dir: config.wal_dir.as_deref().map(nearest_existing_dir),
             staging_dir: config
                 .staging_dir
                 .as_deref()
                 .filter(|dir| dir.is_absolute())
-                .map_or(PathBuf::from(memory::SHM), existing),
+                .map_or(PathBuf::from(memory::SHM), nearest_existing_dir),
             wal_bytes: config.wal_bytes,
             reserve_bytes: config.disk_reserve_bytes,
             cpus: config.cpus.clone(),
@@ -138,7 +138,7 @@ impl Asked {
             engine: config.engine,
             memory_bytes: config.memory_bytes,
             connections_max: connections_max.and_then(|(value, _)| value.trim().parse().ok()),
-            doors: access::doors(config),
+            listeners: access::listener_access(config),
             keys: access::keys(config),
         }
     }
@@ -153,7 +153,7 @@ impl Asked {
 }
 
 /// Returns `dir` or, if it does not exist yet, its nearest existing ancestor.
-fn existing(dir: &Path) -> PathBuf {
+fn nearest_existing_dir(dir: &Path) -> PathBuf {
     let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let there = absolute.ancestors().find(|above| above.is_dir());
     let there = there.unwrap_or(Path::new("/"));
@@ -161,30 +161,33 @@ fn existing(dir: &Path) -> PathBuf {
 }
 
 impl Probes {
-    fn tried(asked: &Asked) -> Self {
+    fn run(inputs: &CheckInputs) -> Self {
         Self {
-            io_uring: shards::probe_engine(asked.engine.unwrap_or(Engine::Uring), asked.cpus.len())
-                .map_err(|error| Refusal {
-                    why: error.to_string(),
-                    remedy: error.remedy(),
-                }),
-            direct_io: shards::probe_direct_io(&asked.data_dir).ok(),
-            wal_direct_io: asked
+            io_uring: shards::probe_engine(
+                inputs.engine.unwrap_or(Engine::Uring),
+                inputs.cpus.len(),
+            )
+            .map_err(|error| EngineUnavailable {
+                why: error.to_string(),
+                remedy: error.remedy(),
+            }),
+            direct_io: shards::probe_direct_io(&inputs.data_dir).ok(),
+            wal_direct_io: inputs
                 .wal_dir
                 .as_deref()
                 .and_then(|dir| shards::probe_direct_io(dir).ok()),
-            space: shards::space_of(&asked.data_dir).ok(),
-            staging: shards::space_of(&asked.staging_dir).ok(),
+            space: shards::space_of(&inputs.data_dir).ok(),
+            staging: shards::space_of(&inputs.staging_dir).ok(),
         }
     }
 }
 
 /// Runs all checks, in report order.
-fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
-    let mut findings = kernel::examine(system, asked, probes);
-    findings.extend(cores::examine(system, asked));
-    findings.extend(disk::examine(system, asked, probes));
-    findings.extend(memory::examine(system, asked, probes));
-    findings.extend(access::examine(asked));
+fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
+    let mut findings = kernel::run_checks(system, inputs, probes);
+    findings.extend(cores::run_checks(system, inputs));
+    findings.extend(disk::run_checks(system, inputs, probes));
+    findings.extend(memory::run_checks(system, inputs, probes));
+    findings.extend(access::run_checks(inputs));
     findings
 }

@@ -4,48 +4,44 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-use super::Asked;
-use super::finding::{Finding, Verdict};
+use super::CheckInputs;
+use super::finding::{CheckStatus, Finding};
 use super::system::list;
 
 const VERDICT_WIDTH: usize = 13;
 const CHECK_WIDTH: usize = 19;
 
 /// Formats one line per check, followed by its fix and reason, and a summary line.
-pub(crate) fn text(asked: &Asked, findings: &[Finding]) -> String {
+pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
     let mut text = format!(
         "{} shards on CPUs {}, data at {}\n",
-        asked.cpus.len(),
-        list(&asked.cpus),
-        asked.data_dir.display()
+        inputs.cpus.len(),
+        list(&inputs.cpus),
+        inputs.data_dir.display()
     );
     for finding in findings {
-        let (verdict, check) = (finding.verdict.word(), finding.check);
+        let (status, check) = (finding.status.word(), finding.check);
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             text,
-            "{verdict:VERDICT_WIDTH$}{check:CHECK_WIDTH$}{}",
-            finding.seen
+            "{status:VERDICT_WIDTH$}{check:CHECK_WIDTH$}{}",
+            finding.observed
         );
         let indent = " ".repeat(VERDICT_WIDTH);
         if !finding.change.is_empty() {
-            let _ = writeln!(
-                text,
-                "{indent}{:CHECK_WIDTH$}{}",
-                "  fix", finding.change
-            );
+            let _ = writeln!(text, "{indent}{:CHECK_WIDTH$}{}", "  fix", finding.change);
             let _ = writeln!(text, "{indent}{:CHECK_WIDTH$}{}", "  reason", finding.why);
         }
     }
     let sums = [
-        Verdict::Ok,
-        Verdict::Advice,
-        Verdict::Problem,
-        Verdict::NotReadable,
+        CheckStatus::Ok,
+        CheckStatus::Advice,
+        CheckStatus::Problem,
+        CheckStatus::NotReadable,
     ];
-    let sums = sums.map(|verdict| {
-        let of = findings.iter().filter(|finding| finding.verdict == verdict);
-        format!("{} {}", of.count(), verdict.word())
+    let sums = sums.map(|status| {
+        let of = findings.iter().filter(|finding| finding.status == status);
+        format!("{} {}", of.count(), status.word())
     });
     text.push_str(&sums.join(", "));
     text.push('\n');
@@ -57,8 +53,8 @@ pub(crate) fn json(findings: &[Finding]) -> Value {
     let one = |finding: &Finding| {
         json!({
             "check": finding.check,
-            "status": finding.verdict.word(),
-            "observed": finding.seen,
+            "status": finding.status.word(),
+            "observed": finding.observed,
             "fix": finding.change,
             "reason": finding.why,
         })

@@ -89,9 +89,9 @@ const GOOD: &[(&str, &str)] = &[
     ),
 ];
 
-struct Made {
+struct FakeHost {
     root: tempfile::TempDir,
-    asked: Asked,
+    inputs: CheckInputs,
     probes: Probes,
 }
 
@@ -108,22 +108,22 @@ fn space(free_bytes: u64) -> Option<shards::Space> {
     })
 }
 
-impl Made {
+impl FakeHost {
     fn empty() -> Self {
         Self {
             root: tempfile::tempdir().unwrap(),
-            asked: Asked {
+            inputs: CheckInputs {
                 data_dir: PathBuf::from("/data/tailwater"),
                 wal_dir: None,
                 staging_dir: PathBuf::from("/dev/shm"),
                 wal_bytes: 256 << 20,
                 reserve_bytes: 1 << 30,
                 cpus: vec![0, 1],
-                poll: Poll::Park,
+                poll: PollMode::Park,
                 engine: None,
                 memory_bytes: 4 << 30,
                 connections_max: None,
-                doors: Vec::new(),
+                listeners: Vec::new(),
                 keys: Vec::new(),
             },
             probes: Probes {
@@ -137,8 +137,8 @@ impl Made {
     }
 
     fn good() -> Self {
-        let made = Self::empty();
-        let root = made.root.path();
+        let host = Self::empty();
+        let root = host.root.path();
         GOOD.iter().for_each(|(path, text)| write(root, path, text));
         for dir in ["sys/dev/block", "sys/class/net/eth0", "sys/class/net/lo"] {
             fs::create_dir_all(root.join(dir)).unwrap();
@@ -147,44 +147,47 @@ impl Made {
         symlink(vda1, root.join("sys/dev/block/8:1")).unwrap();
         let virtio3 = "../../../devices/pci0/0000:00:04.0/virtio3";
         symlink(virtio3, root.join("sys/class/net/eth0/device")).unwrap();
-        made
+        host
     }
 
-    fn examined(&self) -> Vec<Finding> {
-        examine(&System::at(self.root.path()), &self.asked, &self.probes)
+    fn findings_of(&self) -> Vec<Finding> {
+        run_checks(&System::at(self.root.path()), &self.inputs, &self.probes)
     }
 
     /// Returns the checks whose status is not ok.
-    fn told(&self) -> Vec<(&'static str, Verdict)> {
-        let findings = self.examined();
-        let told = findings.iter().filter(|it| it.verdict != Verdict::Ok);
-        told.map(|it| (it.check, it.verdict)).collect()
+    fn failed_checks(&self) -> Vec<(&'static str, CheckStatus)> {
+        let findings = self.findings_of();
+        let failed_checks = findings.iter().filter(|it| it.status != CheckStatus::Ok);
+        failed_checks.map(|it| (it.check, it.status)).collect()
     }
 }
 
 #[test]
-fn nothing_is_said_of_a_good_machine() {
-    let findings = Made::good().examined();
+fn well_configured_host_passes_all_checks() {
+    let findings = FakeHost::good().findings_of();
     for finding in &findings {
-        assert_eq!(finding.verdict, Verdict::Ok, "{finding:?}");
-        assert!(!finding.seen.is_empty() && finding.change.is_empty());
+        assert_eq!(finding.status, CheckStatus::Ok, "{finding:?}");
+        assert!(!finding.observed.is_empty() && finding.change.is_empty());
     }
-    let seen = |check| {
+    let observed = |check| {
         let of = findings.iter().find(|finding| finding.check == check);
-        of.map_or("", |finding| finding.seen.as_str())
+        of.map_or("", |finding| finding.observed.as_str())
     };
-    assert_eq!(seen("disk interrupts"), "vda on CPUs 1; shards on 0,1");
-    assert_eq!(seen("network interrupts"), "eth0 on CPUs 2; shards on 0,1");
+    assert_eq!(observed("disk interrupts"), "vda on CPUs 1; shards on 0,1");
     assert_eq!(
-        seen("file system"),
+        observed("network interrupts"),
+        "eth0 on CPUs 2; shards on 0,1"
+    );
+    assert_eq!(
+        observed("file system"),
         "ext4 on /dev/vda1, mounted at /data",
         "the deepest mount counts"
     );
 }
 
 #[test]
-fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
-    use Verdict::{Advice, NotReadable, Problem};
+fn each_misconfiguration_fails_only_its_own_check() {
+    use CheckStatus::{Advice, NotReadable, Problem};
     const QUEUE: &str = "sys/devices/pci0/0000:00:02.0/virtio1/block/vda/queue";
     const CLOCK: &str = "sys/devices/system/clocksource/clocksource0/current_clocksource";
     let mount = |kind: &str, options: &str| {
@@ -196,7 +199,7 @@ fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
         format!("Max open files {files} {files} files\nMax locked memory {locked} {locked} bytes\n")
     };
     let queue = |name: &str| format!("{QUEUE}/{name}");
-    let cases: &[(String, String, &str, Verdict)] = &[
+    let cases: &[(String, String, &str, CheckStatus)] = &[
         (
             "proc/sys/kernel/osrelease".into(),
             "5.4.0".into(),
@@ -220,7 +223,7 @@ fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
             "proc/self/limits".into(),
             limits(20_000, 8 << 20),
             "open files",
-            Verdict::Ok,
+            CheckStatus::Ok,
         ),
         (
             "proc/self/limits".into(),
@@ -268,7 +271,7 @@ fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
             "proc/self/mountinfo".into(),
             mount("xfs", "rw"),
             "file system",
-            Verdict::Ok,
+            CheckStatus::Ok,
         ),
         (
             "proc/self/mountinfo".into(),
@@ -304,13 +307,13 @@ fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
             queue("scheduler"),
             "none".into(),
             "I/O scheduler",
-            Verdict::Ok,
+            CheckStatus::Ok,
         ),
         (
             queue("write_cache"),
             "write through".into(),
             "write cache",
-            Verdict::Ok,
+            CheckStatus::Ok,
         ),
         (queue("write_cache"), "?".into(), "write cache", NotReadable),
         (
@@ -338,84 +341,84 @@ fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
             Advice,
         ),
     ];
-    for (path, text, check, verdict) in cases {
-        let made = Made::good();
-        write(made.root.path(), path, text);
-        let expected = match verdict {
-            Verdict::Ok => vec![],
-            verdict => vec![(*check, *verdict)],
+    for (path, text, check, status) in cases {
+        let host = FakeHost::good();
+        write(host.root.path(), path, text);
+        let expected = match status {
+            CheckStatus::Ok => vec![],
+            status => vec![(*check, *status)],
         };
-        assert_eq!(made.told(), expected, "{path}: {text}");
+        assert_eq!(host.failed_checks(), expected, "{path}: {text}");
     }
 }
 
-fn refused() -> Result<(), Refusal> {
-    Err(Refusal {
+fn unavailable() -> Result<(), EngineUnavailable> {
+    Err(EngineUnavailable {
         why: "io_uring is disabled".to_owned(),
         remedy: "enable io_uring",
     })
 }
 
 #[test]
-fn what_is_asked_for_is_held_against_what_there_is() {
-    let told = |change: &dyn Fn(&mut Made)| {
-        let mut made = Made::good();
-        change(&mut made);
-        made.told()
+fn settings_are_checked_against_host_resources() {
+    let failed_checks = |change: &dyn Fn(&mut FakeHost)| {
+        let mut host = FakeHost::good();
+        change(&mut host);
+        host.failed_checks()
     };
-    let problem = |check| vec![(check, Verdict::Problem)];
-    let advice = |check| vec![(check, Verdict::Advice)];
+    let problem = |check| vec![(check, CheckStatus::Problem)];
+    let advice = |check| vec![(check, CheckStatus::Advice)];
     assert_eq!(
-        told(&|made| made.probes.io_uring = refused()),
+        failed_checks(&|host| host.probes.io_uring = unavailable()),
         advice("io_uring")
     );
-    let chosen = |made: &mut Made| {
-        made.probes.io_uring = refused();
-        made.asked.engine = Some(Engine::Uring);
+    let chosen = |host: &mut FakeHost| {
+        host.probes.io_uring = unavailable();
+        host.inputs.engine = Some(Engine::Uring);
     };
-    assert_eq!(told(&chosen), problem("io_uring"));
-    let without = |made: &mut Made| {
-        made.probes.io_uring = refused();
-        made.asked.engine = Some(Engine::Epoll);
+    assert_eq!(failed_checks(&chosen), problem("io_uring"));
+    let without = |host: &mut FakeHost| {
+        host.probes.io_uring = unavailable();
+        host.inputs.engine = Some(Engine::Epoll);
     };
-    assert_eq!(told(&without), []);
+    assert_eq!(failed_checks(&without), []);
     assert_eq!(
-        told(&|made| made.probes.direct_io = Some(false)),
+        failed_checks(&|host| host.probes.direct_io = Some(false)),
         problem("direct I/O")
     );
     assert_eq!(
-        told(&|made| made.probes.space = space(1 << 29)),
+        failed_checks(&|host| host.probes.space = space(1 << 29)),
         problem("free space")
     );
     assert_eq!(
-        told(&|made| made.probes.space = space(5 << 28)),
+        failed_checks(&|host| host.probes.space = space(5 << 28)),
         advice("free space")
     );
     assert_eq!(
-        told(&|made| made.probes.staging = space(1 << 20)),
+        failed_checks(&|host| host.probes.staging = space(1 << 20)),
         advice("tmpfs")
     );
     assert_eq!(
-        told(&|made| made.asked.connections_max = Some(1_000_000)),
+        failed_checks(&|host| host.inputs.connections_max = Some(1_000_000)),
         problem("open files")
     );
     assert_eq!(
-        told(&|made| made.asked.cpus = vec![0, 1, 0]),
+        failed_checks(&|host| host.inputs.cpus = vec![0, 1, 0]),
         advice("CPUs")
     );
     assert_eq!(
-        told(&|made| made.asked.poll = Poll::Spin),
+        failed_checks(&|host| host.inputs.poll = PollMode::Spin),
         advice("disk interrupts")
     );
-    let elsewhere = |made: &mut Made| {
-        made.asked.wal_dir = Some(PathBuf::from("/wal"));
-        made.probes.wal_direct_io = Some(false);
+    let elsewhere = |host: &mut FakeHost| {
+        host.inputs.wal_dir = Some(PathBuf::from("/wal"));
+        host.probes.wal_direct_io = Some(false);
     };
-    let of_wal = told(&elsewhere);
+    let of_wal = failed_checks(&elsewhere);
     assert_eq!(
         of_wal
             .iter()
-            .filter(|one| **one == ("direct I/O", Verdict::Problem))
+            .filter(|one| **one == ("direct I/O", CheckStatus::Problem))
             .count(),
         1
     );
@@ -423,51 +426,51 @@ fn what_is_asked_for_is_held_against_what_there_is() {
     assert_eq!(
         of_wal
             .iter()
-            .filter(|one| **one == ("mount options", Verdict::Advice))
+            .filter(|one| **one == ("mount options", CheckStatus::Advice))
             .count(),
         2
     );
     assert_eq!(
-        told(&|made| made.asked.staging_dir = PathBuf::from("/data/staging")),
+        failed_checks(&|host| host.inputs.staging_dir = PathBuf::from("/data/staging")),
         advice("tmpfs")
     );
-    let older = |made: &mut Made| {
-        made.asked.engine = Some(Engine::Uring);
-        write(made.root.path(), "proc/sys/kernel/osrelease", "5.15.0");
+    let older = |host: &mut FakeHost| {
+        host.inputs.engine = Some(Engine::Uring);
+        write(host.root.path(), "proc/sys/kernel/osrelease", "5.15.0");
     };
-    assert_eq!(told(&older), problem("kernel"));
+    assert_eq!(failed_checks(&older), problem("kernel"));
 }
 
 #[test]
-fn what_cannot_be_read_is_never_good() {
-    let mut made = Made::empty();
-    made.probes = Probes {
-        io_uring: refused(),
+fn unreadable_values_are_never_reported_ok() {
+    let mut host = FakeHost::empty();
+    host.probes = Probes {
+        io_uring: unavailable(),
         direct_io: None,
         wal_direct_io: None,
         space: None,
         staging: None,
     };
-    for finding in made.examined() {
+    for finding in host.findings_of() {
         let expected = match finding.check {
-            "io_uring" => Verdict::Advice,
-            _ => Verdict::NotReadable,
+            "io_uring" => CheckStatus::Advice,
+            _ => CheckStatus::NotReadable,
         };
-        assert_eq!(finding.verdict, expected, "{finding:?}");
+        assert_eq!(finding.status, expected, "{finding:?}");
     }
 }
 
 #[test]
-fn advice_comes_with_a_command_and_a_reason() {
-    let mut made = Made::good();
-    made.asked.cpus = vec![1];
+fn advice_includes_fix_and_reason() {
+    let mut host = FakeHost::good();
+    host.inputs.cpus = vec![1];
     write(
-        made.root.path(),
+        host.root.path(),
         "proc/interrupts",
         "CPU0 CPU1\n36: 5 0 x virtio1-req.0\n41: 0 9 x virtio3-rx\n",
     );
-    let findings = made.examined();
-    let text = report::text(&made.asked, &findings);
+    let findings = host.findings_of();
+    let text = report::text(&host.inputs, &findings);
     for line in [
         "1 shards on CPUs 1, data at /data/tailwater",
         "advice       disk interrupts    vda on CPUs 0; shards on 1",
@@ -475,7 +478,7 @@ fn advice_comes_with_a_command_and_a_reason() {
         "18 ok, 2 advice, 0 problem, 0 not readable",
     ] {
         assert!(
-            text.lines().any(|told| told == line),
+            text.lines().any(|failed_checks| failed_checks == line),
             "{line}\nis not in\n{text}"
         );
     }

@@ -7,7 +7,7 @@ const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
 /// Parses a listen address. A host name is resolved and its first address is used.
-pub(crate) fn listened(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     let (host, port) = host_and_port(text)?;
     (host, port)
         .to_socket_addrs()
@@ -21,7 +21,7 @@ pub(crate) fn listened(text: &str) -> Result<SocketAddr, String> {
 pub(crate) fn advertised(text: &str) -> Result<(String, u16), String> {
     let (host, port) = host_and_port(text)?;
     let address = host.parse::<IpAddr>().map(|address| address.to_canonical());
-    let nobody = match address {
+    let reason = match address {
         Ok(address) if address.is_unspecified() => "which is a wildcard address",
         Ok(address) if address.is_multicast() => "which is a multicast address",
         Ok(IpAddr::V4(address)) if address.is_broadcast() => "which is the broadcast address",
@@ -29,7 +29,7 @@ pub(crate) fn advertised(text: &str) -> Result<(String, u16), String> {
         _ => return Ok((host.to_owned(), port)),
     };
     Err(format!(
-        "no client can connect to {host}, {nobody}: use a host name or address that clients can reach"
+        "no client can connect to {host}, {reason}: use a host name or address that clients can reach"
     ))
 }
 
@@ -66,9 +66,7 @@ fn checked_host(host: &str) -> Result<&str, String> {
             .ok_or_else(|| format!("`{address}` is not a valid IPv6 address"));
     }
     if host.is_empty() {
-        return Err(
-            "expected a host before the port; use 0.0.0.0 for all interfaces".into(),
-        );
+        return Err("expected a host before the port; use 0.0.0.0 for all interfaces".into());
     }
     if host.contains(':') {
         return Err("expected HOST:PORT, an IPv6 address in brackets, such as `[::1]:9092`".into());
@@ -97,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_clients_can_connect_to_is_advertised_as_it_stands() {
+    fn valid_advertised_addresses_are_unchanged() {
         for (text, host, port) in [
             ("broker:9092", "broker", 9092),
             (
@@ -117,8 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_can_connect_to_is_refused_with_what_to_write() {
-        for (text, says) in [
+    fn invalid_advertised_addresses_are_rejected_with_hint() {
+        for (text, expected_message) in [
             ("PLAINTEXT://h:9092", "without a protocol, such as `h:9092`"),
             ("0.0.0.0:9092", "no client can connect to 0.0.0.0"),
             ("[::]:9092", "no client can connect to ::,"),
@@ -146,23 +144,27 @@ mod tests {
             ("10.0.0:9092", "not a valid IPv4 address"),
             ("a..b:9092", "not a valid host name"),
         ] {
-            let said = advertised(text).unwrap_err();
-            assert!(said.contains(says), "{text}: {said}");
+            let message = advertised(text).unwrap_err();
+            assert!(message.contains(expected_message), "{text}: {message}");
         }
     }
 
     #[test]
-    fn every_address_of_this_machine_can_be_listened_on() {
+    fn wildcard_and_loopback_listen_addresses_are_accepted() {
         for text in ["0.0.0.0:9092", "[::]:0", "127.0.0.1:1", "[::1]:9092"] {
-            assert_eq!(listened(text).unwrap().to_string(), text);
+            assert_eq!(parse_listen_address(text).unwrap().to_string(), text);
         }
-        assert_eq!(listened("localhost:9092").unwrap().port(), 9092);
+        assert_eq!(parse_listen_address("localhost:9092").unwrap().port(), 9092);
     }
 
     #[test]
-    fn a_host_that_nobody_knows_is_not_found() {
-        let said = listened("nowhere.invalid:9092").unwrap_err();
-        assert_eq!(said, "host `nowhere.invalid` cannot be resolved");
-        assert!(listened("nowhere").unwrap_err().contains("`nowhere:9092`"));
+    fn unresolvable_listen_host_is_rejected() {
+        let message = parse_listen_address("nowhere.invalid:9092").unwrap_err();
+        assert_eq!(message, "host `nowhere.invalid` cannot be resolved");
+        assert!(
+            parse_listen_address("nowhere")
+                .unwrap_err()
+                .contains("`nowhere:9092`")
+        );
     }
 }

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_set_for_a_service_is_known_by_its_name_and_value() {
+    fn service_variables_are_recognized_by_name_and_value() {
         for (rest, value) in [
             ("SERVICE_HOST", "10.0.0.7"),
             ("SERVICE_HOST", "fd00::7"),
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_may_have_meant_for_the_broker_is_not() {
+    fn user_variables_are_not_mistaken_for_service_variables() {
         for (rest, value) in [
             ("PORT", "9092"),
             ("HOST", "10.0.0.7"),

@@ -71,24 +71,24 @@ pub(crate) enum SettingsError {
     NotToml { path: String, error: String },
     #[error("the configuration file {path} is not a valid Java properties file: {error}")]
     NotProperties { path: String, error: String },
-    #[error("`{name}` in {source_of_it} is not supported since Kafka 4: remove it")]
-    OfOldKafka { name: String, source_of_it: Source },
+    #[error("`{name}` in {origin} is not supported since Kafka 4: remove it")]
+    RemovedKey { name: String, origin: Source },
     #[error(
         "line {line} of {path} sets no known key, and is not shown because it may be part of a secret: if it \
          continues the line above, end that line with a backslash"
     )]
     UnknownLine { path: String, line: usize },
-    #[error("unknown key `{name}` in {source_of_it}{}", did_you_mean(.nearest))]
+    #[error("unknown key `{name}` in {origin}{}", did_you_mean(.nearest))]
     UnknownKey {
         name: String,
-        source_of_it: Source,
+        origin: Source,
         nearest: Option<String>,
     },
-    #[error("`{name}` from {source_of_it} is `{value}`: {reason}")]
+    #[error("`{name}` from {origin} is `{value}`: {reason}")]
     BadValue {
         name: String,
         value: String,
-        source_of_it: Source,
+        origin: Source,
         reason: String,
     },
     #[error("`{name}` is not set: {reason}")]
@@ -157,7 +157,7 @@ impl Settings {
         environment: impl Iterator<Item = (OsString, OsString)>,
         broker_keys: &dyn BrokerKeys,
     ) -> Result<Self, SettingsError> {
-        let known = Known::new(broker_keys);
+        let known = KnownKeys::new(broker_keys);
         let mut settings = Self {
             values: BTreeMap::new(),
             warnings: RefCell::default(),
@@ -197,7 +197,7 @@ impl Settings {
         name: &str,
         value: String,
         source: Source,
-        known: &Known<'_>,
+        known: &KnownKeys<'_>,
     ) -> Result<(), SettingsError> {
         // `zookeeper.connect` is an error, because such a broker is meant to join an existing cluster.
         if known.broker_keys.had(name) && name != "zookeeper.connect" {
@@ -233,7 +233,7 @@ impl Settings {
         self.values.insert(name.to_owned(), (value, source));
     }
 
-    fn read_file(&mut self, path: &Path, known: &Known<'_>) -> Result<(), SettingsError> {
+    fn read_file(&mut self, path: &Path, known: &KnownKeys<'_>) -> Result<(), SettingsError> {
         let source = Source::File(path.to_owned());
         let is_known = |name: &str| known.has(name) || known.broker_keys.had(name);
         for (name, value) in file::read(path, is_known)? {
@@ -245,7 +245,7 @@ impl Settings {
     fn read_environment(
         &mut self,
         environment: impl Iterator<Item = (OsString, OsString)>,
-        known: &Known<'_>,
+        known: &KnownKeys<'_>,
     ) -> Result<(), SettingsError> {
         for (variable, value) in environment {
             let variable = variable.to_string_lossy();
@@ -308,27 +308,29 @@ impl Settings {
         Some((value, source))
     }
 
-    /// Moves the value of the Kafka key `kafkas` to Tailwater's key `own`, unless `own` was set by a source with higher
+    /// Moves the value of the Kafka key `kafka_key` to Tailwater's key `own`, unless `own` was set by a source with higher
     /// precedence. The value is validated either way. Returns whether it was moved.
     ///
     /// # Errors
     /// `convert` fails, or both keys are set by sources of equal precedence.
-    pub(crate) fn take_over(
+    pub(crate) fn translate_key(
         &mut self,
-        kafkas: &str,
+        kafka_key: &str,
         own: &str,
         convert: impl FnOnce(&str) -> Result<String, String>,
     ) -> Result<bool, SettingsError> {
-        let Some((value, source)) = self.values.remove(kafkas) else {
+        let Some((value, source)) = self.values.remove(kafka_key) else {
             return Ok(false);
         };
-        let converted = convert(&value).map_err(|why| Self::bad(kafkas, &value, &source, why))?;
+        let converted =
+            convert(&value).map_err(|why| Self::bad(kafka_key, &value, &source, why))?;
         let before = self.values.get(own).map(|(_, before)| before);
         match before.map_or(0, Source::rank) {
             rank if rank > source.rank() => Ok(false),
             rank if rank == source.rank() => {
-                let why = format!("conflicts with `{own}` from the same source: set only one of them");
-                Err(Self::bad(kafkas, &value, &source, why))
+                let why =
+                    format!("conflicts with `{own}` from the same source: set only one of them");
+                Err(Self::bad(kafka_key, &value, &source, why))
             }
             _ => {
                 self.put(own, converted, source);
@@ -358,22 +360,22 @@ impl Settings {
         SettingsError::BadValue {
             name: name.to_owned(),
             value: value.to_owned(),
-            source_of_it: source.clone(),
+            origin: source.clone(),
             reason,
         }
     }
 }
 
-pub(crate) use address::{advertised, listened};
+pub(crate) use address::{advertised, parse_listen_address};
 pub(crate) use parse::{cpu_list, duration, number, size, words};
 
 /// The set of valid key names, and their spelling as environment variables.
-struct Known<'a> {
+struct KnownKeys<'a> {
     names: Vec<String>,
     broker_keys: &'a dyn BrokerKeys,
 }
 
-impl<'a> Known<'a> {
+impl<'a> KnownKeys<'a> {
     fn new(broker_keys: &'a dyn BrokerKeys) -> Self {
         let own = KEYS.iter().map(|key| key.name.to_owned());
         let names = own
@@ -391,14 +393,14 @@ impl<'a> Known<'a> {
             return Ok(());
         }
         if self.broker_keys.had(name) {
-            return Err(SettingsError::OfOldKafka {
+            return Err(SettingsError::RemovedKey {
                 name: name.to_owned(),
-                source_of_it: source.clone(),
+                origin: source.clone(),
             });
         }
         Err(SettingsError::UnknownKey {
             name: name.to_owned(),
-            source_of_it: source.clone(),
+            origin: source.clone(),
             nearest: self.nearest(name),
         })
     }
@@ -411,12 +413,12 @@ impl<'a> Known<'a> {
             .cloned()
     }
 
-    fn unknown_in_environment(&self, rest: &str, source_of_it: Source) -> SettingsError {
+    fn unknown_in_environment(&self, rest: &str, origin: Source) -> SettingsError {
         let name = rest.to_lowercase();
         SettingsError::UnknownKey {
             nearest: self.nearest(&name.replace('_', ".")),
             name,
-            source_of_it,
+            origin,
         }
     }
 

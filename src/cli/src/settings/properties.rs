@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_empty_lines_are_passed_over_and_a_backslash_goes_on() {
+    fn skips_comments_and_joins_continuation_lines() {
         let text = "# one\n  ! two \\\n\na=1\\\n   ,2\\\n#3\r\nb=\\\\\r c=4";
         let expected = [("a", "1,2#3"), ("b", "\\"), ("c", "4")];
         assert_eq!(
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_are_javas() {
+    fn escapes_match_java() {
         let text = r"a=C:\\data\t\u00e4\uD83D\uDE00\q";
         assert_eq!(one(text).1, "C:\\data\tä😀q");
         let error = parse("#\n\na=\\u00g0").err().unwrap();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_utf_8_or_latin_1() {
+    fn decodes_utf_8_or_latin_1() {
         assert_eq!(decode("\u{feff}ä".as_bytes()), "ä");
         assert_eq!(decode(&[0xe4]), "ä");
     }

@@ -34,7 +34,7 @@ fn with_file(text: &str) -> (tempfile::NamedTempFile, CommandLine) {
 }
 
 #[test]
-fn flags_win_over_the_environment_and_that_over_the_file() {
+fn flags_override_environment_which_overrides_file() {
     let (_file, mut line) =
         with_file("node-id = 3\nshards = 2\nnum.partitions = 7\nlisten = \"h:1\"");
     line.flags.push(("node-id", "5".to_owned()));
@@ -51,7 +51,7 @@ fn flags_win_over_the_environment_and_that_over_the_file() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_the_nearest_known_name() {
+fn unknown_key_is_rejected_with_suggestion() {
     let (_file, line) = with_file("num.partition = 7");
     let error = load(&line, &[]).unwrap_err().to_string();
     assert!(error.contains("unknown key `num.partition`"), "{error}");
@@ -71,7 +71,7 @@ fn kafka_names_are_spelled_with_underscores_in_the_environment() {
 }
 
 #[test]
-fn what_kubernetes_sets_for_a_service_of_our_name_is_passed_over() {
+fn kubernetes_service_variables_are_ignored() {
     let variables = [
         ("TAILWATER_SERVICE_HOST", "10.0.0.7"),
         ("TAILWATER_PORT", "tcp://10.0.0.7:9092"),
@@ -85,7 +85,7 @@ fn what_kubernetes_sets_for_a_service_of_our_name_is_passed_over() {
 }
 
 #[test]
-fn only_our_own_variables_have_to_be_text() {
+fn only_tailwater_variables_must_be_utf_8() {
     use std::os::unix::ffi::OsStringExt;
     let load = |name: &str| {
         let value = OsString::from_vec(vec![b'a', 0xff]);
@@ -104,7 +104,7 @@ fn only_our_own_variables_have_to_be_text() {
 }
 
 #[test]
-fn a_bad_value_names_its_key_and_where_it_came_from() {
+fn invalid_value_error_names_key_and_source() {
     let (_file, line) = with_file("node-id = \"x\"");
     let settings = load(&line, &[]).unwrap();
     let error = settings
@@ -119,7 +119,7 @@ fn a_bad_value_names_its_key_and_where_it_came_from() {
 }
 
 #[test]
-fn cores_are_read_as_lists_and_ranges_and_never_twice() {
+fn cpu_list_accepts_ranges_and_rejects_duplicates() {
     assert_eq!(cpu_list("0,2-4"), Ok(vec![0, 2, 3, 4]));
     for bad in ["", "1,1", "3-2", "a", "0,,1", "0-99999"] {
         assert!(cpu_list(bad).is_err(), "{bad}");
@@ -134,7 +134,7 @@ fn sizes_take_units() {
 }
 
 #[test]
-fn times_take_a_unit_and_have_bounds() {
+fn durations_require_unit_and_range() {
     let within = |text| duration(text, Duration::from_micros(10), Duration::from_secs(60));
     assert_eq!(within("500us"), Ok(Duration::from_micros(500)));
     assert_eq!(within(" 5 ms"), Ok(Duration::from_millis(5)));
@@ -154,7 +154,7 @@ fn times_take_a_unit_and_have_bounds() {
 }
 
 #[test]
-fn the_example_is_a_file_that_loads_when_its_comments_are_taken_off() {
+fn uncommented_example_file_loads() {
     let text = example(std::iter::empty());
     let bare: String = text
         .lines()

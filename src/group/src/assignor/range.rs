@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::{Partitions, Subscriber};
 
 /// The progress of splitting one topic into ranges.
-struct Cut {
+struct RangeSplit {
     partitions: i32,
     least: i32,
     extra: i32,
@@ -21,10 +21,10 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
     for topic in members.iter().flat_map(|member| member.topics) {
         *subscribers.entry(*topic).or_default() += 1;
     }
-    let mut cuts: BTreeMap<Uuid, Cut> = BTreeMap::new();
+    let mut cuts: BTreeMap<Uuid, RangeSplit> = BTreeMap::new();
     for (topic, subscribers) in subscribers {
         if let Some(&partitions) = topics.get(&topic) {
-            let cut = Cut {
+            let cut = RangeSplit {
                 partitions,
                 least: partitions / subscribers,
                 extra: partitions % subscribers,

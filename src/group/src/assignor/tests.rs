@@ -83,7 +83,10 @@ impl Case {
             for id in target.keys() {
                 for (other, topics) in self.subscriptions.iter().enumerate() {
                     if topics.iter().any(|&number| topic(number) == *id) {
-                        assert!(loads[owner] <= loads[other] + 1, "a partition could move from member {owner} to {other}");
+                        assert!(
+                            loads[owner] <= loads[other] + 1,
+                            "a partition could move from member {owner} to {other}"
+                        );
                     }
                 }
             }
@@ -121,7 +124,7 @@ fn cases() -> impl Strategy<Value = Case> {
 
 proptest! {
     #[test]
-    fn uniform_balances_whatever_was_before_and_then_rests(first in cases(), second in cases()) {
+    fn uniform_balances_any_previous_assignment_and_is_stable(first in cases(), second in cases()) {
         let before = first.assign(Assignor::Uniform, &[]);
         first.check_balanced(&before);
         prop_assert_eq!(moves(&before, &first.assign(Assignor::Uniform, &before)), 0);
@@ -131,7 +134,7 @@ proptest! {
     }
 
     #[test]
-    fn uniform_with_equal_subscriptions_differs_by_one_and_moves_only_what_it_must(
+    fn uniform_with_equal_subscriptions_balances_with_minimal_moves(
         partitions in prop::collection::vec(0..12_i32, 1..5),
         members in 1..9_usize,
         joined in 0..4_usize,
@@ -149,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn range_cuts_each_topic_and_joins_topics_of_equal_size(case in cases()) {
+    fn range_assigns_contiguous_ranges_and_colocates_equal_topics(case in cases()) {
         let targets = case.assign(Assignor::Range, &[]);
         for (number, &count) in case.partitions.iter().enumerate() {
             let mut next = 0;
@@ -176,7 +179,7 @@ proptest! {
 }
 
 #[test]
-fn range_serves_static_members_first_by_their_instance_ids() {
+fn range_orders_static_members_first_by_instance_id() {
     let topics = BTreeSet::from([topic(0)]);
     let none = Partitions::new();
     let member = |id, instance| Subscriber {
@@ -203,7 +206,7 @@ fn range_serves_static_members_first_by_their_instance_ids() {
 }
 
 #[test]
-fn a_partition_that_two_had_stays_with_one() {
+fn uniform_resolves_duplicate_ownership() {
     let case = Case {
         partitions: vec![4],
         subscriptions: vec![BTreeSet::from([0]), BTreeSet::from([0])],
@@ -214,7 +217,7 @@ fn a_partition_that_two_had_stays_with_one() {
 }
 
 #[test]
-fn a_thousand_members_share_a_thousand_partitions_and_one_more_moves_one_at_most() {
+fn membership_change_in_large_group_moves_at_most_one_partition() {
     let mut case = Case {
         partitions: vec![100; 10],
         subscriptions: vec![(0..10).collect(); 1_000],
@@ -230,7 +233,7 @@ fn a_thousand_members_share_a_thousand_partitions_and_one_more_moves_one_at_most
 }
 
 #[test]
-fn a_thousand_members_with_unequal_subscriptions_are_balanced() {
+fn balances_large_group_with_differing_subscriptions() {
     let case = Case {
         partitions: vec![100; 10],
         subscriptions: (0..1_000)

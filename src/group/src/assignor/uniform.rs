@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::{Partitions, Subscriber, is_homogeneous};
 
 pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Vec<Partitions> {
-    let mut draft = Draft::keeping(members, topics);
+    let mut draft = DraftAssignment::keeping(members, topics);
     if is_homogeneous(members) {
         draft.level();
     } else {
@@ -21,7 +21,7 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
 }
 
 /// An assignment under construction.
-struct Draft {
+struct DraftAssignment {
     targets: Vec<Partitions>,
     /// Each member's partition count.
     loads: Vec<usize>,
@@ -31,10 +31,10 @@ struct Draft {
     free: BTreeSet<(Uuid, i32)>,
 }
 
-impl Draft {
+impl DraftAssignment {
     /// Starts from the still valid part of the current targets. If two members have the same partition, the first keeps
     /// it.
-    fn keeping(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Draft {
+    fn keeping(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> DraftAssignment {
         let mut subscribers: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
         for (index, member) in members.iter().enumerate() {
             for topic in member.topics.iter().filter(|id| topics.contains_key(id)) {
@@ -70,7 +70,7 @@ impl Draft {
             let left = (0..).zip(flags).filter(|(_, is_free)| *is_free);
             free.extend(left.map(|(partition, _)| (topic, partition)));
         }
-        Draft {
+        DraftAssignment {
             targets,
             loads,
             subscribers,
@@ -178,14 +178,14 @@ impl Draft {
     fn balance_topic(&mut self, topic: Uuid, members: &[Subscriber<'_>]) -> bool {
         let subscribers = &self.subscribers[&topic];
         let owns = |targets: &[Partitions], index: usize| targets[index].contains_key(&topic);
-        let poorest = subscribers.iter().map(|&index| self.loads[index]).min();
-        let richest = subscribers
+        let min_load = subscribers.iter().map(|&index| self.loads[index]).min();
+        let max_load = subscribers
             .iter()
             .filter(|&&index| owns(&self.targets, index))
             .map(|&index| self.loads[index])
             .max();
-        match (poorest, richest) {
-            (Some(poorest), Some(richest)) if richest > poorest + 1 => {}
+        match (min_load, max_load) {
+            (Some(min_load), Some(max_load)) if max_load > min_load + 1 => {}
             _ => return false,
         }
         let mut all: BTreeSet<(usize, usize)> = BTreeSet::new();

@@ -122,7 +122,11 @@ impl ClassicGroup {
     /// Panics if an invariant is violated. Returns the group's scheduled timers.
     pub(crate) fn check_invariants(&self) -> Vec<TimerId> {
         let joining = self.members.values().filter(|m| m.join.is_some()).count();
-        assert_eq!(self.joining, joining, "{}: wrong count of joining members", self.id);
+        assert_eq!(
+            self.joining, joining,
+            "{}: wrong count of joining members",
+            self.id
+        );
         let bytes: u64 = self.members.iter().map(|(id, m)| m.bytes(id)).sum();
         assert_eq!(self.bytes, bytes, "{}: memory accounting is wrong", self.id);
         for (name, count) in &self.supported {
@@ -133,7 +137,7 @@ impl ClassicGroup {
                 "{name}"
             );
         }
-        for (instance, id) in &self.statics {
+        for (instance, id) in &self.static_members {
             let member = self.members.get(id);
             assert_eq!(member.and_then(|m| m.instance.as_ref()), Some(instance));
         }
@@ -149,7 +153,11 @@ impl ClassicGroup {
         match self.state {
             State::Empty => assert!(self.members.is_empty() && self.join_timer.is_none()),
             State::PreparingRebalance => {
-                assert!(self.join_timer.is_some(), "{}: rebalance has no join timer", self.id)
+                assert!(
+                    self.join_timer.is_some(),
+                    "{}: rebalance has no join timer",
+                    self.id
+                )
             }
             State::CompletingRebalance => {
                 assert!(!self.members.is_empty() && self.joining == 0);

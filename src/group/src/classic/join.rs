@@ -17,17 +17,17 @@ use crate::timers::Timer;
 const PREFIX_BYTES_MAX: usize = 1024;
 
 /// Generates a unique member ID.
-pub(crate) fn fresh_member_id(step: &Step<'_>, join: &JoinGroup) -> Arc<str> {
+pub(crate) fn generate_member_id(step: &Step<'_>, join: &JoinGroup) -> Arc<str> {
     let name = join.instance.as_ref().unwrap_or(&join.identity.client_id);
     let mut end = name.len().min(PREFIX_BYTES_MAX);
     while !name.is_char_boundary(end) {
         end -= 1;
     }
-    Arc::from(format!("{}-{}", &name[..end], step.moment.fresh))
+    Arc::from(format!("{}-{}", &name[..end], step.inputs.new_id))
 }
 
 /// Rejects a JoinGroup request immediately.
-pub(crate) fn refuse(step: &mut Step<'_>, to: ReplyTo, error: GroupError, member: &Arc<str>) {
+pub(crate) fn reject(step: &mut Step<'_>, to: ReplyTo, error: GroupError, member: &Arc<str>) {
     step.reply(to, Reply::Joined(Err((error, member.clone()))));
 }
 
@@ -37,16 +37,16 @@ impl ClassicGroup {
         if !self.accepts(step, &join.member) {
             self.remove(step, &join.member);
             self.maybe_complete_join(step);
-            refuse(step, to, GroupError::GroupMaxSizeReached, &Arc::from(""));
+            reject(step, to, GroupError::GroupMaxSizeReached, &Arc::from(""));
         } else if !self.supports(join) {
-            refuse(
+            reject(
                 step,
                 to,
                 GroupError::InconsistentGroupProtocol,
                 &join.member,
             );
-        } else if let Err(full) = self.make_room(step, join) {
-            refuse(step, to, full, &join.member);
+        } else if let Err(full) = self.reserve_memory(step, join) {
+            reject(step, to, full, &join.member);
         } else if join.member.is_empty() {
             self.join_unknown(step, to, join);
         } else if self.pending.contains_key(&join.member) && join.instance.is_none() {
@@ -57,8 +57,11 @@ impl ClassicGroup {
     }
 
     /// Reserves the memory that a join adds to the group's members and to its record.
-    fn make_room(&self, step: &mut Step<'_>, join: &JoinGroup) -> Result<(), GroupError> {
-        let holder = join.instance.as_ref().and_then(|i| self.statics.get(i));
+    fn reserve_memory(&self, step: &mut Step<'_>, join: &JoinGroup) -> Result<(), GroupError> {
+        let holder = join
+            .instance
+            .as_ref()
+            .and_then(|i| self.static_members.get(i));
         let id = holder.unwrap_or(&join.member);
         let bytes = joining_bytes(join);
         let names = subscription::bytes_max(&join.protocols);
@@ -66,9 +69,11 @@ impl ClassicGroup {
             Some(member) => {
                 let before = member.bytes(id) - member.assignment.len() as u64;
                 let names = names.saturating_sub(subscription::bytes_max(&member.protocols));
-                self.take_old(step, 2 * bytes.saturating_sub(before) + names)
+                self.reserve_growth(step, 2 * bytes.saturating_sub(before) + names)
             }
-            None => Ok(step.room.take_new(2 * bytes + names + MEMBER_BYTES)?),
+            None => Ok(step
+                .memory_budget
+                .reserve_new(2 * bytes + names + MEMBER_BYTES)?),
         }
     }
 
@@ -104,20 +109,20 @@ impl ClassicGroup {
     }
 
     fn join_unknown(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
-        let id = fresh_member_id(step, join);
+        let id = generate_member_id(step, join);
         let replaced = join
             .instance
             .as_ref()
-            .and_then(|i| self.statics.get(i))
+            .and_then(|i| self.static_members.get(i))
             .cloned();
         if let Some(old) = replaced {
             self.replace_static(step, to, join, &old, id);
-        } else if join.instance.is_none() && join.needs_known_member {
+        } else if join.instance.is_none() && join.requires_known_member_id {
             let at = step.after_ms(join.session_timeout_ms);
             let timer = Timer::Pending(self.id.clone(), id.clone());
             let timer = step.timers.set(at, timer);
             self.pending.insert(id.clone(), timer);
-            refuse(step, to, GroupError::MemberIdRequired, &id);
+            reject(step, to, GroupError::MemberIdRequired, &id);
         } else {
             self.add_then_rebalance(step, to, join, id);
         }
@@ -133,7 +138,7 @@ impl ClassicGroup {
         if let Some(timer) = self.pending.remove(&id) {
             step.timers.cancel(timer);
         }
-        self.note_new_member();
+        self.mark_new_member();
         if self.members.is_empty() {
             self.protocol_type = Some(join.protocol_type.clone());
         }
@@ -151,7 +156,7 @@ impl ClassicGroup {
     fn join_known(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         let id = &join.member;
         if let Err(error) = self.validate_member(id, join.instance.as_deref()) {
-            return refuse(step, to, error, id);
+            return reject(step, to, error, id);
         }
         let changed = self
             .members
@@ -159,7 +164,7 @@ impl ClassicGroup {
             .is_some_and(|member| !member.matches(join));
         let leads = self.is_leader(id);
         let rebalances = match self.state {
-            State::Empty => return refuse(step, to, GroupError::UnknownMemberId, id),
+            State::Empty => return reject(step, to, GroupError::UnknownMemberId, id),
             State::PreparingRebalance => true,
             // An unchanged rejoin may be a retry after a lost response.
             State::CompletingRebalance => changed,
@@ -189,7 +194,8 @@ impl ClassicGroup {
         self.bytes -= member.bytes(id);
         let names = subscription::bytes_max(&member.protocols);
         member.protocols = own_protocols(&join.protocols);
-        self.unnoted_bytes += subscription::bytes_max(&member.protocols).saturating_sub(names);
+        self.unparsed_topic_bytes +=
+            subscription::bytes_max(&member.protocols).saturating_sub(names);
         member.has_denied_topics = join.has_denied_topics;
         member.rebalance_timeout_ms = join.rebalance_timeout_ms;
         member.session_timeout_ms = join.session_timeout_ms;
@@ -199,14 +205,17 @@ impl ClassicGroup {
         self.bytes += member.bytes(id);
         if member.join.is_some() {
             self.joining -= 1;
-            member.refuse_join(step, GroupError::RebalanceInProgress, id);
+            member.reject_join(step, GroupError::RebalanceInProgress, id);
         }
         self.members.insert(id.clone(), member);
     }
 
     fn wait_in_join(&mut self, step: &mut Step<'_>, id: &Arc<str>, to: ReplyTo) {
         if let Some(member) = self.members.get_mut(id) {
-            debug_assert!(member.join.is_none(), "the previous JoinGroup must have been completed");
+            debug_assert!(
+                member.join.is_none(),
+                "the previous JoinGroup must have been completed"
+            );
             member.join = Some(to);
             self.joining += 1;
             step.park(to);
@@ -226,11 +235,11 @@ impl ClassicGroup {
         let old_leader = self.leader.clone();
         let led = self.is_leader(old);
         let Some(mut member) = self.take(old) else {
-            return refuse(step, to, GroupError::UnknownMemberId, &id);
+            return reject(step, to, GroupError::UnknownMemberId, &id);
         };
         member.cancel_timer(step);
-        member.refuse_join(step, GroupError::FencedInstanceId, old);
-        member.refuse_sync(step, GroupError::FencedInstanceId);
+        member.reject_join(step, GroupError::FencedInstanceId, old);
+        member.reject_sync(step, GroupError::FencedInstanceId);
         member.new = false;
         self.insert(id.clone(), member);
         if led {
@@ -243,7 +252,7 @@ impl ClassicGroup {
         match self.state {
             State::Stable if self.select_protocol() == self.protocol => {
                 self.record(step);
-                self.welcome_back(step, to, join, &id, old_leader);
+                self.reply_to_static_rejoin(step, to, join, &id, old_leader);
             }
             State::Stable | State::CompletingRebalance => {
                 self.wait_in_join(step, &id, to);
@@ -258,7 +267,7 @@ impl ClassicGroup {
 
     /// Replies to a static member that rejoined a stable group. A leader that supports KIP-814 gets `skip_assignment`.
     /// An older client gets the previous leader ID, so that it does not act as leader.
-    fn welcome_back(
+    fn reply_to_static_rejoin(
         &mut self,
         step: &mut Step<'_>,
         to: ReplyTo,

@@ -18,7 +18,7 @@ use crate::timers::Timer;
 const MEMBER_RECORD_BYTES: u64 = 24;
 
 /// The allowance in bytes by which an unpersisted protocol's name and metadata may exceed the persisted one's.
-const TOLD_AGAIN_BYTES: usize = 64;
+const REJOIN_SLACK_BYTES: usize = 64;
 
 /// A classic group member, with the metadata from its last join.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl Member {
     }
 
     /// Creates a member during a downgrade from the consumer protocol.
-    pub(super) fn crossing(state: ClassicStateMember) -> Member {
+    pub(super) fn from_migration_state(state: ClassicStateMember) -> Member {
         Member {
             instance: state.instance,
             client_id: state.client_id,
@@ -170,9 +170,9 @@ impl Member {
 
     /// Returns the extra memory that a member loaded from a record may need when it rejoins: one more protocol with
     /// similar metadata, counted for both the member and the record.
-    pub(super) fn told_again_bytes(&self) -> u64 {
+    pub(super) fn rejoin_reserve_bytes(&self) -> u64 {
         let protocols = self.protocols.iter().map(protocol_bytes).sum::<usize>();
-        2 * (protocols + TOLD_AGAIN_BYTES) as u64
+        2 * (protocols + REJOIN_SLACK_BYTES) as u64
     }
 
     /// Extends the session to `timeout_ms` from now.
@@ -211,7 +211,7 @@ impl Member {
             return false;
         }
         self.timer = None;
-        if self.deadline > step.moment.now {
+        if self.deadline > step.inputs.now {
             self.set_timer(step, group, id);
             return false;
         }
@@ -226,16 +226,16 @@ impl Member {
     }
 
     /// Fails the member's waiting JoinGroup request, if any.
-    pub(super) fn refuse_join(&mut self, step: &mut Step<'_>, error: GroupError, id: &Arc<str>) {
+    pub(super) fn reject_join(&mut self, step: &mut Step<'_>, error: GroupError, id: &Arc<str>) {
         if let Some(to) = self.join.take() {
-            step.answer(to, Reply::Joined(Err((error, id.clone()))));
+            step.complete_parked(to, Reply::Joined(Err((error, id.clone()))));
         }
     }
 
     /// Fails the member's waiting SyncGroup request, if any.
-    pub(super) fn refuse_sync(&mut self, step: &mut Step<'_>, error: GroupError) {
+    pub(super) fn reject_sync(&mut self, step: &mut Step<'_>, error: GroupError) {
         if let Some(to) = self.sync.take() {
-            step.answer(to, Reply::Synced(Err(error)));
+            step.complete_parked(to, Reply::Synced(Err(error)));
         }
     }
 

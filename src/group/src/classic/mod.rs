@@ -7,10 +7,10 @@
 //! Invariants: all members share at least one protocol. A member has at most one waiting JoinGroup and one waiting
 //! SyncGroup. The last record written describes the newest generation whose assignments any member has seen.
 
-mod crossing;
 mod describe;
 mod join;
 mod member;
+mod migration;
 mod rebalance;
 mod subscription;
 mod sync;
@@ -23,11 +23,11 @@ use tailwater_coordinator::{Record, TimerId};
 
 use crate::error::GroupError;
 use crate::memory::{MEMBER_BYTES, group_bytes};
-use crate::parts::{Bookmark, Section};
 use crate::records::{GroupValue, Key};
+use crate::snapshot::{SnapshotPosition, SnapshotSection};
 use crate::step::Step;
 
-pub(crate) use join::refuse as refuse_join;
+pub(crate) use join::reject as reject_join;
 pub(crate) use member::Member;
 pub(crate) use subscription::CONSUMER;
 pub use subscription::subscribed_topics;
@@ -56,7 +56,7 @@ impl State {
 
 /// The initial rebalance delay, during which a previously empty group waits for more members.
 #[derive(Debug, Clone, Copy)]
-struct Initial {
+struct InitialDelay {
     /// The length of the current delay.
     delay_ms: i32,
     /// The remaining time by which the delay may be extended.
@@ -83,7 +83,7 @@ pub(crate) struct ClassicGroup {
     leader: Option<Arc<str>>,
     members: BTreeMap<Arc<str>, Member>,
     /// Member IDs by instance ID.
-    statics: BTreeMap<Arc<str>, Arc<str>>,
+    static_members: BTreeMap<Arc<str>, Arc<str>>,
     /// Member IDs issued with `MEMBER_ID_REQUIRED` that have not joined yet.
     pending: BTreeMap<Arc<str>, TimerId>,
     /// Members that have not synced in this generation.
@@ -97,8 +97,8 @@ pub(crate) struct ClassicGroup {
     /// The estimated memory usage of `subscribed`.
     subscribed_bytes: u64,
     /// An upper bound on the memory that joins since the last update may add to `subscribed`.
-    unnoted_bytes: u64,
-    initial: Option<Initial>,
+    unparsed_topic_bytes: u64,
+    initial: Option<InitialDelay>,
     join_timer: Option<TimerId>,
     sync_timer: Option<TimerId>,
     /// The value of the last group record written.
@@ -107,7 +107,7 @@ pub(crate) struct ClassicGroup {
     bytes: u64,
     /// The memory that members and record used at the last persisted generation. It stays reserved until the next one
     /// is persisted, so that other groups cannot starve this group's rebalance.
-    held: u64,
+    reserved_bytes: u64,
 }
 
 impl ClassicGroup {
@@ -124,13 +124,13 @@ impl ClassicGroup {
         if self.durable.is_some() {
             return;
         }
-        self.state_since_ms = Some(step.moment.wall_ms);
+        self.state_since_ms = Some(step.inputs.wall_ms);
         let value = GroupValue {
             protocol_type: Arc::from(""),
             generation: 0,
             protocol: None,
             leader: None,
-            state_since_ms: step.moment.wall_ms,
+            state_since_ms: step.inputs.wall_ms,
             members: Vec::new(),
         };
         let value = value.encode();
@@ -154,13 +154,13 @@ impl ClassicGroup {
         if !group.members.is_empty() {
             group.state = State::Stable;
         }
-        group.note_subscribed();
+        group.update_subscribed_topics();
         group.durable = Some(Bytes::copy_from_slice(bytes));
         // The record stores only the selected protocol, so reserve memory for another that members may send when they
         // rejoin.
         let members = group.members.values();
-        let untold: u64 = members.map(Member::told_again_bytes).sum();
-        group.held = group.members_bytes() + untold;
+        let rejoin_reserve: u64 = members.map(Member::rejoin_reserve_bytes).sum();
+        group.reserved_bytes = group.members_bytes() + rejoin_reserve;
         group
     }
 
@@ -177,13 +177,13 @@ impl ClassicGroup {
     /// Returns the estimated memory usage, including the reservation for the next generation.
     pub(crate) fn bytes(&self) -> u64 {
         let pending = self.pending.len() as u64 * PENDING_BYTES;
-        group_bytes(&self.id) + pending + self.members_bytes().max(self.held)
+        group_bytes(&self.id) + pending + self.members_bytes().max(self.reserved_bytes)
     }
 
     /// Returns the estimated current memory usage of the members and the group record.
     fn members_bytes(&self) -> u64 {
         let members = self.members.len() as u64 * MEMBER_BYTES;
-        let subscribed = self.subscribed_bytes + self.unnoted_bytes;
+        let subscribed = self.subscribed_bytes + self.unparsed_topic_bytes;
         members + self.bytes + self.durable_bytes() + subscribed
     }
 
@@ -192,20 +192,22 @@ impl ClassicGroup {
     }
 
     /// Reserves memory for the growth of existing members. Growth within the group's own reservation always succeeds.
-    fn take_old(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
-        let kept = self.held.saturating_sub(self.members_bytes());
-        Ok(step.room.take_old(bytes.saturating_sub(kept))?)
+    fn reserve_growth(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
+        let kept = self.reserved_bytes.saturating_sub(self.members_bytes());
+        Ok(step
+            .memory_budget
+            .reserve_growth(bytes.saturating_sub(kept))?)
     }
 
     /// Returns the estimated size of all members except the given one.
-    pub(crate) fn bytes_beside(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
-        let holder = instance.and_then(|instance| self.statics.get(instance));
+    pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
+        let holder = instance.and_then(|instance| self.static_members.get(instance));
         let id = holder.map_or(member, |id| id);
         self.bytes - self.members.get(id).map_or(0, |member| member.bytes(id))
     }
 
     /// Returns whether the group can be dropped without a tombstone: it was never persisted and has no members.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_disposable(&self) -> bool {
         self.durable.is_none() && self.members.is_empty() && self.pending.is_empty()
     }
 
@@ -225,7 +227,7 @@ impl ClassicGroup {
     /// Rejects an unknown member, or a static member that has been replaced.
     fn validate_member(&self, member: &str, instance: Option<&str>) -> Result<(), GroupError> {
         if let Some(instance) = instance {
-            match self.statics.get(instance) {
+            match self.static_members.get(instance) {
                 None => return Err(GroupError::UnknownMemberId),
                 Some(current) if &**current != member => return Err(GroupError::FencedInstanceId),
                 Some(_) => {}
@@ -240,13 +242,13 @@ impl ClassicGroup {
 
     fn transition(&mut self, step: &Step<'_>, state: State) {
         self.state = state;
-        self.state_since_ms = Some(step.moment.wall_ms);
+        self.state_since_ms = Some(step.inputs.wall_ms);
     }
 
     /// Adds a member without triggering a rebalance.
     fn insert(&mut self, id: Arc<str>, member: Member) {
         if let Some(instance) = &member.instance {
-            self.statics.insert(instance.clone(), id.clone());
+            self.static_members.insert(instance.clone(), id.clone());
         }
         if self.leader.is_none() {
             self.leader = Some(id.clone());
@@ -256,7 +258,7 @@ impl ClassicGroup {
         }
         self.joining += usize::from(member.join.is_some());
         self.bytes += member.bytes(&id);
-        self.unnoted_bytes += subscription::bytes_max(&member.protocols);
+        self.unparsed_topic_bytes += subscription::bytes_max(&member.protocols);
         let old = self.members.insert(id, member);
         debug_assert!(old.is_none(), "duplicate member ID");
     }
@@ -268,7 +270,7 @@ impl ClassicGroup {
         self.joining -= usize::from(member.join.is_some());
         self.bytes -= member.bytes(id);
         if let Some(instance) = &member.instance {
-            self.statics.remove(instance);
+            self.static_members.remove(instance);
         }
         self.unsynced.remove(id);
         Some(member)
@@ -289,8 +291,8 @@ impl ClassicGroup {
     fn remove(&mut self, step: &mut Step<'_>, id: &str) {
         if let Some(mut member) = self.take(id) {
             member.cancel_timer(step);
-            member.refuse_join(step, GroupError::UnknownMemberId, &Arc::from(""));
-            member.refuse_sync(step, GroupError::UnknownMemberId);
+            member.reject_join(step, GroupError::UnknownMemberId, &Arc::from(""));
+            member.reject_sync(step, GroupError::UnknownMemberId);
         }
         if self.is_leader(id) {
             self.leader = self.members.keys().next().cloned();
@@ -310,13 +312,13 @@ impl ClassicGroup {
     }
 
     /// Recomputes the subscribed topics from the members' metadata.
-    fn note_subscribed(&mut self) {
+    fn update_subscribed_topics(&mut self) {
         self.subscribed = self.subscribed_by_members();
         let names = self.subscribed.iter().flatten();
         self.subscribed_bytes = names
             .map(|name| name.len() as u64 + subscription::NAME_BYTES)
             .sum();
-        self.unnoted_bytes = 0;
+        self.unparsed_topic_bytes = 0;
     }
 
     /// Returns the union of the members' subscriptions. Returns `None` if the members are not consumers, or their
@@ -349,7 +351,7 @@ impl ClassicGroup {
         };
         let value = value.encode();
         self.durable = Some(value.clone());
-        self.held = self.members_bytes();
+        self.reserved_bytes = self.members_bytes();
         step.record(self.key().record(value));
     }
 
@@ -365,11 +367,14 @@ impl ClassicGroup {
     }
 
     /// Returns the group's snapshot record, unless the position `after` is already past it.
-    pub(crate) fn part(&self, after: &Bookmark) -> Option<(Bookmark, Record)> {
+    pub(crate) fn snapshot_record(
+        &self,
+        after: &SnapshotPosition,
+    ) -> Option<(SnapshotPosition, Record)> {
         let value = self.durable.as_ref();
-        let value = value.filter(|_| after.is_before(Section::Classic))?;
+        let value = value.filter(|_| after.is_before(SnapshotSection::Classic))?;
         let record = self.key().record(value.clone());
-        Some((Bookmark::of(Section::Classic), record))
+        Some((SnapshotPosition::of(SnapshotSection::Classic), record))
     }
 
     /// Cancels all timers before the group is removed.

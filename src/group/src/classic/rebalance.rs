@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tailwater_coordinator::TimerId;
 
-use super::{ClassicGroup, Initial, State};
+use super::{ClassicGroup, InitialDelay, State};
 use crate::error::GroupError;
 use crate::records::GroupValue;
 use crate::reply::{Joined, JoinedMember, Reply};
@@ -12,7 +12,7 @@ use crate::step::Step;
 use crate::timers::Timer;
 
 /// The minimum extension of a rebalance that no member has joined, regardless of the members' rebalance timeouts.
-const NOBODY_CAME_MS_MIN: i32 = 1_000;
+const REBALANCE_EXTENSION_MIN_MS: i32 = 1_000;
 
 impl ClassicGroup {
     /// Starts a rebalance, or completes the join phase of the current one if all members have joined.
@@ -28,7 +28,7 @@ impl ClassicGroup {
     /// Starts a rebalance. Members that are waiting for an assignment must rejoin.
     pub(super) fn prepare_rebalance(&mut self, step: &mut Step<'_>) {
         if self.state == State::CompletingRebalance {
-            self.forget_assignments(step);
+            self.clear_assignments(step);
         }
         self.unsynced.clear();
         self.cancel_sync_timer(step);
@@ -46,7 +46,7 @@ impl ClassicGroup {
     fn wait_for_more(&mut self, step: &mut Step<'_>) {
         let delay_ms = step.config.initial_rebalance_delay_ms;
         let remaining_ms = self.rebalance_timeout_ms().saturating_sub(delay_ms).max(0);
-        self.initial = Some(Initial {
+        self.initial = Some(InitialDelay {
             delay_ms,
             remaining_ms,
             new_member: false,
@@ -54,7 +54,7 @@ impl ClassicGroup {
         self.set_join_timer(step, delay_ms);
     }
 
-    pub(super) fn note_new_member(&mut self) {
+    pub(super) fn mark_new_member(&mut self) {
         if let Some(initial) = &mut self.initial {
             initial.new_member = true;
         }
@@ -92,7 +92,7 @@ impl ClassicGroup {
                     .config
                     .initial_rebalance_delay_ms
                     .min(initial.remaining_ms);
-                self.initial = Some(Initial {
+                self.initial = Some(InitialDelay {
                     delay_ms,
                     remaining_ms: (initial.remaining_ms - initial.delay_ms).max(0),
                     new_member: false,
@@ -112,21 +112,21 @@ impl ClassicGroup {
         self.remove_absent(step);
         if !self.elect_joined_leader() && !self.members.is_empty() {
             // Only static members remain and none has rejoined. Wait until one does or their sessions expire.
-            let again_ms = self.rebalance_timeout_ms().max(NOBODY_CAME_MS_MIN);
+            let again_ms = self.rebalance_timeout_ms().max(REBALANCE_EXTENSION_MIN_MS);
             self.set_join_timer(step, again_ms);
             return;
         }
         self.generation = self.generation.saturating_add(1);
         if self.members.is_empty() {
             self.protocol = None;
-            self.note_subscribed();
+            self.update_subscribed_topics();
             self.transition(step, State::Empty);
             self.record(step);
         } else {
             self.protocol = self.select_protocol();
-            self.note_subscribed();
+            self.update_subscribed_topics();
             self.transition(step, State::CompletingRebalance);
-            self.answer_joins(step);
+            self.send_join_replies(step);
         }
     }
 
@@ -207,7 +207,7 @@ impl ClassicGroup {
     /// reloads before the next generation is persisted would know only the old IDs and fence these members permanently,
     /// as Kafka does.
     fn record_new_ids(&mut self, step: &mut Step<'_>) {
-        if self.statics.is_empty() {
+        if self.static_members.is_empty() {
             return;
         }
         let durable = self.durable.as_ref();
@@ -217,7 +217,7 @@ impl ClassicGroup {
         let mut changed = false;
         for member in &mut value.members {
             let instance = member.instance.as_ref();
-            let Some(id) = instance.and_then(|instance| self.statics.get(instance)) else {
+            let Some(id) = instance.and_then(|instance| self.static_members.get(instance)) else {
                 continue;
             };
             if *id != member.member {
@@ -235,7 +235,7 @@ impl ClassicGroup {
         }
     }
 
-    fn answer_joins(&mut self, step: &mut Step<'_>) {
+    fn send_join_replies(&mut self, step: &mut Step<'_>) {
         self.record_new_ids(step);
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         for id in ids {
@@ -250,7 +250,7 @@ impl ClassicGroup {
             };
             if let Some(to) = member.join.take() {
                 self.joining -= 1;
-                step.answer(to, Reply::Joined(Ok(joined)));
+                step.complete_parked(to, Reply::Joined(Ok(joined)));
             }
             member.new = false;
             member.touch(step, &self.id, &id, member.session_timeout_ms);
@@ -277,7 +277,7 @@ impl ClassicGroup {
     }
 
     /// Records that a member has sent SyncGroup.
-    pub(super) fn note_synced(&mut self, step: &mut Step<'_>, member: &str) {
+    pub(super) fn mark_synced(&mut self, step: &mut Step<'_>, member: &str) {
         self.unsynced.remove(member);
         if self.unsynced.is_empty() {
             self.cancel_sync_timer(step);
@@ -291,12 +291,12 @@ impl ClassicGroup {
     }
 
     /// Clears all assignments and fails waiting SyncGroup requests with `REBALANCE_IN_PROGRESS`.
-    fn forget_assignments(&mut self, step: &mut Step<'_>) {
+    fn clear_assignments(&mut self, step: &mut Step<'_>) {
         for (id, member) in &mut self.members {
             self.bytes -= member.assignment.len() as u64;
             member.assignment = bytes::Bytes::new();
             if member.sync.is_some() {
-                member.refuse_sync(step, GroupError::RebalanceInProgress);
+                member.reject_sync(step, GroupError::RebalanceInProgress);
                 member.touch(step, &self.id, id, member.session_timeout_ms);
             }
         }

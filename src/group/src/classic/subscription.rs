@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_are_the_same_count_once_and_too_many_names_are_not_noted() {
+    fn name_limit_counts_identical_subscriptions_once() {
         let half = NAMES_MAX / 2;
         let members = (0..100).map(|member| metadata(0..half, member));
         assert_eq!(topics(members).unwrap().len(), half);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_claims_too_much_is_not_read() {
+    fn rejects_truncated_or_oversized_subscription() {
         let whole = metadata(0..3, 1);
         for upto in 0..whole.len() {
             assert_eq!(topics([whole.slice(..upto)].into_iter()), None);

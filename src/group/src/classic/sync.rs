@@ -26,9 +26,9 @@ impl ClassicGroup {
             State::PreparingRebalance => {
                 step.reply(to, Reply::Synced(Err(GroupError::RebalanceInProgress)));
             }
-            State::CompletingRebalance => self.sync_in_time(step, to, sync),
+            State::CompletingRebalance => self.sync_during_rebalance(step, to, sync),
             State::Stable => {
-                self.note_synced(step, &sync.member);
+                self.mark_synced(step, &sync.member);
                 if let Some(member) = self.members.get(&sync.member) {
                     let synced = self.synced(member.assignment.clone());
                     step.reply(to, Reply::Synced(Ok(synced)));
@@ -53,17 +53,17 @@ impl ClassicGroup {
         }
     }
 
-    fn sync_in_time(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
+    fn sync_during_rebalance(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
         let leads = self.is_leader(&sync.member);
-        if leads && let Err(full) = self.take_old(step, self.growth_by(sync)) {
+        if leads && let Err(full) = self.reserve_growth(step, self.growth_by(sync)) {
             return step.reply(to, Reply::Synced(Err(full)));
         }
-        self.note_synced(step, &sync.member);
+        self.mark_synced(step, &sync.member);
         let Some(member) = self.members.get_mut(&sync.member) else {
             return;
         };
         // A retried SyncGroup supersedes the member's earlier one.
-        member.refuse_sync(step, GroupError::RebalanceInProgress);
+        member.reject_sync(step, GroupError::RebalanceInProgress);
         member.sync = Some(to);
         step.park(to);
         if leads {
@@ -111,7 +111,7 @@ impl ClassicGroup {
                 assignment: member.assignment.clone(),
                 ..template.clone()
             };
-            step.answer(to, Reply::Synced(Ok(synced)));
+            step.complete_parked(to, Reply::Synced(Ok(synced)));
             // Restart the session, which could not expire while the member was waiting.
             member.touch(step, &self.id, id, member.session_timeout_ms);
         }
@@ -151,7 +151,7 @@ impl ClassicGroup {
     }
 
     /// Treats an offset commit as a heartbeat, except in CompletingRebalance.
-    pub(crate) fn note_commit(&mut self, step: &mut Step<'_>, member: &Arc<str>) {
+    pub(crate) fn touch_session_on_commit(&mut self, step: &mut Step<'_>, member: &Arc<str>) {
         if matches!(self.state, State::Stable | State::PreparingRebalance) {
             self.touch_session(step, member);
         }
@@ -186,7 +186,7 @@ impl ClassicGroup {
     ) -> Result<(), GroupError> {
         let id = if leaving.member.is_empty() {
             let instance = leaving.instance.as_ref();
-            let id = instance.and_then(|instance| self.statics.get(instance));
+            let id = instance.and_then(|instance| self.static_members.get(instance));
             id.cloned().ok_or(GroupError::UnknownMemberId)?
         } else {
             if !self.pending.contains_key(&leaving.member) {

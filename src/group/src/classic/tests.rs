@@ -1,65 +1,65 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Machine, ReplyTo};
+use tailwater_coordinator::{CoordinatorShard, ReplyTo};
 
-use crate::testing::{Rig, heartbeat, join, leave, old_join, static_join, subscription, sync};
+use crate::testing::{Harness, heartbeat, join, leave, old_join, static_join, subscription, sync};
 use crate::{GroupConfig, GroupError, JoinGroup, Reply, Request, SyncGroup};
 
 mod limits;
 
-fn synced(rig: &mut Rig, to: ReplyTo) -> Bytes {
-    match rig.replies.remove(&to) {
+fn synced(harness: &mut Harness, to: ReplyTo) -> Bytes {
+    match harness.replies.remove(&to) {
         Some(Reply::Synced(Ok(synced))) => synced.assignment,
         other => panic!("expected a successful SyncGroup reply, got {other:?}"),
     }
 }
 
-fn sync_error(rig: &mut Rig, request: SyncGroup) -> GroupError {
-    match rig.ask(Request::Sync(request)) {
+fn sync_error(harness: &mut Harness, request: SyncGroup) -> GroupError {
+    match harness.call(Request::Sync(request)) {
         Reply::Synced(Err(error)) => error,
         other => panic!("expected an error reply, got {other:?}"),
     }
 }
 
 #[test]
-fn a_dynamic_member_joins_with_the_id_it_was_given() {
-    let mut rig = Rig::eager();
-    let id = rig.member_id("g");
+fn dynamic_member_joins_with_issued_id() {
+    let mut harness = Harness::without_initial_delay();
+    let id = harness.member_id("g");
     assert!(id.starts_with("client-"));
-    let to = rig.send(Request::Join(join("g", &id)));
+    let to = harness.send(Request::Join(join("g", &id)));
     assert!(
-        rig.replies.is_empty(),
+        harness.replies.is_empty(),
         "an empty group waits for more members"
     );
-    rig.pass(0);
-    let joined = rig.joined(to);
+    harness.advance(0);
+    let joined = harness.joined(to);
     assert_eq!((joined.generation, &joined.leader), (1, &id));
     assert_eq!(joined.members.len(), 1);
-    assert_eq!(rig.state("g"), "CompletingRebalance");
-    let to = rig.send(Request::Sync(sync("g", 1, &id, &[&id])));
-    assert_eq!(synced(&mut rig, to), id.as_bytes());
-    assert_eq!(rig.state("g"), "Stable");
-    assert_eq!(rig.beat("g", 1, &id), Ok(()));
+    assert_eq!(harness.state("g"), "CompletingRebalance");
+    let to = harness.send(Request::Sync(sync("g", 1, &id, &[&id])));
+    assert_eq!(synced(&mut harness, to), id.as_bytes());
+    assert_eq!(harness.state("g"), "Stable");
+    assert_eq!(harness.beat("g", 1, &id), Ok(()));
 }
 
 #[test]
-fn an_id_that_nobody_joins_with_is_forgotten_after_its_session_timeout() {
-    let mut rig = Rig::eager();
-    let id = rig.member_id("g");
-    rig.pass(9_999);
-    let other = rig.member_id("g");
-    rig.pass(1);
-    let (error, _) = rig.refused_join(join("g", &id));
+fn pending_member_id_expires_after_session_timeout() {
+    let mut harness = Harness::without_initial_delay();
+    let id = harness.member_id("g");
+    harness.advance(9_999);
+    let other = harness.member_id("g");
+    harness.advance(1);
+    let (error, _) = harness.rejected_join(join("g", &id));
     assert_eq!(error, GroupError::UnknownMemberId);
-    let to = rig.send(Request::Join(join("g", &other)));
-    rig.pass(0);
-    assert_eq!(rig.joined(to).generation, 1);
+    let to = harness.send(Request::Join(join("g", &other)));
+    harness.advance(0);
+    assert_eq!(harness.joined(to).generation, 1);
 }
 
 #[test]
-fn the_first_rebalance_waits_longer_for_each_member_up_to_the_rebalance_timeout() {
-    let mut rig = Rig::new(GroupConfig {
+fn new_members_extend_initial_delay_up_to_rebalance_timeout() {
+    let mut harness = Harness::new(GroupConfig {
         initial_rebalance_delay_ms: 3_000,
         ..GroupConfig::default()
     });
@@ -67,94 +67,97 @@ fn the_first_rebalance_waits_longer_for_each_member_up_to_the_rebalance_timeout(
         rebalance_timeout_ms: 7_000,
         ..old_join("g")
     };
-    let mut asked = vec![rig.send(Request::Join(short()))];
+    let mut asked = vec![harness.send(Request::Join(short()))];
     for _ in 0..2 {
-        rig.pass(2_500);
-        asked.push(rig.send(Request::Join(short())));
-        assert!(rig.replies.is_empty());
+        harness.advance(2_500);
+        asked.push(harness.send(Request::Join(short())));
+        assert!(harness.replies.is_empty());
     }
     // The delays are 3 s, 3 s, and the last second of the 7 s rebalance timeout.
-    rig.pass(1_999);
-    assert!(rig.replies.is_empty());
-    rig.pass(1);
+    harness.advance(1_999);
+    assert!(harness.replies.is_empty());
+    harness.advance(1);
     for to in asked {
-        assert_eq!(rig.joined(to).generation, 1);
+        assert_eq!(harness.joined(to).generation, 1);
     }
 }
 
 #[test]
-fn a_member_that_comes_later_makes_the_others_join_again() {
-    let mut rig = Rig::eager();
-    let (ids, generation) = rig.stable("g", 2);
-    let new = rig.member_id("g");
-    assert_eq!(rig.beat("g", generation, &ids[0]), Ok(()));
-    let new = rig.send(Request::Join(join("g", &new)));
+fn new_member_triggers_rebalance() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, generation) = harness.stable("g", 2);
+    let new = harness.member_id("g");
+    assert_eq!(harness.beat("g", generation, &ids[0]), Ok(()));
+    let new = harness.send(Request::Join(join("g", &new)));
     for id in &ids {
         let error = Err(GroupError::RebalanceInProgress);
-        assert_eq!(rig.beat("g", generation, id), error);
+        assert_eq!(harness.beat("g", generation, id), error);
     }
-    let error = sync_error(&mut rig, sync("g", generation, &ids[0], &[]));
+    let error = sync_error(&mut harness, sync("g", generation, &ids[0], &[]));
     assert_eq!(error, GroupError::RebalanceInProgress);
     let again: Vec<ReplyTo> = ids
         .iter()
-        .map(|id| rig.send(Request::Join(join("g", id))))
+        .map(|id| harness.send(Request::Join(join("g", id))))
         .collect();
-    assert_eq!(rig.joined(new).generation, generation + 1);
+    assert_eq!(harness.joined(new).generation, generation + 1);
     let leaders: usize = again
         .into_iter()
-        .map(|to| rig.joined(to).members.len())
+        .map(|to| harness.joined(to).members.len())
         .sum();
-    assert_eq!(leaders, 3, "the previous leader must stay leader and see three members");
+    assert_eq!(
+        leaders, 3,
+        "the previous leader must stay leader and see three members"
+    );
 }
 
 #[test]
-fn who_does_not_join_in_time_is_out() {
-    let mut rig = Rig::eager();
-    let (ids, generation) = rig.stable("g", 3);
-    let to = rig.send(Request::Join(join("g", &ids[0])));
+fn removes_members_that_miss_rebalance_timeout() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, generation) = harness.stable("g", 3);
+    let to = harness.send(Request::Join(join("g", &ids[0])));
     // The other members send heartbeats but do not rejoin.
     for _ in 0..4 {
-        rig.pass(7_000);
+        harness.advance(7_000);
         for id in &ids[1..] {
             assert_eq!(
-                rig.beat("g", generation, id),
+                harness.beat("g", generation, id),
                 Err(GroupError::RebalanceInProgress)
             );
         }
     }
-    rig.pass(2_000);
-    let joined = rig.joined(to);
+    harness.advance(2_000);
+    let joined = harness.joined(to);
     assert_eq!(
         (joined.generation, joined.members.len()),
         (generation + 1, 1)
     );
     assert_eq!(
-        rig.beat("g", generation, &ids[1]),
+        harness.beat("g", generation, &ids[1]),
         Err(GroupError::UnknownMemberId)
     );
 }
 
 #[test]
-fn a_leader_that_does_not_join_is_followed_by_one_that_did() {
-    let mut rig = Rig::eager();
-    let (ids, _) = rig.stable("g", 2);
+fn replaces_leader_that_does_not_rejoin() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, _) = harness.stable("g", 2);
     let changed = JoinGroup {
         protocols: vec![("range".into(), subscription(&["beta"]))],
         ..join("g", &ids[1])
     };
-    let to = rig.send(Request::Join(changed));
-    rig.pass(10_000);
-    let joined = rig.joined(to);
+    let to = harness.send(Request::Join(changed));
+    harness.advance(10_000);
+    let joined = harness.joined(to);
     assert_eq!(joined.leader, ids[1]);
     assert_eq!(joined.members.len(), 1);
 }
 
 #[test]
-fn who_does_not_sync_in_time_is_out_and_the_others_join_again() {
-    let mut rig = Rig::eager();
-    let asked = [(); 2].map(|()| rig.send(Request::Join(old_join("g"))));
-    rig.pass(0);
-    let joined = asked.map(|to| rig.joined(to));
+fn sync_timeout_removes_member_and_triggers_rebalance() {
+    let mut harness = Harness::without_initial_delay();
+    let asked = [(); 2].map(|()| harness.send(Request::Join(old_join("g"))));
+    harness.advance(0);
+    let joined = asked.map(|to| harness.joined(to));
     let leader = joined[0].leader.clone();
     let other = joined
         .iter()
@@ -162,27 +165,30 @@ fn who_does_not_sync_in_time_is_out_and_the_others_join_again() {
         .unwrap()
         .member
         .clone();
-    let to = rig.send(Request::Sync(sync("g", 1, &leader, &[&leader, &other])));
-    assert_eq!(synced(&mut rig, to), leader.as_bytes());
+    let to = harness.send(Request::Sync(sync("g", 1, &leader, &[&leader, &other])));
+    assert_eq!(synced(&mut harness, to), leader.as_bytes());
     for _ in 0..5 {
-        rig.pass(5_000);
-        assert_eq!(rig.beat("g", 1, &leader), Ok(()));
-        assert_eq!(rig.beat("g", 1, &other), Ok(()));
+        harness.advance(5_000);
+        assert_eq!(harness.beat("g", 1, &leader), Ok(()));
+        assert_eq!(harness.beat("g", 1, &other), Ok(()));
     }
-    rig.pass(5_000);
-    assert_eq!(rig.beat("g", 1, &other), Err(GroupError::UnknownMemberId));
+    harness.advance(5_000);
     assert_eq!(
-        rig.beat("g", 1, &leader),
+        harness.beat("g", 1, &other),
+        Err(GroupError::UnknownMemberId)
+    );
+    assert_eq!(
+        harness.beat("g", 1, &leader),
         Err(GroupError::RebalanceInProgress)
     );
 }
 
 #[test]
-fn a_follower_waits_for_the_leader_and_is_told_to_join_again_if_it_leaves() {
-    let mut rig = Rig::eager();
-    let asked = [(); 2].map(|()| rig.send(Request::Join(old_join("g"))));
-    rig.pass(0);
-    let joined = asked.map(|to| rig.joined(to));
+fn waiting_sync_fails_when_leader_leaves() {
+    let mut harness = Harness::without_initial_delay();
+    let asked = [(); 2].map(|()| harness.send(Request::Join(old_join("g"))));
+    harness.advance(0);
+    let joined = asked.map(|to| harness.joined(to));
     let leader = joined[0].leader.clone();
     let other = joined
         .iter()
@@ -190,10 +196,10 @@ fn a_follower_waits_for_the_leader_and_is_told_to_join_again_if_it_leaves() {
         .unwrap()
         .member
         .clone();
-    let waits = rig.send(Request::Sync(sync("g", 1, &other, &[])));
-    assert!(rig.replies.is_empty());
-    rig.ask(Request::Leave(leave("g", &leader, None)));
-    let reply = rig.replies.remove(&waits);
+    let waits = harness.send(Request::Sync(sync("g", 1, &other, &[])));
+    assert!(harness.replies.is_empty());
+    harness.call(Request::Leave(leave("g", &leader, None)));
+    let reply = harness.replies.remove(&waits);
     assert_eq!(
         reply,
         Some(Reply::Synced(Err(GroupError::RebalanceInProgress)))
@@ -201,50 +207,50 @@ fn a_follower_waits_for_the_leader_and_is_told_to_join_again_if_it_leaves() {
 }
 
 #[test]
-fn a_session_ends_without_heartbeats_and_the_last_leaves_an_empty_group() {
-    let mut rig = Rig::eager();
-    let (ids, generation) = rig.stable("g", 2);
-    rig.pass(6_000);
-    assert_eq!(rig.beat("g", generation, &ids[0]), Ok(()));
-    rig.pass(4_000);
+fn sessions_expire_without_heartbeats_until_group_is_empty() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, generation) = harness.stable("g", 2);
+    harness.advance(6_000);
+    assert_eq!(harness.beat("g", generation, &ids[0]), Ok(()));
+    harness.advance(4_000);
     assert_eq!(
-        rig.beat("g", generation, &ids[1]),
+        harness.beat("g", generation, &ids[1]),
         Err(GroupError::UnknownMemberId)
     );
     assert_eq!(
-        rig.beat("g", generation, &ids[0]),
+        harness.beat("g", generation, &ids[0]),
         Err(GroupError::RebalanceInProgress)
     );
-    rig.pass(10_000);
-    assert_eq!(rig.state("g"), "Empty");
+    harness.advance(10_000);
+    assert_eq!(harness.state("g"), "Empty");
 }
 
 #[test]
-fn a_static_member_comes_back_without_a_rebalance() {
-    let mut rig = Rig::eager();
-    let asked = ["a", "b"].map(|i| rig.send(Request::Join(static_join("g", "", i))));
-    rig.pass(0);
-    let joined = asked.map(|to| rig.joined(to));
+fn static_member_rejoins_without_rebalance() {
+    let mut harness = Harness::without_initial_delay();
+    let asked = ["a", "b"].map(|i| harness.send(Request::Join(static_join("g", "", i))));
+    harness.advance(0);
+    let joined = asked.map(|to| harness.joined(to));
     let leader = joined[0].leader.clone();
     let all = joined.each_ref().map(|j| &*j.member);
-    let to = rig.send(Request::Sync(sync("g", 1, &leader, &all)));
-    synced(&mut rig, to);
+    let to = harness.send(Request::Sync(sync("g", 1, &leader, &all)));
+    synced(&mut harness, to);
     let (at, old) = if joined[0].member == leader {
         ("a", 0)
     } else {
         ("b", 1)
     };
-    let to = rig.send(Request::Join(static_join("g", "", at)));
-    let back = rig.joined(to);
+    let to = harness.send(Request::Join(static_join("g", "", at)));
+    let back = harness.joined(to);
     assert_eq!(back.generation, 1, "no rebalance");
     assert!(
         back.skip_assignment && back.members.len() == 2,
         "the returning leader must skip the assignment"
     );
     assert_ne!(back.member, joined[old].member);
-    let to = rig.send(Request::Sync(sync("g", 1, &back.member, &[])));
+    let to = harness.send(Request::Sync(sync("g", 1, &back.member, &[])));
     assert_eq!(
-        synced(&mut rig, to),
+        synced(&mut harness, to),
         joined[old].member.as_bytes(),
         "the member must keep its previous assignment"
     );
@@ -253,109 +259,112 @@ fn a_static_member_comes_back_without_a_rebalance() {
         instance: Some(at.into()),
         ..heartbeat("g", 1, &joined[old].member)
     };
-    let reply = rig.ask(Request::Heartbeat(fenced));
+    let reply = harness.call(Request::Heartbeat(fenced));
     assert_eq!(reply, Reply::Heartbeat(Err(GroupError::FencedInstanceId)));
-    let (error, _) = rig.refused_join(static_join("g", &joined[old].member, at));
+    let (error, _) = harness.rejected_join(static_join("g", &joined[old].member, at));
     assert_eq!(error, GroupError::FencedInstanceId);
     // A client that cannot skip the assignment is told that its previous member ID is the leader.
     let plain = JoinGroup {
         can_skip_assignment: false,
         ..static_join("g", "", at)
     };
-    let to = rig.send(Request::Join(plain));
-    let again = rig.joined(to);
+    let to = harness.send(Request::Join(plain));
+    let again = harness.joined(to);
     assert_eq!(again.leader, back.member);
     assert!(!again.skip_assignment && again.members.is_empty());
 }
 
 #[test]
-fn a_static_member_that_joins_twice_at_once_fences_its_other_self() {
-    let mut rig = Rig::eager();
-    let first = rig.send(Request::Join(static_join("g", "", "a")));
-    let second = rig.send(Request::Join(static_join("g", "", "a")));
-    let refused = rig.replies.remove(&first);
+fn duplicate_static_join_fences_earlier_join() {
+    let mut harness = Harness::without_initial_delay();
+    let first = harness.send(Request::Join(static_join("g", "", "a")));
+    let second = harness.send(Request::Join(static_join("g", "", "a")));
+    let rejected = harness.replies.remove(&first);
     assert!(matches!(
-        refused,
+        rejected,
         Some(Reply::Joined(Err((GroupError::FencedInstanceId, _))))
     ));
-    rig.pass(0);
-    assert_eq!(rig.joined(second).members.len(), 1);
+    harness.advance(0);
+    assert_eq!(harness.joined(second).members.len(), 1);
 }
 
 #[test]
-fn a_static_member_that_came_back_is_not_fenced_if_the_rebalance_is_lost_in_a_restart() {
-    let mut rig = Rig::eager();
-    let to = rig.send(Request::Join(static_join("g", "", "a")));
-    rig.pass(0);
-    let old = rig.joined(to).member;
-    let to = rig.send(Request::Sync(sync("g", 1, &old, &[&old])));
-    synced(&mut rig, to);
-    let other = rig.send(Request::Join(old_join("g")));
-    let to = rig.send(Request::Join(static_join("g", "", "a")));
-    let new = rig.joined(to).member;
-    rig.joined(other);
-    rig.restart(rig.log.len());
+fn rejoined_static_member_is_not_fenced_after_restart_during_rebalance() {
+    let mut harness = Harness::without_initial_delay();
+    let to = harness.send(Request::Join(static_join("g", "", "a")));
+    harness.advance(0);
+    let old = harness.joined(to).member;
+    let to = harness.send(Request::Sync(sync("g", 1, &old, &[&old])));
+    synced(&mut harness, to);
+    let other = harness.send(Request::Join(old_join("g")));
+    let to = harness.send(Request::Join(static_join("g", "", "a")));
+    let new = harness.joined(to).member;
+    harness.joined(other);
+    harness.restart(harness.log.len());
     let sync = |member: &str| SyncGroup {
         instance: Some("a".into()),
         ..sync("g", 2, member, &[])
     };
     assert_eq!(
-        sync_error(&mut rig, sync(&new)),
+        sync_error(&mut harness, sync(&new)),
         GroupError::IllegalGeneration
     );
     assert_eq!(
-        sync_error(&mut rig, sync(&old)),
+        sync_error(&mut harness, sync(&old)),
         GroupError::FencedInstanceId
     );
-    let to = rig.send(Request::Join(static_join("g", &new, "a")));
-    assert_eq!(rig.joined(to).generation, 2);
+    let to = harness.send(Request::Join(static_join("g", &new, "a")));
+    assert_eq!(harness.joined(to).generation, 2);
 }
 
 #[test]
-fn an_administrator_removes_a_static_member_by_its_instance_alone() {
-    let mut rig = Rig::eager();
-    let to = rig.send(Request::Join(static_join("g", "", "a")));
-    rig.pass(0);
-    rig.joined(to);
-    let Reply::Left(Ok(left)) = rig.ask(Request::Leave(leave("g", "", Some("a")))) else {
+fn removes_static_member_by_instance_id() {
+    let mut harness = Harness::without_initial_delay();
+    let to = harness.send(Request::Join(static_join("g", "", "a")));
+    harness.advance(0);
+    harness.joined(to);
+    let Reply::Left(Ok(left)) = harness.call(Request::Leave(leave("g", "", Some("a")))) else {
         panic!("expected a successful LeaveGroup reply");
     };
     assert_eq!(left[0].result, Ok(()));
-    assert_eq!(rig.state("g"), "Empty");
-    let Reply::Left(Ok(left)) = rig.ask(Request::Leave(leave("g", "", Some("a")))) else {
+    assert_eq!(harness.state("g"), "Empty");
+    let Reply::Left(Ok(left)) = harness.call(Request::Leave(leave("g", "", Some("a")))) else {
         panic!("expected a successful LeaveGroup reply");
     };
     assert_eq!(left[0].result, Err(GroupError::UnknownMemberId));
 }
 
 #[test]
-fn the_assignor_with_most_votes_among_those_of_all_is_chosen() {
-    let mut rig = Rig::eager();
+fn selects_common_protocol_with_most_votes() {
+    let mut harness = Harness::without_initial_delay();
     let named = |names: &[&str]| JoinGroup {
         protocols: names.iter().map(|n| ((*n).into(), Bytes::new())).collect(),
         protocol_type: "connect".into(),
         ..old_join("g")
     };
     let all = [&["b", "a", "c"][..], &["a", "b"], &["c", "b", "a"]];
-    let asked = all.map(|names| rig.send(Request::Join(named(names))));
-    let (error, _) = rig.refused_join(named(&["c"]));
+    let asked = all.map(|names| harness.send(Request::Join(named(names))));
+    let (error, _) = harness.rejected_join(named(&["c"]));
     assert_eq!(error, GroupError::InconsistentGroupProtocol);
-    rig.pass(0);
+    harness.advance(0);
     for to in asked {
         // Two members vote for b, because not every member supports c.
-        let joined = rig.joined(to);
+        let joined = harness.joined(to);
         assert_eq!(joined.protocol_name.as_deref(), Some("b"));
         assert_eq!(joined.protocol_type.as_deref(), Some("connect"));
     }
 }
 
 #[test]
-fn bad_input_is_refused_as_kafka_does_and_changes_nothing() {
-    let mut rig = Rig::eager();
-    let refused = |rig: &mut Rig, join: JoinGroup| rig.refused_join(join).0;
-    assert_eq!(refused(&mut rig, join("", "")), GroupError::InvalidGroupId);
+fn invalid_requests_fail_like_kafka_without_side_effects() {
+    let mut harness = Harness::without_initial_delay();
+    let rejected = |harness: &mut Harness, join: JoinGroup| harness.rejected_join(join).0;
     assert_eq!(
-        refused(&mut rig, join("none", "x")),
+        rejected(&mut harness, join("", "")),
+        GroupError::InvalidGroupId
+    );
+    assert_eq!(
+        rejected(&mut harness, join("none", "x")),
         GroupError::UnknownMemberId
     );
     for session_timeout_ms in [5_999, 1_800_001, -1] {
@@ -363,14 +372,17 @@ fn bad_input_is_refused_as_kafka_does_and_changes_nothing() {
             session_timeout_ms,
             ..join("none", "")
         };
-        assert_eq!(refused(&mut rig, join), GroupError::InvalidSessionTimeout);
+        assert_eq!(
+            rejected(&mut harness, join),
+            GroupError::InvalidSessionTimeout
+        );
     }
     let untyped = JoinGroup {
         protocol_type: "".into(),
         ..join("none", "")
     };
     assert_eq!(
-        refused(&mut rig, untyped),
+        rejected(&mut harness, untyped),
         GroupError::InconsistentGroupProtocol
     );
     let without = JoinGroup {
@@ -378,32 +390,35 @@ fn bad_input_is_refused_as_kafka_does_and_changes_nothing() {
         ..join("none", "")
     };
     assert_eq!(
-        refused(&mut rig, without),
+        rejected(&mut harness, without),
         GroupError::InconsistentGroupProtocol
     );
-    assert_eq!(rig.beat("none", 0, "x"), Err(GroupError::UnknownMemberId));
-    assert_eq!(rig.beat("", 0, "x"), Err(GroupError::InvalidGroupId));
     assert_eq!(
-        sync_error(&mut rig, sync("none", 0, "x", &[])),
+        harness.beat("none", 0, "x"),
+        Err(GroupError::UnknownMemberId)
+    );
+    assert_eq!(harness.beat("", 0, "x"), Err(GroupError::InvalidGroupId));
+    assert_eq!(
+        sync_error(&mut harness, sync("none", 0, "x", &[])),
         GroupError::UnknownMemberId
     );
-    let reply = rig.ask(Request::Leave(leave("none", "x", None)));
+    let reply = harness.call(Request::Leave(leave("none", "x", None)));
     assert_eq!(reply, Reply::Left(Err(GroupError::UnknownMemberId)));
-    assert!(rig.log.is_empty());
+    assert!(harness.log.is_empty());
 }
 
 #[test]
-fn bad_input_to_a_stable_group_is_refused_as_kafka_does_and_changes_nothing() {
-    let mut rig = Rig::eager();
-    let refused = |rig: &mut Rig, join: JoinGroup| rig.refused_join(join).0;
-    let (ids, generation) = rig.stable("g", 2);
-    let log = rig.log.len();
+fn invalid_requests_leave_stable_group_unchanged() {
+    let mut harness = Harness::without_initial_delay();
+    let rejected = |harness: &mut Harness, join: JoinGroup| harness.rejected_join(join).0;
+    let (ids, generation) = harness.stable("g", 2);
+    let log = harness.log.len();
     let other_type = JoinGroup {
         protocol_type: "connect".into(),
         ..join("g", "")
     };
     assert_eq!(
-        refused(&mut rig, other_type),
+        rejected(&mut harness, other_type),
         GroupError::InconsistentGroupProtocol
     );
     let longest = JoinGroup {
@@ -411,92 +426,92 @@ fn bad_input_to_a_stable_group_is_refused_as_kafka_does_and_changes_nothing() {
         ..join("g", "")
     };
     assert!(matches!(
-        refused(&mut rig, longest),
+        rejected(&mut harness, longest),
         GroupError::InvalidRequest(_)
     ));
     assert_eq!(
-        refused(&mut rig, join("g", "x")),
+        rejected(&mut harness, join("g", "x")),
         GroupError::UnknownMemberId
     );
     assert_eq!(
-        rig.beat("g", generation + 1, &ids[0]),
+        harness.beat("g", generation + 1, &ids[0]),
         Err(GroupError::IllegalGeneration)
     );
     assert_eq!(
-        rig.beat("g", generation, "x"),
+        harness.beat("g", generation, "x"),
         Err(GroupError::UnknownMemberId)
     );
-    let error = sync_error(&mut rig, sync("g", generation - 1, &ids[0], &[]));
+    let error = sync_error(&mut harness, sync("g", generation - 1, &ids[0], &[]));
     assert_eq!(error, GroupError::IllegalGeneration);
     let renamed = SyncGroup {
         protocol_name: Some("sticky".into()),
         ..sync("g", generation, &ids[0], &[])
     };
     assert_eq!(
-        sync_error(&mut rig, renamed),
+        sync_error(&mut harness, renamed),
         GroupError::InconsistentGroupProtocol
     );
-    assert_eq!(rig.log.len(), log);
-    assert_eq!(rig.state("g"), "Stable");
+    assert_eq!(harness.log.len(), log);
+    assert_eq!(harness.state("g"), "Stable");
 }
 
 #[test]
-fn an_asker_that_has_gone_gets_no_reply_and_its_member_stays_until_its_session_ends() {
-    let mut rig = Rig::eager();
-    let gone = rig.send(Request::Join(old_join("g")));
-    let here = rig.send(Request::Join(old_join("g")));
-    rig.machine.cancel(gone);
-    rig.machine.check_invariants();
-    rig.pass(0);
-    let joined = rig.joined(here);
-    assert!(!rig.replies.contains_key(&gone));
-    rig.pass(9_999);
-    let to = rig.send(Request::Sync(sync("g", 1, &joined.member, &[])));
-    rig.machine.cancel(to);
-    rig.pass(1);
-    assert!(rig.replies.is_empty());
+fn cancelled_request_gets_no_reply_and_keeps_its_member() {
+    let mut harness = Harness::without_initial_delay();
+    let gone = harness.send(Request::Join(old_join("g")));
+    let here = harness.send(Request::Join(old_join("g")));
+    harness.machine.cancel(gone);
+    harness.machine.check_invariants();
+    harness.advance(0);
+    let joined = harness.joined(here);
+    assert!(!harness.replies.contains_key(&gone));
+    harness.advance(9_999);
+    let to = harness.send(Request::Sync(sync("g", 1, &joined.member, &[])));
+    harness.machine.cancel(to);
+    harness.advance(1);
+    assert!(harness.replies.is_empty());
 }
 
 #[test]
-fn a_restart_keeps_the_last_generation_that_was_assigned() {
-    let mut rig = Rig::eager();
-    let (ids, generation) = rig.stable("g", 2);
-    let to = rig.send(Request::Join(join("g", &ids[0])));
-    rig.restart(rig.log.len());
-    assert!(!rig.replies.contains_key(&to));
-    assert_eq!(rig.state("g"), "Stable");
+fn restart_restores_last_assigned_generation() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, generation) = harness.stable("g", 2);
+    let to = harness.send(Request::Join(join("g", &ids[0])));
+    harness.restart(harness.log.len());
+    assert!(!harness.replies.contains_key(&to));
+    assert_eq!(harness.state("g"), "Stable");
     for id in &ids {
-        assert_eq!(rig.beat("g", generation, id), Ok(()));
+        assert_eq!(harness.beat("g", generation, id), Ok(()));
     }
-    rig.pass(9_999);
+    harness.advance(9_999);
     assert_eq!(
-        rig.beat("g", generation, &ids[0]),
+        harness.beat("g", generation, &ids[0]),
         Ok(()),
         "session timers must restart after a reload"
     );
-    rig.pass(1);
+    harness.advance(1);
     assert_eq!(
-        rig.beat("g", generation, &ids[1]),
+        harness.beat("g", generation, &ids[1]),
         Err(GroupError::UnknownMemberId)
     );
 }
 
 #[test]
-fn a_group_larger_than_now_allowed_rebalances_when_it_is_loaded() {
-    let mut rig = Rig::eager();
-    let (ids, generation) = rig.stable("g", 3);
+fn oversized_group_rebalances_on_load() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, generation) = harness.stable("g", 3);
     let small = Arc::new(GroupConfig {
         classic_members_max: 2,
         ..GroupConfig::default()
     });
-    let mut machine = crate::Coordinator::new(small);
-    for record in &rig.log {
+    let mut machine = crate::GroupCoordinatorShard::new(small);
+    for record in &harness.log {
         machine.replay(record, None).unwrap();
     }
-    let moment = rig.moment();
-    machine.loaded(&moment, &rig.topics);
+    let inputs = harness.inputs();
+    machine.loaded(&inputs, &harness.topics);
     let beat = Request::Heartbeat(heartbeat("g", generation, &ids[0]));
-    let outcome = machine.handle(&moment, &rig.topics, ReplyTo(1), beat);
+    let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1), beat);
     let error = GroupError::RebalanceInProgress;
     assert_eq!(
         outcome.replies,
@@ -505,11 +520,11 @@ fn a_group_larger_than_now_allowed_rebalances_when_it_is_loaded() {
 }
 
 #[test]
-fn listing_and_describing_show_what_kafka_shows() {
-    let mut rig = Rig::eager();
-    let (ids, _) = rig.stable("g", 1);
-    rig.member_id("h");
-    let Reply::Described(Ok(group)) = rig.ask(Request::Describe("g".into())) else {
+fn list_and_describe_match_kafka() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, _) = harness.stable("g", 1);
+    harness.member_id("h");
+    let Reply::Described(Ok(group)) = harness.call(Request::Describe("g".into())) else {
         panic!("expected a group description");
     };
     assert_eq!(
@@ -518,38 +533,38 @@ fn listing_and_describing_show_what_kafka_shows() {
     );
     assert_eq!(group.members[0].assignment, ids[0].as_bytes());
     assert_eq!(group.members[0].metadata, subscription(&["alpha"]));
-    let list = |rig: &mut Rig, states: &[&str], types: &[&str]| {
+    let list = |harness: &mut Harness, states: &[&str], types: &[&str]| {
         let texts = |texts: &[&str]| texts.iter().map(|t| Arc::from(*t)).collect();
         let filters = crate::ListGroups {
             states: texts(states),
             types: texts(types),
         };
-        match rig.ask(Request::List(filters)) {
+        match harness.call(Request::List(filters)) {
             Reply::Listed(groups) => groups.into_iter().map(|g| g.group).collect::<Vec<_>>(),
             other => panic!("expected a ListGroups reply, got {other:?}"),
         }
     };
     let all: [Arc<str>; 2] = ["g".into(), "h".into()];
-    assert_eq!(list(&mut rig, &[], &[]), all);
-    assert_eq!(list(&mut rig, &["stable"], &["CLASSIC"]), all[..1]);
-    assert_eq!(list(&mut rig, &["Empty", "Dead"], &[]), all[1..]);
-    assert!(list(&mut rig, &[], &["consumer"]).is_empty());
+    assert_eq!(list(&mut harness, &[], &[]), all);
+    assert_eq!(list(&mut harness, &["stable"], &["CLASSIC"]), all[..1]);
+    assert_eq!(list(&mut harness, &["Empty", "Dead"], &[]), all[1..]);
+    assert!(list(&mut harness, &[], &["consumer"]).is_empty());
 }
 
 #[test]
-fn a_group_is_deleted_once_it_is_empty() {
-    let mut rig = Rig::eager();
-    let (ids, _) = rig.stable("g", 1);
+fn only_empty_group_can_be_deleted() {
+    let mut harness = Harness::without_initial_delay();
+    let (ids, _) = harness.stable("g", 1);
     let delete = || Request::Delete("g".into());
     assert_eq!(
-        rig.ask(delete()),
+        harness.call(delete()),
         Reply::Deleted(Err(GroupError::NonEmptyGroup))
     );
-    rig.ask(Request::Leave(leave("g", &ids[0], None)));
-    assert_eq!(rig.ask(delete()), Reply::Deleted(Ok(())));
+    harness.call(Request::Leave(leave("g", &ids[0], None)));
+    assert_eq!(harness.call(delete()), Reply::Deleted(Ok(())));
     assert!(matches!(
-        rig.ask(delete()),
+        harness.call(delete()),
         Reply::Deleted(Err(GroupError::GroupIdNotFound(_)))
     ));
-    assert_eq!((rig.live(), rig.state("g")), (0, "Dead"));
+    assert_eq!((harness.live(), harness.state("g")), (0, "Dead"));
 }

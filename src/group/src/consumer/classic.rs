@@ -12,11 +12,13 @@ use bytes::Bytes;
 use tailwater_coordinator::{Reader, Record, Topics};
 use uuid::Uuid;
 
-use super::embedded::{self, ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription};
+use super::consumer_protocol::{
+    self, ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription,
+};
 use super::group::{ConsumerGroup, after};
-use super::heartbeat::{Aftermath, Context, Found, sorted};
+use super::heartbeat::{Context, ProtocolChange, ResolvedMember, sorted};
 use super::member::{Member, MemberState, named};
-use super::timers::Due;
+use super::timers::DeadlineKind;
 use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
 use crate::reply::{Joined, MemberResult, Synced};
@@ -32,15 +34,15 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &JoinGroup,
         out: &mut Vec<Record>,
-    ) -> Result<(Joined, Aftermath), (GroupError, Arc<str>)> {
+    ) -> Result<(Joined, ProtocolChange), (GroupError, Arc<str>)> {
         let id = match &*request.member {
-            "" => Arc::from(context.moment.fresh.to_string()),
+            "" => Arc::from(context.inputs.new_id.to_string()),
             _ => request.member.clone(),
         };
         self.check_join(context, request, &id)
             .map_err(|error| (error, request.member.clone()))?;
         let is_new = request.member.is_empty();
-        if request.needs_known_member && is_new && request.instance.is_none() {
+        if request.requires_known_member_id && is_new && request.instance.is_none() {
             return Err((GroupError::MemberIdRequired, id));
         }
         let (_, metadata) = &request.protocols[0];
@@ -54,38 +56,38 @@ impl ConsumerGroup {
         let found = self
             .find_classic(request, &id, &subscription)
             .map_err(|error| (error, request.member.clone()))?;
-        let downgrades = self.is_last_but_for(request, context);
-        let told = told_by(request, &subscription, &found.member.told);
-        self.check_memory(context, &found, &told, &[])
+        let downgrades = self.replaces_last_consumer_member(request, context);
+        let meta = merged_metadata(request, &subscription, &found.member.meta);
+        self.check_memory(context, &found, &meta, &[])
             .map_err(|error| (error, request.member.clone()))?;
 
-        self.hand_over(&found, out);
-        let changed = self.subscribe(context, found.member, told, None, out);
+        self.replace_static_member(&found, out);
+        let changed = self.subscribe(context, found.member, meta, None, out);
         self.refresh(context, changed, out);
-        let says = owned(context.topics, &subscription.owned);
+        let reported_owned = owned(context.topics, &subscription.owned);
         if !downgrades {
-            self.retarget(context, out);
+            self.update_target_assignment(context, out);
         }
         let member = if downgrades && changed {
             self.members[&id].clone()
         } else {
-            self.reconcile(context, &id, changed, Some(&says), out)
+            self.reconcile(context, &id, changed, Some(&reported_owned), out)
         };
-        self.timers.cancel(&id, Due::Join);
-        self.timers.cancel(&id, Due::Rebalance(0));
-        let session = after(context.moment, request.session_timeout_ms);
-        self.timers.set(&id, Due::Session, session);
-        let sync = after(context.moment, request.rebalance_timeout_ms);
-        self.timers.set(&id, Due::Sync, sync);
-        let aftermath = if downgrades {
-            Aftermath::Downgrade {
+        self.timers.cancel(&id, DeadlineKind::Join);
+        self.timers.cancel(&id, DeadlineKind::Rebalance(0));
+        let session = after(context.inputs, request.session_timeout_ms);
+        self.timers.set(&id, DeadlineKind::Session, session);
+        let sync = after(context.inputs, request.rebalance_timeout_ms);
+        self.timers.set(&id, DeadlineKind::Sync, sync);
+        let protocol_change = if downgrades {
+            ProtocolChange::Downgrade {
                 leaving: BTreeSet::new(),
                 rebalance: changed,
             }
         } else {
-            Aftermath::Stays
+            ProtocolChange::Unchanged
         };
-        Ok((joined(&member), aftermath))
+        Ok((joined(&member), protocol_change))
     }
 
     fn check_join(
@@ -102,11 +104,11 @@ impl ConsumerGroup {
         if request.has_denied_topics {
             return Err(GroupError::TopicDenied);
         }
-        self.check_room(id, config)?;
+        self.check_group_size(id, config)?;
         let classic = || {
             self.members
                 .values()
-                .filter_map(|it| it.told.classic.as_ref())
+                .filter_map(|it| it.meta.classic.as_ref())
         };
         let is_common = |name: &Arc<str>| {
             classic().all(|other| other.protocols.iter().any(|(known, _)| known == name))
@@ -123,11 +125,11 @@ impl ConsumerGroup {
         request: &JoinGroup,
         id: &Arc<str>,
         subscription: &Subscription,
-    ) -> Result<Found, GroupError> {
+    ) -> Result<ResolvedMember, GroupError> {
         let held = request
             .instance
             .as_ref()
-            .and_then(|it| self.statics.get(it));
+            .and_then(|it| self.static_members.get(it));
         if request.instance.is_some() {
             match held {
                 Some(holder) if request.member.is_empty() => {
@@ -144,18 +146,18 @@ impl ConsumerGroup {
         if member.is_none() && !subscription.owned.is_empty() {
             return Err(GroupError::UnknownMemberId);
         }
-        Ok(Found {
+        Ok(ResolvedMember {
             member: member.unwrap_or_else(|| Member::new(id.clone())),
             replaces: None,
         })
     }
 
     /// Returns whether the join replaces the last consumer-protocol member, so that the group is downgraded.
-    fn is_last_but_for(&self, request: &JoinGroup, context: &Context<'_>) -> bool {
+    fn replaces_last_consumer_member(&self, request: &JoinGroup, context: &Context<'_>) -> bool {
         let held = request
             .instance
             .as_ref()
-            .and_then(|it| self.statics.get(it));
+            .and_then(|it| self.static_members.get(it));
         let Some(holder) = held else {
             return false;
         };
@@ -187,16 +189,16 @@ impl ConsumerGroup {
         if type_differs || name_differs {
             return Err(GroupError::InconsistentGroupProtocol);
         }
-        let (timeout, session) = (member.told.rebalance_timeout_ms, classic.session_timeout_ms);
+        let (timeout, session) = (member.meta.rebalance_timeout_ms, classic.session_timeout_ms);
         if self.epoch > member.epoch && member.state != MemberState::UnrevokedPartitions {
-            let at = after(context.moment, timeout);
-            self.timers.set_if_none(id, Due::Join, at);
+            let at = after(context.inputs, timeout);
+            self.timers.set_if_none(id, DeadlineKind::Join, at);
             return Err(GroupError::RebalanceInProgress);
         }
         let assignment = embedded_assignment(member, context.topics);
-        self.timers.cancel(id, Due::Sync);
+        self.timers.cancel(id, DeadlineKind::Sync);
         self.timers
-            .set(id, Due::Session, after(context.moment, session));
+            .set(id, DeadlineKind::Session, after(context.inputs, session));
         Ok(Synced {
             protocol_type: request.protocol_type.clone(),
             protocol_name: request.protocol_name.clone(),
@@ -213,9 +215,9 @@ impl ConsumerGroup {
     ) -> Result<(), GroupError> {
         let (id, instance) = (&request.member, request.instance.as_ref());
         let member = self.classic_member(id, instance, request.generation)?;
-        let session = after(context.moment, classic_of(member).session_timeout_ms);
-        self.timers.set(id, Due::Session, session);
-        if !context.moment.is_full {
+        let session = after(context.inputs, classic_of(member).session_timeout_ms);
+        self.timers.set(id, DeadlineKind::Session, session);
+        if !context.inputs.is_disk_full {
             self.refresh(context, false, out);
         }
         let member = &self.members[id];
@@ -228,8 +230,8 @@ impl ConsumerGroup {
         if !has_to_join {
             return Ok(());
         }
-        let at = after(context.moment, member.told.rebalance_timeout_ms);
-        self.timers.set_if_none(id, Due::Join, at);
+        let at = after(context.inputs, member.meta.rebalance_timeout_ms);
+        self.timers.set_if_none(id, DeadlineKind::Join, at);
         Err(GroupError::RebalanceInProgress)
     }
 
@@ -250,7 +252,7 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &LeaveGroup,
         out: &mut Vec<Record>,
-    ) -> (Vec<MemberResult>, Aftermath) {
+    ) -> (Vec<MemberResult>, ProtocolChange) {
         let mut leaving = BTreeSet::new();
         let mut results = Vec::with_capacity(request.members.len());
         for asked in &request.members {
@@ -264,15 +266,15 @@ impl ConsumerGroup {
                 result: found.map(|_| ()),
             });
         }
-        let aftermath = self.part_with(context, leaving, out);
-        (results, aftermath)
+        let protocol_change = self.remove_members(context, leaving, out);
+        (results, protocol_change)
     }
 
     fn leaving(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<Arc<str>, GroupError> {
         let id = match instance {
             None => id,
             Some(instance) => {
-                let holder = self.statics.get(instance);
+                let holder = self.static_members.get(instance);
                 let holder = holder.ok_or(GroupError::UnknownMemberId)?;
                 if !id.is_empty() && holder != id {
                     return Err(GroupError::FencedInstanceId);
@@ -294,7 +296,7 @@ impl ConsumerGroup {
         generation: i32,
     ) -> Result<&Member, GroupError> {
         if let Some(instance) = instance {
-            let holder = self.statics.get(instance);
+            let holder = self.static_members.get(instance);
             if holder.ok_or(GroupError::UnknownMemberId)? != id {
                 return Err(GroupError::FencedInstanceId);
             }
@@ -311,7 +313,7 @@ impl ConsumerGroup {
 
 /// Returns the classic-protocol metadata of a member that uses that protocol.
 fn classic_of(member: &Member) -> &ClassicMetadata {
-    let classic = member.told.classic.as_ref();
+    let classic = member.meta.classic.as_ref();
     classic.expect("member must use the classic protocol")
 }
 
@@ -342,7 +344,8 @@ pub(super) fn embedded_assignment(member: &Member, topics: &dyn Topics) -> Bytes
 /// Returns the version of a member's subscription, or 0 if it cannot be decoded.
 fn version_of(member: &Member) -> i16 {
     let metadata = classic_of(member).protocols.first();
-    let version = metadata.and_then(|(_, bytes)| embedded::version(&mut Reader::new(bytes)).ok());
+    let version =
+        metadata.and_then(|(_, bytes)| consumer_protocol::version(&mut Reader::new(bytes)).ok());
     version.unwrap_or(0)
 }
 
@@ -354,7 +357,7 @@ fn owned(topics: &dyn Topics, named: &NamedPartitions) -> Vec<(Uuid, Vec<i32>)> 
         .collect()
 }
 
-fn told_by(
+fn merged_metadata(
     request: &JoinGroup,
     subscription: &Subscription,
     before: &ConsumerMemberValue,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tailwater_coordinator::Record;
 
 use super::classic::embedded_assignment;
-use super::embedded::{ElementBudget, EmbeddedAssignment, Subscription};
+use super::consumer_protocol::{ElementBudget, EmbeddedAssignment, Subscription};
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::heartbeat::sorted;
@@ -41,7 +41,7 @@ pub(crate) struct ClassicStateMember {
     pub(crate) assignment: Bytes,
 }
 
-fn refused(group: &str, why: &str) -> GroupError {
+fn upgrade_error(group: &str, why: &str) -> GroupError {
     GroupError::GroupIdNotFound(format!(
         "Cannot upgrade classic group {group} to consumer group because {why}."
     ))
@@ -56,29 +56,29 @@ impl ConsumerGroup {
         out: &mut Vec<Record>,
     ) -> Result<ConsumerGroup, GroupError> {
         if !context.config.consumer_migration.allows_upgrade() {
-            return Err(refused(&state.group, "online upgrade is disabled"));
+            return Err(upgrade_error(&state.group, "online upgrade is disabled"));
         }
         if state.members.len() > context.config.consumer_members_max {
             let why = "the group size exceeds the consumer group maximum size";
-            return Err(refused(&state.group, why));
+            return Err(upgrade_error(&state.group, why));
         }
         let mut group = ConsumerGroup::new(state.group.clone());
         group.epoch = state.generation;
         group.target_epoch = state.generation;
         let (mut given, mut budget) = (BTreeSet::new(), ElementBudget::for_group());
         for classic in &state.members {
-            let member = crossing(context, state, classic, &mut given, &mut budget)?;
+            let member = upgrade_member(context, state, classic, &mut given, &mut budget)?;
             let target: Partitions = member
                 .assigned
                 .iter()
                 .map(|(topic, partitions)| (*topic, partitions.keys().copied().collect()))
                 .collect();
-            group.apply_told(&member.id, member.told.clone());
+            group.apply_member_metadata(&member.id, member.meta.clone());
             group.apply_target(&member.id, Some(target));
             group.apply_current(member);
         }
         group.snapshot(out);
-        group.loaded(context.moment, context.config);
+        group.loaded(context.inputs, context.config);
         Ok(group)
     }
 
@@ -97,13 +97,13 @@ impl ConsumerGroup {
             .filter(|member| !leaving.contains(&member.id));
         let members: Vec<ClassicStateMember> = staying
             .filter_map(|member| {
-                let classic = member.told.classic.as_ref()?;
+                let classic = member.meta.classic.as_ref()?;
                 Some(ClassicStateMember {
                     id: member.id.clone(),
-                    instance: member.told.instance.clone(),
-                    client_id: member.told.client_id.clone(),
-                    client_host: member.told.client_host.clone(),
-                    rebalance_timeout_ms: member.told.rebalance_timeout_ms,
+                    instance: member.meta.instance.clone(),
+                    client_id: member.meta.client_id.clone(),
+                    client_host: member.meta.client_host.clone(),
+                    rebalance_timeout_ms: member.meta.rebalance_timeout_ms,
                     session_timeout_ms: classic.session_timeout_ms,
                     protocols: classic.protocols.clone(),
                     assignment: embedded_assignment(member, context.topics),
@@ -138,14 +138,14 @@ fn common_protocol(members: &[ClassicStateMember]) -> Arc<str> {
 
 /// Converts a classic member, keeping its assignment. Partitions already in `given` belong to another member and are
 /// skipped; the following rebalance resolves the conflict.
-fn crossing(
+fn upgrade_member(
     context: &Context<'_>,
     state: &ClassicState,
     classic: &ClassicStateMember,
     given: &mut BTreeSet<(uuid::Uuid, i32)>,
     budget: &mut ElementBudget,
 ) -> Result<Member, GroupError> {
-    let malformed = |_| refused(&state.group, "the embedded consumer protocol is malformed");
+    let malformed = |_| upgrade_error(&state.group, "the embedded consumer protocol is malformed");
     let mut protocols = classic.protocols.iter();
     let metadata = protocols
         .find(|(name, _)| *name == state.protocol)
@@ -156,7 +156,7 @@ fn crossing(
     let assignment = EmbeddedAssignment::decode(&classic.assignment, budget).map_err(malformed)?;
     if assignment.has_user_data {
         let why = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
-        return Err(refused(&state.group, why));
+        return Err(upgrade_error(&state.group, why));
     }
     let mut assigned = Owned::new();
     let topic_names = sorted(&subscription.topics);
@@ -179,7 +179,7 @@ fn crossing(
     member.epoch = state.generation;
     member.previous_epoch = state.generation;
     member.assigned = assigned;
-    member.told = ConsumerMemberValue {
+    member.meta = ConsumerMemberValue {
         instance: classic.instance.clone(),
         rack: subscription.rack,
         client_id: classic.client_id.clone(),

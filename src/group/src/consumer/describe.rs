@@ -46,16 +46,16 @@ impl ConsumerGroup {
             .flatten()
             .map(|(topic, partitions)| (*topic, partitions.iter().copied().collect()))
             .collect();
-        let told = &member.told;
+        let meta = &member.meta;
         ConsumerMember {
             member: member.id.clone(),
-            instance: told.instance.clone(),
-            rack: told.rack.clone(),
+            instance: meta.instance.clone(),
+            rack: meta.rack.clone(),
             member_epoch: member.epoch,
-            client_id: told.client_id.clone(),
-            client_host: told.client_host.clone(),
-            topic_names: told.topic_names.clone(),
-            topic_regex: told.topic_regex.clone(),
+            client_id: meta.client_id.clone(),
+            client_host: meta.client_host.clone(),
+            topic_names: meta.topic_names.clone(),
+            topic_regex: meta.topic_regex.clone(),
             assignment: described(topics, member.assignment().into_iter().collect()),
             target: described(topics, target),
             classic: member.is_classic(),
@@ -82,7 +82,7 @@ impl ConsumerGroup {
             .members
             .get(&commit.member)
             .ok_or(GroupError::UnknownMemberId)?;
-        if !member.is_classic() && !commit.knows_epochs && !in_transaction {
+        if !member.is_classic() && !commit.supports_member_epochs && !in_transaction {
             return Err(GroupError::UnsupportedVersion);
         }
         let since = member.epoch_of(topic, partition);

@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Moment, Record, RecordError, TimerId};
+use tailwater_coordinator::{Record, RecordError, StepContext, TimerId};
 use uuid::Uuid;
 
 use super::member::{Member, target_of_value, target_value};
-use super::room::{PARTITION_BYTES, regex_bytes, target_bytes, told_bytes};
-use super::timers::{Due, Timers};
+use super::memory::{PARTITION_BYTES, member_metadata_bytes, regex_bytes, target_bytes};
+use super::timers::{DeadlineKind, Timers};
 use crate::assignor::{Assignor, Partitions};
 use crate::config::GroupConfig;
 use crate::memory::{MEMBER_BYTES, group_bytes};
-use crate::parts::{Bookmark, Section};
 use crate::records::{
     ConsumerGroupValue, ConsumerMemberValue, CurrentValue, Key, RegexValue, TargetEpochValue,
     TargetMemberValue,
 };
 use crate::reply::Listed;
+use crate::snapshot::{SnapshotPosition, SnapshotSection};
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -37,7 +37,7 @@ pub(crate) struct ConsumerGroup {
     pub(super) target_epoch: i32,
     pub(super) members: BTreeMap<Arc<str>, Member>,
     /// Member IDs by instance ID.
-    pub(super) statics: BTreeMap<Arc<str>, Arc<str>>,
+    pub(super) static_members: BTreeMap<Arc<str>, Arc<str>>,
     pub(super) targets: BTreeMap<Arc<str>, Partitions>,
     /// The member that owns each partition, including partitions pending revocation.
     pub(super) owners: BTreeMap<(Uuid, i32), Arc<str>>,
@@ -66,7 +66,7 @@ impl ConsumerGroup {
             metadata_hash: 0,
             target_epoch: 0,
             members: BTreeMap::new(),
-            statics: BTreeMap::new(),
+            static_members: BTreeMap::new(),
             targets: BTreeMap::new(),
             owners: BTreeMap::new(),
             regexes: BTreeMap::new(),
@@ -85,10 +85,10 @@ impl ConsumerGroup {
     }
 
     /// Returns the estimated size of members, targets and regular expressions, excluding the given member's metadata.
-    pub(crate) fn bytes_beside(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
-        let holder = instance.and_then(|instance| self.statics.get(instance));
+    pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
+        let holder = instance.and_then(|instance| self.static_members.get(instance));
         let found = self.members.get(holder.map_or(member, |id| id));
-        self.bytes - found.map_or(0, |member| told_bytes(&member.id, &member.told))
+        self.bytes - found.map_or(0, |member| member_metadata_bytes(&member.id, &member.meta))
     }
 
     /// Returns the group's ListGroups entry.
@@ -140,7 +140,7 @@ impl ConsumerGroup {
         let is_named = |name: &[Arc<str>]| name.binary_search_by(|it| (**it).cmp(topic)).is_ok();
         self.members
             .values()
-            .any(|member| is_named(&member.told.topic_names))
+            .any(|member| is_named(&member.meta.topic_names))
             || self.regexes.values().any(|regex| is_named(&regex.topics))
     }
 
@@ -150,18 +150,18 @@ impl ConsumerGroup {
     }
 
     /// Starts the members' timers after all records have been replayed.
-    pub(crate) fn loaded(&mut self, moment: &Moment, config: &GroupConfig) {
+    pub(crate) fn loaded(&mut self, inputs: &StepContext, config: &GroupConfig) {
         for member in self.members.values() {
-            let session = match &member.told.classic {
+            let session = match &member.meta.classic {
                 Some(classic) => classic.session_timeout_ms,
                 None => config.consumer_session_timeout_ms,
             };
             self.timers
-                .set(&member.id, Due::Session, after(moment, session));
+                .set(&member.id, DeadlineKind::Session, after(inputs, session));
             if !member.is_classic() && !member.to_revoke.is_empty() {
-                let at = after(moment, member.told.rebalance_timeout_ms);
+                let at = after(inputs, member.meta.rebalance_timeout_ms);
                 self.timers
-                    .set(&member.id, Due::Rebalance(member.epoch), at);
+                    .set(&member.id, DeadlineKind::Rebalance(member.epoch), at);
             }
         }
     }
@@ -170,7 +170,7 @@ impl ConsumerGroup {
     pub(super) fn assignor(&self, config: &GroupConfig) -> Assignor {
         let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for member in self.members.values() {
-            let asked = member.told.assignor.as_deref().and_then(Assignor::by_name);
+            let asked = member.meta.assignor.as_deref().and_then(Assignor::by_name);
             if let Some(asked) = asked {
                 *votes.entry(asked).or_default() += 1;
             }
@@ -188,7 +188,7 @@ impl ConsumerGroup {
         let named = self
             .members
             .values()
-            .flat_map(|member| &member.told.topic_names);
+            .flat_map(|member| &member.meta.topic_names);
         let matched = self.regexes.values().flat_map(|regex| &regex.topics);
         named.chain(matched).map(|name| &**name).collect()
     }
@@ -201,38 +201,38 @@ impl ConsumerGroup {
 
     // The `apply_*` methods apply one record to the in-memory state. Every change to the group goes through them.
 
-    pub(super) fn apply_told(&mut self, id: &Arc<str>, told: ConsumerMemberValue) {
-        self.bytes += told_bytes(id, &told);
+    pub(super) fn apply_member_metadata(&mut self, id: &Arc<str>, meta: ConsumerMemberValue) {
+        self.bytes += member_metadata_bytes(id, &meta);
         let member = self.members.entry(id.clone()).or_insert_with(|| {
             let member = Member::new(id.clone());
-            self.bytes += told_bytes(&member.id, &member.told);
+            self.bytes += member_metadata_bytes(&member.id, &member.meta);
             member
         });
-        let before = std::mem::replace(&mut member.told, told);
-        self.bytes -= told_bytes(id, &before);
+        let before = std::mem::replace(&mut member.meta, meta);
+        self.bytes -= member_metadata_bytes(id, &before);
         let before = before.instance;
-        let now = member.told.instance.clone();
+        let now = member.meta.instance.clone();
         if before != now {
-            self.forget_instance(id, before);
+            self.remove_instance_id(id, before);
         }
         if let Some(now) = now {
-            self.statics.insert(now, id.clone());
+            self.static_members.insert(now, id.clone());
         }
     }
 
-    fn forget_instance(&mut self, member: &Arc<str>, instance: Option<Arc<str>>) {
+    fn remove_instance_id(&mut self, member: &Arc<str>, instance: Option<Arc<str>>) {
         if let Some(instance) = instance
-            && self.statics.get(&instance) == Some(member)
+            && self.static_members.get(&instance) == Some(member)
         {
-            self.statics.remove(&instance);
+            self.static_members.remove(&instance);
         }
     }
 
-    fn apply_gone(&mut self, id: &Arc<str>) {
+    fn apply_member_removal(&mut self, id: &Arc<str>) {
         if let Some(member) = self.members.remove(id) {
-            self.bytes -= told_bytes(&member.id, &member.told);
+            self.bytes -= member_metadata_bytes(&member.id, &member.meta);
             self.disown(&member);
-            self.forget_instance(id, member.told.instance);
+            self.remove_instance_id(id, member.meta.instance);
         }
     }
 
@@ -252,9 +252,9 @@ impl ConsumerGroup {
 
     /// Replaces a member and updates the ownership of its partitions.
     pub(super) fn apply_current(&mut self, member: Member) {
-        self.bytes += told_bytes(&member.id, &member.told);
+        self.bytes += member_metadata_bytes(&member.id, &member.meta);
         if let Some(before) = self.members.remove(&member.id) {
-            self.bytes -= told_bytes(&before.id, &before.told);
+            self.bytes -= member_metadata_bytes(&before.id, &before.meta);
             self.disown(&before);
         }
         for lists in [&member.assigned, &member.to_revoke] {
@@ -300,14 +300,14 @@ impl ConsumerGroup {
         out.push(self.epoch_record());
     }
 
-    pub(super) fn set_told(
+    pub(super) fn set_member_metadata(
         &mut self,
         id: &Arc<str>,
-        told: ConsumerMemberValue,
+        meta: ConsumerMemberValue,
         out: &mut Vec<Record>,
     ) {
-        self.apply_told(id, told);
-        out.push(self.told_record(&self.members[id]));
+        self.apply_member_metadata(id, meta);
+        out.push(self.member_metadata_record(&self.members[id]));
     }
 
     pub(super) fn set_current(&mut self, member: Member, out: &mut Vec<Record>) {
@@ -356,7 +356,7 @@ impl ConsumerGroup {
             }
             .tombstone(),
         );
-        self.apply_gone(id);
+        self.apply_member_removal(id);
         out.push(Key::ConsumerMember { group, member }.tombstone());
     }
 
@@ -378,12 +378,12 @@ impl ConsumerGroup {
         Key::ConsumerGroup { group }.record(value.encode())
     }
 
-    fn told_record(&self, member: &Member) -> Record {
+    fn member_metadata_record(&self, member: &Member) -> Record {
         let key = Key::ConsumerMember {
             group: self.id.clone(),
             member: member.id.clone(),
         };
-        key.record(member.told.encode())
+        key.record(member.meta.encode())
     }
 
     fn target_record(&self, id: &Arc<str>, target: &Partitions) -> Record {
@@ -413,29 +413,41 @@ impl ConsumerGroup {
 
     /// Emits the records that rebuild the group.
     pub(crate) fn snapshot(&self, out: &mut Vec<Record>) {
-        out.extend(self.parts(&Bookmark::start()).map(|(_, record)| record));
+        out.extend(
+            self.snapshot_records(&SnapshotPosition::start())
+                .map(|(_, record)| record),
+        );
     }
 
     /// Returns the group's snapshot records after the position `after`.
-    pub(crate) fn parts(&self, after: &Bookmark) -> impl Iterator<Item = (Bookmark, Record)> {
-        use Section::{Current, Epoch, Regex, Target, TargetEpoch, Told};
-        let told = after.rest(Told, &self.members);
-        let told = told.map(|(id, member)| (Bookmark::at(Told, id), self.told_record(member)));
+    pub(crate) fn snapshot_records(
+        &self,
+        after: &SnapshotPosition,
+    ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
+        use SnapshotSection::{Current, Epoch, MemberMetadata, Regex, Target, TargetEpoch};
+        let meta = after.rest(MemberMetadata, &self.members);
+        let meta = meta.map(|(id, member)| {
+            (
+                SnapshotPosition::at(MemberMetadata, id),
+                self.member_metadata_record(member),
+            )
+        });
         let epoch = after.is_before(Epoch).then(|| self.epoch_record());
-        let epoch = epoch.map(|record| (Bookmark::of(Epoch), record));
+        let epoch = epoch.map(|record| (SnapshotPosition::of(Epoch), record));
         let regexes = after.rest(Regex, &self.regexes).map(|(regex, value)| {
             let record = self.regex_key(regex).record(value.encode());
-            (Bookmark::at(Regex, regex), record)
+            (SnapshotPosition::at(Regex, regex), record)
         });
         let targets = after.rest(Target, &self.targets);
         let targets =
-            targets.map(|(id, it)| (Bookmark::at(Target, id), self.target_record(id, it)));
+            targets.map(|(id, it)| (SnapshotPosition::at(Target, id), self.target_record(id, it)));
         let target_epoch = after.is_before(TargetEpoch);
         let target_epoch = target_epoch.then(|| self.target_epoch_record());
-        let target_epoch = target_epoch.map(|record| (Bookmark::of(TargetEpoch), record));
+        let target_epoch = target_epoch.map(|record| (SnapshotPosition::of(TargetEpoch), record));
         let current = after.rest(Current, &self.members);
-        let current = current.map(|(id, it)| (Bookmark::at(Current, id), self.current_record(it)));
-        let members = told.chain(epoch).chain(regexes);
+        let current =
+            current.map(|(id, it)| (SnapshotPosition::at(Current, id), self.current_record(it)));
+        let members = meta.chain(epoch).chain(regexes);
         members.chain(targets).chain(target_epoch).chain(current)
     }
 
@@ -488,9 +500,9 @@ impl ConsumerGroup {
             }
             (Key::ConsumerGroup { .. }, None) => return Ok(true),
             (Key::ConsumerMember { member, .. }, Some(value)) => {
-                self.apply_told(member, ConsumerMemberValue::decode(value)?);
+                self.apply_member_metadata(member, ConsumerMemberValue::decode(value)?);
             }
-            (Key::ConsumerMember { member, .. }, None) => self.apply_gone(member),
+            (Key::ConsumerMember { member, .. }, None) => self.apply_member_removal(member),
             (Key::TargetEpoch { .. }, Some(value)) => {
                 self.target_epoch = TargetEpochValue::decode(value)?.epoch;
             }
@@ -513,7 +525,7 @@ impl ConsumerGroup {
             (Key::CurrentMember { member, .. }, None) => {
                 if let Some(known) = self.members.get(member) {
                     let mut next = Member::new(member.clone());
-                    next.told = known.told.clone();
+                    next.meta = known.meta.clone();
                     self.apply_current(next);
                 }
             }
@@ -530,11 +542,14 @@ impl ConsumerGroup {
 
     /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
-        assert!(self.target_epoch <= self.epoch, "target epoch exceeds the group epoch");
+        assert!(
+            self.target_epoch <= self.epoch,
+            "target epoch exceeds the group epoch"
+        );
         let members: u64 = self
             .members
             .values()
-            .map(|it| told_bytes(&it.id, &it.told))
+            .map(|it| member_metadata_bytes(&it.id, &it.meta))
             .sum();
         let targets: u64 = self.targets.values().map(target_bytes).sum();
         let regexes: u64 = self
@@ -543,10 +558,18 @@ impl ConsumerGroup {
             .map(|(regex, value)| regex_bytes(regex, value))
             .sum();
         let owned = PARTITION_BYTES * self.owners.len() as u64;
-        assert_eq!(self.bytes, members + targets + regexes + owned, "memory accounting of the group is wrong");
+        assert_eq!(
+            self.bytes,
+            members + targets + regexes + owned,
+            "memory accounting of the group is wrong"
+        );
         let mut owned = 0;
         for member in self.members.values() {
-            assert!(member.epoch <= self.epoch, "epoch of member {} exceeds the group epoch", member.id);
+            assert!(
+                member.epoch <= self.epoch,
+                "epoch of member {} exceeds the group epoch",
+                member.id
+            );
             for lists in [&member.assigned, &member.to_revoke] {
                 for (topic, partitions) in lists {
                     assert!(!partitions.is_empty());
@@ -557,27 +580,40 @@ impl ConsumerGroup {
                     }
                 }
             }
-            if let Some(instance) = &member.told.instance {
-                assert_eq!(self.statics.get(instance), Some(&member.id));
+            if let Some(instance) = &member.meta.instance {
+                assert_eq!(self.static_members.get(instance), Some(&member.id));
             }
         }
-        assert_eq!(owned, self.owners.len(), "owner index has a partition that no member owns");
-        for member in self.statics.values().chain(self.targets.keys()) {
-            assert!(self.members.contains_key(member), "{member} is indexed but not a member");
+        assert_eq!(
+            owned,
+            self.owners.len(),
+            "owner index has a partition that no member owns"
+        );
+        for member in self.static_members.values().chain(self.targets.keys()) {
+            assert!(
+                self.members.contains_key(member),
+                "{member} is indexed but not a member"
+            );
         }
         let mut targets = BTreeSet::new();
         for (topic, partitions) in self.targets.values().flatten() {
             for partition in partitions {
-                assert!(targets.insert((*topic, *partition)), "partition is in two target assignments");
+                assert!(
+                    targets.insert((*topic, *partition)),
+                    "partition is in two target assignments"
+                );
             }
         }
         for regex in self.regexes.keys() {
-            assert!(self.users_of(regex) > 0, "no member uses the regular expression {regex}");
+            assert!(
+                self.users_of(regex) > 0,
+                "no member uses the regular expression {regex}"
+            );
         }
     }
 }
 
 /// Returns the deadline `ms` milliseconds from now.
-pub(super) fn after(moment: &Moment, ms: i32) -> Duration {
-    moment.now + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
+pub(super) fn after(inputs: &StepContext, ms: i32) -> Duration {
+    inputs.now + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
 }

@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tailwater_coordinator::{Moment, Record, Topics};
+use tailwater_coordinator::{Record, StepContext, Topics};
 use uuid::Uuid;
 
 use super::group::{ConsumerGroup, after};
-use super::member::{AWAY_EPOCH, Member, MemberState, Owned};
+use super::member::{Member, MemberState, Owned, STATIC_LEAVE_EPOCH};
 use super::regex::scoped_key;
-use super::timers::Due;
+use super::timers::DeadlineKind;
 use crate::assignor::Assignor;
 use crate::config::GroupConfig;
 use crate::error::GroupError;
@@ -27,16 +27,16 @@ const LEAVE_EPOCH: i32 = -1;
 /// The read-only inputs with which a consumer-protocol group handles an event.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
-    pub(crate) moment: &'a Moment,
+    pub(crate) inputs: &'a StepContext,
     pub(crate) config: &'a GroupConfig,
     pub(crate) topics: &'a dyn Topics,
 }
 
 /// The change of group protocol, if any, that an event requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Aftermath {
+pub(crate) enum ProtocolChange {
     /// The group keeps its protocol.
-    Stays,
+    Unchanged,
     /// The last consumer-protocol members are leaving, so the caller must convert the group to a classic group without
     /// them.
     Downgrade {
@@ -55,7 +55,7 @@ pub(crate) fn check_heartbeat(
     let invalid = |what: &str| Err(GroupError::InvalidRequest(what.to_owned()));
     let is_empty = |text: &Option<Arc<str>>| text.as_deref() == Some("");
     let joins = request.member_epoch == 0;
-    if request.member.is_empty() && !(joins && request.may_lack_member) {
+    if request.member.is_empty() && !(joins && request.allows_empty_member_id) {
         return invalid("MemberId can't be empty.");
     }
     if request.group.is_empty() {
@@ -80,10 +80,10 @@ pub(crate) fn check_heartbeat(
             );
         }
     }
-    if request.member_epoch == AWAY_EPOCH && request.instance.is_none() {
+    if request.member_epoch == STATIC_LEAVE_EPOCH && request.instance.is_none() {
         return invalid("InstanceId can't be null.");
     }
-    if request.member_epoch < AWAY_EPOCH {
+    if request.member_epoch < STATIC_LEAVE_EPOCH {
         return invalid("MemberEpoch is invalid.");
     }
     let Some(assignor) = &request.assignor else {
@@ -101,7 +101,7 @@ pub(crate) fn check_heartbeat(
 }
 
 /// The member that a request refers to, before the request is applied.
-pub(super) struct Found {
+pub(super) struct ResolvedMember {
     /// The member's state. For a static replacement, this is the previous holder's state under the new member ID.
     pub(super) member: Member,
     /// The ID of the member being replaced, which held the same instance ID.
@@ -115,53 +115,54 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &ConsumerHeartbeat,
         out: &mut Vec<Record>,
-    ) -> Result<(ConsumerHeartbeatReply, Aftermath), GroupError> {
-        if request.member_epoch == LEAVE_EPOCH || request.member_epoch == AWAY_EPOCH {
+    ) -> Result<(ConsumerHeartbeatReply, ProtocolChange), GroupError> {
+        if request.member_epoch == LEAVE_EPOCH || request.member_epoch == STATIC_LEAVE_EPOCH {
             return self.leave(context, request, out);
         }
         let id = match &*request.member {
-            "" => Arc::from(context.moment.fresh.to_string()),
+            "" => Arc::from(context.inputs.new_id.to_string()),
             _ => request.member.clone(),
         };
-        self.check_room(&id, context.config)?;
+        self.check_group_size(&id, context.config)?;
         let found = self.find(&id, request)?;
-        let told = told_by(request, &found.member.told);
-        let at = after(context.moment, context.config.consumer_session_timeout_ms);
-        let matches = self.needed_matches(context, &told, request);
+        let meta = merged_metadata(request, &found.member.meta);
+        let at = after(context.inputs, context.config.consumer_session_timeout_ms);
+        let matches = self.needed_matches(context, &meta, request);
         if matches.is_err() && self.members.contains_key(&id) {
             // The session must not expire while the caller resolves the expression.
-            self.timers.set(&id, Due::Session, at);
+            self.timers.set(&id, DeadlineKind::Session, at);
         }
         let matches = matches?;
-        self.check_memory(context, &found, &told, self.new_matches(&told, matches))?;
+        self.check_memory(context, &found, &meta, self.new_matches(&meta, matches))?;
 
         let before = found.member.assigned.clone();
-        self.hand_over(&found, out);
-        let changed = self.subscribe(context, found.member, told, matches, out);
+        self.replace_static_member(&found, out);
+        let changed = self.subscribe(context, found.member, meta, matches, out);
         self.refresh(context, changed, out);
-        self.retarget(context, out);
+        self.update_target_assignment(context, out);
         let member = self.reconcile(context, &id, changed, request.owned.as_deref(), out);
-        self.timers.set(&id, Due::Session, at);
-        for classic in [Due::Join, Due::Sync] {
+        self.timers.set(&id, DeadlineKind::Session, at);
+        for classic in [DeadlineKind::Join, DeadlineKind::Sync] {
             self.timers.cancel(&id, classic);
         }
 
-        let is_full = request.rebalance_timeout_ms != -1
+        let is_full_request = request.rebalance_timeout_ms != -1
             && (request.topic_names.is_some() || request.topic_regex.is_some())
             && request.owned.is_some();
-        let tells = request.member_epoch == 0 || is_full || member.assigned != before;
+        let sends_assignment =
+            request.member_epoch == 0 || is_full_request || member.assigned != before;
         let reply = ConsumerHeartbeatReply {
             member: id,
             member_epoch: member.epoch,
             heartbeat_interval_ms: context.config.consumer_heartbeat_interval_ms,
-            assignment: tells.then(|| member.assignment()),
+            assignment: sends_assignment.then(|| member.assignment()),
         };
-        Ok((reply, Aftermath::Stays))
+        Ok((reply, ProtocolChange::Unchanged))
     }
 
     /// Handles a heartbeat while the disk is full. The member's timers are extended but its state does not change. A
     /// heartbeat that reports a change fails with a retriable error.
-    pub(crate) fn heartbeat_in_place(
+    pub(crate) fn heartbeat_read_only(
         &mut self,
         context: &Context<'_>,
         request: &ConsumerHeartbeat,
@@ -169,15 +170,15 @@ impl ConsumerGroup {
         if request.member_epoch <= 0 {
             return Err(GroupError::CoordinatorNotAvailable);
         }
-        let Found { member, .. } = self.find(&request.member, request)?;
-        let session = after(context.moment, context.config.consumer_session_timeout_ms);
-        self.timers.set(&member.id, Due::Session, session);
+        let ResolvedMember { member, .. } = self.find(&request.member, request)?;
+        let session = after(context.inputs, context.config.consumer_session_timeout_ms);
+        self.timers.set(&member.id, DeadlineKind::Session, session);
         if member.state == MemberState::UnrevokedPartitions {
-            let at = after(context.moment, member.told.rebalance_timeout_ms);
+            let at = after(context.inputs, member.meta.rebalance_timeout_ms);
             self.timers
-                .set(&member.id, Due::Rebalance(member.epoch), at);
+                .set(&member.id, DeadlineKind::Rebalance(member.epoch), at);
         }
-        if request.owned.is_some() || told_by(request, &member.told) != member.told {
+        if request.owned.is_some() || merged_metadata(request, &member.meta) != member.meta {
             return Err(GroupError::CoordinatorNotAvailable);
         }
         Ok(ConsumerHeartbeatReply {
@@ -189,24 +190,32 @@ impl ConsumerGroup {
     }
 
     /// Rejects a new member if the group is at its maximum size.
-    pub(super) fn check_room(&self, id: &str, config: &GroupConfig) -> Result<(), GroupError> {
+    pub(super) fn check_group_size(
+        &self,
+        id: &str,
+        config: &GroupConfig,
+    ) -> Result<(), GroupError> {
         if self.members.len() >= config.consumer_members_max && !self.members.contains_key(id) {
             return Err(GroupError::GroupMaxSizeReached);
         }
         Ok(())
     }
 
-    fn find(&self, id: &Arc<str>, request: &ConsumerHeartbeat) -> Result<Found, GroupError> {
+    fn find(
+        &self,
+        id: &Arc<str>,
+        request: &ConsumerHeartbeat,
+    ) -> Result<ResolvedMember, GroupError> {
         let joins = request.member_epoch == 0;
         let held = request
             .instance
             .as_ref()
-            .and_then(|it| self.statics.get(it));
+            .and_then(|it| self.static_members.get(it));
         let known = match (&request.instance, held) {
             // Kafka also rejects the current holder's own join, but that may be a retry after a lost response.
             (Some(instance), Some(holder)) if joins && holder != id => {
                 let holder = &self.members[holder];
-                if !holder.is_classic() && holder.epoch != AWAY_EPOCH {
+                if !holder.is_classic() && holder.epoch != STATIC_LEAVE_EPOCH {
                     return Err(GroupError::UnreleasedInstanceId(format!(
                         "Static member {id} with instance id {instance} cannot join the group because the instance id is owned by {} member.",
                         holder.id
@@ -222,32 +231,32 @@ impl ConsumerGroup {
             if !joins {
                 return Err(GroupError::UnknownMemberId);
             }
-            return Ok(Found {
+            return Ok(ResolvedMember {
                 member: Member::new(id.clone()),
                 replaces: None,
             });
         };
         check_epoch(member, request)?;
-        Ok(Found {
+        Ok(ResolvedMember {
             member: member.clone(),
             replaces: None,
         })
     }
 
     /// Returns the initial state of a member that replaces the static member `holder`.
-    pub(super) fn replacing(&self, holder: &Member, id: &Arc<str>) -> Found {
+    pub(super) fn replacing(&self, holder: &Member, id: &Arc<str>) -> ResolvedMember {
         let mut member = holder.clone();
         member.id = id.clone();
         member.epoch = 0;
         member.previous_epoch = 0;
-        Found {
+        ResolvedMember {
             member,
             replaces: Some(holder.id.clone()),
         }
     }
 
     /// Replaces a static member with its successor, which inherits the target and current assignment.
-    pub(super) fn hand_over(&mut self, found: &Found, out: &mut Vec<Record>) {
+    pub(super) fn replace_static_member(&mut self, found: &ResolvedMember, out: &mut Vec<Record>) {
         let Some(holder) = &found.replaces else {
             return;
         };
@@ -255,7 +264,7 @@ impl ConsumerGroup {
         let id = found.member.id.clone();
         self.timers.cancel_all(holder);
         self.remove(holder, out);
-        self.set_told(&id, found.member.told.clone(), out);
+        self.set_member_metadata(&id, found.member.meta.clone(), out);
         self.set_target(&id, target, out);
         self.set_current(found.member.clone(), out);
     }
@@ -266,16 +275,16 @@ impl ConsumerGroup {
         &mut self,
         context: &Context<'_>,
         member: Member,
-        told: ConsumerMemberValue,
+        meta: ConsumerMemberValue,
         matches: Option<&RegexMatches>,
         out: &mut Vec<Record>,
     ) -> bool {
         let is_new = !self.members.contains_key(&member.id);
-        if is_new || told != member.told {
-            self.set_told(&member.id, told.clone(), out);
+        if is_new || meta != member.meta {
+            self.set_member_metadata(&member.id, meta.clone(), out);
         }
-        let regex_changed = self.update_regex(context, &member.told, &told, matches, out);
-        regex_changed || member.told.topic_names != told.topic_names
+        let regex_changed = self.update_regex(context, &member.meta, &meta, matches, out);
+        regex_changed || member.meta.topic_names != meta.topic_names
     }
 
     /// Moves a member one step towards its target assignment.
@@ -284,18 +293,18 @@ impl ConsumerGroup {
         context: &Context<'_>,
         id: &Arc<str>,
         subscription_changed: bool,
-        says: Option<&[(Uuid, Vec<i32>)]>,
+        reported_owned: Option<&[(Uuid, Vec<i32>)]>,
         out: &mut Vec<Record>,
     ) -> Member {
         let member = &self.members[id];
-        let next = self.step(context, member, subscription_changed, says);
+        let next = self.step(context, member, subscription_changed, reported_owned);
         if next == *member {
             return next;
         }
         if !next.is_classic() {
-            let due = Due::Rebalance(next.epoch);
+            let due = DeadlineKind::Rebalance(next.epoch);
             if next.state == MemberState::UnrevokedPartitions {
-                let at = after(context.moment, next.told.rebalance_timeout_ms);
+                let at = after(context.inputs, next.meta.rebalance_timeout_ms);
                 self.timers.set(id, due, at);
             } else {
                 self.timers.cancel(id, due);
@@ -310,7 +319,7 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &ConsumerHeartbeat,
         out: &mut Vec<Record>,
-    ) -> Result<(ConsumerHeartbeatReply, Aftermath), GroupError> {
+    ) -> Result<(ConsumerHeartbeatReply, ProtocolChange), GroupError> {
         let reply = ConsumerHeartbeatReply {
             member: request.member.clone(),
             member_epoch: request.member_epoch,
@@ -320,7 +329,7 @@ impl ConsumerGroup {
         let id = match &request.instance {
             None => &request.member,
             Some(instance) => {
-                let holder = self.statics.get(instance);
+                let holder = self.static_members.get(instance);
                 let holder = holder.ok_or(GroupError::UnknownMemberId)?;
                 if *holder != request.member {
                     return Err(GroupError::FencedInstanceId);
@@ -329,30 +338,30 @@ impl ConsumerGroup {
             }
         };
         let member = self.members.get(id).ok_or(GroupError::UnknownMemberId)?;
-        if request.member_epoch == AWAY_EPOCH {
+        if request.member_epoch == STATIC_LEAVE_EPOCH {
             let mut away = member.clone();
-            away.epoch = AWAY_EPOCH;
+            away.epoch = STATIC_LEAVE_EPOCH;
             away.to_revoke = Owned::new();
-            self.timers.cancel(&away.id, Due::Rebalance(0));
+            self.timers.cancel(&away.id, DeadlineKind::Rebalance(0));
             self.set_current(away, out);
-            return Ok((reply, Aftermath::Stays));
+            return Ok((reply, ProtocolChange::Unchanged));
         }
         let leaving = BTreeSet::from([id.clone()]);
-        Ok((reply, self.part_with(context, leaving, out)))
+        Ok((reply, self.remove_members(context, leaving, out)))
     }
 
     /// Removes members, or requests a downgrade if only classic-protocol members would remain.
-    pub(super) fn part_with(
+    pub(super) fn remove_members(
         &mut self,
         context: &Context<'_>,
         leaving: BTreeSet<Arc<str>>,
         out: &mut Vec<Record>,
-    ) -> Aftermath {
+    ) -> ProtocolChange {
         if leaving.is_empty() {
-            return Aftermath::Stays;
+            return ProtocolChange::Unchanged;
         }
         if self.may_downgrade(&leaving, context.config) {
-            return Aftermath::Downgrade {
+            return ProtocolChange::Downgrade {
                 leaving,
                 rebalance: true,
             };
@@ -367,7 +376,7 @@ impl ConsumerGroup {
         }
         self.metadata_hash = self.hash_of_topics(context.topics);
         self.set_epoch(self.epoch + 1, out);
-        Aftermath::Stays
+        ProtocolChange::Unchanged
     }
 
     /// Returns whether the group can be downgraded once the members in `leaving` are gone.
@@ -389,25 +398,28 @@ impl ConsumerGroup {
         &mut self,
         context: &Context<'_>,
         out: &mut Vec<Record>,
-    ) -> Aftermath {
-        while let Some((id, due)) = self.timers.pop(context.moment.now) {
+    ) -> ProtocolChange {
+        while let Some((id, due)) = self.timers.pop(context.inputs.now) {
             let Some(member) = self.members.get(&id) else {
                 continue;
             };
-            if matches!(due, Due::Rebalance(epoch) if epoch != member.epoch) {
+            if matches!(due, DeadlineKind::Rebalance(epoch) if epoch != member.epoch) {
                 continue;
             }
-            let aftermath = self.part_with(context, BTreeSet::from([id]), out);
-            if aftermath != Aftermath::Stays {
-                return aftermath;
+            let protocol_change = self.remove_members(context, BTreeSet::from([id]), out);
+            if protocol_change != ProtocolChange::Unchanged {
+                return protocol_change;
             }
         }
-        Aftermath::Stays
+        ProtocolChange::Unchanged
     }
 }
 
 /// Merges a heartbeat into a member's metadata. Absent fields keep their previous values.
-fn told_by(request: &ConsumerHeartbeat, before: &ConsumerMemberValue) -> ConsumerMemberValue {
+fn merged_metadata(
+    request: &ConsumerHeartbeat,
+    before: &ConsumerMemberValue,
+) -> ConsumerMemberValue {
     let or = |new: &Option<Arc<str>>, old: &Option<Arc<str>>| new.clone().or_else(|| old.clone());
     let topic_regex = or(&request.topic_regex, &before.topic_regex);
     ConsumerMemberValue {
@@ -441,14 +453,14 @@ pub(super) fn sorted(names: &[Arc<str>]) -> Vec<Arc<str>> {
 /// Fences a member whose epoch differs from the coordinator's. Because a response may have been lost, the previous
 /// epoch is accepted if the member owns only partitions that are assigned to it.
 fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), GroupError> {
-    let says = request.member_epoch;
+    let request_epoch = request.member_epoch;
     let fenced = |than: &str| {
         GroupError::FencedMemberEpoch(format!(
-            "The consumer group member has a {than} member epoch ({says}) than the one known by the group coordinator ({}). The member must abandon all its partitions and rejoin.",
+            "The consumer group member has a {than} member epoch ({request_epoch}) than the one known by the group coordinator ({}). The member must abandon all its partitions and rejoin.",
             member.epoch
         ))
     };
-    if says > member.epoch {
+    if request_epoch > member.epoch {
         return Err(fenced("greater"));
     }
     let owned = request.owned.as_deref();
@@ -458,7 +470,10 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
             of_topic.is_some_and(|all| partitions.iter().all(|it| all.contains_key(it)))
         })
     });
-    if says != 0 && says < member.epoch && !(says == member.previous_epoch && has_part) {
+    if request_epoch != 0
+        && request_epoch < member.epoch
+        && !(request_epoch == member.previous_epoch && has_part)
+    {
         return Err(fenced("smaller"));
     }
     let owns_nothing = owned.is_some_and(<[_]>::is_empty);

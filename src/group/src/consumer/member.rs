@@ -10,7 +10,7 @@ use crate::assignor::Partitions;
 use crate::records::{AssignedTopic, ConsumerMemberValue, CurrentValue, TargetMemberValue};
 
 /// The epoch of a static member that has left temporarily.
-pub(super) const AWAY_EPOCH: i32 = -2;
+pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
 /// A member's partitions, each with the epoch at which it was assigned.
 pub(super) type Owned = BTreeMap<Uuid, BTreeMap<i32, i32>>;
@@ -53,7 +53,7 @@ impl MemberState {
 pub(super) struct Member {
     pub(super) id: Arc<str>,
     /// The member's subscription and client metadata. Topic names are sorted and unique.
-    pub(super) told: ConsumerMemberValue,
+    pub(super) meta: ConsumerMemberValue,
     pub(super) epoch: i32,
     pub(super) previous_epoch: i32,
     pub(super) state: MemberState,
@@ -68,7 +68,7 @@ impl Member {
     pub(super) fn new(id: Arc<str>) -> Member {
         Member {
             id,
-            told: ConsumerMemberValue {
+            meta: ConsumerMemberValue {
                 instance: None,
                 rack: None,
                 client_id: Arc::from(""),
@@ -90,11 +90,11 @@ impl Member {
 
     /// Returns the key of its regular expression's matches, if it subscribes by one.
     pub(super) fn regex(&self) -> Option<&Arc<str>> {
-        super::regex::key_of(&self.told)
+        super::regex::key_of(&self.meta)
     }
 
     pub(super) fn is_classic(&self) -> bool {
-        self.told.classic.is_some()
+        self.meta.classic.is_some()
     }
 
     pub(super) fn is_reconciled_to(&self, target_epoch: i32) -> bool {

@@ -9,15 +9,15 @@
 //! is fenced. Epochs never decrease.
 
 mod classic;
+mod consumer_protocol;
 mod convert;
 mod describe;
-mod embedded;
 mod group;
 mod heartbeat;
 mod member;
+mod memory;
 mod reconcile;
 mod regex;
-mod room;
 mod target;
 mod timers;
 
@@ -28,4 +28,4 @@ mod tests;
 
 pub(crate) use convert::{ClassicState, ClassicStateMember};
 pub(crate) use group::ConsumerGroup;
-pub(crate) use heartbeat::{Aftermath, Context, check_heartbeat};
+pub(crate) use heartbeat::{Context, ProtocolChange, check_heartbeat};

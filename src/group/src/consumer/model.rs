@@ -8,9 +8,9 @@ use std::time::Duration;
 use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
-use super::embedded::{ElementBudget, EmbeddedAssignment, Subscription};
+use super::consumer_protocol::{ElementBudget, EmbeddedAssignment, Subscription};
 use super::group::ConsumerGroup;
-use super::heartbeat::{Aftermath, Context, check_heartbeat};
+use super::heartbeat::{Context, ProtocolChange, check_heartbeat};
 use super::tests::TestTopics;
 use crate::config::{GroupConfig, MigrationPolicy};
 use crate::error::GroupError;
@@ -18,9 +18,9 @@ use crate::records::Key;
 use crate::request::{ConsumerHeartbeat, Heartbeat, Identity, JoinGroup, SyncGroup};
 
 /// A deterministic random number generator (SplitMix64).
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -55,7 +55,7 @@ struct Client {
     /// The last assignment received.
     assigned: Held,
     /// The owned partitions last reported to the coordinator.
-    said: Option<Held>,
+    last_reported: Option<Held>,
     /// Whether the next heartbeat must include all fields.
     full: bool,
     /// The number of the request in flight.
@@ -71,7 +71,7 @@ impl Client {
         self.held.clear();
         self.assigned.clear();
         self.epoch = 0;
-        self.said = None;
+        self.last_reported = None;
         self.full = true;
         self.must_join = true;
         self.must_sync = false;
@@ -82,7 +82,7 @@ impl Client {
 }
 
 #[derive(Debug)]
-enum Answer {
+enum ModelReply {
     Beat(Result<crate::reply::ConsumerHeartbeatReply, GroupError>),
     Join(Result<(i32, Arc<str>), GroupError>),
     Sync(Result<Held, GroupError>),
@@ -91,15 +91,15 @@ enum Answer {
 }
 
 /// The client index and request number that a response belongs to, or `None` if no client waits for it.
-type Asker = Option<(usize, u64)>;
+type Requester = Option<(usize, u64)>;
 
 struct World {
-    dice: Dice,
+    rng: Rng,
     topics: TestTopics,
     config: GroupConfig,
     group: ConsumerGroup,
     durable: Vec<Record>,
-    pending: VecDeque<(Vec<Record>, Asker, Answer)>,
+    pending: VecDeque<(Vec<Record>, Requester, ModelReply)>,
     clients: Vec<Client>,
     now: Duration,
     names: u64,
@@ -129,12 +129,12 @@ fn lists(held: &Held) -> Vec<(Uuid, Vec<i32>)> {
 
 impl World {
     fn new(seed: u64, classic: bool) -> World {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let mut topics = TestTopics::default();
         for name in ["a", "b", "c"] {
-            topics.create(name, dice.below(7) as i32);
+            topics.create(name, rng.below(7) as i32);
         }
-        let clients = (0..2 + dice.below(5))
+        let clients = (0..2 + rng.below(5))
             .map(|at| Client {
                 instance: (at % 3 == 2).then(|| format!("i{at}")),
                 classic: classic && at % 2 == 1,
@@ -142,7 +142,7 @@ impl World {
             })
             .collect();
         World {
-            dice,
+            rng,
             topics,
             config: GroupConfig {
                 consumer_migration: MigrationPolicy::Disabled,
@@ -161,21 +161,21 @@ impl World {
     }
 
     /// Applies an event to the group and queues the response until its records are durable.
-    fn ask(
+    fn call(
         &mut self,
-        asker: Asker,
-        event: impl FnOnce(&mut ConsumerGroup, &Context<'_>, &mut Vec<Record>) -> Answer,
+        requester: Requester,
+        event: impl FnOnce(&mut ConsumerGroup, &Context<'_>, &mut Vec<Record>) -> ModelReply,
     ) {
         self.names += 1;
-        let moment = crate::testing::moment_at(self.now, self.names);
+        let inputs = crate::testing::inputs_at(self.now, self.names);
         let context = Context {
-            moment: &moment,
+            inputs: &inputs,
             config: &self.config,
             topics: &self.topics,
         };
         let mut records = Vec::new();
-        let answer = event(&mut self.group, &context, &mut records);
-        self.pending.push_back((records, asker, answer));
+        let model_reply = event(&mut self.group, &context, &mut records);
+        self.pending.push_back((records, requester, model_reply));
         self.check();
     }
 
@@ -184,13 +184,13 @@ impl World {
         let all = ["a", "b", "c", "d"];
         let mut topics: Vec<Arc<str>> = Vec::new();
         for name in all {
-            if self.dice.one_in(2) {
+            if self.rng.one_in(2) {
                 topics.push(Arc::from(name));
             }
         }
-        if !client.classic && self.dice.one_in(3) {
+        if !client.classic && self.rng.one_in(3) {
             let regexes = ["[ab]", "d.*|a", ".*"];
-            let regex = regexes[self.dice.below(3) as usize];
+            let regex = regexes[self.rng.below(3) as usize];
             client.regex = Some(Arc::from(regex));
         } else {
             client.regex = Some(Arc::from(""));
@@ -224,8 +224,8 @@ impl World {
         if client.classic {
             return self.classic_turn(at);
         }
-        let tells = client.full || client.epoch == 0;
-        let says = tells || client.said.as_ref() != Some(&client.held);
+        let is_full_request = client.full || client.epoch == 0;
+        let reports_owned = is_full_request || client.last_reported.as_ref() != Some(&client.held);
         let request = ConsumerHeartbeat {
             group: Arc::from("g"),
             identity: Identity {
@@ -236,28 +236,28 @@ impl World {
             member_epoch: client.epoch,
             instance: client.instance.as_deref().map(Arc::from),
             rack: None,
-            rebalance_timeout_ms: if tells { 60_000 } else { -1 },
-            topic_names: tells.then(|| client.topics.clone()),
-            topic_regex: client.regex.clone().filter(|_| tells),
+            rebalance_timeout_ms: if is_full_request { 60_000 } else { -1 },
+            topic_names: is_full_request.then(|| client.topics.clone()),
+            topic_regex: client.regex.clone().filter(|_| is_full_request),
             assignor: None,
-            owned: says.then(|| lists(&client.held)),
-            may_lack_member: false,
+            owned: reports_owned.then(|| lists(&client.held)),
+            allows_empty_member_id: false,
             access_scope: None,
             regex_matches: None,
         };
-        client.said = Some(client.held.clone());
+        client.last_reported = Some(client.held.clone());
         check_heartbeat(&request, &self.config).unwrap();
-        for _ in 0..1 + u64::from(self.dice.one_in(10)) {
+        for _ in 0..1 + u64::from(self.rng.one_in(10)) {
             let (mut request, topics) = (request.clone(), self.topics.by_name.clone());
-            self.ask(Some((at, self.requests)), move |group, context, out| {
+            self.call(Some((at, self.requests)), move |group, context, out| {
                 let mut reply = group.heartbeat(context, &request, out);
                 if let Err(GroupError::UnresolvedRegex(regex)) = reply {
                     let version = context.topics.version();
                     request.regex_matches = crate::testing::resolve(regex, &topics, version).ok();
                     reply = group.heartbeat(context, &request, out);
                 }
-                Answer::Beat(reply.map(|(reply, aftermath)| {
-                    assert_eq!(aftermath, Aftermath::Stays);
+                ModelReply::Beat(reply.map(|(reply, protocol_change)| {
+                    assert_eq!(protocol_change, ProtocolChange::Unchanged);
                     reply
                 }))
             });
@@ -280,9 +280,9 @@ impl World {
                 protocol_name: None,
                 assignments: Vec::new(),
             };
-            return self.ask(Some((at, self.requests)), move |group, context, _| {
+            return self.call(Some((at, self.requests)), move |group, context, _| {
                 let synced = group.sync(context, &request);
-                Answer::Sync(synced.map(|synced| held(context.topics, &synced.assignment)))
+                ModelReply::Sync(synced.map(|synced| held(context.topics, &synced.assignment)))
             });
         }
         if !client.must_join {
@@ -292,8 +292,8 @@ impl World {
                 member,
                 instance,
             };
-            return self.ask(Some((at, self.requests)), move |group, context, out| {
-                Answer::Classic(group.classic_heartbeat(context, &request, out))
+            return self.call(Some((at, self.requests)), move |group, context, out| {
+                ModelReply::Classic(group.classic_heartbeat(context, &request, out))
             });
         }
         let owned = lists(&client.held).into_iter();
@@ -313,16 +313,16 @@ impl World {
             protocols: vec![(Arc::from("cooperative-sticky"), metadata)],
             session_timeout_ms: 45_000,
             rebalance_timeout_ms: 60_000,
-            needs_known_member: true,
+            requires_known_member_id: true,
             can_skip_assignment: true,
             reason: None,
             has_denied_topics: false,
         };
-        self.ask(Some((at, self.requests)), move |group, context, out| {
+        self.call(Some((at, self.requests)), move |group, context, out| {
             let joined = group.join(context, &request, out);
-            Answer::Join(match joined {
-                Ok((joined, aftermath)) => {
-                    assert_eq!(aftermath, Aftermath::Stays);
+            ModelReply::Join(match joined {
+                Ok((joined, protocol_change)) => {
+                    assert_eq!(protocol_change, ProtocolChange::Unchanged);
                     Ok((joined.generation, joined.member))
                 }
                 Err((error, _)) => Err(error),
@@ -335,7 +335,7 @@ impl World {
         if client.waits.is_some() || !client.running || client.classic || client.epoch <= 0 {
             return;
         }
-        let away = client.instance.is_some() && self.dice.one_in(2);
+        let away = client.instance.is_some() && self.rng.one_in(2);
         let request = ConsumerHeartbeat {
             group: Arc::from("g"),
             identity: Identity {
@@ -351,26 +351,26 @@ impl World {
             topic_regex: None,
             assignor: None,
             owned: None,
-            may_lack_member: false,
+            allows_empty_member_id: false,
             access_scope: None,
             regex_matches: None,
         };
         client.start_over();
         client.running = false;
-        self.ask(None, move |group, context, out| {
+        self.call(None, move |group, context, out| {
             let _ = group.heartbeat(context, &request, out);
-            Answer::Left
+            ModelReply::Left
         });
     }
 
     /// Makes the oldest step durable and delivers its response. With `losses`, the response may be dropped.
     fn commit(&mut self, losses: bool) {
-        let Some((records, asker, answer)) = self.pending.pop_front() else {
+        let Some((records, requester, model_reply)) = self.pending.pop_front() else {
             return;
         };
         self.durable.extend(records);
-        let lost = losses && self.dice.one_in(8);
-        let Some((at, number)) = asker else {
+        let lost = losses && self.rng.one_in(8);
+        let Some((at, number)) = requester else {
             return;
         };
         let client = &mut self.clients[at];
@@ -380,15 +380,15 @@ impl World {
         client.waits = None;
         if lost {
             client.full = true;
-            client.said = None;
+            client.last_reported = None;
             // A classic member rejoins if its JoinGroup or SyncGroup response is lost.
             client.must_join |= client.must_sync;
             client.must_sync = false;
             return;
         }
-        match answer {
-            Answer::Left => {}
-            Answer::Beat(Ok(reply)) => {
+        match model_reply {
+            ModelReply::Left => {}
+            ModelReply::Beat(Ok(reply)) => {
                 client.epoch = reply.member_epoch;
                 client.full = false;
                 if let Some(lists) = reply.assignment {
@@ -398,26 +398,26 @@ impl World {
                         .collect();
                 }
             }
-            Answer::Beat(Err(GroupError::UnreleasedInstanceId(_))) => {}
-            Answer::Beat(Err(_)) => client.start_over(),
-            Answer::Join(Ok((generation, member))) => {
+            ModelReply::Beat(Err(GroupError::UnreleasedInstanceId(_))) => {}
+            ModelReply::Beat(Err(_)) => client.start_over(),
+            ModelReply::Join(Ok((generation, member))) => {
                 client.epoch = generation;
                 client.member = member.to_string();
                 client.must_join = false;
                 client.must_sync = true;
             }
-            Answer::Sync(Ok(assignment)) => {
+            ModelReply::Sync(Ok(assignment)) => {
                 client.held.clone_from(&assignment);
                 client.assigned = assignment;
                 client.must_sync = false;
             }
-            Answer::Classic(Ok(())) => {}
-            Answer::Sync(Err(GroupError::RebalanceInProgress))
-            | Answer::Classic(Err(GroupError::RebalanceInProgress)) => {
+            ModelReply::Classic(Ok(())) => {}
+            ModelReply::Sync(Err(GroupError::RebalanceInProgress))
+            | ModelReply::Classic(Err(GroupError::RebalanceInProgress)) => {
                 client.must_join = true;
                 client.must_sync = false;
             }
-            Answer::Join(Err(_)) | Answer::Sync(Err(_)) | Answer::Classic(Err(_)) => {
+            ModelReply::Join(Err(_)) | ModelReply::Sync(Err(_)) | ModelReply::Classic(Err(_)) => {
                 client.start_over();
             }
         }
@@ -450,8 +450,8 @@ impl World {
 
     /// Simulates a broker crash, which loses the records that are not durable and their responses.
     fn crash(&mut self) {
-        for (_, asker, _) in std::mem::take(&mut self.pending) {
-            let Some((at, number)) = asker else {
+        for (_, requester, _) in std::mem::take(&mut self.pending) {
+            let Some((at, number)) = requester else {
                 continue;
             };
             let client = &mut self.clients[at];
@@ -460,43 +460,44 @@ impl World {
             }
             client.waits = None;
             client.full = true;
-            client.said = None;
+            client.last_reported = None;
             client.must_join |= client.must_sync;
             client.must_sync = false;
         }
         self.group = self.rebuilt(&mut self.durable.iter());
-        let moment = crate::testing::moment_at(self.now, 0_u64);
-        self.group.loaded(&moment, &self.config);
+        let inputs = crate::testing::inputs_at(self.now, 0_u64);
+        self.group.loaded(&inputs, &self.config);
         self.top_epoch = self.group.epoch;
         self.epochs.clear();
         self.check();
     }
 
-    fn time_passes(&mut self, ms: u64) {
+    fn advance_clock(&mut self, ms: u64) {
         self.now += Duration::from_millis(ms);
-        self.ask(None, |group, context, out| {
-            assert_eq!(group.on_deadline(context, out), Aftermath::Stays);
+        self.call(None, |group, context, out| {
+            assert_eq!(group.on_deadline(context, out), ProtocolChange::Unchanged);
             assert!(
                 group
                     .next_deadline()
-                    .is_none_or(|at| at > context.moment.now)
+                    .is_none_or(|at| at > context.inputs.now)
             );
-            Answer::Left
+            ModelReply::Left
         });
     }
 
     fn check(&mut self) {
         self.group.check_invariants();
-        assert!(
-            self.group.epoch >= self.top_epoch,
-            "group epoch decreased"
-        );
+        assert!(self.group.epoch >= self.top_epoch, "group epoch decreased");
         self.top_epoch = self.group.epoch;
         for member in self.group.members.values() {
             let before = self.epochs.insert(member.id.clone(), member.epoch);
             let before = before.unwrap_or(0);
             let (stays, away) = (member.epoch >= before, member.epoch == -2);
-            assert!(stays || away, "epoch of member {} decreased from {before}", member.id);
+            assert!(
+                stays || away,
+                "epoch of member {} decreased from {before}",
+                member.id
+            );
         }
         let members = &self.group.members;
         self.epochs.retain(|id, _| members.contains_key(id));
@@ -508,7 +509,7 @@ impl World {
                 assert_eq!(other, None, "{at:?} is also consumed by {}", client.member);
             }
         }
-        if !self.dice.one_in(8) {
+        if !self.rng.one_in(8) {
             return;
         }
         let records = self.pending.iter().flat_map(|(records, _, _)| records);
@@ -520,8 +521,8 @@ impl World {
     }
 
     fn step(&mut self) {
-        let at = self.dice.below(self.clients.len() as u64) as usize;
-        match self.dice.below(40) {
+        let at = self.rng.below(self.clients.len() as u64) as usize;
+        match self.rng.below(40) {
             0..=13 => self.heartbeat(at),
             14..=25 => self.commit(true),
             26..=32 => self.apply(at),
@@ -530,24 +531,24 @@ impl World {
             35 if self.clients[at].running && self.clients[at].waits.is_none() => {
                 self.subscribe(at)
             }
-            36 if self.dice.one_in(2) => {
-                let name = ["a", "b", "c", "d"][self.dice.below(4) as usize];
-                self.topics.grow(name, 1 + self.dice.below(3) as i32);
+            36 if self.rng.one_in(2) => {
+                let name = ["a", "b", "c", "d"][self.rng.below(4) as usize];
+                self.topics.grow(name, 1 + self.rng.below(3) as i32);
             }
-            37 if self.dice.one_in(3) => self.crash(),
+            37 if self.rng.one_in(3) => self.crash(),
             38 => {
-                let ms = self.dice.below(30_000);
-                self.time_passes(ms);
+                let ms = self.rng.below(30_000);
+                self.advance_clock(ms);
             }
-            39 if self.dice.one_in(3) => self.clients[at].running = false,
+            39 if self.rng.one_in(3) => self.clients[at].running = false,
             _ if !self.clients[at].running => self.start(at),
             _ => {}
         }
     }
 
     /// Runs heartbeats without faults and asserts that every member converges to its target assignment.
-    fn settle(&mut self) {
-        self.time_passes(100_000);
+    fn run_until_converged(&mut self) {
+        self.advance_clock(100_000);
         for at in 0..self.clients.len() {
             if !self.clients[at].running {
                 self.start(at);
@@ -562,7 +563,7 @@ impl World {
                 self.apply(at);
                 self.apply(at);
             }
-            self.time_passes(1_000);
+            self.advance_clock(1_000);
         }
         self.commit(false);
         assert_eq!(self.group.state(), "Stable");
@@ -586,16 +587,16 @@ fn run(seeds: std::ops::Range<u64>, classic: bool) {
         for _ in 0..250 {
             world.step();
         }
-        world.settle();
+        world.run_until_converged();
     }
 }
 
 #[test]
-fn members_share_partitions_whatever_is_lost_repeated_or_begun_again() {
+fn ownership_stays_exclusive_despite_loss_duplication_and_restarts() {
     run(0..60, false);
 }
 
 #[test]
-fn members_of_both_protocols_share_partitions() {
+fn ownership_stays_exclusive_with_mixed_protocols() {
     run(1_000..1_060, true);
 }

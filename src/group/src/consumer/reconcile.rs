@@ -13,7 +13,7 @@ use super::member::{Member, MemberState, Owned};
 use crate::assignor::Partitions;
 
 /// The inputs to one reconciliation step, apart from the member.
-pub(super) struct Way<'a> {
+pub(super) struct Reconciler<'a> {
     pub(super) target_epoch: i32,
     pub(super) target: &'a Partitions,
     /// The existing topics that the member subscribes to.
@@ -21,12 +21,12 @@ pub(super) struct Way<'a> {
     /// Whether the current request changed the subscription.
     pub(super) subscription_changed: bool,
     /// The partitions that the member reports as owned, or `None` if the request omits them.
-    pub(super) says: Option<&'a [(Uuid, Vec<i32>)]>,
+    pub(super) reported_owned: Option<&'a [(Uuid, Vec<i32>)]>,
     /// Returns whether another member owns a partition.
     pub(super) taken: &'a dyn Fn(Uuid, i32) -> bool,
 }
 
-impl Way<'_> {
+impl Reconciler<'_> {
     /// Returns the member's state after one step, which is unchanged if it cannot make progress.
     pub(super) fn step(&self, member: &Member) -> Member {
         if !self.subscription_changed && member.is_reconciled_to(self.target_epoch) {
@@ -60,10 +60,10 @@ impl Way<'_> {
 
     /// Returns whether the member may still own any of `partitions`. That is assumed unless it reports otherwise.
     fn still_has(&self, partitions: &Owned) -> bool {
-        let Some(says) = self.says else {
+        let Some(reported_owned) = self.reported_owned else {
             return true;
         };
-        says.iter().any(|(topic, said)| {
+        reported_owned.iter().any(|(topic, said)| {
             let of_topic = partitions.get(topic);
             of_topic.is_some_and(|all| said.iter().any(|partition| all.contains_key(partition)))
         })

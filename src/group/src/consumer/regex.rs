@@ -109,7 +109,7 @@ impl ConsumerGroup {
         let mut topics = matches.topics.clone();
         match known {
             Some(known)
-                if *known != topics && !self.has_room_for_matches(context, known, &topics) =>
+                if *known != topics && !self.has_memory_for_matches(context, known, &topics) =>
             {
                 topics.retain(|name| known.binary_search(name).is_ok());
             }
@@ -125,7 +125,7 @@ impl ConsumerGroup {
         let value = RegexValue {
             topics,
             version: i64::try_from(matches.metadata_version).unwrap_or(i64::MAX),
-            timestamp_ms: context.moment.wall_ms,
+            timestamp_ms: context.inputs.wall_ms,
         };
         self.set_regex(key, value, out);
         replaces

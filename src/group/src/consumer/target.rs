@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::member::Member;
-use super::reconcile::Way;
+use super::reconcile::Reconciler;
 use crate::assignor::{Partitions, Subscriber};
 
 /// A subscription's topic names and regular expression.
@@ -21,7 +21,8 @@ impl ConsumerGroup {
     pub(super) fn refresh(&mut self, context: &Context<'_>, changed: bool, out: &mut Vec<Record>) {
         let version = Some(context.topics.version());
         // Without memory for the added partitions, try again on the next heartbeat.
-        if version != self.topics_seen && !changed && self.lacks_room_to_grow(context) {
+        if version != self.topics_seen && !changed && self.lacks_memory_for_new_partitions(context)
+        {
             return;
         }
         if version == self.topics_seen && !changed && self.epoch != 0 {
@@ -58,7 +59,7 @@ impl ConsumerGroup {
     fn subscribed_ids(&self, member: &Member, topics: &dyn Topics) -> BTreeSet<Uuid> {
         let resolved = member.regex().and_then(|regex| self.regexes.get(regex));
         let matched = resolved.into_iter().flat_map(|regex| &regex.topics);
-        let names = member.told.topic_names.iter().chain(matched);
+        let names = member.meta.topic_names.iter().chain(matched);
         names
             .filter_map(|name| topics.by_name(name))
             .map(|topic| topic.id)
@@ -66,7 +67,11 @@ impl ConsumerGroup {
     }
 
     /// Recomputes the target assignment if the group epoch is ahead of the assignment epoch.
-    pub(super) fn retarget(&mut self, context: &Context<'_>, out: &mut Vec<Record>) {
+    pub(super) fn update_target_assignment(
+        &mut self,
+        context: &Context<'_>,
+        out: &mut Vec<Record>,
+    ) {
         if self.epoch <= self.target_epoch {
             return;
         }
@@ -78,7 +83,7 @@ impl ConsumerGroup {
             .members
             .values()
             .map(|member| {
-                let key = (&*member.told.topic_names, member.regex());
+                let key = (&*member.meta.topic_names, member.regex());
                 let ids = shared
                     .entry(key)
                     .or_insert_with(|| Rc::new(self.subscribed_ids(member, context.topics)));
@@ -91,7 +96,7 @@ impl ConsumerGroup {
             .zip(&subscribed)
             .map(|(member, topics)| Subscriber {
                 id: &member.id,
-                instance: member.told.instance.as_deref(),
+                instance: member.meta.instance.as_deref(),
                 topics,
                 target: self.targets.get(&member.id).unwrap_or(&none),
             })
@@ -120,8 +125,8 @@ impl ConsumerGroup {
                 sizes.insert(topic.id, topic.partitions);
             }
         }
-        if self.lacks_room_to_grow(context) {
-            let read = self.reads_now();
+        if self.lacks_memory_for_new_partitions(context) {
+            let read = self.assigned_partition_counts();
             for (topic, count) in &mut sizes {
                 *count = (*count).min(read.get(topic).copied().unwrap_or(0));
             }
@@ -135,23 +140,23 @@ impl ConsumerGroup {
         context: &Context<'_>,
         member: &Member,
         subscription_changed: bool,
-        says: Option<&[(Uuid, Vec<i32>)]>,
+        reported_owned: Option<&[(Uuid, Vec<i32>)]>,
     ) -> Member {
         if !subscription_changed && member.is_reconciled_to(self.target_epoch) {
             return member.clone();
         }
         let none = Partitions::new();
-        let way = Way {
+        let reconciler = Reconciler {
             target_epoch: self.target_epoch,
             target: self.targets.get(&member.id).unwrap_or(&none),
             subscribed: &self.subscribed_ids(member, context.topics),
             subscription_changed,
-            says,
+            reported_owned,
             taken: &|topic, partition| {
                 let owner = self.owners.get(&(topic, partition));
                 owner.is_some_and(|owner| *owner != member.id)
             },
         };
-        way.step(member)
+        reconciler.step(member)
     }
 }

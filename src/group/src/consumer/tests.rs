@@ -1,15 +1,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_coordinator::{Machine, ReplyTo, TopicInfo, Topics};
+use tailwater_coordinator::{CoordinatorShard, ReplyTo, TopicInfo, Topics};
 use uuid::Uuid;
 
-use super::embedded::{ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription};
-use crate::testing::{Rig, join, leave, simple_commit, sync, to_commit};
+use super::consumer_protocol::{ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription};
+use crate::testing::{Harness, join, leave, simple_commit, sync, to_commit};
 use crate::{
     CommitOffsets, ConsumerDescription, ConsumerHeartbeat, ConsumerHeartbeatReply, FetchOffsets,
-    GroupConfig, GroupError, Heartbeat, Identity, JoinGroup, MigrationPolicy, Reply, Request,
-    WantedOffsets,
+    GroupConfig, GroupError, Heartbeat, Identity, JoinGroup, MigrationPolicy, OffsetSelection,
+    Reply, Request,
 };
 
 /// Mutable topic metadata for tests.
@@ -72,7 +72,7 @@ fn request(member: &str, epoch: i32) -> ConsumerHeartbeat {
         topic_regex: None,
         assignor: None,
         owned: None,
-        may_lack_member: false,
+        allows_empty_member_id: false,
         access_scope: None,
         regex_matches: None,
     }
@@ -96,9 +96,9 @@ fn of_instance(request: ConsumerHeartbeat, instance: &str) -> ConsumerHeartbeat 
 
 type Beat = Result<ConsumerHeartbeatReply, GroupError>;
 
-impl Rig {
+impl Harness {
     fn heartbeat(&mut self, request: ConsumerHeartbeat) -> Beat {
-        match self.ask(Request::ConsumerHeartbeat(request)) {
+        match self.call(Request::ConsumerHeartbeat(request)) {
             Reply::ConsumerHeartbeat(result) => result,
             other => panic!("unexpected reply to a heartbeat: {other:?}"),
         }
@@ -115,7 +115,7 @@ impl Rig {
     }
 
     fn description(&mut self) -> ConsumerDescription {
-        match self.ask(Request::ConsumerDescribe("g".into())) {
+        match self.call(Request::ConsumerDescribe("g".into())) {
             Reply::ConsumerDescribed(Ok(description)) => description,
             other => panic!("expected a group description, got {other:?}"),
         }
@@ -123,13 +123,13 @@ impl Rig {
 
     fn classic_joins(&mut self, member: &str, owned: &[i32]) -> crate::Joined {
         let to = self.send(Request::Join(classic_join(member, owned)));
-        self.pass(0);
+        self.advance(0);
         self.joined(to)
     }
 
     fn classic_syncs(&mut self, member: &str, generation: i32) -> Vec<i32> {
         let request = sync("g", generation, member, &[]);
-        match self.ask(Request::Sync(request)) {
+        match self.call(Request::Sync(request)) {
             Reply::Synced(Ok(synced)) => partitions(&synced.assignment),
             other => panic!("expected a successful SyncGroup reply, got {other:?}"),
         }
@@ -137,20 +137,20 @@ impl Rig {
 
     /// Creates a stable classic group whose only member owns all four partitions of `alpha`.
     fn classic_group(&mut self) -> (Arc<str>, i32) {
-        let (_, id) = self.refused_join(classic_join("", &[]));
+        let (_, id) = self.rejected_join(classic_join("", &[]));
         let joined = self.classic_joins(&id, &[]);
         let all: NamedPartitions = vec![("alpha".into(), vec![0, 1, 2, 3])];
         let mut request = sync("g", joined.generation, &id, &[]);
         request.assignments = vec![(id.clone(), EmbeddedAssignment::encode(1, &all))];
         assert!(matches!(
-            self.ask(Request::Sync(request)),
+            self.call(Request::Sync(request)),
             Reply::Synced(Ok(_))
         ));
         (id, joined.generation)
     }
 
     fn kind(&mut self) -> &'static str {
-        match self.ask(Request::List(crate::ListGroups::default())) {
+        match self.call(Request::List(crate::ListGroups::default())) {
             Reply::Listed(listed) => listed[0].kind,
             other => panic!("expected a ListGroups reply, got {other:?}"),
         }
@@ -177,167 +177,197 @@ fn alpha(partitions: &[i32]) -> Option<Vec<(Uuid, Vec<i32>)>> {
 }
 
 #[test]
-fn a_member_lets_go_before_another_gets() {
-    let mut rig = Rig::eager();
-    let first = rig.heartbeat(joining("a", &["alpha"])).unwrap();
+fn partition_is_revoked_before_reassignment() {
+    let mut harness = Harness::without_initial_delay();
+    let first = harness.heartbeat(joining("a", &["alpha"])).unwrap();
     assert_eq!(
         (first.member_epoch, first.assignment),
         (1, alpha(&[0, 1, 2, 3]))
     );
-    rig.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
-    assert_eq!(rig.description().state, "Stable");
-    let second = rig.heartbeat(joining("b", &["alpha"])).unwrap();
+    harness.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
+    assert_eq!(harness.description().state, "Stable");
+    let second = harness.heartbeat(joining("b", &["alpha"])).unwrap();
     assert_eq!((second.member_epoch, second.assignment), (2, Some(vec![])));
-    let told = rig.heartbeat(request("a", 1)).unwrap();
+    let told = harness.heartbeat(request("a", 1)).unwrap();
     assert_eq!((told.member_epoch, told.assignment), (1, alpha(&[0, 1])));
-    assert_eq!(rig.heartbeat(request("b", 2)).unwrap().assignment, None);
-    assert_eq!(rig.description().state, "Reconciling");
-    let done = rig.owning("a", 1, &[(1, &[0, 1])]).unwrap();
+    assert_eq!(harness.heartbeat(request("b", 2)).unwrap().assignment, None);
+    assert_eq!(harness.description().state, "Reconciling");
+    let done = harness.owning("a", 1, &[(1, &[0, 1])]).unwrap();
     assert_eq!((done.member_epoch, done.assignment), (2, None));
     assert_eq!(
-        rig.heartbeat(request("b", 2)).unwrap().assignment,
+        harness.heartbeat(request("b", 2)).unwrap().assignment,
         alpha(&[2, 3])
     );
-    let description = rig.description();
+    let description = harness.description();
     assert_eq!((description.state, description.group_epoch), ("Stable", 2));
     assert_eq!(description.members[1].assignment[0].partitions, [2, 3]);
-    assert_eq!(rig.heartbeat(request("b", -1)).unwrap().member_epoch, -1);
     assert_eq!(
-        rig.heartbeat(request("a", 2)).unwrap().assignment,
+        harness.heartbeat(request("b", -1)).unwrap().member_epoch,
+        -1
+    );
+    assert_eq!(
+        harness.heartbeat(request("a", 2)).unwrap().assignment,
         alpha(&[0, 1, 2, 3])
     );
 }
 
 #[test]
-fn who_is_not_where_the_coordinator_has_it_is_fenced_unless_a_reply_was_lost() {
-    let mut rig = Rig::eager();
+fn fences_wrong_epoch_unless_response_was_lost() {
+    let mut harness = Harness::without_initial_delay();
     let fenced = |beat: Beat| matches!(beat, Err(GroupError::FencedMemberEpoch(_)));
-    rig.heartbeat(joining("a", &["alpha"])).unwrap();
-    rig.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
-    rig.heartbeat(joining("b", &["alpha"])).unwrap();
-    rig.heartbeat(request("a", 1)).unwrap();
-    assert_eq!(rig.owning("a", 1, &[(1, &[0, 1])]).unwrap().member_epoch, 2);
-    assert_eq!(rig.owning("a", 1, &[(1, &[0])]).unwrap().member_epoch, 2);
-    assert!(fenced(rig.owning("a", 1, &[(1, &[2])])));
-    assert!(fenced(rig.heartbeat(request("a", 1))));
-    assert!(fenced(rig.heartbeat(request("a", 3))));
+    harness.heartbeat(joining("a", &["alpha"])).unwrap();
+    harness.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
+    harness.heartbeat(joining("b", &["alpha"])).unwrap();
+    harness.heartbeat(request("a", 1)).unwrap();
     assert_eq!(
-        rig.heartbeat(request("c", 1)),
+        harness
+            .owning("a", 1, &[(1, &[0, 1])])
+            .unwrap()
+            .member_epoch,
+        2
+    );
+    assert_eq!(
+        harness.owning("a", 1, &[(1, &[0])]).unwrap().member_epoch,
+        2
+    );
+    assert!(fenced(harness.owning("a", 1, &[(1, &[2])])));
+    assert!(fenced(harness.heartbeat(request("a", 1))));
+    assert!(fenced(harness.heartbeat(request("a", 3))));
+    assert_eq!(
+        harness.heartbeat(request("c", 1)),
         Err(GroupError::UnknownMemberId)
     );
-    let commit = |rig: &mut Rig, epoch: i32, partition: i32| {
-        rig.commit(CommitOffsets {
+    let commit = |harness: &mut Harness, epoch: i32, partition: i32| {
+        harness.commit(CommitOffsets {
             generation_or_epoch: epoch,
             member: "a".into(),
             ..simple_commit("g", vec![to_commit("alpha", partition, 7)])
         })
     };
-    assert_eq!(commit(&mut rig, 2, 0), [Ok(())]);
-    assert_eq!(commit(&mut rig, 1, 0), [Ok(())]);
-    assert_eq!(commit(&mut rig, 1, 3), [Err(GroupError::StaleMemberEpoch)]);
-    assert_eq!(commit(&mut rig, 3, 0), [Err(GroupError::StaleMemberEpoch)]);
+    assert_eq!(commit(&mut harness, 2, 0), [Ok(())]);
+    assert_eq!(commit(&mut harness, 1, 0), [Ok(())]);
+    assert_eq!(
+        commit(&mut harness, 1, 3),
+        [Err(GroupError::StaleMemberEpoch)]
+    );
+    assert_eq!(
+        commit(&mut harness, 3, 0),
+        [Err(GroupError::StaleMemberEpoch)]
+    );
     let outsider = simple_commit("g", vec![to_commit("alpha", 0, 7)]);
-    assert_eq!(rig.commit(outsider), [Err(GroupError::UnknownMemberId)]);
+    assert_eq!(harness.commit(outsider), [Err(GroupError::UnknownMemberId)]);
     let fetch = |epoch| {
         Request::Fetch(FetchOffsets {
             group: "g".into(),
             member: Some("a".into()),
             member_epoch: epoch,
-            wanted: WantedOffsets::All,
+            wanted: OffsetSelection::All,
             require_stable: true,
         })
     };
-    assert!(matches!(rig.ask(fetch(2)), Reply::Fetched(Ok(_))));
+    assert!(matches!(harness.call(fetch(2)), Reply::Fetched(Ok(_))));
     let stale = Reply::Fetched(Err(GroupError::StaleMemberEpoch));
-    assert_eq!(rig.ask(fetch(1)), stale);
+    assert_eq!(harness.call(fetch(1)), stale);
 }
 
 #[test]
-fn who_does_not_let_go_in_time_or_is_not_heard_of_is_out() {
-    let mut rig = Rig::eager();
-    rig.heartbeat(joining("a", &["alpha"])).unwrap();
-    rig.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
-    rig.heartbeat(joining("b", &["alpha"])).unwrap();
-    rig.heartbeat(request("a", 1)).unwrap();
+fn removes_member_on_revocation_or_session_timeout() {
+    let mut harness = Harness::without_initial_delay();
+    harness.heartbeat(joining("a", &["alpha"])).unwrap();
+    harness.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
+    harness.heartbeat(joining("b", &["alpha"])).unwrap();
+    harness.heartbeat(request("a", 1)).unwrap();
     for _ in 0..3 {
-        rig.pass(10_000);
-        rig.heartbeat(request("b", 2)).unwrap();
-        let _ = rig.heartbeat(request("a", 1));
+        harness.advance(10_000);
+        harness.heartbeat(request("b", 2)).unwrap();
+        let _ = harness.heartbeat(request("a", 1));
     }
     assert_eq!(
-        rig.heartbeat(request("a", 1)),
+        harness.heartbeat(request("a", 1)),
         Err(GroupError::UnknownMemberId)
     );
-    assert_eq!(rig.heartbeat(request("b", 3)).unwrap().member_epoch, 3);
-    rig.restart(rig.log.len());
-    rig.pass(44_999);
-    assert_eq!(rig.description().members.len(), 1);
-    rig.pass(1);
-    assert_eq!(rig.description().state, "Empty");
+    assert_eq!(harness.heartbeat(request("b", 3)).unwrap().member_epoch, 3);
+    harness.restart(harness.log.len());
+    harness.advance(44_999);
+    assert_eq!(harness.description().members.len(), 1);
+    harness.advance(1);
+    assert_eq!(harness.description().state, "Empty");
 }
 
 #[test]
-fn a_static_member_comes_back_to_what_it_had() {
-    let mut rig = Rig::eager();
+fn static_member_keeps_assignment_after_rejoin() {
+    let mut harness = Harness::without_initial_delay();
     let fenced = Err(GroupError::FencedInstanceId);
-    rig.heartbeat(of_instance(joining("a", &["alpha"]), "i"))
+    harness
+        .heartbeat(of_instance(joining("a", &["alpha"]), "i"))
         .unwrap();
-    let other = rig.heartbeat(of_instance(joining("b", &["alpha"]), "i"));
+    let other = harness.heartbeat(of_instance(joining("b", &["alpha"]), "i"));
     assert!(matches!(other, Err(GroupError::UnreleasedInstanceId(_))));
-    assert_eq!(rig.heartbeat(of_instance(request("b", 1), "i")), fenced);
-    let unknown = rig.heartbeat(of_instance(request("a", 1), "j"));
+    assert_eq!(harness.heartbeat(of_instance(request("b", 1), "i")), fenced);
+    let unknown = harness.heartbeat(of_instance(request("a", 1), "j"));
     assert_eq!(unknown, Err(GroupError::UnknownMemberId));
-    assert_eq!(rig.heartbeat(of_instance(request("b", -2), "i")), fenced);
-    let away = rig.heartbeat(of_instance(request("a", -2), "i")).unwrap();
+    assert_eq!(
+        harness.heartbeat(of_instance(request("b", -2), "i")),
+        fenced
+    );
+    let away = harness
+        .heartbeat(of_instance(request("a", -2), "i"))
+        .unwrap();
     assert_eq!(away.member_epoch, -2);
-    rig.restart(rig.log.len());
-    let back = rig
+    harness.restart(harness.log.len());
+    let back = harness
         .heartbeat(of_instance(joining("b", &["alpha"]), "i"))
         .unwrap();
     assert_eq!(
         (back.member_epoch, back.assignment),
         (1, alpha(&[0, 1, 2, 3]))
     );
-    assert_eq!(rig.heartbeat(of_instance(request("a", 1), "i")), fenced);
-    let description = rig.description();
+    assert_eq!(harness.heartbeat(of_instance(request("a", 1), "i")), fenced);
+    let description = harness.description();
     assert_eq!((description.group_epoch, description.members.len()), (1, 1));
 }
 
 #[test]
-fn topics_by_regular_expression_come_as_they_are_made() {
-    let mut rig = Rig::eager();
+fn regex_subscription_picks_up_new_topics() {
+    let mut harness = Harness::without_initial_delay();
     let by_regex = |regex: &str| ConsumerHeartbeat {
         topic_names: None,
         topic_regex: Some(regex.into()),
         ..joining("a", &[])
     };
-    let refused = rig.heartbeat(by_regex("(")).unwrap_err();
-    assert_eq!(refused.code(), 128);
-    assert!(rig.log.is_empty(), "a rejected request must write no records");
-    assert_eq!(rig.state("g"), "Dead");
-    let joined = rig.heartbeat(by_regex("al.*|gamma")).unwrap();
+    let rejected = harness.heartbeat(by_regex("(")).unwrap_err();
+    assert_eq!(rejected.code(), 128);
+    assert!(
+        harness.log.is_empty(),
+        "a rejected request must write no records"
+    );
+    assert_eq!(harness.state("g"), "Dead");
+    let joined = harness.heartbeat(by_regex("al.*|gamma")).unwrap();
     assert_eq!(joined.assignment, alpha(&[0, 1, 2, 3]));
-    let refused = rig.heartbeat(ConsumerHeartbeat {
+    let rejected = harness.heartbeat(ConsumerHeartbeat {
         topic_regex: Some("[".into()),
         ..request("a", 1)
     });
-    assert_eq!(refused.unwrap_err().code(), 128);
+    assert_eq!(rejected.unwrap_err().code(), 128);
     let id = Uuid::from_u128(9);
     let gamma = TopicInfo { id, partitions: 1 };
-    rig.topics.0.insert("gamma".into(), gamma);
-    let grown = rig.heartbeat(request("a", 1)).unwrap();
+    harness.topics.0.insert("gamma".into(), gamma);
+    let grown = harness.heartbeat(request("a", 1)).unwrap();
     assert_eq!(grown.member_epoch, 2);
     assert_eq!(grown.assignment.unwrap().len(), 2);
-    rig.restart(rig.log.len());
-    assert_eq!(rig.heartbeat(request("a", 2)).unwrap().member_epoch, 2);
-    rig.heartbeat(request("a", -1)).unwrap();
-    assert_eq!(rig.ask(Request::Delete("g".into())), Reply::Deleted(Ok(())));
-    assert_eq!(rig.live(), 0);
+    harness.restart(harness.log.len());
+    assert_eq!(harness.heartbeat(request("a", 2)).unwrap().member_epoch, 2);
+    harness.heartbeat(request("a", -1)).unwrap();
+    assert_eq!(
+        harness.call(Request::Delete("g".into())),
+        Reply::Deleted(Ok(()))
+    );
+    assert_eq!(harness.live(), 0);
 }
 
 #[test]
-fn what_contradicts_itself_is_refused() {
-    let mut rig = Rig::new(GroupConfig {
+fn rejects_invalid_heartbeats() {
+    let mut harness = Harness::new(GroupConfig {
         consumer_members_max: 1,
         ..GroupConfig::default()
     });
@@ -370,186 +400,204 @@ fn what_contradicts_itself_is_refused() {
         joining(&"a".repeat(40_000), &[]),
     ];
     for request in bad {
-        assert_eq!(rig.heartbeat(request).unwrap_err().code(), 42);
+        assert_eq!(harness.heartbeat(request).unwrap_err().code(), 42);
     }
     let with = |assignor: &str| ConsumerHeartbeat {
         assignor: Some(assignor.into()),
         ..joining("a", &["alpha"])
     };
-    assert_eq!(rig.heartbeat(with("sticky")).unwrap_err().code(), 112);
-    assert_eq!(rig.heartbeat(request("a", 1)).unwrap_err().code(), 69);
-    rig.heartbeat(with("range")).unwrap();
-    assert_eq!(&*rig.description().assignor, "range");
-    let full = rig.heartbeat(joining("b", &["alpha"]));
+    assert_eq!(harness.heartbeat(with("sticky")).unwrap_err().code(), 112);
+    assert_eq!(harness.heartbeat(request("a", 1)).unwrap_err().code(), 69);
+    harness.heartbeat(with("range")).unwrap();
+    assert_eq!(&*harness.description().assignor, "range");
+    let full = harness.heartbeat(joining("b", &["alpha"]));
     assert_eq!(full, Err(GroupError::GroupMaxSizeReached));
     assert_eq!(
-        rig.ask(Request::Delete("g".into())),
+        harness.call(Request::Delete("g".into())),
         Reply::Deleted(Err(GroupError::NonEmptyGroup))
     );
     let lacks = ConsumerHeartbeat {
         group: "other".into(),
-        may_lack_member: true,
+        allows_empty_member_id: true,
         ..joining("", &["alpha"])
     };
-    assert!(!rig.heartbeat(lacks).unwrap().member.is_empty());
+    assert!(!harness.heartbeat(lacks).unwrap().member.is_empty());
 }
 
 #[test]
-fn a_group_crosses_over_and_back_with_its_members_and_offsets() {
-    let mut rig = Rig::eager();
-    let (old, generation) = rig.classic_group();
+fn upgrade_and_downgrade_preserve_members_and_offsets() {
+    let mut harness = Harness::without_initial_delay();
+    let (old, generation) = harness.classic_group();
     let committed = CommitOffsets {
         generation_or_epoch: generation,
         member: old.clone(),
         ..simple_commit("g", vec![to_commit("alpha", 3, 7)])
     };
-    assert_eq!(rig.commit(committed), [Ok(())]);
+    assert_eq!(harness.commit(committed), [Ok(())]);
     // The first consumer-protocol member joins, and receives the partitions that the classic member revokes.
-    let new = rig.heartbeat(joining("n", &["alpha"])).unwrap();
+    let new = harness.heartbeat(joining("n", &["alpha"])).unwrap();
     assert_eq!(
         (new.member_epoch, new.assignment),
         (generation + 1, Some(vec![]))
     );
-    assert_eq!(rig.kind(), "consumer");
-    rig.restart(rig.log.len());
+    assert_eq!(harness.kind(), "consumer");
+    harness.restart(harness.log.len());
     let rejoin = Err(GroupError::RebalanceInProgress);
-    assert_eq!(rig.beat("g", generation, &old), rejoin);
-    let joined = rig.classic_joins(&old, &[0, 1, 2, 3]);
-    assert_eq!(joined.generation, generation, "the member must revoke partitions before its epoch advances");
-    assert_eq!(rig.classic_syncs(&old, generation), [0, 1]);
+    assert_eq!(harness.beat("g", generation, &old), rejoin);
+    let joined = harness.classic_joins(&old, &[0, 1, 2, 3]);
     assert_eq!(
-        rig.heartbeat(request("n", generation + 1))
+        joined.generation, generation,
+        "the member must revoke partitions before its epoch advances"
+    );
+    assert_eq!(harness.classic_syncs(&old, generation), [0, 1]);
+    assert_eq!(
+        harness
+            .heartbeat(request("n", generation + 1))
             .unwrap()
             .assignment,
         None
     );
-    assert_eq!(rig.beat("g", generation, &old), rejoin);
-    let joined = rig.classic_joins(&old, &[0, 1]);
+    assert_eq!(harness.beat("g", generation, &old), rejoin);
+    let joined = harness.classic_joins(&old, &[0, 1]);
     assert_eq!(joined.generation, generation + 1);
-    assert_eq!(rig.classic_syncs(&old, joined.generation), [0, 1]);
-    assert_eq!(rig.beat("g", joined.generation, &old), Ok(()));
-    let got = rig.heartbeat(request("n", generation + 1)).unwrap();
+    assert_eq!(harness.classic_syncs(&old, joined.generation), [0, 1]);
+    assert_eq!(harness.beat("g", joined.generation, &old), Ok(()));
+    let got = harness.heartbeat(request("n", generation + 1)).unwrap();
     assert_eq!(got.assignment, alpha(&[2, 3]));
     assert!(
-        rig.description()
+        harness
+            .description()
             .members
             .iter()
             .any(|member| member.classic)
     );
-    assert_eq!(rig.offset("g", "alpha", 3), 7);
+    assert_eq!(harness.offset("g", "alpha", 3), 7);
     // When that member leaves, the group is downgraded and rebalances.
-    rig.heartbeat(request("n", -1)).unwrap();
+    harness.heartbeat(request("n", -1)).unwrap();
     assert_eq!(
-        (rig.kind(), rig.state("g")),
+        (harness.kind(), harness.state("g")),
         ("classic", "PreparingRebalance")
     );
-    assert_eq!(rig.beat("g", generation + 1, &old), rejoin);
-    let joined = rig.classic_joins(&old, &[0, 1]);
+    assert_eq!(harness.beat("g", generation + 1, &old), rejoin);
+    let joined = harness.classic_joins(&old, &[0, 1]);
     assert_eq!(
         (joined.generation, joined.members.len()),
         (generation + 2, 1)
     );
-    assert_eq!(rig.offset("g", "alpha", 3), 7);
-    rig.restart(rig.log.len());
-    assert_eq!((rig.kind(), rig.offset("g", "alpha", 3)), ("classic", 7));
+    assert_eq!(harness.offset("g", "alpha", 3), 7);
+    harness.restart(harness.log.len());
+    assert_eq!(
+        (harness.kind(), harness.offset("g", "alpha", 3)),
+        ("classic", 7)
+    );
 }
 
 #[test]
-fn a_group_that_rebalances_crosses_over_and_who_waits_joins_again() {
-    let mut rig = Rig::eager();
-    let (old, generation) = rig.classic_group();
-    let (_, second) = rig.refused_join(classic_join("", &[]));
-    let waits = rig.send(Request::Join(classic_join(&second, &[])));
-    assert_eq!(rig.state("g"), "PreparingRebalance");
-    rig.heartbeat(joining("n", &["alpha"])).unwrap();
-    let refused = Reply::Joined(Err((GroupError::RebalanceInProgress, second.clone())));
-    assert_eq!(rig.replies.remove(&waits), Some(refused));
-    rig.classic_joins(&old, &[0, 1, 2, 3]);
-    assert_eq!(rig.classic_syncs(&old, generation).len(), 2);
-    let joined = rig.classic_joins(&second, &[]);
-    assert_eq!(rig.classic_syncs(&second, joined.generation), [0; 0]);
+fn upgrade_during_rebalance_makes_waiting_members_rejoin() {
+    let mut harness = Harness::without_initial_delay();
+    let (old, generation) = harness.classic_group();
+    let (_, second) = harness.rejected_join(classic_join("", &[]));
+    let waits = harness.send(Request::Join(classic_join(&second, &[])));
+    assert_eq!(harness.state("g"), "PreparingRebalance");
+    harness.heartbeat(joining("n", &["alpha"])).unwrap();
+    let rejected = Reply::Joined(Err((GroupError::RebalanceInProgress, second.clone())));
+    assert_eq!(harness.replies.remove(&waits), Some(rejected));
+    harness.classic_joins(&old, &[0, 1, 2, 3]);
+    assert_eq!(harness.classic_syncs(&old, generation).len(), 2);
+    let joined = harness.classic_joins(&second, &[]);
+    assert_eq!(harness.classic_syncs(&second, joined.generation), [0; 0]);
     // A fenced classic member must give up its partitions before it can rejoin.
-    let (error, _) = rig.refused_join(classic_join("gone", &[0]));
+    let (error, _) = harness.rejected_join(classic_join("gone", &[0]));
     assert_eq!(error, GroupError::UnknownMemberId);
-    let left = rig.ask(Request::Leave(leave("g", &second, None)));
+    let left = harness.call(Request::Leave(leave("g", &second, None)));
     assert!(matches!(left, Reply::Left(Ok(results)) if results[0].result == Ok(())));
-    assert_eq!(rig.description().members.len(), 2);
+    assert_eq!(harness.description().members.len(), 2);
 }
 
 #[test]
-fn a_group_crosses_only_where_the_policy_lets_it() {
-    let rig = |consumer_migration| {
-        Rig::new(GroupConfig {
+fn migration_respects_policy() {
+    let harness = |consumer_migration| {
+        Harness::new(GroupConfig {
             consumer_migration,
             initial_rebalance_delay_ms: 0,
             ..GroupConfig::default()
         })
     };
-    let mut no_way = rig(MigrationPolicy::Downgrade);
+    let mut no_way = harness(MigrationPolicy::Downgrade);
     no_way.classic_group();
     let before = no_way.log.len();
-    let refused = no_way.heartbeat(joining("n", &["alpha"]));
-    assert_eq!(refused.unwrap_err().code(), 69);
+    let rejected = no_way.heartbeat(joining("n", &["alpha"]));
+    assert_eq!(rejected.unwrap_err().code(), 69);
     assert_eq!((no_way.log.len(), no_way.kind()), (before, "classic"));
-    let mut one_way = rig(MigrationPolicy::Upgrade);
+    let mut one_way = harness(MigrationPolicy::Upgrade);
     one_way.classic_group();
     one_way.heartbeat(joining("n", &["alpha"])).unwrap();
     one_way.heartbeat(request("n", -1)).unwrap();
     assert_eq!(one_way.kind(), "consumer");
-    let mut others = rig(MigrationPolicy::Bidirectional);
+    let mut others = harness(MigrationPolicy::Bidirectional);
     let connect = JoinGroup {
         protocol_type: "connect".into(),
         ..join("g", "")
     };
-    let (_, id) = others.refused_join(connect.clone());
+    let (_, id) = others.rejected_join(connect.clone());
     others.send(Request::Join(JoinGroup {
         member: id,
         ..connect
     }));
-    let refused = others.heartbeat(joining("n", &["alpha"]));
-    assert_eq!(refused.unwrap_err().code(), 69);
+    let rejected = others.heartbeat(joining("n", &["alpha"]));
+    assert_eq!(rejected.unwrap_err().code(), 69);
 }
 
 #[test]
-fn an_empty_group_is_of_whichever_protocol_comes_next() {
-    let mut rig = Rig::eager();
+fn empty_group_adopts_protocol_of_next_member() {
+    let mut harness = Harness::without_initial_delay();
     let offsets = vec![to_commit("alpha", 0, 5)];
-    assert_eq!(rig.commit(simple_commit("g", offsets)), [Ok(())]);
-    rig.heartbeat(joining("n", &["alpha"])).unwrap();
-    assert_eq!((rig.kind(), rig.offset("g", "alpha", 0)), ("consumer", 5));
-    rig.heartbeat(request("n", -1)).unwrap();
-    let (old, _) = rig.classic_group();
-    assert_eq!((rig.kind(), rig.offset("g", "alpha", 0)), ("classic", 5));
-    rig.ask(Request::Leave(leave("g", &old, None)));
-    rig.pass(0);
-    rig.heartbeat(joining("n", &["alpha"])).unwrap();
-    assert_eq!((rig.kind(), rig.offset("g", "alpha", 0)), ("consumer", 5));
+    assert_eq!(harness.commit(simple_commit("g", offsets)), [Ok(())]);
+    harness.heartbeat(joining("n", &["alpha"])).unwrap();
+    assert_eq!(
+        (harness.kind(), harness.offset("g", "alpha", 0)),
+        ("consumer", 5)
+    );
+    harness.heartbeat(request("n", -1)).unwrap();
+    let (old, _) = harness.classic_group();
+    assert_eq!(
+        (harness.kind(), harness.offset("g", "alpha", 0)),
+        ("classic", 5)
+    );
+    harness.call(Request::Leave(leave("g", &old, None)));
+    harness.advance(0);
+    harness.heartbeat(joining("n", &["alpha"])).unwrap();
+    assert_eq!(
+        (harness.kind(), harness.offset("g", "alpha", 0)),
+        ("consumer", 5)
+    );
 }
 
 mod heartbeats;
+mod memory;
 mod regex;
-mod room;
-mod statics;
+mod static_members;
 
 #[test]
-fn a_thousand_members_join_and_the_last_sees_a_balanced_group() {
-    let mut rig = Rig::eager();
+fn target_assignment_is_balanced_after_1000_joins() {
+    let mut harness = Harness::without_initial_delay();
     let id = Uuid::from_u128(9);
     let wide = TopicInfo {
         id,
         partitions: 1_000,
     };
-    rig.topics.0.insert("wide".into(), wide);
-    let mut machine = crate::Coordinator::new(std::sync::Arc::new(GroupConfig::default()));
+    harness.topics.0.insert("wide".into(), wide);
+    let mut machine =
+        crate::GroupCoordinatorShard::new(std::sync::Arc::new(GroupConfig::default()));
     for at in 0..1_000 {
-        let moment = rig.moment();
+        let inputs = harness.inputs();
         let heartbeat = Request::ConsumerHeartbeat(joining(&format!("m{at:04}"), &["wide"]));
-        machine.handle(&moment, &rig.topics, ReplyTo(at), heartbeat);
+        machine.handle(&inputs, &harness.topics, ReplyTo(at), heartbeat);
     }
     machine.check_invariants();
-    let moment = rig.moment();
+    let inputs = harness.inputs();
     let asked = Request::ConsumerDescribe("g".into());
-    let outcome = machine.handle(&moment, &rig.topics, ReplyTo(1_000), asked);
+    let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1_000), asked);
     let Reply::ConsumerDescribed(Ok(description)) = &outcome.replies[0].1 else {
         panic!("expected a group description");
     };

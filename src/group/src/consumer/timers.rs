@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// A kind of member deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(super) enum DeadlineKind {
     /// The member must send a heartbeat.
     Session,
     /// The member must revoke its partitions. Applies only while it is at this epoch.
@@ -18,13 +18,13 @@ pub(super) enum Due {
     Sync,
 }
 
-impl Due {
+impl DeadlineKind {
     const fn kind(self) -> u8 {
         match self {
-            Due::Session => 0,
-            Due::Rebalance(_) => 1,
-            Due::Join => 2,
-            Due::Sync => 3,
+            DeadlineKind::Session => 0,
+            DeadlineKind::Rebalance(_) => 1,
+            DeadlineKind::Join => 2,
+            DeadlineKind::Sync => 3,
         }
     }
 }
@@ -32,13 +32,13 @@ impl Due {
 /// The deadlines of a group, with at most one of each kind per member.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    of_member: BTreeMap<(Arc<str>, u8), (Duration, Due)>,
-    by_time: BTreeSet<(Duration, Arc<str>, Due)>,
+    of_member: BTreeMap<(Arc<str>, u8), (Duration, DeadlineKind)>,
+    by_time: BTreeSet<(Duration, Arc<str>, DeadlineKind)>,
 }
 
 impl Timers {
     /// Sets a deadline, replacing the member's deadline of the same kind.
-    pub(super) fn set(&mut self, member: &Arc<str>, due: Due, at: Duration) {
+    pub(super) fn set(&mut self, member: &Arc<str>, due: DeadlineKind, at: Duration) {
         let key = (member.clone(), due.kind());
         if let Some((before, old)) = self.of_member.insert(key, (at, due)) {
             self.by_time.remove(&(before, member.clone(), old));
@@ -47,14 +47,14 @@ impl Timers {
     }
 
     /// Sets a deadline unless the member already has one of the same kind.
-    pub(super) fn set_if_none(&mut self, member: &Arc<str>, due: Due, at: Duration) {
+    pub(super) fn set_if_none(&mut self, member: &Arc<str>, due: DeadlineKind, at: Duration) {
         if !self.of_member.contains_key(&(member.clone(), due.kind())) {
             self.set(member, due, at);
         }
     }
 
     /// Cancels a member's deadline of this kind.
-    pub(super) fn cancel(&mut self, member: &Arc<str>, due: Due) {
+    pub(super) fn cancel(&mut self, member: &Arc<str>, due: DeadlineKind) {
         let key = (member.clone(), due.kind());
         if let Some((at, old)) = self.of_member.remove(&key) {
             self.by_time.remove(&(at, member.clone(), old));
@@ -63,7 +63,12 @@ impl Timers {
 
     /// Cancels all deadlines of a member.
     pub(super) fn cancel_all(&mut self, member: &Arc<str>) {
-        for due in [Due::Session, Due::Rebalance(0), Due::Join, Due::Sync] {
+        for due in [
+            DeadlineKind::Session,
+            DeadlineKind::Rebalance(0),
+            DeadlineKind::Join,
+            DeadlineKind::Sync,
+        ] {
             self.cancel(member, due);
         }
     }
@@ -74,7 +79,7 @@ impl Timers {
     }
 
     /// Removes and returns the earliest expired deadline.
-    pub(super) fn pop(&mut self, now: Duration) -> Option<(Arc<str>, Due)> {
+    pub(super) fn pop(&mut self, now: Duration) -> Option<(Arc<str>, DeadlineKind)> {
         let (_, member, due) = self
             .by_time
             .first()

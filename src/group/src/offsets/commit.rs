@@ -68,7 +68,7 @@ impl Groups {
         match self.find(&commit.group) {
             Some(group) => {
                 group.validate_commit(commit)?;
-                self.note_commit(step, &commit.group, &commit.member);
+                self.touch_session_on_commit(step, &commit.group, &commit.member);
                 Ok(())
             }
             None if commit.generation_or_epoch < 0 => self
@@ -97,11 +97,11 @@ impl Groups {
             offset: offset.offset,
             leader_epoch: offset.leader_epoch,
             metadata,
-            commit_ms: step.moment.wall_ms,
-            expire_ms: expire_ms.map(|ms| step.moment.wall_ms.saturating_add(ms)),
+            commit_ms: step.inputs.wall_ms,
+            expire_ms: expire_ms.map(|ms| step.inputs.wall_ms.saturating_add(ms)),
             topic: id,
         };
-        self.make_room(step, &commit.group, topic, offset.partition, &value)?;
+        self.reserve_memory(step, &commit.group, topic, offset.partition, &value)?;
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
         self.ensure(&commit.group);
         let (group, partition) = (&commit.group, offset.partition);
@@ -112,14 +112,14 @@ impl Groups {
             self.pending.put(producer_id, of, value);
         } else {
             self.offsets.put(group, topic, partition, value);
-            self.pending.outdate(group, topic, partition);
+            self.pending.supersede(group, topic, partition);
         }
         Ok(())
     }
 
     /// Reserves memory for an offset. Replacing an offset without larger metadata needs none, so groups can keep
     /// committing at the memory limit.
-    fn make_room(
+    fn reserve_memory(
         &self,
         step: &mut Step<'_>,
         group: &str,
@@ -130,7 +130,7 @@ impl Groups {
         let taken = match self.offsets.find(group, topic, partition) {
             Some(before) => {
                 let more = super::bytes_of(value).saturating_sub(super::bytes_of(before));
-                step.room.take_old(more)
+                step.memory_budget.reserve_growth(more)
             }
             None => {
                 let of_group = match self.find(group) {
@@ -138,7 +138,7 @@ impl Groups {
                     None => group_bytes(group),
                 };
                 let more = of_group + self.offsets.growth(group, topic, value);
-                step.room.take_new(more)
+                step.memory_budget.reserve_new(more)
             }
         };
         taken.map_err(|full| GroupError::from(full).of_commit())
@@ -194,7 +194,7 @@ impl Groups {
                 self.pending.remove(&delete.group, topic, partition);
             }
         }
-        self.forget_if_nothing(step, &delete.group);
+        self.remove_if_unused(step, &delete.group);
         Ok(results)
     }
 }

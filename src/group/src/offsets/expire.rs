@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tailwater_coordinator::{Record, Topics};
 
-use super::pending::Of;
+use super::pending::OffsetKey;
 use super::{Offsets, key};
 use crate::group::Group;
 use crate::groups::Groups;
@@ -16,17 +16,17 @@ use crate::timers::Timer;
 
 /// The approximate number of offsets removed in one step, so that their tombstones fit in one batch. The next step is
 /// scheduled immediately.
-const REMOVED_A_STEP_MAX: usize = 1_000;
+const REMOVED_PER_STEP_MAX: usize = 1_000;
 
 /// The approximate number of offsets and groups scanned in one step, which takes under a millisecond.
-const LOOKED_A_STEP_MAX: usize = 4_000;
+const SCANNED_PER_STEP_MAX: usize = 4_000;
 
 /// The delay before a scan is retried while the disk is full.
-const PUT_OFF_MS: i32 = 1_000;
+const DISK_FULL_RETRY_MS: i32 = 1_000;
 
 /// The position of a scan over all offsets: after `topic` in `group`, or at the start of the group.
 #[derive(Debug, Clone)]
-pub(crate) struct Spot {
+pub(crate) struct ScanPosition {
     group: Arc<str>,
     topic: Option<Arc<str>>,
 }
@@ -38,27 +38,27 @@ pub(crate) struct Spot {
 #[derive(Debug)]
 pub(crate) enum DeletionScan {
     /// Among the pending offsets, after this partition.
-    Pending(Option<Of>),
+    Pending(Option<OffsetKey>),
     /// Among the committed offsets.
-    Committed(Spot),
+    Committed(ScanPosition),
 }
 
 /// The remaining work budget of one scan step.
-struct Left {
-    looks: usize,
+struct ScanBudget {
+    visits: usize,
     removals: usize,
 }
 
-impl Left {
-    fn all() -> Left {
-        Left {
-            looks: LOOKED_A_STEP_MAX,
-            removals: REMOVED_A_STEP_MAX,
+impl ScanBudget {
+    fn all() -> ScanBudget {
+        ScanBudget {
+            visits: SCANNED_PER_STEP_MAX,
+            removals: REMOVED_PER_STEP_MAX,
         }
     }
 
-    fn is_nothing(&self) -> bool {
-        self.looks == 0 || self.removals == 0
+    fn is_exhausted(&self) -> bool {
+        self.visits == 0 || self.removals == 0
     }
 }
 
@@ -73,29 +73,29 @@ fn is_expired(group: &Group, value: &OffsetValue, now_ms: i64, retention_ms: i64
 }
 
 impl Offsets {
-    /// Removes the group's offsets that match `is_gone`, starting at `spot`, and emits their tombstones. Returns
-    /// whether the group is finished; otherwise `spot` is the position to resume from.
+    /// Removes the group's offsets that match `is_gone`, starting at `scan`, and emits their tombstones. Returns
+    /// whether the group is finished; otherwise `scan` is the position to resume from.
     fn remove_where(
         &mut self,
-        spot: &mut Spot,
-        left: &mut Left,
+        scan: &mut ScanPosition,
+        left: &mut ScanBudget,
         records: &mut Vec<Record>,
         is_gone: impl Fn(&Arc<str>, i32, &OffsetValue) -> bool,
     ) -> bool {
-        let Some(topics) = self.of(&spot.group) else {
+        let Some(topics) = self.of(&scan.group) else {
             return true;
         };
-        let behind = spot.topic.as_deref();
+        let behind = scan.topic.as_deref();
         let from = behind.map_or(Bound::Unbounded, Bound::Excluded);
         let mut gone = Vec::new();
-        let mut begun = spot.topic.clone();
+        let mut begun = scan.topic.clone();
         let mut is_done = true;
         for (topic, partitions) in topics.range::<str, _>((from, Bound::Unbounded)) {
-            if left.is_nothing() {
+            if left.is_exhausted() {
                 is_done = false;
                 break;
             }
-            left.looks = left.looks.saturating_sub(partitions.len());
+            left.visits = left.visits.saturating_sub(partitions.len());
             let all = partitions.iter();
             let of_topic = all.filter(|(partition, value)| is_gone(topic, **partition, value));
             let mut of_topic = of_topic.map(|(partition, _)| (topic.clone(), *partition));
@@ -108,10 +108,10 @@ impl Offsets {
             }
             begun = Some(topic.clone());
         }
-        spot.topic = begun;
+        scan.topic = begun;
         for (topic, partition) in gone {
-            records.push(key(&spot.group, &topic, partition).tombstone());
-            self.remove(&spot.group, &topic, partition);
+            records.push(key(&scan.group, &topic, partition).tombstone());
+            self.remove(&scan.group, &topic, partition);
         }
         is_done
     }
@@ -121,16 +121,16 @@ impl Groups {
     /// Schedules the next scan for expired offsets.
     pub(crate) fn set_retention_timer(&mut self, step: &mut Step<'_>, after_ms: i64) {
         let after = Duration::from_millis(u64::try_from(after_ms).unwrap_or(0));
-        let at = step.moment.now + after;
+        let at = step.inputs.now + after;
         self.retention_timer = Some(step.timers.set(at, Timer::Retention));
     }
 
     /// Returns the start position of the group following `after`, or of the first group.
-    fn next_spot(&self, after: Option<&Arc<str>>) -> Option<Spot> {
+    fn next_scan_position(&self, after: Option<&Arc<str>>) -> Option<ScanPosition> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&**after));
         let mut groups = self.by_id.range::<str, _>((from, Bound::Unbounded));
         let (group, _) = groups.next()?;
-        Some(Spot {
+        Some(ScanPosition {
             group: group.clone(),
             topic: None,
         })
@@ -139,28 +139,31 @@ impl Groups {
     /// Removes expired offsets, and empty groups that have no offsets left.
     pub(crate) fn expire(&mut self, step: &mut Step<'_>) {
         self.retention_timer = None;
-        if step.moment.is_full {
-            return self.set_retention_timer(step, PUT_OFF_MS.into());
+        if step.inputs.is_disk_full {
+            return self.set_retention_timer(step, DISK_FULL_RETRY_MS.into());
         }
         let retention_ms = step.config.offsets_retention_ms;
-        let now_ms = step.moment.wall_ms;
-        let mut left = Left::all();
-        let mut next = self.expiring.take().or_else(|| self.next_spot(None));
-        while let Some(mut spot) = next.take() {
-            if left.is_nothing() {
-                self.expiring = Some(spot);
+        let now_ms = step.inputs.wall_ms;
+        let mut left = ScanBudget::all();
+        let mut next = self
+            .expiring
+            .take()
+            .or_else(|| self.next_scan_position(None));
+        while let Some(mut scan) = next.take() {
+            if left.is_exhausted() {
+                self.expiring = Some(scan);
                 return self.set_retention_timer(step, 0);
             }
-            left.looks -= 1;
-            let id = spot.group.clone();
+            left.visits -= 1;
+            let id = scan.group.clone();
             let Some(group) = self.by_id.get(&id) else {
-                next = self.next_spot(Some(&id));
+                next = self.next_scan_position(Some(&id));
                 continue;
             };
             let records = &mut step.outcome.records;
             let (pending, topics) = (&self.pending, step.topics);
             let is_done = self.offsets.remove_where(
-                &mut spot,
+                &mut scan,
                 &mut left,
                 records,
                 |topic, partition, value| {
@@ -170,14 +173,14 @@ impl Groups {
                 },
             );
             if !is_done {
-                next = Some(spot);
+                next = Some(scan);
                 continue;
             }
             if !self.has_offsets(&id) && group.is_idle() {
                 group.tombstones(&mut step.outcome.records);
-                self.forget(step, &id);
+                self.remove_group(step, &id);
             }
-            next = self.next_spot(Some(&id));
+            next = self.next_scan_position(Some(&id));
         }
         self.set_retention_timer(step, step.config.offsets_retention_check_ms.max(1));
     }
@@ -193,24 +196,24 @@ impl Groups {
         if let Some(timer) = self.deleted_timer.take() {
             step.timers.cancel(timer);
         }
-        if step.moment.is_full {
-            let at = step.after_ms(PUT_OFF_MS);
+        if step.inputs.is_disk_full {
+            let at = step.after_ms(DISK_FULL_RETRY_MS);
             self.deleted_timer = Some(step.timers.set(at, Timer::DeletedTopics));
             return;
         }
-        let mut left = Left::all();
+        let mut left = ScanBudget::all();
         let mut next = self.removing.take().or(Some(DeletionScan::Pending(None)));
         while let Some(position) = next.take() {
-            if left.is_nothing() {
+            if left.is_exhausted() {
                 self.removing = Some(position);
-                let timer = step.timers.set(step.moment.now, Timer::DeletedTopics);
+                let timer = step.timers.set(step.inputs.now, Timer::DeletedTopics);
                 self.deleted_timer = Some(timer);
                 return;
             }
-            left.looks -= 1;
+            left.visits -= 1;
             next = match position {
                 DeletionScan::Pending(after) => self.scan_pending(step, after.as_ref(), &mut left),
-                DeletionScan::Committed(spot) => self.scan_committed(step, spot, &mut left),
+                DeletionScan::Committed(scan) => self.scan_committed(step, scan, &mut left),
             };
         }
     }
@@ -222,22 +225,22 @@ impl Groups {
     fn scan_pending(
         &mut self,
         step: &mut Step<'_>,
-        after: Option<&Of>,
-        left: &mut Left,
+        after: Option<&OffsetKey>,
+        left: &mut ScanBudget,
     ) -> Option<DeletionScan> {
         let Some(of) = self.pending.next_partition(after).cloned() else {
-            return self.next_spot(None).map(DeletionScan::Committed);
+            return self.next_scan_position(None).map(DeletionScan::Committed);
         };
         let (group, topic, partition) = (&of.0, &of.1, of.2);
         let committed = self.offsets.find(group, topic, partition);
-        if committed.is_none_or(|value| is_of_another(step.topics, topic, value))
+        if committed.is_none_or(|value| is_of_deleted_topic(step.topics, topic, value))
             && !self.pending.has(step.topics, group, topic, partition)
         {
             left.removals -= 1;
             step.record(key(group, topic, partition).tombstone());
             self.offsets.remove(group, topic, partition);
             self.pending.remove(group, topic, partition);
-            self.forget_if_nothing(step, group);
+            self.remove_if_unused(step, group);
         }
         Some(DeletionScan::Pending(Some(of)))
     }
@@ -247,24 +250,26 @@ impl Groups {
     fn scan_committed(
         &mut self,
         step: &mut Step<'_>,
-        mut spot: Spot,
-        left: &mut Left,
+        mut scan: ScanPosition,
+        left: &mut ScanBudget,
     ) -> Option<DeletionScan> {
-        let (pending, topics, group) = (&self.pending, step.topics, spot.group.clone());
+        let (pending, topics, group) = (&self.pending, step.topics, scan.group.clone());
         let is_gone = |topic: &Arc<str>, partition, value: &OffsetValue| {
-            is_of_another(topics, topic, value) && !pending.has(topics, &group, topic, partition)
+            is_of_deleted_topic(topics, topic, value)
+                && !pending.has(topics, &group, topic, partition)
         };
         let records = &mut step.outcome.records;
-        if !self.offsets.remove_where(&mut spot, left, records, is_gone) {
-            return Some(DeletionScan::Committed(spot));
+        if !self.offsets.remove_where(&mut scan, left, records, is_gone) {
+            return Some(DeletionScan::Committed(scan));
         }
-        self.forget_if_nothing(step, &group);
-        self.next_spot(Some(&group)).map(DeletionScan::Committed)
+        self.remove_if_unused(step, &group);
+        self.next_scan_position(Some(&group))
+            .map(DeletionScan::Committed)
     }
 }
 
 /// Returns whether an offset's topic has been deleted or re-created.
-pub(super) fn is_of_another(topics: &dyn Topics, topic: &str, value: &OffsetValue) -> bool {
+pub(super) fn is_of_deleted_topic(topics: &dyn Topics, topic: &str, value: &OffsetValue) -> bool {
     match topics.by_name(topic) {
         None => true,
         Some(info) => !value.topic.is_nil() && value.topic != info.id,

@@ -9,11 +9,11 @@ use crate::error::GroupError;
 use crate::groups::Groups;
 use crate::records::OffsetValue;
 use crate::reply::{FetchedOffset, FetchedOffsets};
-use crate::request::{FetchOffsets, TopicRef, WantedOffsets};
+use crate::request::{FetchOffsets, OffsetSelection, TopicRef};
 use crate::step::Step;
 
 use super::ByPartition;
-use super::expire::is_of_another;
+use super::expire::is_of_deleted_topic;
 
 fn committed(partition: i32, value: &OffsetValue) -> FetchedOffset {
     FetchedOffset {
@@ -53,12 +53,12 @@ impl Groups {
             group.validate_fetch(fetch)?;
         }
         let topics = match &fetch.wanted {
-            WantedOffsets::All => {
+            OffsetSelection::All => {
                 let topics = self.offsets.of(&fetch.group).into_iter().flatten();
                 topics
                     .map(|(topic, partitions)| {
                         let mut shown = all(partitions, |value| {
-                            !is_of_another(step.topics, topic, value)
+                            !is_of_deleted_topic(step.topics, topic, value)
                         });
                         self.hide_unstable(step, fetch, topic, &mut shown);
                         (TopicRef::Name(topic.clone()), shown)
@@ -66,7 +66,7 @@ impl Groups {
                     .filter(|(_, shown)| !shown.is_empty())
                     .collect()
             }
-            WantedOffsets::Of(wanted) => {
+            OffsetSelection::Of(wanted) => {
                 let wanted = wanted.iter();
                 wanted
                     .map(|(topic, partitions)| {
@@ -115,7 +115,7 @@ impl Groups {
         let error = name.is_none().then_some(GroupError::UnknownTopicId);
         let found = |partition: &i32| {
             let value = self.offsets.find(&fetch.group, name?, *partition)?;
-            (!is_of_another(step.topics, name?, value)).then_some(value)
+            (!is_of_deleted_topic(step.topics, name?, value)).then_some(value)
         };
         let partitions = partitions.iter();
         let mut found: Vec<FetchedOffset> = partitions

@@ -10,14 +10,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 pub(crate) use commit::not_found;
-pub(crate) use expire::{DeletionScan, Spot};
+pub(crate) use expire::{DeletionScan, ScanPosition};
 pub(crate) use pending::Pending;
 
 use tailwater_coordinator::Record;
 
 use crate::memory::{COMMITTED_BYTES, METADATA_BYTES, OFFSET_BYTES, TOPIC_BYTES};
-use crate::parts::{Bookmark, Section};
 use crate::records::{Key, OffsetValue};
+use crate::snapshot::{SnapshotPosition, SnapshotSection};
 
 /// Offsets of a topic, by partition.
 pub(crate) type ByPartition = BTreeMap<i32, OffsetValue>;
@@ -144,20 +144,20 @@ impl Offsets {
     }
 
     /// Returns the snapshot records of a group's offsets after the position `after`.
-    pub(crate) fn parts(
+    pub(crate) fn snapshot_records(
         &self,
         group: &Arc<str>,
-        after: &Bookmark,
-    ) -> impl Iterator<Item = (Bookmark, Record)> {
+        after: &SnapshotPosition,
+    ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
         let topics = self.of(group);
         // Finish the partially emitted topic, then continue with the following ones.
-        let begun = topics.zip(after.behind_offset());
+        let begun = topics.zip(after.after_offset());
         let begun = begun.and_then(|(topics, (topic, partition))| {
             let (topic, partitions) = topics.get_key_value(topic)?;
             let rest = (Bound::Excluded(partition), Bound::Unbounded);
             Some((topic, partitions.range(rest)))
         });
-        let rest = topics.map(|topics| after.rest(Section::Offset, topics));
+        let rest = topics.map(|topics| after.rest(SnapshotSection::Offset, topics));
         let rest = rest.into_iter().flatten();
         let rest = rest.map(|(topic, partitions)| (topic, partitions.range(..)));
         let all = begun.into_iter().chain(rest);
@@ -166,7 +166,7 @@ impl Offsets {
             let group = group.clone();
             partitions.map(move |(partition, value)| {
                 let record = key(&group, topic, *partition).record(value.encode());
-                (Bookmark::offset(topic, *partition), record)
+                (SnapshotPosition::offset(topic, *partition), record)
             })
         })
     }
@@ -183,7 +183,10 @@ impl Offsets {
             assert!(!topics.is_empty(), "offset map has an empty group entry");
             bytes += committed_bytes(group);
             for (topic, partitions) in topics {
-                assert!(!partitions.is_empty(), "offset map has an empty topic entry");
+                assert!(
+                    !partitions.is_empty(),
+                    "offset map has an empty topic entry"
+                );
                 bytes += topic_bytes(topic);
                 bytes += partitions.values().map(bytes_of).sum::<u64>();
             }

@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use tailwater_coordinator::Topics;
 
-use super::expire::is_of_another;
+use super::expire::is_of_deleted_topic;
 use super::{bytes_of, topic_bytes};
 use crate::records::OffsetValue;
 
 /// A group ID, topic name and partition index.
-pub(crate) type Of = (Arc<str>, Arc<str>, i32);
+pub(crate) type OffsetKey = (Arc<str>, Arc<str>, i32);
 
 #[derive(Debug, PartialEq)]
-struct Waiting {
+struct PendingOffset {
     /// A sequence number that reflects the record's order in the log.
     order: u64,
     value: OffsetValue,
@@ -30,14 +30,14 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     /// Each partition's pending offsets, by producer ID.
-    by_partition: BTreeMap<Of, BTreeMap<i64, Waiting>>,
-    by_producer: BTreeMap<i64, BTreeSet<Of>>,
+    by_partition: BTreeMap<OffsetKey, BTreeMap<i64, PendingOffset>>,
+    by_producer: BTreeMap<i64, BTreeSet<OffsetKey>>,
     last_order: u64,
     /// The estimated memory usage.
     bytes: u64,
 }
 
-fn bytes(of: &Of, waiting: &Waiting) -> u64 {
+fn bytes(of: &OffsetKey, waiting: &PendingOffset) -> u64 {
     of.0.len() as u64 + topic_bytes(&of.1) + bytes_of(&waiting.value)
 }
 
@@ -62,13 +62,15 @@ impl Pending {
         let of = (group.clone(), topic.clone(), partition);
         let all = self.by_partition.get(&of).into_iter();
         all.flat_map(BTreeMap::values)
-            .any(|waiting| !is_of_another(topics, topic, &waiting.value))
+            .any(|waiting| !is_of_deleted_topic(topics, topic, &waiting.value))
     }
 
     /// Returns the next partition with pending offsets, in key order.
-    pub(super) fn next_partition(&self, after: Option<&Of>) -> Option<&Of> {
+    pub(super) fn next_partition(&self, after: Option<&OffsetKey>) -> Option<&OffsetKey> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rest = self.by_partition.range::<Of, _>((from, Bound::Unbounded));
+        let mut rest = self
+            .by_partition
+            .range::<OffsetKey, _>((from, Bound::Unbounded));
         rest.next().map(|(of, _)| of)
     }
 
@@ -79,7 +81,7 @@ impl Pending {
 
     /// Returns the partitions for which a group has pending offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&Arc<str>, i32)> {
-        let from: Of = (Arc::from(group), Arc::from(""), i32::MIN);
+        let from: OffsetKey = (Arc::from(group), Arc::from(""), i32::MIN);
         let all = match self.by_partition.is_empty() {
             true => None,
             false => Some(
@@ -93,9 +95,9 @@ impl Pending {
     }
 
     /// Stores a pending offset until its transaction ends.
-    pub(crate) fn put(&mut self, producer_id: i64, of: Of, value: OffsetValue) {
+    pub(crate) fn put(&mut self, producer_id: i64, of: OffsetKey, value: OffsetValue) {
         self.last_order += 1;
-        let waiting = Waiting {
+        let waiting = PendingOffset {
             order: self.last_order,
             value,
             counts: true,
@@ -110,11 +112,11 @@ impl Pending {
     }
 
     /// Marks a partition's pending offsets as superseded by a non-transactional commit.
-    pub(crate) fn outdate(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
-        self.outdate_before((group.clone(), topic.clone(), partition), u64::MAX);
+    pub(crate) fn supersede(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
+        self.supersede_before((group.clone(), topic.clone(), partition), u64::MAX);
     }
 
-    fn outdate_before(&mut self, of: Of, order: u64) {
+    fn supersede_before(&mut self, of: OffsetKey, order: u64) {
         if let Some(all) = self.by_partition.get_mut(&of) {
             let earlier = all.values_mut().filter(|waiting| waiting.order < order);
             earlier.for_each(|waiting| waiting.counts = false);
@@ -126,11 +128,11 @@ impl Pending {
         let of = (group.clone(), topic.clone(), partition);
         for (producer_id, waiting) in self.by_partition.remove(&of).unwrap_or_default() {
             self.bytes -= bytes(&of, &waiting);
-            self.forget(producer_id, &of);
+            self.unlink_producer(producer_id, &of);
         }
     }
 
-    fn forget(&mut self, producer_id: i64, of: &Of) {
+    fn unlink_producer(&mut self, producer_id: i64, of: &OffsetKey) {
         if let Some(own) = self.by_producer.get_mut(&producer_id) {
             own.remove(of);
             if own.is_empty() {
@@ -145,7 +147,7 @@ impl Pending {
         &mut self,
         producer_id: i64,
         commits: bool,
-    ) -> Vec<(Of, Option<OffsetValue>)> {
+    ) -> Vec<(OffsetKey, Option<OffsetValue>)> {
         let own = self.by_producer.remove(&producer_id).unwrap_or_default();
         let mut ended = Vec::with_capacity(own.len());
         for of in own {
@@ -161,7 +163,7 @@ impl Pending {
             }
             let counts = commits && waiting.counts;
             if counts {
-                self.outdate_before(of.clone(), waiting.order);
+                self.supersede_before(of.clone(), waiting.order);
             }
             ended.push((of, counts.then_some(waiting.value)));
         }
@@ -178,7 +180,10 @@ impl Pending {
                 sum += bytes(of, waiting);
             }
         }
-        assert_eq!(sum, self.bytes, "memory accounting of pending offsets is wrong");
+        assert_eq!(
+            sum, self.bytes,
+            "memory accounting of pending offsets is wrong"
+        );
         let by_partition: usize = self.by_partition.values().map(BTreeMap::len).sum();
         let by_producer: usize = self.by_producer.values().map(BTreeSet::len).sum();
         assert_eq!(by_partition, by_producer);

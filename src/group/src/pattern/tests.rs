@@ -23,7 +23,7 @@ fn reason(expression: &str) -> String {
 }
 
 #[test]
-fn a_whole_name_has_to_match() {
+fn regex_must_match_whole_name() {
     assert!(matches("foo", "foo"));
     assert!(!matches("foo", "foobar"));
     assert!(!matches("foo|bar", "foobar"));
@@ -34,7 +34,7 @@ fn a_whole_name_has_to_match() {
 }
 
 #[test]
-fn what_re2_reads_otherwise_is_rewritten() {
+fn translates_re2_specific_syntax() {
     assert!(matches("\\Qa.b\\E-.*", "a.b-c"));
     assert!(!matches("\\Qa.b\\E", "axb"));
     assert!(matches("\\Qa.b", "a.b"));
@@ -59,7 +59,7 @@ fn what_re2_reads_otherwise_is_rewritten() {
 }
 
 #[test]
-fn no_class_however_short_is_too_much() {
+fn short_character_classes_never_panic() {
     let signs = ['[', ':', ']', '^', '-', '\\', 'a'];
     let mut classes = vec!["[".to_owned()];
     let mut from = 0;
@@ -81,18 +81,21 @@ fn no_class_however_short_is_too_much() {
 }
 
 #[test]
-fn octal_digits_are_a_character() {
+fn octal_escape_matches_one_character() {
     assert!(matches("\\141\\0141", "a\u{c}1"));
     assert!(matches("[\\141-\\143]+", "abc"));
     assert!(matches("a\\0b", "a\0b"));
     assert!(matches("\\608", "08"));
     assert!(matches("\\055\\56", "-."));
-    assert!(reason("\\18").contains("not a valid"), "backreferences must be rejected");
+    assert!(
+        reason("\\18").contains("not a valid"),
+        "backreferences must be rejected"
+    );
     assert!(reason("\\8").contains("not a valid"));
 }
 
 #[test]
-fn what_does_not_compile_is_refused_with_a_reason() {
+fn rejects_invalid_regex_with_reason() {
     assert_eq!(
         reason("["),
         "SubscribedTopicRegex `[` is not a valid regular expression: missing closing ]."
@@ -132,7 +135,7 @@ fn what_does_not_compile_is_refused_with_a_reason() {
 }
 
 #[test]
-fn what_would_explode_is_refused() {
+fn rejects_oversized_regex() {
     assert!(reason("((a{1000}){1000}){1000}").contains("too large"));
     assert!(reason("(((((\\pL{30}){30}){30}){30}){30})").contains("too large"));
     assert!(reason(&"(".repeat(1_000)).contains("not a valid"));
@@ -142,7 +145,7 @@ fn what_would_explode_is_refused() {
 }
 
 #[test]
-fn what_makes_others_go_back_and_forth_is_matched_in_one_go() {
+fn pathological_patterns_match_without_backtracking() {
     let topic = "a".repeat(249);
     assert!(!matches("(a*)*b", &topic));
     assert!(!matches("(a|aa)+b", &topic));

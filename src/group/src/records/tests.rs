@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 
 #[test]
-fn a_key_that_ends_early_is_refused_and_one_of_an_unknown_kind_is_passed_over() {
+fn rejects_truncated_key_and_skips_unknown_type() {
     let key = Key::CurrentMember {
         group: Arc::from("group"),
         member: Arc::from("member"),
@@ -19,7 +19,7 @@ fn a_key_that_ends_early_is_refused_and_one_of_an_unknown_kind_is_passed_over() 
 }
 
 #[test]
-fn offsets_of_all_versions_are_read() {
+fn decodes_all_offset_value_versions() {
     let offset = OffsetValue {
         offset: 7,
         leader_epoch: -1,
@@ -64,7 +64,7 @@ fn offsets_of_all_versions_are_read() {
 }
 
 #[test]
-fn groups_of_all_versions_are_read() {
+fn decodes_all_group_value_versions() {
     let head = [
         &b"\0\x08consumer"[..],
         &3i32.to_be_bytes(),
@@ -112,7 +112,7 @@ fn groups_of_all_versions_are_read() {
 }
 
 #[test]
-fn a_count_that_lies_takes_no_memory() {
+fn forged_member_count_does_not_allocate() {
     let bytes = [
         &[0, 3][..],
         b"\0\0",
@@ -155,7 +155,7 @@ fn again(key: &Key, value: &[u8]) -> Bytes {
 }
 
 #[test]
-fn what_kafka_wrote_is_read_and_written_again_byte_for_byte() {
+fn kafka_records_round_trip_byte_for_byte() {
     let mut kinds = std::collections::BTreeSet::new();
     for line in WRITTEN_BY_KAFKA.lines() {
         let (key, value) = line.split_once(' ').unwrap();
@@ -172,7 +172,7 @@ fn what_kafka_wrote_is_read_and_written_again_byte_for_byte() {
 }
 
 #[test]
-fn what_kafka_wrote_means_what_it_meant() {
+fn kafka_records_decode_to_expected_values() {
     let find = |wanted: &Key| {
         let (_, value) = WRITTEN_BY_KAFKA
             .lines()

@@ -11,7 +11,7 @@ use std::io::Write as _;
 use flate2::write::GzEncoder;
 use flate2::{Decompress, FlushDecompress, Status};
 
-use super::{Codec, Origin, chunk_room};
+use super::{Codec, Origin, chunk_buffer};
 use crate::error::RecordError;
 use crate::workspace::Decoding;
 
@@ -47,7 +47,7 @@ impl<'a> GzipSource<'a> {
             inflate: None,
             checksum: crc32fast::Hasher::new(),
             member_ended: false,
-            chunk: chunk_room(&mut decoding.chunk),
+            chunk: chunk_buffer(&mut decoding.chunk),
         }
     }
 
@@ -67,8 +67,14 @@ impl<'a> GzipSource<'a> {
             let read = (inflate.total_in() - read) as usize;
             let written = (inflate.total_out() - written) as usize;
             let total = inflate.total_out();
-            self.rest = self.rest.get(read..).expect("inflate reads no more than its input");
-            let made = self.chunk.get(..written).expect("inflate writes no more than the chunk size");
+            self.rest = self
+                .rest
+                .get(read..)
+                .expect("inflate reads no more than its input");
+            let made = self
+                .chunk
+                .get(..written)
+                .expect("inflate writes no more than the chunk size");
             self.checksum.update(made);
             if status == Status::StreamEnd {
                 self.end_member(total)?;
@@ -83,7 +89,9 @@ impl<'a> GzipSource<'a> {
 
     fn begin_member(&mut self) -> Result<(), RecordError> {
         if self.member_ended && self.origin == Origin::Producer {
-            return Err(Codec::Gzip.error("data after the first member is not supported by all clients"));
+            return Err(
+                Codec::Gzip.error("data after the first member is not supported by all clients")
+            );
         }
         skip_header(&mut self.rest)?;
         self.checksum.reset();

@@ -248,13 +248,13 @@ fn read_block<'a>(
         hash.write(produced);
     }
     if frame.linked {
-        remember(history, produced);
+        update_history(history, produced);
     }
     Ok(chunk)
 }
 
 /// Updates `history` to hold the last 64 KiB of output.
-fn remember(history: &mut Vec<u8>, produced: &[u8]) {
+fn update_history(history: &mut Vec<u8>, produced: &[u8]) {
     let kept = HISTORY_BYTES.saturating_sub(produced.len());
     history.drain(..history.len().saturating_sub(kept));
     let from = produced.len().saturating_sub(HISTORY_BYTES);

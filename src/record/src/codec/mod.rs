@@ -193,11 +193,13 @@ pub enum Origin {
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Returns the first `CHUNK_BYTES` of `buffer`, growing it if needed. Another codec may have left the buffer larger.
-fn chunk_room(buffer: &mut Vec<u8>) -> &mut [u8] {
+fn chunk_buffer(buffer: &mut Vec<u8>) -> &mut [u8] {
     if buffer.len() < CHUNK_BYTES {
         buffer.resize(CHUNK_BYTES, 0);
     }
-    buffer.get_mut(..CHUNK_BYTES).expect("the buffer was just resized")
+    buffer
+        .get_mut(..CHUNK_BYTES)
+        .expect("the buffer was just resized")
 }
 
 /// A codec-specific decoder. `advance` decompresses the next chunk and returns its length, or 0 at the end; `chunk`

@@ -69,7 +69,8 @@ impl<'a> SnappySource<'a> {
                 return Ok(len);
             }
             if len > block.len().saturating_mul(EXPANSION_MAX) {
-                return Err(Codec::Snappy.error("declared block length exceeds the maximum expansion ratio"));
+                return Err(Codec::Snappy
+                    .error("declared block length exceeds the maximum expansion ratio"));
             }
             if self.chunk.len() < len {
                 self.chunk.resize(len, 0);

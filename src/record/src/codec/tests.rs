@@ -9,13 +9,13 @@ use crate::validate::{ValidationRules, validate};
 
 const MIB: usize = 1 << 20;
 
-fn packed(compression: Compression, bytes: &[u8]) -> Vec<u8> {
+fn compressed(compression: Compression, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     compress(compression, bytes, &mut out, &mut Workspace::new());
     out
 }
 
-fn unpacked_in(
+fn decompressed_in(
     codec: Codec,
     bytes: &[u8],
     limits: &Limits,
@@ -34,8 +34,8 @@ fn unpacked_in(
     }
 }
 
-fn unpacked(codec: Codec, bytes: &[u8]) -> Result<Vec<u8>, RecordError> {
-    unpacked_in(codec, bytes, &Limits::default(), &mut Workspace::new())
+fn decompressed(codec: Codec, bytes: &[u8]) -> Result<Vec<u8>, RecordError> {
+    decompressed_in(codec, bytes, &Limits::default(), &mut Workspace::new())
 }
 
 /// Returns `len` moderately compressible bytes.
@@ -54,7 +54,7 @@ fn sample(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn every_level_of_every_codec_comes_back() {
+fn every_codec_round_trips_at_every_level() {
     let bytes = sample(200_000);
     let levels = [
         (Codec::Gzip, -1..=9),
@@ -65,15 +65,19 @@ fn every_level_of_every_codec_comes_back() {
     for (codec, levels) in levels {
         for level in levels.filter(|level| !(codec == Codec::Gzip && *level == 0)) {
             let compression = Compression::with_level(codec, level).unwrap();
-            let packed = packed(compression, &bytes);
-            assert!(packed.len() < bytes.len(), "{codec} {level}");
-            assert_eq!(unpacked(codec, &packed).unwrap(), bytes, "{codec} {level}");
+            let compressed = compressed(compression, &bytes);
+            assert!(compressed.len() < bytes.len(), "{codec} {level}");
+            assert_eq!(
+                decompressed(codec, &compressed).unwrap(),
+                bytes,
+                "{codec} {level}"
+            );
         }
     }
 }
 
 #[test]
-fn levels_are_kafka_s() {
+fn level_ranges_match_kafka() {
     for (codec, good, bad) in [
         (Codec::Gzip, &[-1, 1, 9][..], &[-2, 0, 10][..]),
         (Codec::Lz4, &[1, 17], &[0, 18, -1]),
@@ -92,14 +96,14 @@ fn levels_are_kafka_s() {
 }
 
 #[test]
-fn sizes_around_the_block_bounds_come_back() {
+fn sizes_near_block_boundaries_round_trip() {
     for len in [
         0, 1, 32_767, 32_768, 32_769, 65_535, 65_536, 65_537, 131_072, 131_073,
     ] {
         let bytes = sample(len);
         for codec in Codec::ALL {
             assert_eq!(
-                unpacked(codec, &packed(Compression::of(codec), &bytes)).unwrap(),
+                decompressed(codec, &compressed(Compression::of(codec), &bytes)).unwrap(),
                 bytes,
                 "{codec} {len}"
             );
@@ -108,7 +112,7 @@ fn sizes_around_the_block_bounds_come_back() {
 }
 
 #[test]
-fn writing_in_parts_gives_the_same_as_writing_at_once() {
+fn chunked_writes_match_single_write() {
     let bytes = sample(300_000);
     for codec in [Codec::Snappy, Codec::Lz4] {
         let mut out = Vec::new();
@@ -116,7 +120,7 @@ fn writing_in_parts_gives_the_same_as_writing_at_once() {
         let mut sink = Compressor::new(Compression::of(codec), &mut out, &mut workspace.encoding);
         bytes.chunks(7_001).for_each(|part| sink.write(part));
         sink.finish();
-        assert_eq!(out, packed(Compression::of(codec), &bytes), "{codec}");
+        assert_eq!(out, compressed(Compression::of(codec), &bytes), "{codec}");
     }
 }
 
@@ -132,25 +136,25 @@ fn incompressible_bytes_are_stored() {
         })
         .collect();
     for codec in Codec::ALL {
-        let packed = packed(Compression::of(codec), &bytes);
+        let compressed = compressed(Compression::of(codec), &bytes);
         assert!(
-            packed.len() < bytes.len() + 200,
+            compressed.len() < bytes.len() + 200,
             "{codec}: {}",
-            packed.len()
+            compressed.len()
         );
-        assert_eq!(unpacked(codec, &packed).unwrap(), bytes);
+        assert_eq!(decompressed(codec, &compressed).unwrap(), bytes);
     }
 }
 
 #[test]
-fn bytes_cut_off_are_an_error_or_too_few() {
+fn truncated_input_fails_or_yields_short_output() {
     let bytes = sample(70_000);
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let packed = packed(Compression::of(codec), &bytes);
-        let ends = (1..100).chain(packed.len() - 100..packed.len());
+        let compressed = compressed(Compression::of(codec), &bytes);
+        let ends = (1..100).chain(compressed.len() - 100..compressed.len());
         for end in ends {
             // Snappy has no end marker, so truncation between blocks is only detected by the record count.
-            let Ok(short) = unpacked(codec, &packed[..end]) else {
+            let Ok(short) = decompressed(codec, &compressed[..end]) else {
                 continue;
             };
             assert_eq!(codec, Codec::Snappy, "cut at {end}");
@@ -160,18 +164,18 @@ fn bytes_cut_off_are_an_error_or_too_few() {
 }
 
 #[test]
-fn one_workspace_serves_all_codecs_in_turn_and_after_errors() {
+fn workspace_is_reusable_across_codecs_and_after_errors() {
     let bytes = sample(100_000);
     let mut workspace = Workspace::new();
     for _ in 0..3 {
         for codec in Codec::ALL {
-            let packed = packed(Compression::of(codec), &bytes);
+            let compressed = compressed(Compression::of(codec), &bytes);
             if codec != Codec::None {
-                let cut = &packed[..packed.len() / 2];
-                let _ = unpacked_in(codec, cut, &Limits::default(), &mut workspace);
+                let cut = &compressed[..compressed.len() / 2];
+                let _ = decompressed_in(codec, cut, &Limits::default(), &mut workspace);
             }
             assert_eq!(
-                unpacked_in(codec, &packed, &Limits::default(), &mut workspace).unwrap(),
+                decompressed_in(codec, &compressed, &Limits::default(), &mut workspace).unwrap(),
                 bytes
             );
         }
@@ -187,7 +191,7 @@ fn lz4_frame(info: FrameInfo, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn lz4_frames_of_all_flags_and_block_sizes_come_back() {
+fn lz4_decodes_all_frame_flags_and_block_sizes() {
     let bytes = sample(9 * MIB);
     for block_size in [
         BlockSize::Max64KB,
@@ -204,19 +208,19 @@ fn lz4_frames_of_all_flags_and_block_sizes_come_back() {
                     .content_checksum(checksums)
                     .content_size(checksums.then_some(bytes.len() as u64));
                 let frame = lz4_frame(info, &bytes);
-                assert!(unpacked(Codec::Lz4, &frame).unwrap() == bytes);
+                assert!(decompressed(Codec::Lz4, &frame).unwrap() == bytes);
                 if checksums {
                     let mut flipped = frame.clone();
                     let at = flipped.len() - 2;
                     flipped[at] ^= 1;
                     assert!(
-                        unpacked(Codec::Lz4, &flipped).is_err(),
+                        decompressed(Codec::Lz4, &flipped).is_err(),
                         "the content's checksum"
                     );
                     let mut flipped = frame;
                     flipped[20] ^= 1;
                     assert!(
-                        unpacked(Codec::Lz4, &flipped).is_err(),
+                        decompressed(Codec::Lz4, &flipped).is_err(),
                         "a block's checksum"
                     );
                 }
@@ -236,18 +240,22 @@ fn lz4_linked_blocks_refer_across_many_small_blocks() {
         encoder.flush().unwrap();
     }
     assert_eq!(
-        unpacked(Codec::Lz4, &encoder.finish().unwrap()).unwrap(),
+        decompressed(Codec::Lz4, &encoder.finish().unwrap()).unwrap(),
         bytes
     );
 }
 
 #[test]
-fn frames_one_after_another_and_frames_to_skip_are_read() {
+fn decodes_concatenated_and_skippable_frames() {
     let bytes = sample(10_000);
     let twice = bytes.repeat(2);
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let one = packed(Compression::of(codec), &bytes);
-        assert_eq!(unpacked(codec, &one.repeat(2)).unwrap(), twice, "{codec}");
+        let one = compressed(Compression::of(codec), &bytes);
+        assert_eq!(
+            decompressed(codec, &one.repeat(2)).unwrap(),
+            twice,
+            "{codec}"
+        );
         if matches!(codec, Codec::Lz4 | Codec::Zstd) {
             let skipped = [
                 &0x184d_2a53_u32.to_le_bytes()[..],
@@ -256,7 +264,7 @@ fn frames_one_after_another_and_frames_to_skip_are_read() {
                 &one,
             ]
             .concat();
-            assert_eq!(unpacked(codec, &skipped).unwrap(), bytes, "{codec}");
+            assert_eq!(decompressed(codec, &skipped).unwrap(), bytes, "{codec}");
         }
     }
 }
@@ -265,11 +273,11 @@ fn frames_one_after_another_and_frames_to_skip_are_read() {
 fn snappy_without_framing_is_read() {
     let bytes = sample(100_000);
     let block = snap::raw::Encoder::new().compress_vec(&bytes).unwrap();
-    assert_eq!(unpacked(Codec::Snappy, &block).unwrap(), bytes);
+    assert_eq!(decompressed(Codec::Snappy, &block).unwrap(), bytes);
 }
 
 #[test]
-fn a_snappy_block_s_claim_is_not_believed() {
+fn snappy_rejects_oversized_declared_length_without_allocating() {
     // The block declares 100 MB, then 4 GB, of output but has only a few bytes.
     for claim in [
         &[0x80, 0xc2, 0xd7, 0x2f][..],
@@ -277,16 +285,22 @@ fn a_snappy_block_s_claim_is_not_believed() {
     ] {
         let mut workspace = Workspace::new();
         let block = [claim, &[0, b'x']].concat();
-        assert!(unpacked_in(Codec::Snappy, &block, &Limits::default(), &mut workspace).is_err());
-        assert_eq!(workspace.held_bytes(), 0, "the declared length should not be allocated");
+        assert!(
+            decompressed_in(Codec::Snappy, &block, &Limits::default(), &mut workspace).is_err()
+        );
+        assert_eq!(
+            workspace.held_bytes(),
+            0,
+            "the declared length should not be allocated"
+        );
     }
 }
 
 #[test]
-fn an_lz4_frame_s_block_size_is_not_believed() {
+fn lz4_does_not_allocate_declared_block_size() {
     let mut workspace = Workspace::new();
     let frame = lz4_frame(FrameInfo::new().block_size(BlockSize::Max4MB), &[b'x'; 300]);
-    unpacked_in(Codec::Lz4, &frame, &Limits::default(), &mut workspace).unwrap();
+    decompressed_in(Codec::Lz4, &frame, &Limits::default(), &mut workspace).unwrap();
     assert!(
         workspace.held_bytes() <= frame.len() * 255,
         "{}",
@@ -295,8 +309,8 @@ fn an_lz4_frame_s_block_size_is_not_believed() {
 }
 
 #[test]
-fn a_zstd_window_over_the_limit_is_refused() {
-    let packed = packed(
+fn zstd_rejects_window_over_limit() {
+    let compressed = compressed(
         Compression::with_level(Codec::Zstd, 22).unwrap(),
         &sample(1000),
     );
@@ -304,8 +318,9 @@ fn a_zstd_window_over_the_limit_is_refused() {
         zstd_window_log_max,
         ..Limits::default()
     };
-    assert!(unpacked_in(Codec::Zstd, &packed, &limits(27), &mut Workspace::new()).is_ok());
-    let error = unpacked_in(Codec::Zstd, &packed, &limits(23), &mut Workspace::new()).unwrap_err();
+    assert!(decompressed_in(Codec::Zstd, &compressed, &limits(27), &mut Workspace::new()).is_ok());
+    let error =
+        decompressed_in(Codec::Zstd, &compressed, &limits(23), &mut Workspace::new()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidRecord);
 }
 
@@ -321,16 +336,16 @@ fn held_bytes_max(codec: Codec) -> usize {
 }
 
 #[test]
-fn a_bomb_stops_at_the_limit_with_little_memory() {
+fn decompression_bomb_stops_at_limit_with_bounded_memory() {
     let zeros = vec![0; 100_000_000];
     let limits = Limits {
         decompressed_bytes_max: 16 * MIB as u64,
         ..Limits::default()
     };
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let bomb = packed(Compression::of(codec), &zeros);
+        let bomb = compressed(Compression::of(codec), &zeros);
         let mut workspace = Workspace::new();
-        let error = unpacked_in(codec, &bomb, &limits, &mut workspace).unwrap_err();
+        let error = decompressed_in(codec, &bomb, &limits, &mut workspace).unwrap_err();
         assert_eq!(
             error,
             RecordError::DecompressedTooLarge {
@@ -342,12 +357,16 @@ fn a_bomb_stops_at_the_limit_with_little_memory() {
     }
     let mut workspace = Workspace::new();
     let block = snap::raw::Encoder::new().compress_vec(&zeros).unwrap();
-    assert!(unpacked_in(Codec::Snappy, &block, &limits, &mut workspace).is_err());
-    assert_eq!(workspace.held_bytes(), 0, "an oversized unframed block should be rejected without allocating");
+    assert!(decompressed_in(Codec::Snappy, &block, &limits, &mut workspace).is_err());
+    assert_eq!(
+        workspace.held_bytes(),
+        0,
+        "an oversized unframed block should be rejected without allocating"
+    );
 }
 
 #[test]
-fn a_record_of_any_size_is_checked_with_little_memory() {
+fn validates_huge_record_with_bounded_memory() {
     let zeros = vec![0; 100_000_000];
     let record = NewRecord {
         timestamp: 0,
@@ -373,13 +392,13 @@ fn a_record_of_any_size_is_checked_with_little_memory() {
 }
 
 #[test]
-fn a_workspace_gives_back_what_an_unusual_batch_made_it_grow_to() {
+fn trim_frees_oversized_buffers() {
     let mut workspace = Workspace::new();
     let bytes = sample(20 * MIB);
     let block = snap::raw::Encoder::new().compress_vec(&bytes).unwrap();
-    unpacked_in(Codec::Snappy, &block, &Limits::default(), &mut workspace).unwrap();
-    let ultra = packed(Compression::with_level(Codec::Zstd, 22).unwrap(), &bytes);
-    unpacked_in(Codec::Zstd, &ultra, &Limits::default(), &mut workspace).unwrap();
+    decompressed_in(Codec::Snappy, &block, &Limits::default(), &mut workspace).unwrap();
+    let ultra = compressed(Compression::with_level(Codec::Zstd, 22).unwrap(), &bytes);
+    decompressed_in(Codec::Zstd, &ultra, &Limits::default(), &mut workspace).unwrap();
     assert!(workspace.held_bytes() > 100 * MIB);
     workspace.trim();
     assert!(

@@ -103,40 +103,46 @@ fn check(codec: Codec) {
 }
 
 #[test]
-fn gzip_that_is_acknowledged_is_read_by_every_client() {
+fn accepted_gzip_variants_are_readable_by_all_clients() {
     check(Codec::Gzip);
 }
 
 #[test]
-fn snappy_that_is_acknowledged_is_read_by_every_client() {
+fn accepted_snappy_variants_are_readable_by_all_clients() {
     check(Codec::Snappy);
 }
 
 #[test]
-fn lz4_that_is_acknowledged_is_read_by_every_client() {
+fn accepted_lz4_variants_are_readable_by_all_clients() {
     check(Codec::Lz4);
 }
 
 #[test]
-fn zstd_that_is_acknowledged_is_read_by_every_client() {
+fn accepted_zstd_variants_are_readable_by_all_clients() {
     check(Codec::Zstd);
 }
 
 #[test]
-fn what_we_write_ourselves_is_taken_from_producers() {
+fn own_encoder_output_passes_producer_checks() {
     let bytes = vec![b'x'; 300_000];
     for codec in Codec::ALL {
-        let mut packed = Vec::new();
+        let mut compressed = Vec::new();
         let mut workspace = Workspace::new();
         super::compress(
             super::Compression::of(codec),
             &bytes,
-            &mut packed,
+            &mut compressed,
             &mut workspace,
         );
         let limits = Limits::default();
-        let mut from =
-            Decompressor::new(codec, &packed, Origin::Producer, &limits, &mut workspace).unwrap();
+        let mut from = Decompressor::new(
+            codec,
+            &compressed,
+            Origin::Producer,
+            &limits,
+            &mut workspace,
+        )
+        .unwrap();
         let mut read = 0;
         while let len @ 1.. = from.fill().unwrap().len() {
             read += len;

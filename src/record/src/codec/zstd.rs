@@ -6,7 +6,7 @@ use zstd::zstd_safe::{
 };
 use zstd_safe::zstd_sys::ZSTD_EndDirective;
 
-use super::{CHUNK_BYTES, Codec, Limits, chunk_room};
+use super::{CHUNK_BYTES, Codec, Limits, chunk_buffer};
 use crate::error::RecordError;
 use crate::workspace::{Decoding, Encoding};
 
@@ -37,7 +37,7 @@ impl<'a> ZstdSource<'a> {
             context,
             input: InBuffer::around(payload),
             input_len: payload.len(),
-            chunk: chunk_room(&mut decoding.chunk),
+            chunk: chunk_buffer(&mut decoding.chunk),
             frame_ended: true,
         })
     }

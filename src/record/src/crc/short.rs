@@ -15,13 +15,13 @@ const LANE_WORDS: usize = 14;
 
 /// Returns the CRC-32C of `bytes`, or `None` if the caller should use `crc_fast` for this input size or CPU.
 pub(super) fn crc32c(bytes: &[u8]) -> Option<u32> {
-    static CAN_AND_PAYS: LazyLock<bool> = LazyLock::new(|| {
+    static USE_LANES: LazyLock<bool> = LazyLock::new(|| {
         is_x86_feature_detected!("sse4.2")
             && is_x86_feature_detected!("pclmulqdq")
             && !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"))
     });
-    let suits = bytes.len() <= BYTES_MAX && *CAN_AND_PAYS;
-    // SAFETY: `CAN_AND_PAYS` has detected SSE4.2 and PCLMULQDQ, the function's only requirements.
+    let suits = bytes.len() <= BYTES_MAX && *USE_LANES;
+    // SAFETY: `USE_LANES` has detected SSE4.2 and PCLMULQDQ, the function's only requirements.
     suits.then(|| unsafe { in_lanes(bytes) })
 }
 

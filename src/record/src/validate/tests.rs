@@ -53,7 +53,7 @@ fn with_records(records: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_good_batch_is_appended_as_it_came() {
+fn valid_batch_needs_no_rewrite() {
     let valid = check(&batch().build()).unwrap();
     assert_eq!(valid.record_count, 2);
     assert_eq!(valid.rewrite, Rewrite::None);
@@ -64,7 +64,7 @@ fn a_good_batch_is_appended_as_it_came() {
 }
 
 #[test]
-fn nothing_and_parts_of_a_batch_are_refused() {
+fn rejects_empty_and_truncated_batches() {
     assert_eq!(check(&[]), Err(RecordError::Empty));
     let bytes = batch().build();
     for end in 1..bytes.len() {
@@ -79,7 +79,7 @@ fn nothing_and_parts_of_a_batch_are_refused() {
 }
 
 #[test]
-fn more_than_one_batch_is_refused() {
+fn rejects_multiple_batches() {
     let one = batch().build();
     let two = [&one[..], &one[..]].concat();
     assert_eq!(
@@ -104,11 +104,11 @@ fn old_magic_is_an_invalid_record_and_unknown_magic_a_corrupt_message() {
 }
 
 #[test]
-fn impossible_lengths_are_refused() {
+fn rejects_invalid_lengths() {
     for length in [i32::MIN, -1, 0, 13, 14, 48] {
         let mut bytes = batch().build().to_vec();
         bytes[8..12].copy_from_slice(&length.to_be_bytes());
-        assert_eq!(check(&bytes), Err(RecordError::LengthImpossible { length }));
+        assert_eq!(check(&bytes), Err(RecordError::InvalidLength { length }));
     }
     let mut bytes = batch().build().to_vec();
     bytes[8..12].copy_from_slice(&i32::MAX.to_be_bytes());
@@ -123,7 +123,7 @@ fn impossible_lengths_are_refused() {
 }
 
 #[test]
-fn any_flipped_bit_under_the_checksum_is_noticed() {
+fn crc_detects_bit_flip_in_every_covered_byte() {
     let good = batch().build();
     for at in 17..good.len() {
         let mut bytes = good.to_vec();
@@ -137,7 +137,7 @@ fn any_flipped_bit_under_the_checksum_is_noticed() {
 }
 
 #[test]
-fn a_batch_over_max_message_bytes_is_refused() {
+fn rejects_batch_over_max_message_bytes() {
     let bytes = batch().build();
     let rules = |batch_bytes_max| ValidationRules {
         batch_bytes_max,
@@ -149,7 +149,7 @@ fn a_batch_over_max_message_bytes_is_refused() {
 }
 
 #[test]
-fn zstd_is_refused_before_version_7() {
+fn rejects_zstd_before_produce_v7() {
     let bytes = batch().compression(Compression::of(Codec::Zstd)).build();
     let rules = ValidationRules {
         zstd_allowed: false,
@@ -163,7 +163,7 @@ fn zstd_is_refused_before_version_7() {
 }
 
 #[test]
-fn codecs_that_do_not_exist_are_refused() {
+fn rejects_unknown_codecs() {
     for id in 5..=7u8 {
         let mut bytes = batch().build().to_vec();
         bytes[22] = id;
@@ -172,7 +172,7 @@ fn codecs_that_do_not_exist_are_refused() {
 }
 
 #[test]
-fn attribute_bits_that_a_producer_may_not_set_are_refused() {
+fn rejects_attribute_bits_forbidden_to_producers() {
     for bit in 6..16 {
         let attributes = Attributes::from_bits(1 << bit).unwrap();
         let bytes = with_header(&batch().build(), |header| header.attributes = attributes);
@@ -190,7 +190,7 @@ fn attribute_bits_that_a_producer_may_not_set_are_refused() {
 }
 
 #[test]
-fn a_transactional_batch_is_reported_and_left_to_the_broker() {
+fn accepts_and_flags_transactional_batch() {
     let valid = check(&batch().producer(1, 0, 0).transactional(true).build()).unwrap();
     assert!(valid.header.attributes.is_transactional());
 }
@@ -230,7 +230,7 @@ fn record_count_and_last_offset_delta_must_agree() {
 }
 
 #[test]
-fn fewer_and_more_records_than_claimed_are_noticed() {
+fn rejects_wrong_declared_record_count() {
     let with_count = |count| {
         with_header(&batch().build(), |header| {
             header.record_count = count;
@@ -251,7 +251,7 @@ fn fewer_and_more_records_than_claimed_are_noticed() {
 }
 
 #[test]
-fn producer_fields_must_go_together() {
+fn producer_id_requires_epoch_and_sequence() {
     for (epoch, sequence) in [(0, -1), (-1, 0)] {
         let error = check(&batch().producer(7, epoch, sequence).build()).unwrap_err();
         assert!(matches!(
@@ -284,7 +284,7 @@ fn offset_deltas_count_from_0() {
 }
 
 #[test]
-fn garbage_under_a_right_checksum_is_an_invalid_record() {
+fn malformed_record_with_valid_crc_is_invalid_record() {
     // Each case is a malformed record. Varints are zigzag encoded: 1 means -1, and 2 means 1.
     let cases: [(&[u8], &str); 14] = [
         (&[], "no length"),
@@ -321,7 +321,7 @@ fn garbage_under_a_right_checksum_is_an_invalid_record() {
 }
 
 #[test]
-fn garbage_under_a_right_checksum_does_not_decompress() {
+fn invalid_compressed_data_with_valid_crc_is_rejected() {
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
         let garbage = with_records(&[0x5a; 100]);
         let bytes = with_header(&garbage, |header| {
@@ -337,7 +337,7 @@ fn garbage_under_a_right_checksum_does_not_decompress() {
 }
 
 #[test]
-fn timestamps_outside_the_window_are_refused_record_by_record() {
+fn reports_out_of_range_timestamps_per_record() {
     let rules = ValidationRules {
         timestamp_before_max_ms: 10,
         timestamp_after_max_ms: 20,
@@ -397,7 +397,7 @@ fn extreme_timestamps_neither_panic_nor_pass() {
 }
 
 #[test]
-fn only_the_broker_sets_the_type_log_append_time() {
+fn rejects_log_append_time_from_producer() {
     let bytes = batch().timestamp_type(TimestampType::LogAppendTime).build();
     for timestamp_type in [TimestampType::CreateTime, TimestampType::LogAppendTime] {
         let rules = ValidationRules {
@@ -412,7 +412,7 @@ fn only_the_broker_sets_the_type_log_append_time() {
 }
 
 #[test]
-fn a_wrong_greatest_timestamp_is_put_right() {
+fn corrects_wrong_max_timestamp() {
     let bytes = with_header(&batch().build(), |header| header.max_timestamp = NOW + 5);
     let valid = check(&bytes).unwrap();
     assert_eq!((valid.rewrite, valid.max_timestamp), (Rewrite::Header, NOW));
@@ -422,7 +422,7 @@ fn a_wrong_greatest_timestamp_is_put_right() {
 }
 
 #[test]
-fn records_without_any_timestamp_have_no_greatest_one() {
+fn batch_without_timestamps_has_no_max_timestamp() {
     let bytes = BatchBuilder::new()
         .record(NewRecord {
             timestamp: NO_TIMESTAMP,
@@ -438,7 +438,7 @@ fn records_without_any_timestamp_have_no_greatest_one() {
 }
 
 #[test]
-fn described_problems_are_bounded_and_all_are_counted() {
+fn record_errors_are_capped_but_all_counted() {
     let count = RECORD_PROBLEMS_MAX + 10;
     let bytes = (0..count)
         .fold(BatchBuilder::new(), |b, _| b.record(value(b"v")))
@@ -457,9 +457,9 @@ fn described_problems_are_bounded_and_all_are_counted() {
 }
 
 #[test]
-fn with_header_only_records_are_not_looked_at_but_the_header_is() {
+fn header_only_mode_checks_header_and_skips_records() {
     let rules = ValidationRules {
-        walk: Walk::HeaderOnly,
+        walk: ValidationMode::HeaderOnly,
         ..Default::default()
     };
     let garbage = with_header(&with_records(&[0x5a; 100]), |header| {
@@ -484,7 +484,7 @@ fn with_header_only_records_are_not_looked_at_but_the_header_is() {
 }
 
 #[test]
-fn a_batch_that_its_topic_s_codec_makes_too_large_is_refused() {
+fn rejects_batch_too_large_after_recompression() {
     let zeros = vec![0; 1 << 20];
     let bytes = BatchBuilder::new()
         .compression(Compression::of(Codec::Zstd))

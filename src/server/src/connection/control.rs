@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use tailwater_shards::{Instant, now, poll_began};
 
-use super::Holding;
-use crate::census::ConnectionInfo;
+use super::ConnectionUsage;
+use crate::shard_query::ConnectionInfo;
 
 /// A command to a connection, in increasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Order {
+pub(crate) enum ConnectionCommand {
     /// Keep serving requests.
     Serve,
     /// Start no new requests, finish those in flight, then close.
@@ -25,8 +25,8 @@ pub(crate) enum Order {
 
 /// State shared between a connection's task and its shard's registry.
 #[derive(Debug)]
-pub(crate) struct Control {
-    order: Cell<Order>,
+pub(crate) struct ConnectionControl {
+    order: Cell<ConnectionCommand>,
     waker: RefCell<Option<Waker>>,
     last_active: Cell<Instant>,
     busy: Cell<bool>,
@@ -41,7 +41,7 @@ pub(crate) struct Control {
     /// The current frame size limit, which is lower before authentication.
     pub(crate) frame_bytes_max: Cell<usize>,
     /// The deadline for authentication; `None` once authenticated.
-    pub(crate) login_due: Cell<Option<Instant>>,
+    pub(crate) auth_deadline: Cell<Option<Instant>>,
     /// No new request starts before this time, because the client exceeded a quota.
     pub(crate) muted_until: Cell<Option<Instant>>,
     /// Whether CPU time is measured for a request quota, and the time not yet charged to it.
@@ -50,13 +50,13 @@ pub(crate) struct Control {
     /// The authenticated principal, for the admin API.
     user: RefCell<Arc<str>>,
     /// The connection's memory usage and I/O progress.
-    pub(crate) holding: Rc<Holding>,
+    pub(crate) usage: Rc<ConnectionUsage>,
 }
 
-impl Control {
+impl ConnectionControl {
     pub(crate) fn new(peer: Option<SocketAddr>) -> Self {
         Self {
-            order: Cell::new(Order::Serve),
+            order: Cell::new(ConnectionCommand::Serve),
             waker: RefCell::new(None),
             last_active: Cell::new(now()),
             busy: Cell::new(false),
@@ -68,22 +68,22 @@ impl Control {
             received: Cell::new(0),
             sent: Cell::new(0),
             frame_bytes_max: Cell::new(usize::MAX),
-            login_due: Cell::new(None),
+            auth_deadline: Cell::new(None),
             muted_until: Cell::new(None),
             is_timed: Cell::new(false),
             spent: Cell::default(),
             user: RefCell::default(),
-            holding: Rc::default(),
+            usage: Rc::default(),
         }
     }
 
     /// Returns the current command.
-    pub(crate) fn order(&self) -> Order {
+    pub(crate) fn order(&self) -> ConnectionCommand {
         self.order.get()
     }
 
     /// Sends a command to the connection. A command never overrides a more severe one.
-    pub(crate) fn tell(&self, order: Order) {
+    pub(crate) fn send_command(&self, order: ConnectionCommand) {
         if order <= self.order.get() {
             return;
         }
@@ -109,7 +109,7 @@ impl Control {
     }
 
     /// Records that `bytes` bytes were received.
-    pub(crate) fn came(&self, bytes: usize) {
+    pub(crate) fn record_received(&self, bytes: usize) {
         self.last_active.set(poll_began());
         self.received.set(self.received.get() + bytes as u64);
     }
@@ -122,14 +122,14 @@ impl Control {
     }
 
     /// Records a changed client ID.
-    pub(crate) fn calls_itself(&self, name: Arc<str>) {
+    pub(crate) fn set_client_id(&self, name: Arc<str>) {
         *self.client.borrow_mut() = name;
     }
 
     /// Records the authenticated principal and lifts the pre-authentication limits.
-    pub(crate) fn is_used_by(&self, user: Arc<str>) {
+    pub(crate) fn set_principal(&self, user: Arc<str>) {
         *self.user.borrow_mut() = user;
-        self.login_due.set(None);
+        self.auth_deadline.set(None);
         self.frame_bytes_max.set(usize::MAX);
     }
 
@@ -139,7 +139,7 @@ impl Control {
     }
 
     /// Returns a snapshot for the admin API.
-    pub(crate) fn told(&self, shard: u16, at: Instant) -> ConnectionInfo {
+    pub(crate) fn info(&self, shard: u16, at: Instant) -> ConnectionInfo {
         ConnectionInfo {
             shard,
             peer: self.peer,
@@ -150,7 +150,7 @@ impl Control {
             requests: self.requests.get(),
             received: self.received.get(),
             sent: self.sent.get(),
-            held: self.holding.all(),
+            held: self.usage.all(),
         }
     }
 

@@ -20,7 +20,7 @@ use tailwater_shards::{Counter, Instant, count, now, poll_began};
 use tailwater_wire::WireError;
 use tailwater_wire::frame::{LENGTH_BYTES, parse_length};
 
-use super::{Control, Resources, Transport};
+use super::{ConnectionControl, Resources, Transport};
 use crate::limits::{
     FRAME_FIRST_STEP_BYTES, FRAME_GROWTH_FACTOR, READ_STEP_BYTES, READ_STEP_UNCHARGED_BYTES,
     SMALL_FRAME_BYTES_MAX,
@@ -90,7 +90,7 @@ pub(crate) enum FrameError {
 pub(crate) struct FrameReader<R> {
     source: R,
     resources: Resources,
-    control: Rc<Control>,
+    control: Rc<ConnectionControl>,
     arriving: Option<Arriving>,
     ahead: Ahead,
 }
@@ -119,7 +119,7 @@ struct Arriving {
 
 impl<R: ByteSource> FrameReader<R> {
     /// Creates a reader for `source` that reports progress and stalls to `control`.
-    pub(crate) fn new(source: R, resources: Resources, control: Rc<Control>) -> Self {
+    pub(crate) fn new(source: R, resources: Resources, control: Rc<ConnectionControl>) -> Self {
         Self {
             source,
             resources,
@@ -161,7 +161,7 @@ impl<R: ByteSource> FrameReader<R> {
     /// Releases all buffers and memory. Called when no more frames will be read.
     pub(crate) fn forget(&mut self) {
         (self.arriving, self.ahead) = (None, Ahead::default());
-        self.control.holding.reading.end();
+        self.control.usage.reading.end();
     }
 
     /// Reads the next frame, as a connection would.
@@ -184,20 +184,20 @@ impl<R: ByteSource> FrameReader<R> {
         let polled = self.source.poll_read(cx, &mut scratch[..step]);
         if polled.is_pending() && !self.ahead.bytes.is_empty() {
             // Part of a length prefix has arrived.
-            self.control.holding.reading.begin();
+            self.control.usage.reading.begin();
         }
         polled
     }
 
     /// Turns a buffer that holds exactly one frame into that frame without copying, charging its full capacity.
     fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
-        let (memory, holding) = (&self.resources.request_memory, &self.control.holding);
+        let (memory, usage) = (&self.resources.request_memory, &self.control.usage);
         if let Some((&prefix, rest)) = came.split_first_chunk()
             && parse_length(prefix, self.bytes_max()).is_ok_and(|length| length == rest.len())
-            && let Some(charge) = memory.try_charge(came.capacity(), holding)
+            && let Some(charge) = memory.try_charge(came.capacity(), usage)
         {
             let began = poll_began();
-            self.control.came(came.len());
+            self.control.record_received(came.len());
             let mut bytes = Bytes::from(came);
             bytes.advance(LENGTH_BYTES);
             return Ok(Some(Frame {
@@ -218,7 +218,7 @@ impl<R: ByteSource> FrameReader<R> {
 
     /// Buffers the bytes of one read. A frame at the start is copied only once.
     fn take_in(&mut self, mut came: &[u8]) -> Result<Option<Frame>, FrameError> {
-        self.control.came(came.len());
+        self.control.record_received(came.len());
         let frame = match self.ahead.bytes.is_empty() {
             true => self.begin(&mut came, now())?,
             false => None,
@@ -229,7 +229,7 @@ impl<R: ByteSource> FrameReader<R> {
         }
         if came.len() > READ_STEP_UNCHARGED_BYTES {
             let memory = &self.resources.request_memory;
-            self.ahead.charge = memory.try_charge_ahead(came.len(), &self.control.holding);
+            self.ahead.charge = memory.try_charge_ahead(came.len(), &self.control.usage);
         }
         Ok(frame)
     }
@@ -265,11 +265,9 @@ impl<R: ByteSource> FrameReader<R> {
         let (came, rest) = rest.split_at(length.min(rest.len()));
         *bytes = rest;
         if came.len() == length
-            && let Some(charge) = resources
-                .request_memory
-                .try_charge(length, &control.holding)
+            && let Some(charge) = resources.request_memory.try_charge(length, &control.usage)
         {
-            control.holding.reading.end();
+            control.usage.reading.end();
             return Ok(Some(Frame {
                 bytes: Bytes::copy_from_slice(came),
                 charge,
@@ -317,7 +315,7 @@ impl<R: ByteSource> FrameReader<R> {
             frame.body.reserve_exact(grown - frame.arrived);
             frame.body.resize(grown, 0);
         }
-        self.control.holding.reading.end();
+        self.control.usage.reading.end();
         let frame = self.arriving.take().expect("a frame is in progress");
         Poll::Ready(Ok(Frame {
             bytes: Bytes::from(frame.body),
@@ -334,19 +332,19 @@ impl Arriving {
         &mut self,
         cx: &mut Context<'_>,
         source: &impl ByteSource,
-        control: &Control,
+        control: &ConnectionControl,
     ) -> Poll<Result<(), FrameError>> {
         while self.arrived < self.body.len() {
             let arrived = self.arrived;
             let Poll::Ready(count) = source.poll_read(cx, &mut self.body[arrived..])? else {
-                control.holding.reading.begin();
+                control.usage.reading.begin();
                 return Poll::Pending;
             };
             if count == 0 {
                 return Poll::Ready(Err(FrameError::EndedInside { arrived }));
             }
-            control.came(count);
-            control.holding.reading.passed(count);
+            control.record_received(count);
+            control.usage.reading.passed(count);
             self.arrived += count;
         }
         Poll::Ready(Ok(()))
@@ -358,17 +356,17 @@ impl Arriving {
         &mut self,
         cx: &mut Context<'_>,
         memory: &RequestMemory,
-        control: &Control,
+        control: &ConnectionControl,
     ) -> Poll<Charge> {
         // From here on the broker, not the peer, causes any delay.
-        control.holding.reading.end();
+        control.usage.reading.end();
         let length = self.length;
         if length > SMALL_FRAME_BYTES_MAX && control.is_parked() && self.charging.is_none() {
             return Poll::Pending;
         }
         let charging = self.charging.get_or_insert_with(|| {
-            let (memory, holding) = (memory.clone(), Rc::clone(&control.holding));
-            async move { memory.charge(length, &holding).await }.boxed_local()
+            let (memory, usage) = (memory.clone(), Rc::clone(&control.usage));
+            async move { memory.charge(length, &usage).await }.boxed_local()
         });
         charging.poll_unpin(cx)
     }

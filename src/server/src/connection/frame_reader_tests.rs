@@ -8,7 +8,7 @@ use tailwater_shards::sim::Simulation;
 use tailwater_shards::{Instant, timeout};
 
 use super::*;
-use crate::limits::FRAME_STILL_MAX;
+use crate::limits::FRAME_STALL_MAX;
 
 /// A source that returns one chunk per read, then either ends or stays pending forever.
 struct Chunks {
@@ -45,7 +45,7 @@ const FRAME_MAX: usize = 32 << 20;
 struct Fixture {
     frames: FrameReader<Chunks>,
     memory: RequestMemory,
-    control: Rc<Control>,
+    control: Rc<ConnectionControl>,
     offered_max: Rc<Cell<usize>>,
 }
 
@@ -57,7 +57,7 @@ fn fixture(chunks: Vec<Vec<u8>>, ends: bool) -> Fixture {
         offered_max: Rc::clone(&offered_max),
     };
     let memory = RequestMemory::new(MEMORY);
-    let control = Rc::new(Control::new(None));
+    let control = Rc::new(ConnectionControl::new(None));
     let frames = FrameReader::new(
         source,
         Resources {
@@ -85,7 +85,7 @@ fn body(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_read_ahead_is_charged_and_little_is_once_memory_is_short() {
+fn read_ahead_is_charged_and_shrinks_under_memory_pressure() {
     Simulation::new(1).run(async {
         let small = framed(&body(100));
         let many = small.repeat(8 * READ_STEP_BYTES / small.len());
@@ -122,7 +122,7 @@ fn what_is_read_ahead_is_charged_and_little_is_once_memory_is_short() {
 }
 
 #[test]
-fn frames_are_the_same_wherever_the_stream_is_cut() {
+fn frames_do_not_depend_on_read_boundaries() {
     let bodies = [
         body(1),
         body(100),
@@ -161,7 +161,7 @@ fn frames_are_the_same_wherever_the_stream_is_cut() {
 }
 
 #[test]
-fn a_length_that_cannot_be_ends_the_stream() {
+fn invalid_length_ends_stream() {
     for length in [
         i32::MIN,
         -1,
@@ -186,7 +186,7 @@ fn a_length_that_cannot_be_ends_the_stream() {
 }
 
 #[test]
-fn a_stream_that_ends_inside_a_frame_is_told_from_one_that_ends_between() {
+fn eof_inside_frame_is_an_error() {
     for cut in 1..14 {
         Simulation::new(1).run(async move {
             let stream = framed(&body(10))[..cut].to_vec();
@@ -204,7 +204,7 @@ fn a_stream_that_ends_inside_a_frame_is_told_from_one_that_ends_between() {
 }
 
 #[test]
-fn an_announced_length_costs_nothing_until_its_bytes_come() {
+fn declared_length_allocates_nothing_until_bytes_arrive() {
     Simulation::new(1).run(async move {
         for arrived in [0, 10, 5_000, 100_000] {
             let length = i32::try_from(FRAME_MAX).unwrap();
@@ -227,7 +227,7 @@ fn an_announced_length_costs_nothing_until_its_bytes_come() {
 }
 
 #[test]
-fn a_frame_is_charged_whole_and_a_small_one_only_when_it_is_there() {
+fn frame_is_charged_in_full_and_small_frame_only_when_complete() {
     Simulation::new(1).run(async move {
         for (length, arrived, charged) in [
             (SMALL_FRAME_BYTES_MAX, SMALL_FRAME_BYTES_MAX - 1, 0),
@@ -249,7 +249,7 @@ fn a_frame_is_charged_whole_and_a_small_one_only_when_it_is_there() {
 }
 
 #[test]
-fn a_frame_that_finds_no_memory_waits_unread_and_nobody_waits_for_its_peer_meanwhile() {
+fn frame_waiting_for_memory_stays_unread_and_is_not_stalled() {
     Simulation::new(1).run(async move {
         let length = 1_000_000;
         let stream = framed(&body(length));
@@ -269,9 +269,9 @@ fn a_frame_that_finds_no_memory_waits_unread_and_nobody_waits_for_its_peer_meanw
         held.retain(Result::is_ok);
         let mut next = Box::pin(frames.next());
         // Wait much longer than any stall timeout.
-        assert!(timeout(FRAME_STILL_MAX * 10, next.as_mut()).await.is_err());
+        assert!(timeout(FRAME_STALL_MAX * 10, next.as_mut()).await.is_err());
         assert_eq!(
-            control.holding.reading.stands_still(Instant::from_nanos(0)),
+            control.usage.reading.stalled_for(Instant::from_nanos(0)),
             None
         );
         assert!(offered_max.get() <= SMALL_FRAME_BYTES_MAX);
@@ -282,7 +282,7 @@ fn a_frame_that_finds_no_memory_waits_unread_and_nobody_waits_for_its_peer_meanw
 }
 
 #[test]
-fn a_peer_is_waited_for_from_the_first_byte_of_a_frame_to_its_last() {
+fn stall_tracking_spans_first_to_last_byte_of_frame() {
     Simulation::new(1).run(async move {
         let whole = framed(&body(100_000));
         for arrived in [1, 4, 5, 50_000, whole.len()] {
@@ -294,9 +294,9 @@ fn a_peer_is_waited_for_from_the_first_byte_of_a_frame_to_its_last() {
             } = fixture(vec![stream], false);
             let waits = || {
                 control
-                    .holding
+                    .usage
                     .reading
-                    .stands_still(Instant::from_nanos(0))
+                    .stalled_for(Instant::from_nanos(0))
                     .is_some()
             };
             frames.next().await.unwrap().unwrap();
@@ -310,7 +310,7 @@ fn a_peer_is_waited_for_from_the_first_byte_of_a_frame_to_its_last() {
 }
 
 #[test]
-fn frames_never_wait_for_what_is_charged_for_bytes_read_ahead() {
+fn read_ahead_charges_never_block_frames() {
     Simulation::new(1).run(async move {
         // Two connections each read a small frame followed by one that needs the whole pool for large frames.
         let large = crate::request_memory::large_frames_bytes(1 << 20) as usize;
@@ -323,7 +323,7 @@ fn frames_never_wait_for_what_is_charged_for_bytes_read_ahead() {
                 ends: true,
                 offered_max: Rc::default(),
             };
-            let control = Rc::new(Control::new(None));
+            let control = Rc::new(ConnectionControl::new(None));
             let resources = Resources {
                 request_memory: memory,
                 scratch: scratch(),

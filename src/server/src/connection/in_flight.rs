@@ -10,12 +10,12 @@
 use std::collections::VecDeque;
 use std::task::Poll;
 
-use super::{Exchange, Reply};
+use super::{InFlightRequest, Reply};
 use crate::limits::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_COUNT_MAX};
 
 /// Requests in flight on one connection.
 pub(super) struct InFlight<R> {
-    exchanges: VecDeque<Box<Exchange<R>>>,
+    exchanges: VecDeque<Box<InFlightRequest<R>>>,
     /// The number of requests at the front whose responses are being written.
     ready: usize,
     bytes: usize,
@@ -34,7 +34,7 @@ impl<R> Default for InFlight<R> {
 impl<R> InFlight<R> {
     /// Returns whether a request may start: a pipelined one within the in-flight limits, any other only when the queue
     /// is empty.
-    pub(super) fn admits(&self, exchange: &Exchange<R>) -> bool {
+    pub(super) fn admits(&self, exchange: &InFlightRequest<R>) -> bool {
         self.is_empty()
             || exchange.overlaps()
                 && self.exchanges.len() < IN_FLIGHT_COUNT_MAX
@@ -47,7 +47,7 @@ impl<R> InFlight<R> {
     }
 
     /// Appends a request that has finished its ordered stage.
-    pub(super) fn push(&mut self, exchange: Box<Exchange<R>>) {
+    pub(super) fn push(&mut self, exchange: Box<InFlightRequest<R>>) {
         assert!(self.admits(&exchange), "the request was admitted");
         self.bytes += exchange.frame_bytes;
         self.exchanges.push_back(exchange);
@@ -56,7 +56,7 @@ impl<R> InFlight<R> {
     /// Collects the ready responses at the front and returns the first. Pending if the oldest is not ready.
     pub(super) fn poll_ready(
         &mut self,
-        mut poll: impl FnMut(&mut Exchange<R>) -> Poll<()>,
+        mut poll: impl FnMut(&mut InFlightRequest<R>) -> Poll<()>,
     ) -> Poll<&mut Reply> {
         assert_eq!(self.ready, 0, "the previous responses were sent");
         while let Some(oldest) = self.exchanges.get_mut(self.ready)
@@ -76,7 +76,7 @@ impl<R> InFlight<R> {
     }
 
     /// Removes the oldest ready request. Call only after all ready responses are sent.
-    pub(super) fn pop_answered(&mut self) -> Option<Box<Exchange<R>>> {
+    pub(super) fn pop_sent(&mut self) -> Option<Box<InFlightRequest<R>>> {
         self.ready = self.ready.checked_sub(1)?;
         let exchange = self.exchanges.pop_front()?;
         self.bytes -= exchange.frame_bytes;

@@ -5,18 +5,18 @@
 //!
 //! A connection is a state machine with three steps: *reading* reads one frame ahead, the *ordered stage* runs the part
 //! of each request that must execute in request order, and *writing* sends responses. A request passes through them as
-//! one boxed [`Exchange`], which never moves.
+//! one boxed [`InFlightRequest`], which never moves.
 //!
 //! Invariants: request n finishes its ordered stage before request n+1 starts its own; a request that is not pipelined
 //! starts only after all earlier responses are sent; responses are sent in request order.
 
 mod control;
-mod exchange;
 mod frame_reader;
-mod holding;
 mod in_flight;
+mod request;
 mod send;
 mod transport;
+mod usage;
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -27,20 +27,20 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_shards::{Counter, Sleep, count, now, poll_max, sleep_until, wake_after_io};
 use tailwater_wire::WireError;
 
-pub(crate) use control::{Control, Order};
-pub(crate) use exchange::{Begins, Exchange, Reply};
+pub(crate) use control::{ConnectionCommand, ConnectionControl};
 #[cfg(feature = "fuzzing")]
 pub(crate) use frame_reader::ByteSource;
 pub(crate) use frame_reader::{Frame, FrameError, FrameReader, Scratch, scratch};
-pub(crate) use holding::Holding;
 use in_flight::InFlight;
+pub(crate) use request::{InFlightRequest, Reply, RequestOrdering};
 pub(crate) use send::SendError;
 use send::Unsent;
 pub(crate) use transport::Transport;
+pub(crate) use usage::ConnectionUsage;
 
-use crate::limits::{GONE_LOOK, ROUNDS_PER_POLL_MAX};
+use crate::limits::{DISCONNECT_CHECK_INTERVAL, ROUNDS_PER_POLL_MAX};
 use crate::request_memory::RequestMemory;
-use crate::security::LoginError;
+use crate::security::AuthStateError;
 
 /// The request processing behind a connection.
 pub(crate) trait Service {
@@ -51,33 +51,33 @@ pub(crate) trait Service {
     ///
     /// # Errors
     /// The reason for closing the connection.
-    fn decode(&self, frame: Frame) -> Result<Box<Exchange<Self::Request>>, Ending>;
+    fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Self::Request>>, CloseReason>;
 
     /// Starts a request's ordered stage. Returns `true` if the stage completed immediately.
-    fn begin(&self, exchange: &mut Exchange<Self::Request>) -> bool;
+    fn begin(&self, exchange: &mut InFlightRequest<Self::Request>) -> bool;
 
     /// Completes an ordered stage that [`Self::begin`] left unfinished. The future returns the request.
     fn finish_ordering(
         &self,
-        exchange: Box<Exchange<Self::Request>>,
+        exchange: Box<InFlightRequest<Self::Request>>,
     ) -> OrderedStage<'_, Self::Request>;
 
     /// Polls for the response of a request that has finished its ordered stage. A pipelined request appends its
-    /// response to `answers`; any other stores it in its [`Reply`].
+    /// response to `pipelined_responses`; any other stores it in its [`Reply`].
     fn poll_reply(
         &self,
-        exchange: &mut Exchange<Self::Request>,
+        exchange: &mut InFlightRequest<Self::Request>,
         cx: &mut Context<'_>,
-        answers: &mut BytesMut,
+        pipelined_responses: &mut BytesMut,
     ) -> Poll<()>;
 }
 
 /// A request in its ordered stage.
-pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<Exchange<R>>>;
+pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<InFlightRequest<R>>>;
 
 /// The reason that a connection closed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Ending {
+pub(crate) enum CloseReason {
     #[error("closed by the client")]
     ByPeer,
     #[error("{0}")]
@@ -87,9 +87,11 @@ pub(crate) enum Ending {
     #[error("{0}")]
     Send(#[from] SendError),
     #[error("{0}")]
-    Login(#[from] LoginError),
-    #[error("a request failed: an acks=0 produce, authentication, or a malformed or oversized message")]
-    FailedUnanswered,
+    SaslAuthenticator(#[from] AuthStateError),
+    #[error(
+        "a request failed: an acks=0 produce, authentication, or a malformed or oversized message"
+    )]
+    RequestFailed,
     #[error("the server is shutting down")]
     Drained,
     #[error("closed by the broker: idle timeout, stalled client or shutdown")]
@@ -109,10 +111,10 @@ pub(crate) struct Resources {
 /// Serves a connection until it closes.
 pub(crate) async fn serve<S: Service>(
     transport: Rc<Transport>,
-    control: Rc<Control>,
+    control: Rc<ConnectionControl>,
     resources: Resources,
     service: &S,
-) -> Ending {
+) -> CloseReason {
     let frames = FrameReader::new(Rc::clone(&transport), resources, Rc::clone(&control));
     let mut connection = Connection {
         service,
@@ -122,7 +124,7 @@ pub(crate) async fn serve<S: Service>(
         next: None,
         ordered: Ordered::Idle,
         in_flight: InFlight::default(),
-        answers: BytesMut::new(),
+        pipelined_responses: BytesMut::new(),
         unsent: None,
         ending: None,
         may_read: true,
@@ -134,18 +136,18 @@ pub(crate) async fn serve<S: Service>(
 struct Connection<'a, S: Service> {
     service: &'a S,
     transport: &'a Transport,
-    control: &'a Control,
+    control: &'a ConnectionControl,
     frames: FrameReader<Rc<Transport>>,
     /// The frame read ahead.
     next: Option<Frame>,
     ordered: Ordered<'a, S::Request>,
     in_flight: InFlight<S::Request>,
     /// The buffer for pipelined responses that are sent together. Empty between polls.
-    answers: BytesMut,
+    pipelined_responses: BytesMut,
     /// Response bytes that the socket has not accepted yet.
     unsent: Option<Box<Unsent>>,
     /// The reason that reading has stopped.
-    ending: Option<Ending>,
+    ending: Option<CloseReason>,
     /// Cleared once the step returns pending in this poll. A wakeup does not say which step it is for.
     may_read: bool,
     may_write: bool,
@@ -158,7 +160,7 @@ enum Ordered<'a, R> {
     /// Throttled, because the client exceeded a quota.
     Muted(Sleep),
     /// A request waits for those in flight.
-    Waits(Box<Exchange<R>>),
+    Waits(Box<InFlightRequest<R>>),
     /// A request is executing. The timer schedules the next disconnect check for a long poll.
     Runs(OrderedStage<'a, R>, Option<Sleep>),
     /// No more requests will start.
@@ -166,17 +168,17 @@ enum Ordered<'a, R> {
 }
 
 impl<S: Service> Connection<'_, S> {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ending> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         self.control.register(cx);
         match self.control.order() {
-            Order::Serve => {}
-            Order::Drain => {
+            ConnectionCommand::Serve => {}
+            ConnectionCommand::Drain => {
                 self.next = None;
-                self.end_input(Ending::Drained);
+                self.end_input(CloseReason::Drained);
             }
-            Order::Close => return Poll::Ready(Ending::Closed),
+            ConnectionCommand::Close => return Poll::Ready(CloseReason::Closed),
         }
-        self.control.holding.look();
+        self.control.usage.look();
         (self.may_read, self.may_write) = (true, true);
         self.read(cx);
         // Set after the first round, which is usually the only one.
@@ -199,7 +201,7 @@ impl<S: Service> Connection<'_, S> {
                 // Not busy, so the idle timeout bounds the wait for the last send.
                 self.control.set_busy(false);
                 ready!(self.transport.poll_flush(cx));
-                return Poll::Ready(self.ending.take().unwrap_or(Ending::ByPeer));
+                return Poll::Ready(self.ending.take().unwrap_or(CloseReason::ByPeer));
             }
             if !self.may_begin() {
                 return Poll::Pending;
@@ -221,12 +223,12 @@ impl<S: Service> Connection<'_, S> {
         match self.frames.poll_next(cx) {
             Poll::Pending => self.may_read = false,
             Poll::Ready(Ok(Some(frame))) => self.next = Some(frame),
-            Poll::Ready(Ok(None)) => self.end_input(Ending::ByPeer),
+            Poll::Ready(Ok(None)) => self.end_input(CloseReason::ByPeer),
             Poll::Ready(Err(error)) => self.end_input(error.into()),
         }
     }
 
-    fn end_input(&mut self, why: Ending) {
+    fn end_input(&mut self, why: CloseReason) {
         self.ending.get_or_insert(why);
         self.frames.forget();
     }
@@ -296,31 +298,31 @@ impl<S: Service> Connection<'_, S> {
             return self.begin(exchange);
         }
         if overlaps {
-            count(Counter::WaitsForInFlight);
+            count(Counter::BackpressureInFlight);
         }
         self.ordered = Ordered::Waits(exchange);
     }
 
-    fn begin(&mut self, mut exchange: Box<Exchange<S::Request>>) {
+    fn begin(&mut self, mut exchange: Box<InFlightRequest<S::Request>>) {
         self.control.set_busy(true);
         let service = self.service;
         if service.begin(&mut exchange) {
             return self.in_flight.push(exchange);
         }
         self.control
-            .set_parked(exchange.begins == Begins::AloneAndParks);
+            .set_parked(exchange.ordering == RequestOrdering::ExclusiveLongPoll);
         self.ordered = Ordered::Runs(service.finish_ordering(exchange), None);
     }
 
     /// Returns whether the long poll should be cancelled, because the client disconnected or the server is shutting
-    /// down. A read-ahead frame hides the end of the stream, so in that case the socket is checked every [`GONE_LOOK`].
+    /// down. A read-ahead frame hides the end of the stream, so in that case the socket is checked every [`DISCONNECT_CHECK_INTERVAL`].
     fn is_abandoned(&mut self, cx: &mut Context<'_>) -> bool {
         while let (Ordered::Runs(_, look), Some(_)) = (&mut self.ordered, &self.next) {
-            let timer = look.get_or_insert_with(|| sleep_until(now() + GONE_LOOK));
+            let timer = look.get_or_insert_with(|| sleep_until(now() + DISCONNECT_CHECK_INTERVAL));
             if timer.poll_unpin(cx).is_pending() {
                 break;
             }
-            if self.transport.peer_has_ended() {
+            if self.transport.is_peer_closed() {
                 return true;
             }
             *look = None;
@@ -329,20 +331,22 @@ impl<S: Service> Connection<'_, S> {
     }
 
     /// Sends responses in order, batching all that are ready. Ready when nothing is in flight.
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ending>> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
         while !self.in_flight.is_empty() {
             if self.unsent.is_none() {
-                let (answers, holding) = (&mut self.answers, &self.control.holding);
-                let poll = |exchange: &mut _| self.service.poll_reply(exchange, cx, answers);
+                let (pipelined_responses, usage) =
+                    (&mut self.pipelined_responses, &self.control.usage);
+                let poll =
+                    |exchange: &mut _| self.service.poll_reply(exchange, cx, pipelined_responses);
                 let first = ready!(self.in_flight.poll_ready(poll));
-                self.unsent = send::send(cx, self.transport, holding, first, answers);
+                self.unsent = send::send(cx, self.transport, usage, first, pipelined_responses);
             }
             if let Some(unsent) = &mut self.unsent {
                 ready!(unsent.poll(cx, self.transport))?;
                 self.unsent = None;
             }
             let (at, mut closes) = (now(), false);
-            while let Some(mut exchange) = self.in_flight.pop_answered() {
+            while let Some(mut exchange) = self.in_flight.pop_sent() {
                 self.control.answered(self.transport.given(), at);
                 exchange.replied(at);
                 closes |= exchange.reply.then_close;
@@ -351,7 +355,7 @@ impl<S: Service> Connection<'_, S> {
                 // Drop all later requests. This close reason overrides any other.
                 (self.next, self.ending) = (None, None);
                 (self.ordered, self.in_flight) = (Ordered::Ended, InFlight::default());
-                self.end_input(Ending::FailedUnanswered);
+                self.end_input(CloseReason::RequestFailed);
             }
             let runs = matches!(self.ordered, Ordered::Runs(..));
             self.control.set_busy(runs || !self.in_flight.is_empty());

@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use tailwater_shards::{Counter, Sleep, count, now, sleep_until};
 
-use super::{Holding, Reply, Transport};
+use super::{ConnectionUsage, Reply, Transport};
 use crate::admission::Admission;
 use crate::limits::{SEND_STEP_BYTES, SEND_STEP_MAX};
 
@@ -16,7 +16,7 @@ use crate::limits::{SEND_STEP_BYTES, SEND_STEP_MAX};
 const SLICES_MAX: usize = 256;
 
 /// The response buffer capacity that a connection retains: enough for five single-partition produce responses.
-const ANSWERS_BYTES_KEPT: usize = 512;
+const RESPONSE_BUFFER_BYTES_KEPT: usize = 512;
 
 /// An error while sending responses.
 #[derive(Debug, thiserror::Error)]
@@ -27,16 +27,16 @@ pub(crate) enum SendError {
     Io(#[from] io::Error),
 }
 
-/// Starts sending the ready responses: that of `first`, then `answers`, which is left empty. Returns the unsent
+/// Starts sending the ready responses: that of `first`, then `pipelined_responses`, which is left empty. Returns the unsent
 /// remainder, if any. Usually only one of the two is present and the socket accepts all of it.
 pub(super) fn send(
     cx: &mut Context<'_>,
     transport: &Transport,
-    holding: &Rc<Holding>,
+    usage: &Rc<ConnectionUsage>,
     first: &mut Reply,
-    answers: &mut BytesMut,
+    pipelined_responses: &mut BytesMut,
 ) -> Option<Box<Unsent>> {
-    let polled = match (&first.answer.pieces[..], &answers[..]) {
+    let polled = match (&first.answer.pieces[..], &pipelined_responses[..]) {
         ([], []) => return None,
         ([], bytes) => transport.poll_write(cx, &[bytes]),
         (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
@@ -47,21 +47,21 @@ pub(super) fn send(
         Poll::Ready(Ok(count)) => count,
         Poll::Ready(Err(_)) | Poll::Pending => 0,
     };
-    if sent == first.answer.total_bytes + answers.len() {
-        answers.clear();
-        if answers.capacity() > ANSWERS_BYTES_KEPT {
-            *answers = BytesMut::new();
+    if sent == first.answer.total_bytes + pipelined_responses.len() {
+        pipelined_responses.clear();
+        if pipelined_responses.capacity() > RESPONSE_BUFFER_BYTES_KEPT {
+            *pipelined_responses = BytesMut::new();
         }
         return None;
     }
     let admission = std::mem::take(&mut first.admission);
     let pieces = first.answer.pieces.drain(..);
-    let pieces = pieces.chain([std::mem::take(answers).freeze()]);
+    let pieces = pieces.chain([std::mem::take(pipelined_responses).freeze()]);
     let mut unsent = Box::new(Unsent {
         pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
         sent: 0,
         admission,
-        holding: Rc::clone(holding),
+        usage: Rc::clone(usage),
         step_bytes: sent,
         step_due: None,
         copied: false,
@@ -71,14 +71,14 @@ pub(super) fn send(
     Some(unsent)
 }
 
-/// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`Holding`].
+/// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`ConnectionUsage`].
 pub(super) struct Unsent {
     pieces: Vec<Bytes>,
     /// The number of pieces fully written.
     sent: usize,
     /// The first response's resources. The others are produce responses, which hold none.
     admission: Admission,
-    holding: Rc<Holding>,
+    usage: Rc<ConnectionUsage>,
     /// Bytes written in this step, and the deadline for reaching [`SEND_STEP_BYTES`].
     step_bytes: usize,
     step_due: Option<Sleep>,
@@ -90,9 +90,9 @@ pub(super) struct Unsent {
 
 impl Drop for Unsent {
     fn drop(&mut self) {
-        self.holding.writing.end();
-        self.holding.replies.take();
-        self.holding.copies.set(false);
+        self.usage.writing.end();
+        self.usage.replies.take();
+        self.usage.copies.set(false);
     }
 }
 
@@ -145,18 +145,18 @@ impl Unsent {
         if let Some(before) = self.taken.replace(taken) {
             // `taken` can decrease when io_uring passes the socket a send that was already counted.
             let more = taken.wrapping_sub(before).cast_signed().max(0);
-            self.holding.writing.passed(more.cast_unsigned());
+            self.usage.writing.passed(more.cast_unsigned());
         }
     }
 
     /// Handles a full socket: publishes the memory held, and copies the remaining bytes if the evictor requested it.
     fn stall(&mut self, transport: &Transport) {
-        self.holding.writing.begin();
+        self.usage.writing.begin();
         self.look(transport);
         let Some(held) = self.admission.answer() else {
             return;
         };
-        if self.holding.copies.get() && !std::mem::replace(&mut self.copied, true) {
+        if self.usage.copies.get() && !std::mem::replace(&mut self.copied, true) {
             for piece in &mut self.pieces[self.sent..] {
                 *piece = Bytes::copy_from_slice(piece);
             }
@@ -164,6 +164,6 @@ impl Unsent {
         }
         let mut bytes = [0; 2];
         bytes[usize::from(held.lags())] = held.bytes();
-        self.holding.replies.set(bytes);
+        self.usage.replies.set(bytes);
     }
 }

@@ -71,20 +71,21 @@ struct Scripting {
 impl Service for Scripted {
     type Request = Scripting;
 
-    fn decode(&self, frame: Frame) -> Result<Box<Exchange<Scripting>>, Ending> {
+    fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Scripting>>, CloseReason> {
         let (kind, id) = (frame.bytes[0], frame.bytes[1]);
-        let begins = match kind {
+        let ordering = match kind {
             b'X' => return Err(WireError::UnknownApi { api_key: 999 }.into()),
-            b'P' | b'A' | b'E' => Begins::Overlapping,
-            b'F' => Begins::AloneAndParks,
-            _ => Begins::Alone,
+            b'P' | b'A' | b'E' => RequestOrdering::Pipelined,
+            b'F' => RequestOrdering::ExclusiveLongPoll,
+            _ => RequestOrdering::Exclusive,
         };
         let request = Scripting {
             id,
             charge: Some(frame.charge),
             released: Rc::clone(&self.0).until_released(id).boxed_local(),
         };
-        let mut exchange = Exchange::new(request, begins, frame.bytes.len(), Stages::default());
+        let mut exchange =
+            InFlightRequest::new(request, ordering, frame.bytes.len(), Stages::default());
         exchange.reply.then_close = kind == b'E';
         if !matches!(kind, b'A' | b'E') {
             let total_bytes = self.0.answer_bytes.get().max(1);
@@ -98,17 +99,17 @@ impl Service for Scripted {
         Ok(Box::new(exchange))
     }
 
-    fn begin(&self, exchange: &mut Exchange<Scripting>) -> bool {
+    fn begin(&self, exchange: &mut InFlightRequest<Scripting>) -> bool {
         self.0.note("begin", exchange.request.id);
         exchange.overlaps()
     }
 
     fn finish_ordering(
         &self,
-        mut exchange: Box<Exchange<Scripting>>,
+        mut exchange: Box<InFlightRequest<Scripting>>,
     ) -> OrderedStage<'_, Scripting> {
         Box::pin(async move {
-            if exchange.begins == Begins::AloneAndParks {
+            if exchange.ordering == RequestOrdering::ExclusiveLongPoll {
                 (&mut exchange.request.released).await;
                 self.0.note("fetched", exchange.request.id);
             }
@@ -118,7 +119,7 @@ impl Service for Scripted {
 
     fn poll_reply(
         &self,
-        exchange: &mut Exchange<Scripting>,
+        exchange: &mut InFlightRequest<Scripting>,
         cx: &mut Context<'_>,
         answers: &mut BytesMut,
     ) -> Poll<()> {
@@ -136,16 +137,16 @@ impl Service for Scripted {
 fn run<T: 'static, F: Future<Output = T> + 'static>(
     simulation: &mut Simulation,
     script: &Rc<Script>,
-    client: impl FnOnce(Rc<Stream>, Rc<Script>, Rc<Control>) -> F + 'static,
+    client: impl FnOnce(Rc<Stream>, Rc<Script>, Rc<ConnectionControl>) -> F + 'static,
 ) -> ClientTask<T> {
-    let control: Rc<RefCell<Option<Rc<Control>>>> = Rc::default();
+    let control: Rc<RefCell<Option<Rc<ConnectionControl>>>> = Rc::default();
     let server = {
         let (script, control) = (Rc::clone(script), Rc::clone(&control));
         move |_| {
             let (script, control) = (Rc::clone(&script), Rc::clone(&control));
             async move {
                 let listener = Listener::bind(ADDR).unwrap();
-                let held = Rc::new(Control::new(None));
+                let held = Rc::new(ConnectionControl::new(None));
                 *control.borrow_mut() = Some(Rc::clone(&held));
                 let stream = listener.accept().await.unwrap().into_stream().unwrap();
                 let memory = RequestMemory::new(MEMORY);
@@ -218,7 +219,7 @@ fn at(log: &[String], entry: &str) -> usize {
 }
 
 #[test]
-fn replies_leave_in_request_order() {
+fn responses_are_sent_in_request_order() {
     for seed in 0..20 {
         let mut simulation = Simulation::new(seed);
         let script = Rc::<Script>::default();
@@ -238,7 +239,7 @@ fn replies_leave_in_request_order() {
 }
 
 #[test]
-fn written_answers_leave_behind_the_answer_of_a_request_that_began_alone() {
+fn pipelined_responses_follow_response_of_exclusive_request() {
     let mut simulation = Simulation::new(1);
     let script = Rc::<Script>::default();
     // The first response fills the socket, so that the following ones are ready together.
@@ -264,7 +265,7 @@ fn written_answers_leave_behind_the_answer_of_a_request_that_began_alone() {
 }
 
 #[test]
-fn a_fetch_begins_only_when_earlier_produces_are_answered() {
+fn fetch_starts_only_after_earlier_produces_complete() {
     for seed in 0..20 {
         let mut simulation = Simulation::new(seed);
         let script = Rc::<Script>::default();
@@ -294,7 +295,7 @@ fn a_fetch_begins_only_when_earlier_produces_are_answered() {
 }
 
 #[test]
-fn any_other_request_waits_for_its_turn_too() {
+fn exclusive_request_waits_for_earlier_requests() {
     let mut simulation = Simulation::new(3);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
@@ -308,7 +309,7 @@ fn any_other_request_waits_for_its_turn_too() {
 }
 
 #[test]
-fn a_malformed_request_ends_the_connection_after_earlier_answers() {
+fn malformed_request_closes_connection_after_earlier_responses() {
     let mut simulation = Simulation::new(4);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
@@ -342,7 +343,7 @@ fn a_frame_with_an_impossible_length_ends_the_connection() {
 }
 
 #[test]
-fn a_request_without_an_answer_sends_nothing_and_its_failure_closes() {
+fn acks_0_request_sends_no_response_and_closes_on_failure() {
     let mut simulation = Simulation::new(6);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
@@ -357,12 +358,12 @@ fn a_request_without_an_answer_sends_nothing_and_its_failure_closes() {
     assert!(simulation.run_until_done(&client).is_empty());
     assert_eq!(
         script.ended.take().unwrap(),
-        Ending::FailedUnanswered.to_string()
+        CloseReason::RequestFailed.to_string()
     );
 }
 
 #[test]
-fn a_parked_fetch_is_forgotten_when_its_client_goes() {
+fn parked_fetch_is_cancelled_on_disconnect() {
     let mut simulation = Simulation::new(7);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
@@ -375,13 +376,13 @@ fn a_parked_fetch_is_forgotten_when_its_client_goes() {
     });
     assert_eq!(
         simulation.run_until_done(&client).unwrap(),
-        Ending::ByPeer.to_string()
+        CloseReason::ByPeer.to_string()
     );
     assert_eq!(script.log(), ["begin 1"]);
 }
 
 #[test]
-fn so_it_is_with_more_requests_behind_it() {
+fn parked_fetch_is_cancelled_on_disconnect_with_requests_queued() {
     let mut simulation = Simulation::new(17);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
@@ -389,7 +390,7 @@ fn so_it_is_with_more_requests_behind_it() {
         send(&stream, &[(b'O', 1), (b'F', 2), (b'O', 3), (b'O', 4)]).await;
         settle().await;
         drop(stream);
-        sleep(2 * GONE_LOOK).await;
+        sleep(2 * DISCONNECT_CHECK_INTERVAL).await;
         script.ended.take()
     });
     let ended = simulation.run_until_done(&client);
@@ -398,7 +399,7 @@ fn so_it_is_with_more_requests_behind_it() {
 }
 
 #[test]
-fn draining_answers_what_is_in_flight_and_forgets_what_is_parked() {
+fn drain_completes_in_flight_requests_and_cancels_parked_ones() {
     let mut simulation = Simulation::new(8);
     let script = Rc::<Script>::default();
     let client = run(
@@ -407,7 +408,7 @@ fn draining_answers_what_is_in_flight_and_forgets_what_is_parked() {
         |stream, script, control| async move {
             send(&stream, &[(b'P', 1), (b'P', 2)]).await;
             settle().await;
-            control.tell(Order::Drain);
+            control.send_command(ConnectionCommand::Drain);
             send(&stream, &[(b'P', 3)]).await;
             settle().await;
             script.release(2);
@@ -423,7 +424,7 @@ fn draining_answers_what_is_in_flight_and_forgets_what_is_parked() {
     let client = run(&mut simulation, &script, |stream, _, control| async move {
         send(&stream, &[(b'F', 1)]).await;
         settle().await;
-        control.tell(Order::Drain);
+        control.send_command(ConnectionCommand::Drain);
         answers(&stream, 9).await
     });
     assert!(simulation.run_until_done(&client).is_empty());
@@ -470,7 +471,7 @@ fn a_reader_that_makes_progress_is_not_closed() {
 }
 
 #[test]
-fn what_is_in_flight_is_bounded_and_its_memory_comes_back() {
+fn in_flight_requests_are_limited_and_release_memory() {
     let mut simulation = Simulation::new(12);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
@@ -481,7 +482,7 @@ fn what_is_in_flight_is_bounded_and_its_memory_comes_back() {
         let memory = script.memory.borrow().clone().unwrap();
         assert!(memory.available() < MEMORY);
         let counters = script.counters.borrow().clone().unwrap();
-        assert_eq!(counters.total(Counter::WaitsForInFlight), 1);
+        assert_eq!(counters.total(Counter::BackpressureInFlight), 1);
         for id in 0..200 {
             script.release(id);
         }
@@ -521,7 +522,7 @@ fn a_large_frame_behind_a_parked_fetch_is_charged_only_when_the_fetch_is_done() 
 }
 
 #[test]
-fn idle_is_only_who_has_nothing_in_flight() {
+fn connection_is_idle_only_with_nothing_in_flight() {
     let mut simulation = Simulation::new(13);
     let script = Rc::<Script>::default();
     let client = run(
@@ -536,7 +537,7 @@ fn idle_is_only_who_has_nothing_in_flight() {
             assert_eq!(answers(&stream, 1).await, [1]);
             sleep(Duration::from_secs(50)).await;
             assert!(idle().expect("nothing is in flight") >= Duration::from_secs(49));
-            control.tell(Order::Close);
+            control.send_command(ConnectionCommand::Close);
             answers(&stream, 1).map(|got| got.is_empty()).await
         },
     );
@@ -544,7 +545,7 @@ fn idle_is_only_who_has_nothing_in_flight() {
 }
 
 #[test]
-fn a_client_that_sends_without_end_leaves_the_shard_its_turns() {
+fn continuously_sending_client_does_not_starve_shard() {
     let mut simulation = Simulation::new(14);
     let script = Rc::<Script>::default();
     let shared = Rc::clone(&script);
@@ -561,7 +562,7 @@ fn a_client_that_sends_without_end_leaves_the_shard_its_turns() {
                 request_bytes_max: 1 << 20,
             };
             let service = Scripted(Rc::clone(&script));
-            let control = Rc::new(Control::new(None));
+            let control = Rc::new(ConnectionControl::new(None));
             let serving = serve(
                 Rc::new(Transport::new(stream, None)),
                 control,

@@ -103,8 +103,8 @@ impl Transport {
 
     /// Returns whether the peer has closed its side or the connection has failed, even if unread data remains. Makes a
     /// system call.
-    pub(crate) fn peer_has_ended(&self) -> bool {
-        self.stream.peer_has_ended().unwrap_or(true)
+    pub(crate) fn is_peer_closed(&self) -> bool {
+        self.stream.is_peer_closed().unwrap_or(true)
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_peer_has_taken_is_known_before_the_socket_has_room_again() {
+    fn peer_progress_is_visible_before_socket_becomes_writable() {
         Simulation::new(5).run(async {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9092));
             let listener = Listener::bind(address).unwrap();
@@ -132,7 +132,10 @@ mod tests {
             let fill =
                 async { while poll_fn(|cx| transport.poll_write(cx, &piece)).await.is_ok() {} };
             let filled = timeout(Duration::from_millis(100), fill).await;
-            assert!(filled.is_err() && transport.lags(), "the peer is not reading");
+            assert!(
+                filled.is_err() && transport.lags(),
+                "the peer is not reading"
+            );
             let before = transport.taken();
             let mut read = 0;
             while read < 1000 {

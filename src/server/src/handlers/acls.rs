@@ -7,7 +7,8 @@ use tailwater_broker::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, SECURITY_DISABLED,
 };
 use tailwater_security::{
-    Acl, AclFilter, Is, NamePattern, Numbered, Operation, Permission, ResourceType, Wanted,
+    Acl, AclFilter, Filter, NamePattern, Numbered, Operation, PatternFilter, Permission,
+    ResourceType,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
@@ -29,17 +30,17 @@ use crate::router::RequestContext;
 use crate::shard::Shard;
 
 /// An error code and its message.
-type Refusal = (i16, &'static str);
+type Rejection = (i16, &'static str);
 
-const DENIED: Refusal = (
+const DENIED: Rejection = (
     CLUSTER_AUTHORIZATION_FAILED,
     "Cluster authorization failed.",
 );
-const DISABLED: Refusal = (SECURITY_DISABLED, "No Authorizer is configured.");
-const UNKNOWN: Refusal = (INVALID_REQUEST, "Unknown patternFilter or entryFilter.");
+const DISABLED: Rejection = (SECURITY_DISABLED, "No Authorizer is configured.");
+const UNKNOWN: Rejection = (INVALID_REQUEST, "Unknown patternFilter or entryFilter.");
 
 /// Returns the error if no authorizer is configured, or the client lacks permission for `operation` on the cluster.
-fn refusal(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Refusal> {
+fn refusal(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Rejection> {
     let authorizer = context.authorizer(shard);
     match authorizer.has_rules() {
         false => Some(DISABLED),
@@ -61,9 +62,9 @@ pub(crate) async fn describe(
         .with_operation(request.operation)
         .with_permission_type(request.permission_type);
     let response = DescribeAclsResponse::default();
-    let refused = |(code, sentence): Refusal| {
+    let refused = |(code, error_message): Rejection| {
         let response = DescribeAclsResponse::default().with_error_code(code);
-        Response::DescribeAcls(response.with_error_message(Some(text(sentence))))
+        Response::DescribeAcls(response.with_error_message(Some(text(error_message))))
     };
     if let Some(refusal) = refusal(shard, context, Operation::Describe) {
         return refused(match refusal {
@@ -108,13 +109,13 @@ pub(crate) async fn describe(
 /// Parses an ACL filter. Returns `None` for values that Kafka does not define.
 fn read_filter(filter: &DeleteAclsFilter) -> Option<AclFilter> {
     Some(AclFilter {
-        resource: Is::from_code(filter.resource_type_filter)?,
-        pattern: Wanted::from_code(filter.pattern_type_filter)?,
+        resource: Filter::from_code(filter.resource_type_filter)?,
+        pattern: PatternFilter::from_code(filter.pattern_type_filter)?,
         name: owned_option(filter.resource_name_filter.as_ref()),
         principal: owned_option(filter.principal_filter.as_ref()),
         host: owned_option(filter.host_filter.as_ref()),
-        operation: Is::from_code(filter.operation)?,
-        permission: Is::from_code(filter.permission_type)?,
+        operation: Filter::from_code(filter.operation)?,
+        permission: Filter::from_code(filter.permission_type)?,
     })
 }
 
@@ -125,15 +126,15 @@ pub(crate) async fn create(
 ) -> Response {
     let response =
         |results| Response::CreateAcls(CreateAclsResponse::default().with_results(results));
-    let result = |code, sentence: String| {
-        let message = (code != NONE).then(|| text(sentence));
+    let result = |code, error_message: String| {
+        let message = (code != NONE).then(|| text(error_message));
         AclCreationResult::default()
             .with_error_code(code)
             .with_error_message(message)
     };
-    if let Some((code, sentence)) = refusal(shard, context, Operation::Alter) {
+    if let Some((code, error_message)) = refusal(shard, context, Operation::Alter) {
         return response(vec![
-            result(code, sentence.to_owned());
+            result(code, error_message.to_owned());
             request.creations.len()
         ]);
     }
@@ -150,7 +151,7 @@ pub(crate) async fn create(
     };
     let results = read.into_iter().map(|read| match read {
         Ok(_) => result(outcome.0, outcome.1.clone()),
-        Err(sentence) => result(INVALID_REQUEST, sentence),
+        Err(error_message) => result(INVALID_REQUEST, error_message),
     });
     response(results.collect_yielding().await)
 }
@@ -203,13 +204,13 @@ pub(crate) async fn delete(
 ) -> Response {
     let response =
         |results| Response::DeleteAcls(DeleteAclsResponse::default().with_filter_results(results));
-    let refused = |code, sentence: &str| {
+    let refused = |code, error_message: &str| {
         DeleteAclsFilterResult::default()
             .with_error_code(code)
-            .with_error_message(Some(text(sentence)))
+            .with_error_message(Some(text(error_message)))
     };
-    if let Some((code, sentence)) = refusal(shard, context, Operation::Alter) {
-        return response(vec![refused(code, sentence); request.filters.len()]);
+    if let Some((code, error_message)) = refusal(shard, context, Operation::Alter) {
+        return response(vec![refused(code, error_message); request.filters.len()]);
     }
     let read: Vec<Option<AclFilter>> = request
         .filters

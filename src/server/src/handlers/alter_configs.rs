@@ -11,9 +11,9 @@ use tailwater_wire::messages::{
     IncrementalAlterConfigsResponse, alter_configs_response, incremental_alter_configs_response,
 };
 
-use super::common::{config_refusal, config_resource, message, text};
+use super::common::{authorize_config, config_resource, message, text};
 use crate::router::RequestContext;
-use crate::security::upkeep;
+use crate::security::refresh;
 use crate::shard::Shard;
 
 pub(crate) async fn replace(
@@ -81,8 +81,11 @@ async fn alter(
     let mut work = YieldBudget::default();
     for change in changes {
         work.spend(1 + change.alteration.values().len()).await;
-        let refusal = match config_refusal(&authorizer, Operation::AlterConfigs, &change.resource) {
-            None => upkeep::check(shard, change.alteration.values()).await.err(),
+        let refusal = match authorize_config(&authorizer, Operation::AlterConfigs, &change.resource)
+        {
+            None => refresh::check(shard, change.alteration.values())
+                .await
+                .err(),
             refusal => refusal,
         };
         match refusal {
@@ -91,6 +94,6 @@ async fn alter(
         }
     }
     let outcomes = shard.broker.alter_configs(allowed, validate_only).await;
-    upkeep::renew_certificates(&shard.broker, &shard.guard.entrances).await;
+    refresh::renew_certificates(&shard.broker, &shard.guard.listener_securities).await;
     outcomes.into_iter().chain(denied)
 }

@@ -38,7 +38,7 @@ fn parts(entity: &Entity) -> impl Iterator<Item = (&'static str, &EntityName)> {
 }
 
 /// Converts an entity name for a response. `None` denotes the default entity.
-fn told(name: &EntityName) -> Option<StrBytes> {
+fn to_wire(name: &EntityName) -> Option<StrBytes> {
     match name {
         EntityName::Default => None,
         EntityName::One(name) => Some(text(&**name)),
@@ -50,20 +50,20 @@ pub(crate) async fn describe(
     context: &RequestContext,
     request: DescribeClientQuotasRequest,
 ) -> Response {
-    let refused = |code, sentence: String| {
+    let refused = |code, error_message: String| {
         let response = DescribeClientQuotasResponse::default().with_entries(None);
         let response = response.with_error_code(code);
-        Response::DescribeClientQuotas(response.with_error_message(Some(text(sentence))))
+        Response::DescribeClientQuotas(response.with_error_message(Some(text(error_message))))
     };
     if !context
         .authorizer(shard)
         .may_cluster(Operation::DescribeConfigs)
     {
-        let sentence = "Cluster authorization failed.".to_owned();
-        return refused(CLUSTER_AUTHORIZATION_FAILED, sentence);
+        let error_message = "Cluster authorization failed.".to_owned();
+        return refused(CLUSTER_AUTHORIZATION_FAILED, error_message);
     }
-    if let Err((code, sentence)) = check(&request.components) {
-        return refused(code, sentence);
+    if let Err((code, error_message)) = check(&request.components) {
+        return refused(code, error_message);
     }
     let image = shard.broker.image();
     let all = image.security().quotas.iter();
@@ -75,7 +75,7 @@ pub(crate) async fn describe(
         let parts = parts(entity).map(|(kind, name)| {
             DescribedPart::default()
                 .with_entity_type(text(kind))
-                .with_entity_name(told(name))
+                .with_entity_name(to_wire(name))
         });
         let values = quotas.iter().map(|(key, value)| {
             ValueData::default()
@@ -96,7 +96,7 @@ const DEFAULT: i8 = 1;
 const ANY: i8 = 2;
 
 fn check(components: &[ComponentData]) -> Result<(), (i16, String)> {
-    let invalid = |sentence: &str| Err((INVALID_REQUEST, sentence.to_owned()));
+    let invalid = |error_message: &str| Err((INVALID_REQUEST, error_message.to_owned()));
     let mut seen = BTreeSet::new();
     for component in components {
         let kind = &*component.entity_type;
@@ -107,8 +107,8 @@ fn check(components: &[ComponentData]) -> Result<(), (i16, String)> {
             return invalid(&format!("Duplicate {kind} filter component entity type"));
         }
         if !PARTS.contains(&kind) {
-            let sentence = format!("Custom entity type '{kind}' not supported");
-            return Err((UNSUPPORTED_VERSION, sentence));
+            let error_message = format!("Custom entity type '{kind}' not supported");
+            return Err((UNSUPPORTED_VERSION, error_message));
         }
         match (component.match_type, &component._match) {
             (EXACT, None) => {
@@ -168,16 +168,16 @@ pub(crate) async fn alter(
         .entries
         .iter()
         .map(|entry| {
-            let invalid = |sentence| (INVALID_REQUEST, sentence);
+            let invalid = |error_message| (INVALID_REQUEST, error_message);
             if !may {
-                let sentence = "Cluster authorization failed.".to_owned();
-                return Err((CLUSTER_AUTHORIZATION_FAILED, sentence));
+                let error_message = "Cluster authorization failed.".to_owned();
+                return Err((CLUSTER_AUTHORIZATION_FAILED, error_message));
             }
             let entity = read_entity(&entry.entity).map_err(invalid)?;
             let mut keys = BTreeSet::new();
             if let Some(twice) = entry.ops.iter().find(|op| !keys.insert(&*op.key)) {
-                let sentence = format!("Duplicate quota key {}", &*twice.key);
-                return Err(invalid(sentence));
+                let error_message = format!("Duplicate quota key {}", &*twice.key);
+                return Err(invalid(error_message));
             }
             if !seen.insert(entity.clone()) {
                 return Err(invalid("Ignoring duplicate entity".to_owned()));
@@ -203,9 +203,9 @@ pub(crate) async fn alter(
             }
             Err(error) => Err((error.code(), error.to_string())),
         });
-        let (code, sentence) = match outcome {
+        let (code, error_message) = match outcome {
             Ok(()) => (NONE, None),
-            Err((code, sentence)) => (code, Some(text(sentence))),
+            Err((code, error_message)) => (code, Some(text(error_message))),
         };
         let entity = entry.entity.into_iter().map(|part| {
             AnsweredPart::default()
@@ -214,7 +214,7 @@ pub(crate) async fn alter(
         });
         AlteredEntry::default()
             .with_error_code(code)
-            .with_error_message(sentence)
+            .with_error_message(error_message)
             .with_entity(entity.collect())
     });
     let response = AlterClientQuotasResponse::default();

@@ -119,7 +119,7 @@ pub(super) async fn duplicates<T: Ord + Clone>(items: impl Iterator<Item = T>) -
 }
 
 /// Returns the authorization error if the client may not perform `operation` on the resource's configs.
-pub(super) fn config_refusal(
+pub(super) fn authorize_config(
     authorizer: &Authorizer<'_>,
     operation: Operation,
     resource: &ConfigResource,

@@ -14,9 +14,9 @@ use tailwater_wire::messages::{
 };
 
 use super::common::text;
-use super::groups::{ask_each, foreign, shown, shown_option};
+use super::groups::{ask_each, shown, shown_option, unexpected_response};
 use crate::router::RequestContext;
-use crate::security::{Authorizer, OPERATIONS_NOT_ASKED};
+use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer};
 use crate::shard::Shard;
 
 /// Member types: the classic protocol, or the KIP-848 consumer protocol.
@@ -41,7 +41,7 @@ pub(crate) async fn handle(
     let groups = answers.map(|(id, answer)| {
         let operations = match request.include_authorized_operations {
             true => authorizer.operations(ResourceType::Group, &id),
-            false => OPERATIONS_NOT_ASKED,
+            false => AUTHORIZED_OPERATIONS_OMITTED,
         };
         match answer {
             Ok(Reply::ConsumerDescribed(Ok(group))) if may_see(&authorizer, &group) => {
@@ -51,7 +51,7 @@ pub(crate) async fn handle(
                 failed(id, &GroupError::TopicDenied).with_error_message(Some(text(TOPICS_DENIED)))
             }
             Ok(Reply::ConsumerDescribed(Err(error))) | Err(error) => failed(id, &error),
-            Ok(other) => foreign(&other),
+            Ok(other) => unexpected_response(&other),
         }
     });
     let denied = denied.into_iter();
@@ -92,7 +92,7 @@ fn failed(id: GroupId, error: &GroupError) -> DescribedGroup {
         .with_group_id(id)
         .with_error_code(error.code())
         .with_error_message(Some(text(error.to_string())))
-        .with_authorized_operations(OPERATIONS_NOT_ASKED)
+        .with_authorized_operations(AUTHORIZED_OPERATIONS_OMITTED)
 }
 
 fn member(member: ConsumerMember) -> Member {

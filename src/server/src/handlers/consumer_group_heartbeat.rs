@@ -11,7 +11,7 @@ use tailwater_wire::messages::consumer_group_heartbeat_response::{Assignment, To
 use tailwater_wire::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 
 use super::common::text;
-use super::groups::{foreign, identity, owned, owned_option, shown};
+use super::groups::{identity, owned, owned_option, shown, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -50,9 +50,9 @@ async fn send(
         heartbeat.group.clone(),
         Request::ConsumerHeartbeat(heartbeat),
     );
-    match shard.broker.ask_group(group, request).await? {
+    match shard.broker.call_group_coordinator(group, request).await? {
         Reply::ConsumerHeartbeat(result) => result,
-        other => foreign(&other),
+        other => unexpected_response(&other),
     }
 }
 
@@ -106,7 +106,7 @@ fn heartbeat(
                 .map(|topic| (topic.topic_id, topic.partitions))
                 .collect()
         }),
-        may_lack_member: context.header.version < MEMBER_ID_FROM,
+        allows_empty_member_id: context.header.version < MEMBER_ID_FROM,
         access_scope: None,
         regex_matches: None,
     }

@@ -56,12 +56,12 @@ pub(crate) async fn handle(
         .create_topics(topics, request.validate_only, timeout)
         .await;
     let described = context.header.version >= DESCRIBED_FROM;
-    let refused = |topics: Vec<CreatableTopic>, code, sentence: &'static str| {
+    let refused = |topics: Vec<CreatableTopic>, code, error_message: &'static str| {
         topics.into_iter().map(move |topic| {
             CreatableTopicResult::default()
                 .with_name(topic.name)
                 .with_error_code(code)
-                .with_error_message(Some(text(sentence)))
+                .with_error_message(Some(text(error_message)))
         })
     };
     let denied = refused(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");

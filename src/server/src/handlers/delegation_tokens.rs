@@ -8,7 +8,7 @@ use tailwater_broker::error_code::{
     DELEGATION_TOKEN_NOT_FOUND, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE, NONE,
 };
 use tailwater_security::{Operation, Principal, ResourceType, Token, roles_of, same_secret};
-use tailwater_shards::{YieldingIterator, aside, random_uuid, wall_clock_ms};
+use tailwater_shards::{YieldingIterator, random_uuid, spawn_blocking, wall_clock_ms};
 use tailwater_wire::messages::describe_delegation_token_response::{
     DescribedDelegationToken, DescribedDelegationTokenRenewer,
 };
@@ -34,7 +34,7 @@ const NO_TIME: i64 = -1;
 /// Returns whether the client may use the token APIs: it must be authenticated, and not with a delegation token.
 fn may_ask(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
-    let protocol = shard.entrance.protocol;
+    let protocol = shard.listener_security.protocol;
     let is_known = protocol.logs_in || (protocol.encrypts && !principal.is_anonymous());
     is_known && !principal.by_token
 }
@@ -76,7 +76,7 @@ pub(crate) async fn create(
         None => Arc::clone(&requester),
     };
     let (owner_kind, owner_name) = fields(&owner);
-    let (requester_kind, requester_name) = told_requester(context, &requester);
+    let (requester_kind, requester_name) = requester_fields(context, &requester);
     let response = CreateDelegationTokenResponse::default()
         .with_principal_type(owner_kind)
         .with_principal_name(owner_name)
@@ -178,7 +178,7 @@ async fn change(
         shard.broker.image().security().tokens.clone(),
         hmac.to_vec(),
     );
-    let found = aside(move || {
+    let found = spawn_blocking(move || {
         let is_it = |id: &&Arc<str>| same_secret(&Token::hmac(id, &secret.0), &hmac);
         tokens.keys().find(is_it).cloned()
     });
@@ -186,9 +186,10 @@ async fn change(
         return (DELEGATION_TOKEN_NOT_FOUND, NO_TIME);
     };
     let principal = Arc::clone(context.session.access.principal().full());
-    let moved = shard
-        .broker
-        .move_token(Arc::clone(&id), principal, period_ms, wall_clock_ms());
+    let moved =
+        shard
+            .broker
+            .set_token_expiry(Arc::clone(&id), principal, period_ms, wall_clock_ms());
     let (code, expiry_ms) = match moved.await {
         Ok(expiry_ms) => (NONE, expiry_ms),
         Err(error) => (error.code(), NO_TIME),
@@ -277,7 +278,7 @@ pub(crate) async fn describe(
 }
 
 /// Returns the requester's principal type and name, or empty strings in versions without these fields.
-fn told_requester(context: &RequestContext, requester: &str) -> (StrBytes, StrBytes) {
+fn requester_fields(context: &RequestContext, requester: &str) -> (StrBytes, StrBytes) {
     match context.header.version >= REQUESTER_FROM {
         true => fields(requester),
         false => Default::default(),
@@ -290,7 +291,7 @@ fn described(
     secret: &str,
 ) -> DescribedDelegationToken {
     let (owner_kind, owner_name) = fields(&token.owner);
-    let (requester_kind, requester_name) = told_requester(context, &token.requester);
+    let (requester_kind, requester_name) = requester_fields(context, &token.requester);
     let renewers = token.renewers.iter().map(|renewer| {
         let (kind, name) = fields(renewer);
         DescribedDelegationTokenRenewer::default()

@@ -9,7 +9,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::delete_groups_response::DeletableGroupResult;
 use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse};
 
-use super::groups::{ask_each, code_of, foreign};
+use super::groups::{ask_each, code_of, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -32,7 +32,7 @@ pub(crate) async fn handle(
     let results = answers.map(|(id, answer)| {
         let result = match answer {
             Ok(Reply::Deleted(result)) => result,
-            Ok(other) => foreign(&other),
+            Ok(other) => unexpected_response(&other),
             Err(error) => Err(error),
         };
         DeletableGroupResult::default()

@@ -39,7 +39,9 @@ pub(crate) async fn handle(
     let mut outcomes = outcomes.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
-            let outcome = outcomes.next().expect("the broker returns a result for each partition");
+            let outcome = outcomes
+                .next()
+                .expect("the broker returns a result for each partition");
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(partition.partition_index)
                 .with_error_code(code_of(&outcome))

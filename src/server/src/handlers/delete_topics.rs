@@ -29,7 +29,7 @@ pub(crate) async fn handle(
         let by_name = |name| DeleteTopicState::default().with_name(Some(name));
         request.topic_names.into_iter().map(by_name).collect()
     };
-    let (keys, mut responses) = sort_out(states);
+    let (keys, mut responses) = validate_topics(states);
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let (keys, denied) = keys
@@ -51,12 +51,12 @@ pub(crate) async fn handle(
         })
         .await;
     responses.extend(late.into_iter().map(|key| {
-        answer(DeletedTopic::as_asked(key, Ok(())))
+        answer(DeletedTopic::from_key(key, Ok(())))
             .with_error_code(error_code::THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     }));
     let denied = denied.into_iter().map(|key| {
-        let mut denied = DeletedTopic::as_asked(key, Err(BrokerError::TopicDenied));
+        let mut denied = DeletedTopic::from_key(key, Err(BrokerError::TopicDenied));
         if let Some(id) = denied.id {
             let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
             denied.name = name.filter(|name| authorizer.may_topic(Operation::Describe, name));
@@ -73,7 +73,7 @@ pub(crate) async fn handle(
 }
 
 /// Splits the request into the topics to delete, and errors for entries with both or neither of name and ID.
-fn sort_out(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<DeletableTopicResult>) {
+fn validate_topics(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<DeletableTopicResult>) {
     let mut keys = Vec::new();
     let mut refused = Vec::new();
     for state in states {

@@ -14,7 +14,7 @@ use tailwater_wire::messages::describe_configs_response::{
 use tailwater_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use tailwater_wire::{Response, StrBytes};
 
-use super::common::{config_refusal, config_resource, text};
+use super::common::{authorize_config, config_resource, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -41,7 +41,7 @@ pub(crate) async fn handle(
         }
         let query = translate(resource);
         let outcomes =
-            match config_refusal(&authorizer, Operation::DescribeConfigs, &query.resource) {
+            match authorize_config(&authorizer, Operation::DescribeConfigs, &query.resource) {
                 Some(error) => vec![(query.resource, Err(error))],
                 None if asks_for_status(&query) && context.header.version >= LONG_VALUES_FROM => {
                     vec![(query.resource, Ok(vec![shadow_status(shard)]))]

@@ -8,9 +8,9 @@ use tailwater_wire::messages::describe_groups_response::{DescribedGroup, Describ
 use tailwater_wire::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
 use super::common::text;
-use super::groups::{ask_each, foreign, shown, shown_option};
+use super::groups::{ask_each, shown, shown_option, unexpected_response};
 use crate::router::RequestContext;
-use crate::security::OPERATIONS_NOT_ASKED;
+use crate::security::AUTHORIZED_OPERATIONS_OMITTED;
 use crate::shard::Shard;
 
 /// The first version that reports an unknown group as an error. Earlier ones report it as `Dead`.
@@ -36,11 +36,11 @@ pub(crate) async fn handle(
     let groups = answers.map(|(id, answer)| {
         let operations = match is_asked {
             true => authorizer.operations(ResourceType::Group, &id),
-            false => OPERATIONS_NOT_ASKED,
+            false => AUTHORIZED_OPERATIONS_OMITTED,
         };
         let described = match answer {
             Ok(Reply::Described(described)) => described,
-            Ok(other) => foreign(&other),
+            Ok(other) => unexpected_response(&other),
             Err(error) => Err(error),
         };
         match described {
@@ -49,7 +49,14 @@ pub(crate) async fn handle(
         }
     });
     let denied = denied.into_iter();
-    let denied = denied.map(|id| failed(version, id, &GroupError::Denied, OPERATIONS_NOT_ASKED));
+    let denied = denied.map(|id| {
+        failed(
+            version,
+            id,
+            &GroupError::Denied,
+            AUTHORIZED_OPERATIONS_OMITTED,
+        )
+    });
     let groups = denied
         .chain(groups)
         .collect_weighted(|group| group.members.len())
@@ -69,12 +76,12 @@ fn found(id: GroupId, description: Description) -> DescribedGroup {
 fn failed(version: i16, id: GroupId, error: &GroupError, operations: i32) -> DescribedGroup {
     let group = DescribedGroup::default()
         .with_group_id(id)
-        .with_authorized_operations(OPERATIONS_NOT_ASKED);
+        .with_authorized_operations(AUTHORIZED_OPERATIONS_OMITTED);
     match error {
-        GroupError::GroupIdNotFound(sentence) if version >= NOT_FOUND_FROM => group
+        GroupError::GroupIdNotFound(error_message) if version >= NOT_FOUND_FROM => group
             .with_group_state(text(DEAD))
             .with_error_code(error.code())
-            .with_error_message(Some(text(sentence.as_str()))),
+            .with_error_message(Some(text(error_message.as_str()))),
         GroupError::GroupIdNotFound(_) => group
             .with_group_state(text(DEAD))
             .with_authorized_operations(operations),

@@ -34,7 +34,7 @@ pub(crate) async fn handle(
         epoch: request.producer_epoch,
         version: transaction_version(version),
         commits: request.committed,
-        fresh: -1,
+        new_producer_id: -1,
     };
     Response::EndTxn(match shard.broker.end_transaction(ending).await {
         Ok((id, epoch)) => response

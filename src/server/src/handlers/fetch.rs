@@ -15,11 +15,11 @@ use tailwater_security::{Operation, QuotaKey};
 use tailwater_shards::YieldBudget;
 use tailwater_storage::AbortedTransaction as Aborted;
 use tailwater_wire::fetch::{
-    AbortedTransaction, DivergingEpoch, FetchAnswer, FetchPartitionResponse,
-    FetchRequest as WireRequest, FetchResponse, FetchTopicResponse,
+    AbortedTransaction, DivergingEpoch, FetchPartitionResponse, FetchRequest as WireRequest,
+    FetchResponse, FetchResponseWriter, FetchTopicResponse,
 };
 use tailwater_wire::produce::CurrentLeader;
-use tailwater_wire::{Encoded, RequestHeader, Response, TopicNamed, WireError};
+use tailwater_wire::{BorrowedTopicRef, Encoded, RequestHeader, Response, WireError};
 
 use super::common::{current_leader, endpoints, isolation, milliseconds, topic_key};
 use crate::connection::Reply;
@@ -74,14 +74,14 @@ pub(crate) async fn handle(
     }
     outcome.partitions.extend(denied);
     work.spend(outcome.partitions.len()).await;
-    stages.note_away(outcome.away);
+    stages.record_cross_shard_time(outcome.cross_shard_time);
     stages.stamp_done();
     let records = outcome
         .partitions
         .iter()
         .flat_map(|fetched| &fetched.records);
     let read = (QuotaKey::Fetch, records.map(Bytes::len).sum());
-    let wait_ms = context.hold_up(shard, Some(read));
+    let wait_ms = context.throttle(shard, Some(read));
     let answer = answer(shard, header, isolation, outcome, wait_ms);
     context.reply(encoded(header, answer), held)
 }
@@ -143,7 +143,7 @@ fn refused(request: WireRequest, error_code: i16) -> FetchResponse {
         partitions: topic
             .partitions
             .iter()
-            .map(|wanted| FetchPartitionResponse::refused(wanted.partition, error_code))
+            .map(|wanted| FetchPartitionResponse::with_error(wanted.partition, error_code))
             .collect(),
         topic: topic.topic,
     });
@@ -203,11 +203,11 @@ fn answer(
     wait_ms: i32,
 ) -> Result<Encoded, WireError> {
     if let Some(error) = outcome.error {
-        return FetchAnswer::new(header, wait_ms, error.code(), 0, 0).end(&[]);
+        return FetchResponseWriter::new(header, wait_ms, error.code(), 0, 0).end(&[]);
     }
     let mut fetched = outcome.partitions;
     let topics = fetched.chunk_by(|a, b| a.topic == b.topic).count();
-    let mut answer = FetchAnswer::new(header, wait_ms, NONE, outcome.session_id, topics);
+    let mut answer = FetchResponseWriter::new(header, wait_ms, NONE, outcome.session_id, topics);
     let mut leaders = Vec::new();
     for of_topic in fetched.chunk_by_mut(|a, b| a.topic == b.topic) {
         let Some(first) = of_topic.first() else {
@@ -215,8 +215,8 @@ fn answer(
         };
         let topic = first.topic.clone();
         let named = match &topic {
-            TopicKey::Name(name) => TopicNamed::Name(name),
-            TopicKey::Id(id) => TopicNamed::Id(*id),
+            TopicKey::Name(name) => BorrowedTopicRef::Name(name),
+            TopicKey::Id(id) => BorrowedTopicRef::Id(*id),
         };
         let partitions = of_topic.iter_mut().map(|fetched| {
             let answer = partition(shard, isolation, fetched);
@@ -257,7 +257,7 @@ fn partition(
             .diverging_epoch
             .map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
         current_leader: leader,
-        ..FetchPartitionResponse::refused(fetched.partition, error_code)
+        ..FetchPartitionResponse::with_error(fetched.partition, error_code)
     }
 }
 
@@ -273,9 +273,9 @@ fn aborted(
         UNKNOWN_TOPIC_OR_PARTITION | UNKNOWN_TOPIC_ID | TOPIC_AUTHORIZATION_FAILED => true,
         _ => false,
     };
-    let told = |one: &Aborted| AbortedTransaction {
+    let to_wire = |one: &Aborted| AbortedTransaction {
         producer_id: one.producer_id,
         first_offset: one.first_offset,
     };
-    is_listed.then(|| aborted.iter().map(told).collect())
+    is_listed.then(|| aborted.iter().map(to_wire).collect())
 }

@@ -44,7 +44,7 @@ pub(crate) async fn handle(
         let found = found(shard, refusal(&request.key), request.key_type, request.key);
         response
             .with_error_code(found.error_code)
-            .with_error_message(Some(text(sentence(found.error_code))))
+            .with_error_message(Some(text(error_message(found.error_code))))
             .with_node_id(found.node_id)
             .with_host(found.host)
             .with_port(found.port)
@@ -90,7 +90,7 @@ async fn refusal(shard: &Shard, key_type: i8) -> i16 {
 }
 
 /// Returns Kafka's message for an error code.
-fn sentence(error_code: i16) -> &'static str {
+fn error_message(error_code: i16) -> &'static str {
     match error_code {
         NONE => "NONE",
         COORDINATOR_NOT_AVAILABLE => "The coordinator is not available.",

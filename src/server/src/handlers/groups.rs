@@ -57,12 +57,12 @@ pub(super) async fn ask_each(
     let names = groups.iter().map(|group| owned(group));
     let asks = names.map(|group| (group.clone(), request(group)));
     let budget = shard.large_replies.budget(context);
-    let answers = shard.broker.ask_groups(asks, &budget).await;
+    let answers = shard.broker.call_group_coordinators(asks, &budget).await;
     groups.into_iter().zip(answers)
 }
 
 /// Panics on a coordinator response that does not match its request, which is a broker bug.
-pub(super) fn foreign(reply: &Reply) -> ! {
+pub(super) fn unexpected_response(reply: &Reply) -> ! {
     unreachable!("unexpected coordinator response: {reply:?}")
 }
 

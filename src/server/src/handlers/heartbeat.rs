@@ -5,7 +5,7 @@ use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::{HeartbeatRequest, HeartbeatResponse};
 
-use super::groups::{code_of, foreign, owned, owned_option};
+use super::groups::{code_of, owned, owned_option, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -27,11 +27,11 @@ pub(crate) async fn handle(
     };
     let result = match shard
         .broker
-        .ask_group(group, Request::Heartbeat(heartbeat))
+        .call_group_coordinator(group, Request::Heartbeat(heartbeat))
         .await
     {
         Ok(Reply::Heartbeat(result)) => result,
-        Ok(other) => foreign(&other),
+        Ok(other) => unexpected_response(&other),
         Err(error) => Err(error),
     };
     let code = code_of(&while_loading(result));
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heartbeat_is_answered_blindly_while_groups_are_read_and_by_the_truth_after() {
+    fn heartbeat_succeeds_while_coordinator_is_loading() {
         let loading = while_loading(Err(GroupError::CoordinatorLoadInProgress));
         assert_eq!(code_of(&loading), 0);
         let unknown = while_loading(Err(GroupError::UnknownMemberId));

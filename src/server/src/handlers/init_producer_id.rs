@@ -47,7 +47,7 @@ pub(crate) async fn handle(
     }
     let given = match request.transactional_id {
         None => {
-            let fresh = shard.broker.fresh_producer_id().await;
+            let fresh = shard.broker.allocate_producer_id().await;
             fresh.map(|id| (id, 0)).map_err(|error| error.code())
         }
         Some(id) => {

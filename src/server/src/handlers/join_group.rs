@@ -12,7 +12,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::join_group_response::JoinGroupResponseMember;
 use tailwater_wire::messages::{JoinGroupRequest, JoinGroupResponse};
 
-use super::groups::{foreign, identity, owned, owned_option, shown, shown_option};
+use super::groups::{identity, owned, owned_option, shown, shown_option, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -38,14 +38,14 @@ pub(crate) async fn handle(
     join.has_denied_topics = has_denied_topics(shard, context, &join).await;
     let answer = shard
         .broker
-        .ask_group_and_wait(&group, Request::Join(join), || {
+        .call_group_coordinator_parked(&group, Request::Join(join), || {
             context.admission.borrow_mut().release_request()
         })
         .await;
     Response::JoinGroup(match answer {
         Ok(Reply::Joined(Ok(joined))) => success(joined),
         Ok(Reply::Joined(Err((error, member)))) => refused(&error, &member),
-        Ok(other) => foreign(&other),
+        Ok(other) => unexpected_response(&other),
         Err(error) => refused(&error, &Arc::from("")),
     })
 }
@@ -91,7 +91,7 @@ fn translate(context: &RequestContext, request: JoinGroupRequest, group: Arc<str
         } else {
             request.session_timeout_ms
         },
-        needs_known_member: version >= KNOWN_MEMBER_FROM,
+        requires_known_member_id: version >= KNOWN_MEMBER_FROM,
         can_skip_assignment: version >= SKIP_ASSIGNMENT_FROM,
         reason: owned_option(request.reason.as_ref()),
         has_denied_topics: false,

@@ -8,7 +8,7 @@ use tailwater_wire::messages::leave_group_request::MemberIdentity;
 use tailwater_wire::messages::leave_group_response::MemberResponse;
 use tailwater_wire::messages::{LeaveGroupRequest, LeaveGroupResponse};
 
-use super::groups::{code_of, foreign, owned, owned_option, shown, shown_option};
+use super::groups::{code_of, owned, owned_option, shown, shown_option, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -41,7 +41,11 @@ pub(crate) async fn handle(
     };
     let response = LeaveGroupResponse::default();
     Response::LeaveGroup(
-        match shard.broker.ask_group(group, Request::Leave(leave)).await {
+        match shard
+            .broker
+            .call_group_coordinator(group, Request::Leave(leave))
+            .await
+        {
             Ok(Reply::Left(Ok(members))) => {
                 response.with_members(members.into_iter().map(member).collect_yielding().await)
             }
@@ -50,7 +54,7 @@ pub(crate) async fn handle(
                 response.with_members(members.into_iter().map(unknown).collect())
             }
             Ok(Reply::Left(Err(error))) | Err(error) => response.with_error_code(error.code()),
-            Ok(other) => foreign(&other),
+            Ok(other) => unexpected_response(&other),
         },
     )
 }

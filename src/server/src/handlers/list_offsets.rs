@@ -69,7 +69,9 @@ pub(crate) async fn handle(
         let partitions = topic.partitions.into_iter().map(|partition| {
             let result = match verdicts.next().expect("one for each partition") {
                 Some(error) => Err(error),
-                None => answers.next().expect("the broker returns a result for each query"),
+                None => answers
+                    .next()
+                    .expect("the broker returns a result for each query"),
             };
             partition_response(partition.partition_index, result)
         });

@@ -14,7 +14,7 @@ use tailwater_wire::messages::{
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
-use crate::apis::Answer;
+use crate::apis::ResponseClass;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -85,7 +85,7 @@ async fn listed(
                 // Until the request has the permit to build its response, the pattern's permit limits how many such
                 // lists exist.
                 let (replies, lags) = (&shard.large_replies, context.lags.get());
-                replies.turn(context, Answer::FromOthers, lags).await;
+                replies.turn(context, ResponseClass::FromOthers, lags).await;
                 matched
             }
             Err(error) => return response.with_error_code(error.code()),

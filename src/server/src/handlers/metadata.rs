@@ -22,13 +22,13 @@ use uuid::Uuid;
 use super::common::{broker_id, leader, topic_name};
 use crate::identity::Node;
 use crate::router::RequestContext;
-use crate::security::{Authorizer, Change, OPERATIONS_NOT_ASKED};
+use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
 use crate::shard::Shard;
 
 /// Version 0 has no null list, so an empty list means all topics.
 const EMPTY_IS_ALL_BEFORE: i16 = 1;
 /// The first version with topic IDs in the request. They are supported only from [`IDS_WORK_FROM`].
-const IDS_STAND_FROM: i16 = 10;
+const IDS_PRESENT_FROM: i16 = 10;
 const IDS_WORK_FROM: i16 = 12;
 
 /// The topics that a request selects.
@@ -48,7 +48,7 @@ pub(crate) async fn handle(
         Ok(wanted) => wanted,
         Err(error_code) => return Response::Metadata(refused(request, error_code)),
     };
-    let asks = Asks {
+    let asks = TopicDescriber {
         shard,
         authorizer: context.authorizer(shard),
         operations: request.include_topic_authorized_operations,
@@ -111,7 +111,7 @@ async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result
         .filter(|id| !id.is_nil())
         .collect();
     let nameless = topics.iter().any(|topic| topic.name.is_none());
-    if (IDS_STAND_FROM..IDS_WORK_FROM).contains(&version) && (nameless || !ids.is_empty()) {
+    if (IDS_PRESENT_FROM..IDS_WORK_FROM).contains(&version) && (nameless || !ids.is_empty()) {
         return Err(INVALID_REQUEST);
     }
     if !ids.is_empty() {
@@ -140,18 +140,18 @@ fn refused(request: MetadataRequest, error_code: i16) -> MetadataResponse {
 }
 
 /// Builds the topic entries of one response.
-struct Asks<'a> {
+struct TopicDescriber<'a> {
     shard: &'a Shard,
     authorizer: Authorizer<'a>,
     /// Whether to include authorized operations.
     operations: bool,
 }
 
-impl Asks<'_> {
+impl TopicDescriber<'_> {
     fn operations(&self, name: &str) -> i32 {
         match self.operations {
             true => self.authorizer.operations(ResourceType::Topic, name),
-            false => OPERATIONS_NOT_ASKED,
+            false => AUTHORIZED_OPERATIONS_OMITTED,
         }
     }
 
@@ -224,7 +224,7 @@ impl Asks<'_> {
                     .with_error_code(refusal.unwrap_or_else(|| unknown_code(name)))
                     .with_name(Some(TopicName::from(name.clone())))
                     .with_topic_authorized_operations(match is_denied {
-                        true => OPERATIONS_NOT_ASKED,
+                        true => AUTHORIZED_OPERATIONS_OMITTED,
                         false => self.operations(name),
                     }),
             }
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_count_from_version_12_on_and_win_over_names() {
+    fn topic_ids_apply_from_version_12_and_override_names() {
         let id = Uuid::from_u128(7);
         let by_id = [topic(Some("t"), id)];
         assert!(matches!(wanted(10, Some(&by_id)), Err(INVALID_REQUEST)));

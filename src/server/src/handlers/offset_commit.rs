@@ -15,7 +15,7 @@ use tailwater_wire::messages::offset_commit_response::{
 };
 use tailwater_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
-use super::groups::{code_of, foreign, owned, owned_option};
+use super::groups::{code_of, owned, owned_option, unexpected_response};
 use super::offsets_to_commit::OffsetsToCommit;
 use crate::router::RequestContext;
 use crate::shard::Shard;
@@ -68,7 +68,7 @@ pub(crate) async fn handle(
         member: owned(&request.member_id),
         instance: owned_option(request.group_instance_id.as_ref()),
         retention_ms,
-        knows_epochs: version >= EPOCHS_FROM,
+        supports_member_epochs: version >= EPOCHS_FROM,
         transaction: None,
         offsets,
     };
@@ -79,9 +79,13 @@ pub(crate) async fn handle(
 /// Sends the commit to the coordinator and returns an error code per offset.
 async fn committed(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
     let (group, count) = (commit.group.clone(), commit.offsets.len());
-    let results = match shard.broker.ask_group(group, Request::Commit(commit)).await {
+    let results = match shard
+        .broker
+        .call_group_coordinator(group, Request::Commit(commit))
+        .await
+    {
         Ok(Reply::Committed(results)) => results,
-        Ok(other) => foreign(&other),
+        Ok(other) => unexpected_response(&other),
         Err(error) => vec![Err(error); count],
     };
     let known = |result: Result<(), GroupError>| match result {

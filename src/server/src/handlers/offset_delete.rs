@@ -11,7 +11,7 @@ use tailwater_wire::messages::offset_delete_response::{
 };
 use tailwater_wire::messages::{OffsetDeleteRequest, OffsetDeleteResponse};
 
-use super::groups::{code_of, foreign, owned};
+use super::groups::{code_of, owned, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -92,8 +92,8 @@ async fn delete(
         group: group.clone(),
         topics,
     });
-    match shard.broker.ask_group(group, delete).await? {
+    match shard.broker.call_group_coordinator(group, delete).await? {
         Reply::OffsetsDeleted(results) => results,
-        other => foreign(&other),
+        other => unexpected_response(&other),
     }
 }

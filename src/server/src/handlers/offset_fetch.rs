@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_group::{
-    FetchOffsets, FetchedOffset, FetchedOffsets, GroupError, Reply, Request, TopicRef,
-    WantedOffsets,
+    FetchOffsets, FetchedOffset, FetchedOffsets, GroupError, OffsetSelection, Reply, Request,
+    TopicRef,
 };
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
@@ -21,7 +21,7 @@ use tailwater_wire::messages::offset_fetch_response::{
 use tailwater_wire::messages::{OffsetFetchRequest, OffsetFetchResponse, TopicName};
 use uuid::Uuid;
 
-use super::groups::{foreign, names, owned, owned_option, shown_option};
+use super::groups::{names, owned, owned_option, shown_option, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -62,7 +62,11 @@ pub(crate) async fn handle(
         (fetch.group.clone(), Request::Fetch(fetch))
     });
     let budget = shard.large_replies.budget(context);
-    let mut answers = shard.broker.ask_groups(asks, &budget).await.into_iter();
+    let mut answers = shard
+        .broker
+        .call_group_coordinators(asks, &budget)
+        .await
+        .into_iter();
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
     let groups = groups.into_iter().zip(denied).map(|(group, denied)| {
         let mut answer = || answers.next().expect("each request has a response");
@@ -70,7 +74,7 @@ pub(crate) async fn handle(
             true => Err(GroupError::Denied),
             false => match answer() {
                 Ok(Reply::Fetched(fetched)) => fetched,
-                Ok(other) => foreign(&other),
+                Ok(other) => unexpected_response(&other),
                 Err(error) => Err(error),
             },
         };
@@ -145,7 +149,7 @@ fn translate(
     may: &dyn Fn(&str) -> bool,
 ) -> FetchOffsets {
     let wanted = match &group.topics {
-        None => WantedOffsets::All,
+        None => OffsetSelection::All,
         Some(topics) => {
             let topic = |topic: &OffsetFetchRequestTopics| {
                 let name = if version >= IDS_FROM {
@@ -155,7 +159,7 @@ fn translate(
                 };
                 may(&name).then(|| (TopicRef::Name(name), topic.partition_indexes.clone()))
             };
-            WantedOffsets::Of(topics.iter().filter_map(topic).collect())
+            OffsetSelection::Of(topics.iter().filter_map(topic).collect())
         }
     };
     FetchOffsets {

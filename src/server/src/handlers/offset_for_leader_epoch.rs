@@ -40,7 +40,9 @@ pub(crate) async fn handle(
     let mut outcomes = outcomes.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
-            let outcome = outcomes.next().expect("the broker returns a result for each query");
+            let outcome = outcomes
+                .next()
+                .expect("the broker returns a result for each query");
             let answer = EpochEndOffset::default()
                 .with_partition(partition.partition)
                 .with_error_code(code_of(&outcome));

@@ -9,19 +9,19 @@ use std::task::{Context, Poll, ready};
 use bytes::BytesMut;
 use tailwater_broker::error_code::{NONE, NOT_LEADER_OR_FOLLOWER};
 use tailwater_broker::metadata::TopicTarget;
-use tailwater_broker::produce::{PartOutcome, Produce, ProduceTerms};
+use tailwater_broker::produce::{PartOutcome, Produce, ProduceParams};
 use tailwater_broker::transaction::ProducerTransaction;
 use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::produce::{
-    CurrentLeader, ProduceAnswer, ProducePartitionResponse, ProduceRequest, RecordError,
+    CurrentLeader, ProducePartitionResponse, ProduceRequest, ProduceResponseWriter, RecordError,
 };
 use tailwater_wire::{Request, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
-use crate::connection::Exchange;
+use crate::connection::InFlightRequest;
 use crate::router::Incoming;
 use crate::shard::Shard;
-use crate::whose::Whose;
+use crate::slow_request::SlowRequestInfo;
 
 /// The first version that allows zstd compression (KIP-110).
 const ZSTD_FROM: i16 = 7;
@@ -50,7 +50,7 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     let is_denied = transaction
         .as_ref()
         .is_some_and(|own| !authorizer.may_transact(Operation::Write, &own.id));
-    let produce = incoming.produce.insert(shard.broker.produce(ProduceTerms {
+    let produce = incoming.produce.insert(shard.broker.produce(ProduceParams {
         acks: request.acks,
         zstd_allowed: version >= ZSTD_FROM,
         transaction,
@@ -70,13 +70,13 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Polls a produce until it completes, then appends its response to `answers`. Always ready for other APIs, whose reply
+/// Polls a produce until it completes, then appends its response to `pipelined_responses`. Always ready for other APIs, whose reply
 /// is set in the ordered stage.
 pub(crate) fn poll_reply(
     shard: &Shard,
-    exchange: &mut Exchange<Incoming>,
+    exchange: &mut InFlightRequest<Incoming>,
     cx: &mut Context<'_>,
-    answers: &mut BytesMut,
+    pipelined_responses: &mut BytesMut,
 ) -> Poll<()> {
     let (incoming, reply) = (&mut exchange.request, &mut exchange.reply);
     let (Some(Request::Produce(request)), Some(produce)) = (&incoming.body, &mut incoming.produce)
@@ -86,13 +86,17 @@ pub(crate) fn poll_reply(
     ready!(produce.poll(cx));
     exchange.stages.stamp_produced(produce.times());
     let context = &mut incoming.context;
-    reply.whose = Whose::of(context, &exchange.stages, || about(shard, request));
-    let wait_ms = context.hold_up(shard, Some((QuotaKey::Produce, context.frame_bytes)));
+    reply.slow_request = SlowRequestInfo::of(context, &exchange.stages, || about(shard, request));
+    let wait_ms = context.throttle(shard, Some((QuotaKey::Produce, context.frame_bytes)));
     match request.acks {
         // An acks=0 producer reads no response, so an error is signalled by closing the connection.
         0 => reply.then_close = produce.outcomes().any(Result::is_err),
         _ => {
-            let answer = ProduceAnswer::new(answers, &context.header, request.topics.len());
+            let answer = ProduceResponseWriter::new(
+                pipelined_responses,
+                &context.header,
+                request.topics.len(),
+            );
             write(shard, answer, request, produce, wait_ms);
         }
     }
@@ -134,7 +138,7 @@ fn about(shard: &Shard, request: &ProduceRequest) -> String {
 
 fn write(
     shard: &Shard,
-    mut answer: ProduceAnswer<'_>,
+    mut answer: ProduceResponseWriter<'_>,
     request: &ProduceRequest,
     produce: &Produce,
     wait_ms: i32,
@@ -143,7 +147,9 @@ fn write(
     let mut leaders = Vec::new();
     for topic in &request.topics {
         let partitions = topic.partitions.iter().map(|asked| {
-            let part = parts.next().expect("the broker returns a result for each partition");
+            let part = parts
+                .next()
+                .expect("the broker returns a result for each partition");
             let answer = partition(shard, &topic.topic, asked.index, part);
             if let Some(leader) = answer.current_leader {
                 leaders.push(leader);
@@ -174,7 +180,7 @@ fn partition(
             base_offset: produced.base_offset,
             log_append_time_ms: produced.log_append_time_ms,
             log_start_offset: produced.log_start_offset,
-            ..ProducePartitionResponse::refused(index, NONE)
+            ..ProducePartitionResponse::with_error(index, NONE)
         },
         Err(refusal) => {
             let error_code = refusal.error.code();
@@ -192,7 +198,7 @@ fn partition(
                 current_leader: (error_code == NOT_LEADER_OR_FOLLOWER)
                     .then(|| leader_of(shard, topic, index))
                     .flatten(),
-                ..ProducePartitionResponse::refused(index, error_code)
+                ..ProducePartitionResponse::with_error(index, error_code)
             }
         }
     }

@@ -62,7 +62,7 @@ fn handshake(
     context: &RequestContext,
     request: &SaslHandshakeRequest,
 ) -> (Response, bool) {
-    let sasl = shard.entrance.sasl.as_ref();
+    let sasl = shard.listener_security.sasl.as_ref();
     let names = sasl.map(|sasl| sasl.mechanisms.iter().map(|own| text(own.name())));
     let is_bare = context.header.version < WRAPPED_FROM;
     let chosen = context.session.login.choose(&request.mechanism, is_bare);
@@ -87,10 +87,13 @@ async fn authenticate(
 ) -> (SaslAuthenticateResponse, bool) {
     let response = SaslAuthenticateResponse::default();
     let session = &context.session;
-    if !session.login.is_under_way() {
-        let sentence = "SaslAuthenticate request received after successful authentication";
+    if !session.login.is_in_progress() {
+        let error_message = "SaslAuthenticate request received after successful authentication";
         let response = response.with_error_code(ILLEGAL_SASL_STATE);
-        return (response.with_error_message(Some(text(sentence))), false);
+        return (
+            response.with_error_message(Some(text(error_message))),
+            false,
+        );
     }
     let previous = session.access.principal();
     let step = session
@@ -104,7 +107,7 @@ async fn authenticate(
             if session.access.principal() != previous {
                 session.fetches_at.set(None);
             }
-            session.is_in();
+            session.on_authenticated();
             report_success(shard, context);
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
             let response = response.with_auth_bytes(last.into());
@@ -122,14 +125,14 @@ async fn authenticate(
         }
     };
     // Slows down password guessing.
-    sleep(shard.broker.image().settings().failed_login_delay).await;
+    sleep(shard.broker.image().settings().failed_authentication_delay).await;
     let response = response.with_error_code(SASL_AUTHENTICATION_FAILED);
     (response.with_error_message(Some(text(message))), true)
 }
 
 /// Counts and audits a successful authentication.
 fn report_success(shard: &Shard, context: &RequestContext) {
-    count(Counter::Logins);
+    count(Counter::AuthenticationSuccesses);
     if let Some(audit) = &shard.guard.audit {
         let (access, attempt) = (&context.session.access, context.session.login.attempt());
         let by_token = access.principal().by_token;
@@ -141,12 +144,12 @@ fn report_success(shard: &Shard, context: &RequestContext) {
 
 /// Counts, logs and audits a failed authentication.
 fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure) {
-    count(Counter::FailedLogins);
+    count(Counter::AuthenticationFailures);
     let (session, attempt) = (&context.session, context.session.login.attempt());
     let error = format_args!("{} ({})", failure.message, failure.reason);
     shard
         .guard
-        .tell(session.peer(), &shard.entrance.name, &error);
+        .log_auth_failure(session.peer(), &shard.listener_security.name, &error);
     if let Some(audit) = &shard.guard.audit {
         audit.record(&Event {
             user: &attempt.name,

@@ -6,7 +6,7 @@ use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::{SyncGroupRequest, SyncGroupResponse};
 
-use super::groups::{foreign, owned, owned_option, shown_option};
+use super::groups::{owned, owned_option, shown_option, unexpected_response};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -43,7 +43,7 @@ pub(crate) async fn handle(
     drop(request);
     let answer = shard
         .broker
-        .ask_group_and_wait(&group, Request::Sync(sync), || {
+        .call_group_coordinator_parked(&group, Request::Sync(sync), || {
             context.admission.borrow_mut().release_request()
         })
         .await;
@@ -55,7 +55,7 @@ pub(crate) async fn handle(
                 .with_assignment(synced.assignment),
         ),
         Ok(Reply::Synced(Err(error))) | Err(error) => refused(&error),
-        Ok(other) => foreign(&other),
+        Ok(other) => unexpected_response(&other),
     }
 }
 

@@ -69,7 +69,7 @@ pub(crate) async fn handle(
         member: owned(&request.member_id),
         instance: owned_option(request.group_instance_id.as_ref()),
         retention_ms: None,
-        knows_epochs: false,
+        supports_member_epochs: false,
         transaction: None,
         offsets,
     };

@@ -58,16 +58,16 @@ pub(crate) async fn describe(
         .for_each(|name| *times.entry(name).or_default() += 1);
     let results = times.into_iter().map(|(name, times)| {
         let result = DescribeUserScramCredentialsResult::default().with_user(text(&**name));
-        let failed = |code, sentence: String| {
+        let failed = |code, error_message: String| {
             let result = DescribeUserScramCredentialsResult::default().with_user(text(&**name));
             result
                 .with_error_code(code)
-                .with_error_message(Some(text(sentence)))
+                .with_error_message(Some(text(error_message)))
         };
         if times > 1 {
-            let sentence =
+            let error_message =
                 "Cannot describe SCRAM credentials for the same user twice in a single request";
-            return failed(DUPLICATE_RESOURCE, format!("{sentence}: {name}"));
+            return failed(DUPLICATE_RESOURCE, format!("{error_message}: {name}"));
         }
         match known.get(&**name) {
             Some(infos) => result.with_credential_infos(infos.clone()),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::transaction::WrittenEnd;
+use tailwater_broker::transaction::TxnMarkerEntry;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
@@ -38,7 +38,7 @@ async fn one(shard: &Shard, may: bool, marker: TxnMarker) -> WritableTxnMarkerRe
         let name: Arc<str> = Arc::from(&**name);
         partitions.iter().map(move |own| (name.clone(), *own))
     });
-    let end = WrittenEnd {
+    let end = TxnMarkerEntry {
         producer_id: marker.producer_id,
         epoch: marker.producer_epoch,
         commits: marker.commits,
@@ -48,7 +48,7 @@ async fn one(shard: &Shard, may: bool, marker: TxnMarker) -> WritableTxnMarkerRe
     };
     let count = end.partitions.len();
     let written = match may {
-        true => shard.broker.write_end(end).await,
+        true => shard.broker.write_txn_marker(end).await,
         false => vec![Err(BrokerError::ClusterDenied); count],
     };
     let mut written = written.into_iter();

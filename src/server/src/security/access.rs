@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tailwater_broker::metadata::{MetadataImage, TopicTarget};
-use tailwater_security::{Judge, Operation, Principal, ResourceType};
+use tailwater_security::{CachingAuthorizer, Operation, Principal, ResourceType};
 use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
 
@@ -21,12 +21,12 @@ use crate::shard::Shard;
 const CLUSTER: &str = "kafka-cluster";
 
 /// The `authorized_operations` value of a response when the client did not request it.
-pub(crate) const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
+pub(crate) const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 
 /// A connection's principal, address and cached authorization decisions.
 #[derive(Debug)]
 pub(crate) struct Access {
-    judge: RefCell<Judge>,
+    judge: RefCell<CachingAuthorizer>,
     host: IpAddr,
 }
 
@@ -34,13 +34,13 @@ impl Access {
     /// Creates the state for `principal` connecting from `host`.
     pub(crate) fn new(principal: Principal, host: IpAddr) -> Self {
         Self {
-            judge: RefCell::new(Judge::new(principal, host)),
+            judge: RefCell::new(CachingAuthorizer::new(principal, host)),
             host,
         }
     }
 
     /// Returns whether the client connected over loopback.
-    pub(crate) fn is_here(&self) -> bool {
+    pub(crate) fn is_loopback(&self) -> bool {
         self.host.to_canonical().is_loopback()
     }
 
@@ -51,7 +51,8 @@ impl Access {
 
     /// Sets the principal after a successful authentication.
     pub(crate) fn enter(&self, principal: Principal) {
-        self.judge.replace(Judge::new(principal, self.host));
+        self.judge
+            .replace(CachingAuthorizer::new(principal, self.host));
     }
 
     /// Returns the client's address.
@@ -120,7 +121,7 @@ impl Authorizer<'_> {
 
     fn note(&self, operation: Operation, resource: ResourceType, name: &str, is_allowed: bool) {
         if !is_allowed {
-            count(Counter::Denials);
+            count(Counter::AuthorizationDenied);
         }
         if let Some(audit) = self.audit {
             let action = Action::Authorize(self.context.header.api, operation, resource);
@@ -193,7 +194,7 @@ impl Authorizer<'_> {
         &self.image
     }
 
-    /// Returns [`Judge::topic_scope`] of the requester; `None` if no ACLs apply to it.
+    /// Returns [`CachingAuthorizer::topic_scope`] of the requester; `None` if no ACLs apply to it.
     pub(crate) fn topic_scope(&self) -> Option<Arc<str>> {
         let rules = self.image.settings().access.as_ref()?;
         let acls = &self.image.security().acls;
@@ -253,7 +254,7 @@ impl Authorizer<'_> {
     /// Returns [`Authorizer::operations`] for the cluster if requested, or none if the client lacks DESCRIBE on it.
     pub(crate) fn cluster_operations(&self, is_asked: bool) -> i32 {
         match is_asked {
-            false => OPERATIONS_NOT_ASKED,
+            false => AUTHORIZED_OPERATIONS_OMITTED,
             true if !self.may_cluster(Operation::Describe) => 0,
             true => self.operations(ResourceType::Cluster, CLUSTER),
         }

@@ -1,24 +1,24 @@
 //! Encryption, authentication, authorization, quotas and auditing for client connections.
 //!
-//! Contains a listener's security settings ([`Entrance`]), TLS ([`Tls`]), SASL ([`Login`]), authorization for handlers
-//! ([`Authorizer`]), quota accounting ([`Usage`]), the audit log ([`Audit`]), and the periodic reloading of
+//! Contains a listener's security settings ([`ListenerSecurity`]), TLS ([`Tls`]), SASL ([`SaslAuthenticator`]), authorization for handlers
+//! ([`Authorizer`]), quota accounting ([`QuotaTracker`]), the audit log ([`Audit`]), and the periodic reloading of
 //! certificates and keys. The rules themselves are in `tailwater_security`.
 
 mod access;
 mod audit;
-mod entrance;
-mod login;
+mod listener_security;
+mod quota_tracker;
+pub(crate) mod refresh;
+mod sasl;
 mod tls;
-pub(crate) mod upkeep;
-mod usage;
 
-pub(crate) use access::{Access, Authorizer, OPERATIONS_NOT_ASKED};
+pub(crate) use access::{AUTHORIZED_OPERATIONS_OMITTED, Access, Authorizer};
 pub(crate) use audit::{Action, Audit, AuditSink, Change, Event, Recorder};
-pub(crate) use entrance::Entrance;
-pub use entrance::{Mechanism, OAuth, Protocol, Sasl};
-pub(crate) use login::{AuthFailure, Login, LoginError, Step};
+pub(crate) use listener_security::ListenerSecurity;
+pub use listener_security::{Mechanism, OAuth, Protocol, Sasl};
+pub(crate) use quota_tracker::QuotaTracker;
+pub use refresh::FirstUser;
+pub(crate) use sasl::{AuthFailure, AuthStateError, SaslAuthenticator, Step};
 #[cfg(feature = "fuzzing")]
 pub use tls::TlsRecords;
-pub(crate) use tls::{HandshakeError, Handshakes, Tls};
-pub use upkeep::FirstUser;
-pub(crate) use usage::Usage;
+pub(crate) use tls::{HandshakeError, Tls, TlsShared};

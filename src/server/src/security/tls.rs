@@ -1,7 +1,7 @@
 //! TLS for one connection, between the frame layer and the socket.
 //!
 //! Records are decrypted in place. Responses are encrypted directly from their own buffers, which is their only copy.
-//! Handshake cryptography runs on worker threads, limited by [`Handshakes`].
+//! Handshake cryptography runs on worker threads, limited by [`TlsShared`].
 //!
 //! Buffered between calls: an incomplete record (16 KiB), unread plaintext (as much), and ciphertext that the socket
 //! did not accept: [`SMALL_STEP_BYTES`], or [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
@@ -18,9 +18,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, InsufficientSizeError, UnbufferedStatus};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Stream, aside};
+use tailwater_shards::{Stream, spawn_blocking};
 
-use crate::limits::LOGIN_MAX;
+use crate::limits::AUTH_TIMEOUT;
 
 /// The maximum plaintext size of a TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
@@ -48,22 +48,22 @@ pub(crate) enum HandshakeError {
     #[error(
         "plaintext client on a TLS listener; set the client's security.protocol to SSL or SASL_SSL"
     )]
-    NoTls,
+    NotTls,
     #[error("the client disconnected during the TLS handshake")]
-    Gone,
+    Disconnected,
     #[error("{0}")]
     Refused(String),
     #[error("the TLS handshake exceeded {HANDSHAKE_BYTES_MAX} bytes")]
     TooLong,
-    #[error("the TLS handshake timed out after {LOGIN_MAX:?}")]
+    #[error("the TLS handshake timed out after {AUTH_TIMEOUT:?}")]
     TooSlow,
     #[error("ssl.principal.mapping.rules gives no principal for the client certificate")]
-    Nobody,
+    NoPrincipal,
 }
 
 /// State shared by a shard's TLS connections: handshake permits, buffers and the count of large steps.
 #[derive(Debug)]
-pub(crate) struct Handshakes {
+pub(crate) struct TlsShared {
     turns: Semaphore,
     /// Buffers for receiving records and for combining short pieces, borrowed for one poll at a time.
     scratch: RefCell<Vec<u8>>,
@@ -71,7 +71,7 @@ pub(crate) struct Handshakes {
     large_steps: Cell<usize>,
 }
 
-impl Default for Handshakes {
+impl Default for TlsShared {
     fn default() -> Self {
         Self {
             turns: Semaphore::new(HANDSHAKES_MAX),
@@ -84,7 +84,7 @@ impl Default for Handshakes {
 
 /// An established TLS session.
 pub(crate) struct Tls {
-    shared: Rc<Handshakes>,
+    shared: Rc<TlsShared>,
     inner: RefCell<Inner>,
 }
 
@@ -111,7 +111,7 @@ struct Records {
 
 /// The state of a connection after processing the available records.
 #[derive(Debug, PartialEq, Eq)]
-enum Came {
+enum TlsProgress {
     /// More input is needed.
     Nothing,
     /// Application data can be sent.
@@ -138,7 +138,7 @@ impl Records {
         &mut self,
         records: &mut [u8],
         text: &mut Vec<u8>,
-    ) -> (usize, Result<Came, rustls::Error>) {
+    ) -> (usize, Result<TlsProgress, rustls::Error>) {
         let mut used = 0;
         loop {
             let (_, rest) = records.split_at_mut(used);
@@ -190,11 +190,11 @@ impl Records {
                     self.has_ended = true;
                     None
                 }
-                Ok(ConnectionState::WriteTraffic(_)) => Some(Ok(Came::Open)),
-                Ok(ConnectionState::BlockedHandshake) => Some(Ok(Came::Nothing)),
+                Ok(ConnectionState::WriteTraffic(_)) => Some(Ok(TlsProgress::Open)),
+                Ok(ConnectionState::BlockedHandshake) => Some(Ok(TlsProgress::Nothing)),
                 Ok(_) => {
                     self.has_ended = true;
-                    Some(Ok(Came::Nothing))
+                    Some(Ok(TlsProgress::Nothing))
                 }
             };
             used += discard;
@@ -205,7 +205,7 @@ impl Records {
     }
 
     /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete record.
-    fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<Came, rustls::Error> {
+    fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<TlsProgress, rustls::Error> {
         if self.begun.is_empty() {
             let (used, outcome) = self.take(came, text);
             let (_, rest) = came.split_at(used);
@@ -311,7 +311,7 @@ impl Tls {
     pub(crate) async fn accept(
         stream: &Stream,
         config: Arc<rustls::ServerConfig>,
-        shared: Rc<Handshakes>,
+        shared: Rc<TlsShared>,
     ) -> Result<Self, HandshakeError> {
         let refused = |error: rustls::Error| HandshakeError::Refused(error.to_string());
         let mut records = Records::new(config).map_err(refused)?;
@@ -322,17 +322,17 @@ impl Tls {
             let count = stream
                 .read(&mut came)
                 .await
-                .map_err(|_| HandshakeError::Gone)?;
+                .map_err(|_| HandshakeError::Disconnected)?;
             came.truncate(count);
             if count == 0 {
-                return Err(HandshakeError::Gone);
+                return Err(HandshakeError::Disconnected);
             }
             if received == 0
                 && came
                     .first()
                     .is_some_and(|first| !FIRST_BYTES.contains(first))
             {
-                return Err(HandshakeError::NoTls);
+                return Err(HandshakeError::NotTls);
             }
             received += count;
             if received > HANDSHAKE_BYTES_MAX {
@@ -341,11 +341,11 @@ impl Tls {
             let outcome;
             (records, text, outcome) = {
                 let _turn = shared.turns.acquire(1).await;
-                aside(move || {
+                spawn_blocking(move || {
                     let outcome = records.came(&mut came, &mut text);
                     if outcome.is_err() {
                         // Queue the alert that reports the error to the client.
-                        let _told = records.take(&mut [], &mut text);
+                        let _sent = records.take(&mut [], &mut text);
                     }
                     (records, text, outcome)
                 })
@@ -354,9 +354,11 @@ impl Tls {
             if !records.control.is_empty() {
                 let control = Bytes::from(std::mem::take(&mut records.control));
                 let sent = stream.write_vectored_all(&[control]).await;
-                sent.map_err(|_| HandshakeError::Gone)?;
+                sent.map_err(|_| HandshakeError::Disconnected)?;
             }
-            if outcome.map_err(refused)? == Came::Open && !records.connection.is_handshaking() {
+            if outcome.map_err(refused)? == TlsProgress::Open
+                && !records.connection.is_handshaking()
+            {
                 break;
             }
         }

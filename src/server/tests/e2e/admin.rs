@@ -30,17 +30,21 @@ fn api_versions_lists_what_is_served() {
             } else {
                 request
             };
-            let answer = client.call(version, &request).await;
-            assert_eq!(answer.error_code, 0);
-            let produce = answer.api_keys.iter().find(|api| api.api_key == 0).unwrap();
+            let response = client.call(version, &request).await;
+            assert_eq!(response.error_code, 0);
+            let produce = response
+                .api_keys
+                .iter()
+                .find(|api| api.api_key == 0)
+                .unwrap();
             assert_eq!((produce.min_version, produce.max_version), (0, 13));
-            let join = answer
+            let join = response
                 .api_keys
                 .iter()
                 .find(|api| api.api_key == 11)
                 .unwrap();
             assert_eq!((join.min_version, join.max_version), (0, 9));
-            let features = answer.finalized_features.iter();
+            let features = response.finalized_features.iter();
             let features: Vec<_> = features
                 .map(|one| (&*one.name, one.max_version_level))
                 .collect();
@@ -97,7 +101,7 @@ fn a_topic_is_found_by_name_and_by_id_until_it_is_deleted() {
 }
 
 #[test]
-fn metadata_creates_a_topic_only_when_it_may() {
+fn metadata_auto_creates_topics_only_when_allowed() {
     let mut cluster = Cluster::start(3, config(2));
     cluster.client(|client| async move {
         let refused = client
@@ -123,7 +127,7 @@ fn metadata_creates_a_topic_only_when_it_may() {
 }
 
 #[test]
-fn a_topic_named_twice_is_refused_and_the_rest_is_created() {
+fn duplicate_topic_is_rejected_and_others_are_created() {
     let mut cluster = Cluster::start(4, config(2));
     cluster.client(|client| async move {
         let mut request = create("twice", 1, &[]);
@@ -144,7 +148,7 @@ fn a_topic_named_twice_is_refused_and_the_rest_is_created() {
 }
 
 #[test]
-fn partitions_are_added_never_taken() {
+fn partition_count_can_only_increase() {
     let mut cluster = Cluster::start(5, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 2).await;
@@ -247,7 +251,7 @@ fn the_broker_describes_itself() {
 }
 
 #[test]
-fn a_page_of_partitions_is_as_long_as_is_configured() {
+fn partition_page_size_follows_config() {
     let mut config = config(2);
     let limit = ("max.request.partition.size.limit", "2");
     config.broker.insert(limit.0.to_owned(), limit.1.to_owned());
@@ -327,7 +331,7 @@ fn configurations_are_described_as_they_were_set() {
 }
 
 #[test]
-fn no_more_configurations_are_described_than_one_reply_may_hold() {
+fn describe_configs_stops_at_response_limit() {
     let mut cluster = Cluster::start(8, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -355,7 +359,7 @@ fn no_more_configurations_are_described_than_one_reply_may_hold() {
 }
 
 #[test]
-fn producer_ids_are_given_once_and_none_for_transactions() {
+fn producer_ids_are_unique_and_invalid_requests_are_rejected() {
     let mut cluster = Cluster::start(9, config(2));
     cluster.client(|client| async move {
         let request = InitProducerIdRequest::default().with_transactional_id(None);

@@ -28,8 +28,8 @@ fn with_wal(mib: u64) -> ServerConfig {
 async fn create_for(client: &Client, topic: &str, bytes: usize) -> (i16, String) {
     let request = create(topic, 1, &[("max.message.bytes", &bytes.to_string())]);
     let created = client.call(CREATE_TOPICS, &request).await.topics.remove(0);
-    let said = created.error_message.unwrap_or_default();
-    (created.error_code, said.to_string())
+    let message = created.error_message.unwrap_or_default();
+    (created.error_code, message.to_string())
 }
 
 /// Produces one batch of exactly `bytes` bytes and returns the error code.
@@ -55,7 +55,7 @@ async fn alter(client: &Client, kind: i8, resource: &str, key: &str, value: &str
     client.call(1, &request).await.responses[0].error_code
 }
 
-async fn told(client: &Client, topic: &str) -> String {
+async fn described_max_bytes(client: &Client, topic: &str) -> String {
     let resource = DescribeConfigsResource::default()
         .with_resource_type(2)
         .with_resource_name(StrBytes::from_string(topic.to_owned()))
@@ -71,7 +71,7 @@ fn batch_size_limits_above_what_the_log_can_hold_are_clamped() {
     let mut cluster = Cluster::start(1, with_wal(64));
     cluster.client(|client| async move {
         assert_eq!(create_for(&client, "t", LARGE + 1).await.0, 0);
-        assert_eq!(told(&client, "t").await, LARGE.to_string());
+        assert_eq!(described_max_bytes(&client, "t").await, LARGE.to_string());
         assert_eq!(produce_bytes(&client, "t", LARGE).await, 0);
         let error = produce_bytes(&client, "t", LARGE + 1).await;
         assert_eq!(error, MESSAGE_TOO_LARGE);
@@ -83,7 +83,7 @@ fn batch_size_limits_above_what_the_log_can_hold_are_clamped() {
                 0
             );
         }
-        assert_eq!(told(&client, "t").await, LARGE.to_string());
+        assert_eq!(described_max_bytes(&client, "t").await, LARGE.to_string());
     });
 }
 
@@ -94,26 +94,32 @@ fn a_static_batch_size_limit_is_clamped_and_reported_at_startup() {
     config.broker.extend([pair]);
     let (simulation, _) = Cluster::start(1, with_wal(64)).stop();
     let mut cluster = Cluster::boot(simulation, config);
-    let report = cluster.wait_for_start().expect("the server starts").recovery;
+    let report = cluster
+        .wait_for_start()
+        .expect("the server starts")
+        .recovery;
     for word in ["message.max.bytes", "8372224", "--wal-size"] {
         assert!(report.contains(word), "{word} is missing in: {report}");
     }
 }
 
 #[test]
-fn a_smaller_log_serves_topics_that_were_allowed_larger_batches_and_says_so() {
+fn smaller_wal_clamps_and_reports_topic_batch_limits() {
     let mut cluster = Cluster::start(1, with_wal(64));
     cluster.client(|client| async move {
         assert_eq!(create_for(&client, "t", LARGE).await.0, 0);
     });
     let (simulation, _) = cluster.stop();
     let mut cluster = Cluster::boot(simulation, with_wal(32));
-    let said = cluster.wait_for_start().expect("the server starts").recovery;
+    let message = cluster
+        .wait_for_start()
+        .expect("the server starts")
+        .recovery;
     for word in ["max.message.bytes of topic t", "3575808", "--wal-size"] {
-        assert!(said.contains(word), "{word} is missing in: {said}");
+        assert!(message.contains(word), "{word} is missing in: {message}");
     }
     cluster.client(|client| async move {
-        assert_eq!(told(&client, "t").await, SMALL.to_string());
+        assert_eq!(described_max_bytes(&client, "t").await, SMALL.to_string());
         let error = produce_bytes(&client, "t", SMALL + 1).await;
         assert_eq!(error, MESSAGE_TOO_LARGE);
         assert_eq!(produce_bytes(&client, "t", SMALL).await, 0);
@@ -122,9 +128,12 @@ fn a_smaller_log_serves_topics_that_were_allowed_larger_batches_and_says_so() {
     });
     let (simulation, _) = cluster.stop();
     let mut cluster = Cluster::boot(simulation, with_wal(64));
-    let said = cluster.wait_for_start().expect("the server starts").recovery;
-    assert!(!said.contains("max.message.bytes"), "{said}");
+    let message = cluster
+        .wait_for_start()
+        .expect("the server starts")
+        .recovery;
+    assert!(!message.contains("max.message.bytes"), "{message}");
     cluster.client(|client| async move {
-        assert_eq!(told(&client, "t").await, LARGE.to_string());
+        assert_eq!(described_max_bytes(&client, "t").await, LARGE.to_string());
     });
 }

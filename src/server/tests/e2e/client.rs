@@ -70,7 +70,10 @@ impl Client {
 
     /// Reads the next response, which must have correlation ID `id`.
     pub(crate) async fn receive<R: Request>(&self, version: i16, id: i32) -> R::Response {
-        let mut frame = self.frame().await.expect("a response arrives before the connection closes");
+        let mut frame = self
+            .frame()
+            .await
+            .expect("a response arrives before the connection closes");
         let header =
             ResponseHeader::decode(&mut frame, R::Response::header_version(version)).unwrap();
         assert_eq!(
@@ -78,10 +81,7 @@ impl Client {
             "responses arrive in request order"
         );
         let response = R::Response::decode(&mut frame, version).unwrap();
-        assert!(
-            !frame.has_remaining(),
-            "the frame has no trailing bytes"
-        );
+        assert!(!frame.has_remaining(), "the frame has no trailing bytes");
         response
     }
 

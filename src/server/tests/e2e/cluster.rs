@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
-use tailwater_server::{ConnectionLimits, Poll, Program, ServerConfig, StartError, StartInfo};
+use tailwater_server::{
+    ConnectionLimits, PollMode, ServerConfig, ServerContext, StartError, StartInfo,
+};
 use tailwater_shards::Shutdown;
 use tailwater_shards::sim::{Process, Simulation};
 
@@ -28,12 +30,12 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         wal_dir: None,
         staging_dir: None,
         wal_bytes: 64 << 20,
-        commit_bytes_max: 512 << 10,
-        commits_in_flight_max: 2,
+        wal_batch_bytes_max: 512 << 10,
+        wal_in_flight_max: 2,
         disk_reserve_bytes: 1 << 20,
         node_id: 1,
         cpus: (0..shards).collect(),
-        poll: Poll::Park,
+        poll: PollMode::Park,
         engine: None,
         latency_target: None,
         memory_bytes: 128 << 20,
@@ -67,7 +69,7 @@ impl Cluster {
     /// Boots a server without waiting for startup to succeed.
     pub(crate) fn boot(mut simulation: Simulation, config: ServerConfig) -> Self {
         let shards = u16::try_from(config.cpus.len()).unwrap();
-        let (program, started) = Program::new(config).unwrap();
+        let (program, started) = ServerContext::new(config).unwrap();
         let shutdown = program.shutdown();
         let process = simulation.boot(shards, move |me| Arc::clone(&program).run(me));
         Self {
@@ -84,7 +86,9 @@ impl Cluster {
             match self.started.try_recv() {
                 Ok(outcome) => return outcome,
                 Err(TryRecvError::Empty) => self.simulation.run_for(Duration::from_millis(1)),
-                Err(TryRecvError::Disconnected) => panic!("the server exited without a startup result"),
+                Err(TryRecvError::Disconnected) => {
+                    panic!("the server exited without a startup result")
+                }
             }
         }
     }

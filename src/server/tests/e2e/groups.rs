@@ -56,10 +56,10 @@ async fn find_coordinator(client: &Client, version: i16, name: &str) -> (i16, i3
     } else {
         FindCoordinatorRequest::default().with_coordinator_keys(vec![text(name)])
     };
-    let answer = client.call(version, &request).await;
-    match answer.coordinators.first() {
+    let response = client.call(version, &request).await;
+    match response.coordinators.first() {
         Some(found) => (found.error_code, found.port),
-        None => (answer.error_code, answer.port),
+        None => (response.error_code, response.port),
     }
 }
 
@@ -82,19 +82,19 @@ fn join(name: &str, version: i16, member: &StrBytes) -> JoinGroupRequest {
 
 /// Joins a group as its only member.
 async fn joined(client: &Client, version: i16, name: &str) -> JoinGroupResponse {
-    let mut answer = client
+    let mut response = client
         .call(version, &join(name, version, &StrBytes::new()))
         .await;
     if version >= 4 {
-        assert_eq!(answer.error_code, MEMBER_ID_REQUIRED);
-        let known = join(name, version, &answer.member_id);
-        answer = client.call(version, &known).await;
+        assert_eq!(response.error_code, MEMBER_ID_REQUIRED);
+        let known = join(name, version, &response.member_id);
+        response = client.call(version, &known).await;
     }
-    assert_eq!(answer.error_code, 0, "{answer:?}");
-    assert_eq!(answer.leader, answer.member_id);
-    assert_eq!(answer.members.len(), 1);
-    assert_eq!(answer.members[0].metadata, "what it wants");
-    answer
+    assert_eq!(response.error_code, 0, "{response:?}");
+    assert_eq!(response.leader, response.member_id);
+    assert_eq!(response.members.len(), 1);
+    assert_eq!(response.members[0].metadata, "what it wants");
+    response
 }
 
 async fn synced(client: &Client, version: i16, name: &str, joined: &JoinGroupResponse) {
@@ -110,9 +110,9 @@ async fn synced(client: &Client, version: i16, name: &str, joined: &JoinGroupRes
         request.protocol_type = Some(text("consumer"));
         request.protocol_name = Some(text("range"));
     }
-    let answer = client.call(version, &request).await;
+    let response = client.call(version, &request).await;
     assert_eq!(
-        (answer.error_code, &answer.assignment[..]),
+        (response.error_code, &response.assignment[..]),
         (0, &b"all of it"[..])
     );
 }
@@ -144,8 +144,8 @@ async fn commit(
         .with_generation_id_or_member_epoch(joined.generation_id)
         .with_member_id(joined.member_id.clone())
         .with_topics(vec![topic]);
-    let answer = client.call(version, &request).await;
-    let codes = answer.topics[0].partitions.iter().map(|p| p.error_code);
+    let response = client.call(version, &request).await;
+    let codes = response.topics[0].partitions.iter().map(|p| p.error_code);
     assert_eq!(
         codes.collect::<Vec<_>>(),
         [0, 3],
@@ -172,16 +172,16 @@ async fn committed(client: &Client, version: i16, name: &str) -> (i64, Option<St
             .with_topics(Some(vec![topic]));
         OffsetFetchRequest::default().with_groups(vec![asked])
     };
-    let answer = client.call(version, &request).await;
-    match answer.groups.first() {
+    let response = client.call(version, &request).await;
+    match response.groups.first() {
         Some(group) => {
             let found = &group.topics[0].partitions[0];
             assert_eq!((group.error_code, found.error_code), (0, 0));
             (found.committed_offset, found.metadata.clone())
         }
         None => {
-            let found = &answer.topics[0].partitions[0];
-            assert_eq!((answer.error_code, found.error_code), (0, 0));
+            let found = &response.topics[0].partitions[0];
+            assert_eq!((response.error_code, found.error_code), (0, 0));
             (found.committed_offset, found.metadata.clone())
         }
     }
@@ -195,13 +195,13 @@ async fn left(client: &Client, version: i16, name: &str, joined: &JoinGroupRespo
     } else {
         request.with_members(vec![MemberIdentity::default().with_member_id(member)])
     };
-    let answer = client.call(version, &request).await;
-    assert_eq!(answer.error_code, 0);
-    assert!(answer.members.iter().all(|member| member.error_code == 0));
+    let response = client.call(version, &request).await;
+    assert_eq!(response.error_code, 0);
+    assert!(response.members.iter().all(|member| member.error_code == 0));
 }
 
 #[test]
-fn a_member_lives_its_life_at_every_version() {
+fn classic_member_lifecycle_works_at_every_version() {
     let mut cluster = Cluster::start(1, groups_config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -270,7 +270,7 @@ fn groups_are_listed_described_and_deleted_at_every_version() {
 }
 
 #[test]
-fn the_topic_of_the_groups_is_the_brokers_own() {
+fn offsets_topic_is_internal() {
     let mut cluster = Cluster::start(3, groups_config(2));
     cluster.client(|client| async move {
         assert_eq!(find_coordinator(&client, 0, "g").await.0, 0);
@@ -312,8 +312,8 @@ fn a_join_that_waits_is_not_idle_and_ends_with_its_connection() {
         let id = stays.send(3, &join("g", 3, &StrBytes::new())).await;
         sleep(Duration::from_millis(100)).await;
         gone.close();
-        let answer = stays.receive::<JoinGroupRequest>(3, id).await;
-        assert_eq!(answer.error_code, 0);
+        let response = stays.receive::<JoinGroupRequest>(3, id).await;
+        assert_eq!(response.error_code, 0);
     });
 }
 
@@ -326,7 +326,7 @@ fn consumer_joining() -> ConsumerGroupHeartbeatRequest {
 }
 
 #[test]
-fn a_group_of_the_new_protocol_is_served_at_every_version() {
+fn consumer_protocol_group_works_at_every_version() {
     let mut cluster = Cluster::start(5, groups_config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 2).await;
@@ -337,7 +337,9 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
             .with_subscribed_topic_names(Some(vec![name("t")]));
         let first = client.call(0, &named).await;
         assert_eq!((first.error_code, first.member_epoch), (0, 1));
-        let assigned = first.assignment.expect("a join response includes the assignment");
+        let assigned = first
+            .assignment
+            .expect("a join response includes the assignment");
         let topic = assigned.topic_partitions[0].topic_id;
         assert_eq!(assigned.topic_partitions[0].partitions, [0, 1]);
         let matched = joining
@@ -357,8 +359,11 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
                 .with_topic_partitions(owned)
         };
         let id = first.member_id.expect("an id was chosen");
-        let told = client.call(1, &beat(&id, 1, None)).await;
-        let kept = told.assignment.expect("a reduced assignment").topic_partitions[0]
+        let reported = client.call(1, &beat(&id, 1, None)).await;
+        let kept = reported
+            .assignment
+            .expect("a reduced assignment")
+            .topic_partitions[0]
             .partitions
             .clone();
         let done = client.call(1, &beat(&id, 1, Some(kept))).await;
@@ -366,7 +371,9 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
         assert!(done.assignment.is_none());
         let got = client.call(1, &beat(&text("second"), 2, None)).await;
         assert_eq!(
-            got.assignment.expect("an extended assignment").topic_partitions[0]
+            got.assignment
+                .expect("an extended assignment")
+                .topic_partitions[0]
                 .partitions
                 .len(),
             1
@@ -388,7 +395,7 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
 }
 
 #[test]
-fn what_a_member_of_the_new_protocol_may_not_is_refused_with_kafkas_codes() {
+fn invalid_consumer_protocol_requests_get_kafka_error_codes() {
     let mut cluster = Cluster::start(5, groups_config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 2).await;

@@ -26,7 +26,7 @@ fn frame(api_key: i16, version: i16, body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends `bytes` on a new connection and returns the response, if any.
-fn answer_to(cluster: &mut Cluster, bytes: Vec<u8>) -> Option<bytes::Bytes> {
+fn response_to(cluster: &mut Cluster, bytes: Vec<u8>) -> Option<bytes::Bytes> {
     cluster.client(move |client| async move {
         client.send_raw(&bytes).await;
         client.frame().await
@@ -41,7 +41,7 @@ fn still_serves(cluster: &mut Cluster) {
 }
 
 #[test]
-fn what_no_kafka_would_answer_ends_the_connection() {
+fn malformed_requests_close_connection() {
     let mut cluster = Cluster::start(1, config(2));
     let metadata = 3;
     for (bytes, what) in [
@@ -72,7 +72,7 @@ fn what_no_kafka_would_answer_ends_the_connection() {
         (frame(18, 3, &[0, 2]), "a string longer than the frame"),
         (frame(11, 0, &[]), "a JoinGroup request without a body"),
     ] {
-        assert_eq!(answer_to(&mut cluster, bytes), None, "{what}");
+        assert_eq!(response_to(&mut cluster, bytes), None, "{what}");
         still_serves(&mut cluster);
     }
 }
@@ -86,7 +86,7 @@ fn every_truncation_of_a_produce_ends_the_connection_or_gets_an_error() {
         let body = &whole[4..cut];
         let length = i32::try_from(body.len()).unwrap();
         let bytes = [&length.to_be_bytes()[..], body].concat();
-        assert_eq!(answer_to(&mut cluster, bytes), None, "cut at {cut}");
+        assert_eq!(response_to(&mut cluster, bytes), None, "cut at {cut}");
     }
     cluster.client(|client| async move {
         let found = client.call(LIST_OFFSETS, &list_offsets("t", 0, -1)).await;
@@ -98,13 +98,13 @@ fn every_truncation_of_a_produce_ends_the_connection_or_gets_an_error() {
 }
 
 #[test]
-fn an_unknown_version_of_api_versions_is_answered_in_version_0() {
+fn unknown_api_versions_version_gets_v0_response() {
     let mut cluster = Cluster::start(3, config(1));
     for version in [-1, 5, 99] {
         let body: &[u8] = if version < 0 { &[] } else { &[0, 1, 1, 0] };
-        let answer = answer_to(&mut cluster, frame(18, version, body)).expect("a response");
+        let response = response_to(&mut cluster, frame(18, version, body)).expect("a response");
         assert_eq!(
-            answer[..],
+            response[..],
             [0, 0, 0, 7, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 4],
             "{version}"
         );
@@ -125,7 +125,7 @@ fn a_connection_that_dies_in_the_middle_of_a_frame_costs_nothing() {
 }
 
 #[test]
-fn the_server_outlives_clients_that_come_and_go() {
+fn server_survives_connection_churn() {
     let mut cluster = Cluster::start(5, config(2));
     cluster.client(|client| async move { create_topic(&client, "t", 2).await });
     for index in 0..50 {
@@ -164,7 +164,7 @@ async fn large_request() -> Duration {
 }
 
 #[test]
-fn a_join_that_waits_holds_no_memory_that_other_frames_want() {
+fn waiting_join_does_not_hold_frame_memory() {
     let mut config = small();
     let delay = "group.initial.rebalance.delay.ms".to_owned();
     config.broker.insert(delay, "3000".to_owned());
@@ -189,13 +189,16 @@ fn a_join_that_waits_holds_no_memory_that_other_frames_want() {
         assert!(large_request().await < Duration::from_secs(1));
         let before = now();
         let joined = client.receive::<JoinGroupRequest>(3, id).await;
-        assert!(now() - before > Duration::from_secs(1), "the join was still waiting");
+        assert!(
+            now() - before > Duration::from_secs(1),
+            "the join was still waiting"
+        );
         assert_eq!(joined.error_code, 0);
     });
 }
 
 #[test]
-fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
+fn waiting_fetch_does_not_hold_frame_memory() {
     let mut cluster = Cluster::start(7, small());
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -224,9 +227,9 @@ fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
 }
 
 #[test]
-fn a_client_whose_name_is_no_utf8_is_answered() {
+fn accepts_non_utf8_client_id() {
     let mut cluster = Cluster::start(1, config(1));
     let api_versions = b"\0\0\0\x0c\0\x12\0\0\0\0\0\x07\0\x02\xff\xfe";
-    let answer = answer_to(&mut cluster, api_versions.to_vec()).expect("a response");
-    assert_eq!(answer[..6], [0, 0, 0, 7, 0, 0]);
+    let response = response_to(&mut cluster, api_versions.to_vec()).expect("a response");
+    assert_eq!(response[..6], [0, 0, 0, 7, 0, 0]);
 }

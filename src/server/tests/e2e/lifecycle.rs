@@ -33,7 +33,7 @@ fn count_of(cluster: &mut Cluster, partition: i32) -> usize {
 }
 
 #[test]
-fn records_survive_an_orderly_stop_a_kill_and_other_shard_counts() {
+fn records_survive_shutdown_kill_and_shard_count_change() {
     let mut cluster = Cluster::start(1, config(2));
     cluster.client(|client| async move { create_topic(&client, "t", 2).await });
     assert_eq!(produce_some(&mut cluster, 10).last(), Some(&4));
@@ -51,7 +51,7 @@ fn records_survive_an_orderly_stop_a_kill_and_other_shard_counts() {
 }
 
 #[test]
-fn a_stop_answers_what_is_in_flight_and_takes_less_than_a_second() {
+fn shutdown_completes_in_flight_requests_within_a_second() {
     for seed in 0..5 {
         let mut cluster = Cluster::start(seed, config(2));
         cluster.client(|client| async move { create_topic(&client, "t", 2).await });
@@ -89,7 +89,7 @@ fn a_stop_answers_what_is_in_flight_and_takes_less_than_a_second() {
 }
 
 #[test]
-fn a_parked_fetch_does_not_hold_up_a_stop() {
+fn parked_fetch_does_not_delay_shutdown() {
     let mut cluster = Cluster::start(3, config(2));
     cluster.client(|client| async move { create_topic(&client, "t", 2).await });
     cluster.simulation.spawn("consumer", async move {
@@ -103,7 +103,7 @@ fn a_parked_fetch_does_not_hold_up_a_stop() {
 }
 
 #[test]
-fn a_connection_that_takes_nothing_does_not_hold_up_a_stop() {
+fn stalled_reader_does_not_delay_shutdown() {
     let mut cluster = Cluster::start(4, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -128,7 +128,7 @@ fn a_connection_that_takes_nothing_does_not_hold_up_a_stop() {
 }
 
 #[test]
-fn a_node_id_that_changed_is_refused() {
+fn rejects_changed_node_id() {
     let (simulation, _) = Cluster::start(5, config(2)).stop();
     let mut other = config(2);
     other.node_id = 7;
@@ -142,7 +142,7 @@ fn a_node_id_that_changed_is_refused() {
 }
 
 #[test]
-fn the_cluster_id_stays() {
+fn cluster_id_survives_restart() {
     let read = |cluster: &mut Cluster| {
         cluster.client(|client| async move {
             let known = client.call(METADATA, &metadata(&[], false)).await;
@@ -191,7 +191,7 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut() {
+fn acknowledged_records_survive_power_loss() {
     for seed in 0..10 {
         let mut cluster = Cluster::start(seed, config(3));
         cluster.client(|client| async move { create_topic(&client, "t", 2).await });

@@ -15,7 +15,7 @@ async fn is_served(client: &Client) -> bool {
 }
 
 #[test]
-fn a_connection_too_many_is_closed_at_once() {
+fn connection_over_limit_is_closed_immediately() {
     let mut config = config(2);
     config.limits.connections_max = 3;
     let mut cluster = Cluster::start(1, config);
@@ -31,7 +31,7 @@ fn a_connection_too_many_is_closed_at_once() {
 }
 
 #[test]
-fn an_address_has_no_more_than_its_share() {
+fn connection_over_per_ip_limit_is_closed() {
     let mut config = config(2);
     config.limits.connections_per_ip_max = 2;
     let mut cluster = Cluster::start(2, config);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_client::{
-    Address, Client, Config, Consumer, Error, Fetched, Member, NewTopic, OnShard, Producer,
-    ProducerConfig, Record, When,
+    Address, Client, Config, Consumer, Error, Fetched, Member, NewTopic, OffsetQuery, OnShard,
+    Producer, ProducerConfig, Record,
 };
 use tailwater_shards::sleep;
 
@@ -21,7 +21,9 @@ async fn connect() -> Client<OnShard> {
         port: addr().port(),
     };
     let config = Config::new(vec![bootstrap]);
-    Client::connect(OnShard, config).await.expect("the client connects")
+    Client::connect(OnShard, config)
+        .await
+        .expect("the client connects")
 }
 
 async fn create(name: &str, partitions: i32) -> Arc<str> {
@@ -60,7 +62,7 @@ fn numbers(fetched: &[Fetched]) -> Vec<usize> {
 }
 
 #[test]
-fn a_producer_outlives_its_broker_and_writes_nothing_twice() {
+fn producer_survives_broker_restarts_without_duplicates() {
     const RECORDS: usize = 400;
     let mut cluster = Cluster::start(1, config(2));
     let writing = cluster.simulation.spawn("producer", async {
@@ -70,7 +72,10 @@ fn a_producer_outlives_its_broker_and_writes_nothing_twice() {
             let (record, partition) = (record(number), (number % 3) as i32);
             let sent = producer.send(&topic, Some(partition), &record).await;
             sent.expect("the producer retries until it succeeds");
-            producer.flush().await.expect("the producer retries until it succeeds");
+            producer
+                .flush()
+                .await
+                .expect("the producer retries until it succeeds");
             sleep(Duration::from_millis(1)).await;
         }
     });
@@ -85,7 +90,9 @@ fn a_producer_outlives_its_broker_and_writes_nothing_twice() {
         (0..3).for_each(|partition| consumer.assign(&topic, partition, 0));
         let mut read = Vec::new();
         while read.len() < RECORDS {
-            read.extend(numbers(&consumer.poll(WAIT).await.expect("the poll succeeds")));
+            read.extend(numbers(
+                &consumer.poll(WAIT).await.expect("the poll succeeds"),
+            ));
         }
         read.sort_unstable();
         read
@@ -95,7 +102,7 @@ fn a_producer_outlives_its_broker_and_writes_nothing_twice() {
 }
 
 #[test]
-fn one_partition_that_fails_costs_no_record_of_another() {
+fn failing_partition_loses_no_records_of_others() {
     let mut cluster = Cluster::start(2, config(2));
     let reading = cluster.simulation.spawn("consumer", async {
         let topic = create("t", 2).await;
@@ -105,11 +112,11 @@ fn one_partition_that_fails_costs_no_record_of_another() {
         consumer.assign(&topic, 1, 99);
         for _ in 0..3 {
             let failed = consumer.poll(WAIT).await;
-            assert!(matches!(failed, Err(Error::Refused(_))), "{failed:?}");
+            assert!(matches!(failed, Err(Error::Broker(_))), "{failed:?}");
         }
         // If no record is as recent as the reset timestamp, the consumer resets to the log end, not the log start.
         write(&topic, 1, 5..8).await;
-        consumer.reset = Some(When::At(i64::MAX / 2));
+        consumer.reset = Some(OffsetQuery::At(i64::MAX / 2));
         let read = numbers(&consumer.poll(WAIT).await.expect("the poll succeeds"));
         (read, consumer.positions()[&(topic, 1)])
     });
@@ -118,12 +125,12 @@ fn one_partition_that_fails_costs_no_record_of_another() {
 }
 
 #[test]
-fn a_partition_that_comes_later_is_read_by_the_group() {
+fn group_consumes_added_partitions() {
     let mut cluster = Cluster::start(3, config(2));
     let reading = cluster.simulation.spawn("member", async {
         let topic = create("t", 1).await;
         let topics = [Arc::clone(&topic)];
-        let member = Member::join(connect().await, "readers", &topics, When::Earliest).await;
+        let member = Member::join(connect().await, "readers", &topics, OffsetQuery::Earliest).await;
         let mut member = member.expect("a group");
         write(&topic, 0, 0..5).await;
         let added = connect().await.add_partitions("t", 3, false).await;
@@ -131,10 +138,16 @@ fn a_partition_that_comes_later_is_read_by_the_group() {
         write(&topic, 2, 5..9).await;
         let mut read = Vec::new();
         while read.len() < 9 {
-            read.extend(numbers(&member.poll(WAIT).await.expect("the poll succeeds")));
+            read.extend(numbers(
+                &member.poll(WAIT).await.expect("the poll succeeds"),
+            ));
         }
         member.leave().await.expect("the member leaves");
-        let lag = connect().await.lag("readers").await.expect("the lag is returned");
+        let lag = connect()
+            .await
+            .lag("readers")
+            .await
+            .expect("the lag is returned");
         (read, lag.values().map(|lag| lag.offsets()).sum::<i64>())
     });
     let (read, lag) = cluster.simulation.run_until_done(&reading);
@@ -142,7 +155,7 @@ fn a_partition_that_comes_later_is_read_by_the_group() {
 }
 
 #[test]
-fn a_partition_that_is_not_there_is_a_mistake_and_not_waited_for() {
+fn produce_to_unknown_partition_fails_fast() {
     let mut cluster = Cluster::start(4, config(1));
     let writing = cluster.simulation.spawn("producer", async {
         let topic = create("t", 2).await;

@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, config};
 use crate::requests::*;
 
 #[test]
-fn what_is_produced_is_fetched_byte_for_byte() {
+fn fetch_returns_produced_bytes_unchanged() {
     for (seed, shards) in [(1, 1), (2, 2), (3, 4)] {
         let mut cluster = Cluster::start(seed, config(shards));
         cluster.client(|client| async move {
@@ -87,7 +87,7 @@ fn a_parked_fetch_wakes_when_something_is_produced() {
 }
 
 #[test]
-fn a_fetch_without_news_comes_back_when_its_wait_ends() {
+fn empty_fetch_returns_after_max_wait() {
     let mut cluster = Cluster::start(4, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -103,7 +103,7 @@ fn a_fetch_without_news_comes_back_when_its_wait_ends() {
 }
 
 #[test]
-fn without_acks_there_is_no_answer_and_an_error_closes_the_connection() {
+fn acks_0_has_no_response_and_error_closes_connection() {
     let mut cluster = Cluster::start(5, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -121,7 +121,7 @@ fn without_acks_there_is_no_answer_and_an_error_closes_the_connection() {
 }
 
 #[test]
-fn offsets_are_found_by_their_ends_and_by_time() {
+fn list_offsets_finds_earliest_latest_and_timestamps() {
     let mut cluster = Cluster::start(6, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
@@ -142,15 +142,15 @@ fn offsets_are_found_by_their_ends_and_by_time() {
 }
 
 #[test]
-fn errors_stand_with_the_partition_they_are_of() {
+fn errors_are_reported_per_partition() {
     let mut cluster = Cluster::start(7, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 2).await;
-        let mut rotten = batch(&[b"rotten"]).to_vec();
-        *rotten.last_mut().unwrap() ^= 1;
+        let mut corrupt = batch(&[b"rotten"]).to_vec();
+        *corrupt.last_mut().unwrap() ^= 1;
         let parts = vec![
             (0, batch(&[b"good"])),
-            (1, rotten.into()),
+            (1, corrupt.into()),
             (7, batch(&[b"nowhere"])),
         ];
         let produced = client.call(PRODUCE, &produce_many("t", -1, parts)).await;

@@ -15,14 +15,14 @@ use tailwater_server::ServerConfig;
 use tailwater_shards::{Stream, sleep};
 
 use crate::cluster::Cluster;
-use crate::security::{admin, by_scram, guarded, of, secret, topic};
+use crate::security::{admin, by_scram, of, secret, secured_config, topic};
 
 const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const MEMBER_ID_REQUIRED: i16 = 79;
 const INVALID_REGULAR_EXPRESSION: i16 = 128;
 
 fn config() -> ServerConfig {
-    guarded(&[
+    secured_config(&[
         ("offsets.topic.num.partitions", "2"),
         ("transaction.state.log.num.partitions", "2"),
         ("group.initial.rebalance.delay.ms", "0"),

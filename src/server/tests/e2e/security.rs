@@ -10,8 +10,8 @@ use tailwater_client::kafka_protocol::protocol::StrBytes;
 use tailwater_client::security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType, Scram};
 use tailwater_client::{
-    Address, Client, Config, Connection, Error, Login, NewTopic, OnShard, Producer, ProducerConfig,
-    Record,
+    Address, Client, Config, Connection, Error, NewTopic, OnShard, Producer, ProducerConfig,
+    Record, SaslCredentials,
 };
 use tailwater_server::{FirstUser, Mechanism, Sasl, ServerConfig};
 use tailwater_shards::{now, sleep};
@@ -19,11 +19,11 @@ use tailwater_shards::{now, sleep};
 use crate::cluster::{Cluster, addr, config};
 
 const TOPIC_DENIED: i16 = 29;
-const LOGIN_FAILED: i16 = 58;
+const SASL_AUTHENTICATION_FAILED: i16 = 58;
 const QUOTA_EXCEEDED: i16 = 89;
 
 /// Returns a two-shard configuration with SASL and ACLs, in which `admin` is a super user.
-pub(crate) fn guarded(settings: &[(&str, &str)]) -> ServerConfig {
+pub(crate) fn secured_config(settings: &[(&str, &str)]) -> ServerConfig {
     let mut config = config(2);
     config.listeners[0].sasl = Some(Sasl {
         mechanisms: vec![Mechanism::Scram(Scram::Sha256), Mechanism::Plain],
@@ -53,8 +53,8 @@ pub(crate) fn secret(text: &str) -> Secret {
     Secret(text.to_owned())
 }
 
-pub(crate) fn by_scram(user: &str, password: &str) -> Login {
-    Login::Scram {
+pub(crate) fn by_scram(user: &str, password: &str) -> SaslCredentials {
+    SaslCredentials::Scram {
         mechanism: Scram::Sha256,
         user: user.to_owned(),
         password: secret(password),
@@ -62,7 +62,7 @@ pub(crate) fn by_scram(user: &str, password: &str) -> Login {
     }
 }
 
-pub(crate) fn of(login: Option<Login>) -> Config {
+pub(crate) fn of(login: Option<SaslCredentials>) -> Config {
     let mut config = Config::new(vec![Address {
         host: addr().ip().to_string(),
         port: addr().port(),
@@ -72,12 +72,14 @@ pub(crate) fn of(login: Option<Login>) -> Config {
     config
 }
 
-async fn enter(user: &str, password: &str) -> Result<Client<OnShard>, Error> {
+async fn connect_as(user: &str, password: &str) -> Result<Client<OnShard>, Error> {
     Client::connect(OnShard, of(Some(by_scram(user, password)))).await
 }
 
 pub(crate) async fn admin() -> Client<OnShard> {
-    enter("admin", "admin's").await.expect("the first user")
+    connect_as("admin", "admin's")
+        .await
+        .expect("the first user")
 }
 
 pub(crate) async fn topic(name: &str) -> Arc<str> {
@@ -116,8 +118,8 @@ fn record(bytes: usize) -> Record {
 }
 
 #[test]
-fn what_somebody_may_do_holds_from_the_next_request_on_and_the_rest_is_not_there_for_them() {
-    let mut cluster = Cluster::start(61, guarded(&[]));
+fn acl_changes_apply_immediately_and_hide_unauthorized_topics() {
+    let mut cluster = Cluster::start(61, secured_config(&[]));
     cluster.client(|_| async {
         let orders = topic("orders").await;
         let mut admin = admin().await;
@@ -126,11 +128,11 @@ fn what_somebody_may_do_holds_from_the_next_request_on_and_the_rest_is_not_there
             .set_password("alice", &password, &Scram::ALL, 4096)
             .await
             .unwrap();
-        let mut alice = enter("alice", "wonderland").await.unwrap();
+        let mut alice = connect_as("alice", "wonderland").await.unwrap();
         let seen = alice.describe(None).await.unwrap();
         assert!(seen.topics.is_empty(), "{:?}", seen.topics);
         let config = ProducerConfig::default();
-        let mut producer = Producer::new(enter("alice", "wonderland").await.unwrap(), config);
+        let mut producer = Producer::new(connect_as("alice", "wonderland").await.unwrap(), config);
         let refused = write(&mut producer, &orders, 0, 1).await.unwrap_err();
         assert_eq!(refused.code(), Some(TOPIC_DENIED), "{refused}");
         let may = |operation| Acl {
@@ -162,9 +164,9 @@ fn what_somebody_may_do_holds_from_the_next_request_on_and_the_rest_is_not_there
 }
 
 #[test]
-fn a_session_of_fetches_ends_with_the_right_to_read() {
+fn revoking_read_permission_invalidates_fetch_session() {
     const SESSION_NOT_FOUND: i16 = 70;
-    let mut cluster = Cluster::start(72, guarded(&[]));
+    let mut cluster = Cluster::start(72, secured_config(&[]));
     cluster.client(|_| async {
         topic("secrets").await;
         let mut admin = admin().await;
@@ -219,26 +221,30 @@ fn a_session_of_fetches_ends_with_the_right_to_read() {
 }
 
 #[test]
-fn who_does_not_know_the_password_waits_and_learns_nothing() {
+fn failed_authentication_is_delayed_and_reveals_nothing() {
     let mut cluster = Cluster::start(
         62,
-        guarded(&[("connection.failed.authentication.delay.ms", "700")]),
+        secured_config(&[("connection.failed.authentication.delay.ms", "700")]),
     );
     cluster.client(|_| async {
         admin().await;
-        let mut sentences = Vec::new();
+        let mut messages = Vec::new();
         for (user, password) in [("admin", "guessed"), ("nobody", "guessed"), ("", "")] {
             let began = now();
-            let refused = enter(user, password).await.unwrap_err();
-            assert_eq!(refused.code(), Some(LOGIN_FAILED), "{refused}");
+            let refused = connect_as(user, password).await.unwrap_err();
+            assert_eq!(
+                refused.code(),
+                Some(SASL_AUTHENTICATION_FAILED),
+                "{refused}"
+            );
             assert!(now() - began >= Duration::from_millis(700), "{user}");
-            sentences.push(refused.to_string());
+            messages.push(refused.to_string());
         }
         assert!(
-            sentences.iter().all(|sentence| *sentence == sentences[0]),
-            "{sentences:?}"
+            messages.iter().all(|message| *message == messages[0]),
+            "{messages:?}"
         );
-        let plain = Login::Plain {
+        let plain = SaslCredentials::Plain {
             user: "admin".to_owned(),
             password: secret("admin's"),
         };
@@ -249,8 +255,8 @@ fn who_does_not_know_the_password_waits_and_learns_nothing() {
 }
 
 #[test]
-fn nothing_is_answered_before_the_login() {
-    let mut cluster = Cluster::start(63, guarded(&[]));
+fn requests_before_authentication_close_connection() {
+    let mut cluster = Cluster::start(63, secured_config(&[]));
     cluster.client(|_| async {
         let config = of(None);
         let open = || Connection::open(&OnShard, &config.bootstrap[0], &config);
@@ -269,8 +275,8 @@ fn nothing_is_answered_before_the_login() {
 }
 
 #[test]
-fn a_session_ends_unless_its_client_logs_in_again() {
-    let mut config = guarded(&[]);
+fn session_expires_without_reauthentication() {
+    let mut config = secured_config(&[]);
     let sasl = config.listeners[0].sasl.as_mut().unwrap();
     let ten = Duration::from_secs(10);
     sasl.session_max
@@ -283,7 +289,7 @@ fn a_session_ends_unless_its_client_logs_in_again() {
         for _ in 0..12 {
             sleep(Duration::from_secs(3)).await;
             careful
-                .keep_in(now() - tailwater_shards::Instant::from_nanos(0))
+                .reauthenticate_if_due(now() - tailwater_shards::Instant::from_nanos(0))
                 .await
                 .unwrap();
             careful.call(4, &MetadataRequest::default()).await.unwrap();
@@ -293,9 +299,9 @@ fn a_session_ends_unless_its_client_logs_in_again() {
 }
 
 #[test]
-fn a_quota_is_one_for_all_shards() {
+fn quota_is_shared_by_all_shards() {
     // Allow a burst of one second's quota.
-    let mut cluster = Cluster::start(65, guarded(&[("quota.window.num", "2")]));
+    let mut cluster = Cluster::start(65, secured_config(&[("quota.window.num", "2")]));
     cluster.client(|_| async {
         let all = topic("all").await;
         let user = vec![("user".to_owned(), Some("admin".to_owned()))];
@@ -320,8 +326,8 @@ fn a_quota_is_one_for_all_shards() {
 }
 
 #[test]
-fn who_makes_too_many_partitions_is_told_to_come_later() {
-    let mut cluster = Cluster::start(66, guarded(&[("controller.quota.window.num", "2")]));
+fn mutation_quota_rejects_excess_partitions() {
+    let mut cluster = Cluster::start(66, secured_config(&[("controller.quota.window.num", "2")]));
     cluster.client(|_| async {
         let user = vec![("user".to_owned(), None)];
         let quotas = [("controller_mutation_rate".to_owned(), Some(1.0))];
@@ -342,11 +348,11 @@ fn who_makes_too_many_partitions_is_told_to_come_later() {
 
 #[test]
 fn the_audit_log_can_be_a_topic() {
-    let mut config = guarded(&[]);
+    let mut config = secured_config(&[]);
     config.security.audit_log = Some("topic:audit".to_owned());
     let mut cluster = Cluster::start(67, config);
     cluster.client(|_| async {
-        enter("admin", "guessed").await.unwrap_err();
+        connect_as("admin", "guessed").await.unwrap_err();
         sleep(Duration::from_secs(5)).await;
         let mut admin = admin().await;
         let audit = admin.topic("audit").await.unwrap();
@@ -356,7 +362,7 @@ fn the_audit_log_can_be_a_topic() {
 }
 
 #[test]
-fn records_go_through_tls_whole_and_a_plain_client_is_sent_away() {
+fn tls_round_trips_records_and_rejects_plaintext_client() {
     let made = rcgen::generate_simple_self_signed(vec![addr().ip().to_string()]).unwrap();
     let text = |text: String| Keystore::Text(Secret(text));
     let mut config = config(2);
@@ -409,7 +415,7 @@ fn records_go_through_tls_whole_and_a_plain_client_is_sent_away() {
 }
 
 #[test]
-fn a_certificate_says_who_shows_it() {
+fn client_certificate_determines_principal() {
     let authority = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(vec![addr().ip().to_string()]).unwrap();
     params
@@ -418,7 +424,7 @@ fn a_certificate_says_who_shows_it() {
     let certificate = params.self_signed(&authority).unwrap().pem();
     let text = |text: &str| Keystore::Text(secret(text));
     let (chain, key) = (text(&certificate), text(&authority.serialize_pem()));
-    let mut config = guarded(&[("super.users", "User:alice")]);
+    let mut config = secured_config(&[("super.users", "User:alice")]);
     config.security.first_user = None;
     config.listeners[0].sasl = None;
     config.listeners[0].principal_mapping = "RULE:^CN=([^,]*).*$/$1/".to_owned();
@@ -458,8 +464,8 @@ fn a_certificate_says_who_shows_it() {
 }
 
 #[test]
-fn names_and_passwords_may_have_any_letter() {
-    let mut cluster = Cluster::start(70, guarded(&[]));
+fn user_names_and_passwords_allow_any_character() {
+    let mut cluster = Cluster::start(70, secured_config(&[]));
     cluster.client(|_| async {
         let mut admin = admin().await;
         for (user, password) in [("a=b,c", "p=a,s"), ("Ünï 😀", "пароль"), ("\u{202e}x", " ")]
@@ -467,19 +473,19 @@ fn names_and_passwords_may_have_any_letter() {
             let known = secret(password);
             let set = admin.set_password(user, &known, &[Scram::Sha256], 4096);
             set.await.unwrap();
-            enter(user, password).await.unwrap();
-            assert!(enter(user, "other").await.is_err());
+            connect_as(user, password).await.unwrap();
+            assert!(connect_as(user, "other").await.is_err());
         }
     });
 }
 
 #[test]
-fn who_reads_too_much_or_connects_too_often_is_held_up() {
+fn fetch_and_connection_rate_quotas_are_enforced() {
     let settings = [
         ("quota.window.num", "2"),
         ("connection.failed.authentication.delay.ms", "0"),
     ];
-    let mut cluster = Cluster::start(71, guarded(&settings));
+    let mut cluster = Cluster::start(71, secured_config(&settings));
     cluster.client(|_| async {
         let all = topic("all").await;
         let mut producer = Producer::new(admin().await, ProducerConfig::default());
@@ -491,7 +497,7 @@ fn who_reads_too_much_or_connects_too_often_is_held_up() {
         let mut admin = admin().await;
         admin.set_quotas(&user, &quotas).await.unwrap();
         let mut consumer =
-            tailwater_client::Consumer::new(enter("admin", "admin's").await.unwrap());
+            tailwater_client::Consumer::new(connect_as("admin", "admin's").await.unwrap());
         consumer.assign(&all, 0, 0);
         let (began, mut read) = (now(), 0);
         while read < 30 {
@@ -520,24 +526,28 @@ fn who_reads_too_much_or_connects_too_often_is_held_up() {
 
 #[test]
 fn a_password_presented_as_a_delegation_token_is_rejected() {
-    let mut config = guarded(&[]);
+    let mut config = secured_config(&[]);
     config.security.token_secret = Some(secret("key"));
     Cluster::start(73, config).client(|_| async {
-        let login = Login::Scram {
+        let login = SaslCredentials::Scram {
             mechanism: Scram::Sha256,
             user: "admin".to_owned(),
             password: secret("admin's"),
             by_token: true,
         };
         let rejected = Client::connect(OnShard, of(Some(login))).await.unwrap_err();
-        assert_eq!(rejected.code(), Some(LOGIN_FAILED), "{rejected}");
+        assert_eq!(
+            rejected.code(),
+            Some(SASL_AUTHENTICATION_FAILED),
+            "{rejected}"
+        );
     });
 }
 
 #[test]
 fn an_empty_secret_disables_delegation_tokens() {
     const TOKENS_DISABLED: i16 = 61;
-    let mut config = guarded(&[]);
+    let mut config = secured_config(&[]);
     config.security.token_secret = Some(secret(""));
     Cluster::start(74, config).client(|_| async {
         let rejected = admin().await.create_token(&[], None).await.unwrap_err();

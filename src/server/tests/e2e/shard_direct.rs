@@ -107,7 +107,7 @@ async fn topic(client: &Client) -> BTreeMap<i32, i32> {
 }
 
 #[test]
-fn who_asks_the_wrong_shard_is_told_the_right_one() {
+fn wrong_shard_returns_current_leader() {
     let mut cluster = Cluster::start(2, direct(3));
     cluster.client(|bootstrap| async move {
         let leaders = topic(&bootstrap).await;
@@ -137,11 +137,11 @@ fn who_asks_the_wrong_shard_is_told_the_right_one() {
             let others: Vec<_> = others
                 .map(|other| (1000 + other, i32::from(port(other))))
                 .collect();
-            let told = produced
+            let reported = produced
                 .node_endpoints
                 .iter()
                 .map(|e| (e.node_id.0, e.port));
-            assert_eq!(told.collect::<Vec<_>>(), others);
+            assert_eq!(reported.collect::<Vec<_>>(), others);
 
             let mut request = fetch("t", 0, 0, 1, 0).with_cluster_id(None);
             request.topics[0].partitions = leaders
@@ -169,8 +169,8 @@ fn who_asks_the_wrong_shard_is_told_the_right_one() {
                     assert_eq!(part.current_leader.leader_id.0, leader);
                 }
             }
-            let told = found.node_endpoints.iter().map(|e| (e.node_id.0, e.port));
-            assert_eq!(told.collect::<Vec<_>>(), others);
+            let reported = found.node_endpoints.iter().map(|e| (e.node_id.0, e.port));
+            assert_eq!(reported.collect::<Vec<_>>(), others);
             for (index, leader) in &leaders {
                 let found = own.call(LIST_OFFSETS, &list_offsets("t", *index, -1)).await;
                 let code = found.topics[0].partitions[0].error_code;
@@ -205,8 +205,8 @@ async fn commit(client: &Client, name_of_group: &str) -> i16 {
         .with_generation_id_or_member_epoch(-1)
         .with_topics(vec![topic]);
     loop {
-        let answer = client.call(8, &request).await;
-        match answer.topics[0].partitions[0].error_code {
+        let response = client.call(8, &request).await;
+        match response.topics[0].partitions[0].error_code {
             // COORDINATOR_LOAD_IN_PROGRESS.
             14 => sleep(Duration::from_millis(1)).await,
             code => return code,
@@ -265,7 +265,10 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
         listed.sort();
         let mut all = groups.clone();
         all.sort();
-        assert_eq!(listed, all, "each group is listed on exactly one shard's port");
+        assert_eq!(
+            listed, all,
+            "each group is listed on exactly one shard's port"
+        );
         let of_all = bootstrap
             .call(4, &ListGroupsRequest::default())
             .await
@@ -281,8 +284,8 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
 
 async fn log_dirs(client: &Client) -> BTreeMap<(String, i32), i64> {
     let all = DescribeLogDirsRequest::default().with_topics(None::<Vec<DescribableLogDirTopic>>);
-    let answer = client.call(4, &all).await;
-    let topics = answer.results[0].topics.iter();
+    let response = client.call(4, &all).await;
+    let topics = response.results[0].topics.iter();
     let sizes = topics.flat_map(|topic| {
         let partitions = topic.partitions.iter();
         partitions.map(|p| {
@@ -296,7 +299,7 @@ async fn log_dirs(client: &Client) -> BTreeMap<(String, i32), i64> {
 }
 
 #[test]
-fn sizes_of_logs_are_told_once_by_their_shards() {
+fn each_log_size_is_reported_by_its_shard_only() {
     let mut cluster = Cluster::start(4, direct(2));
     cluster.client(|bootstrap| async move {
         let leaders = topic(&bootstrap).await;
@@ -336,11 +339,11 @@ async fn described(client: &Client, broker: &str) -> Result<Vec<String>, i16> {
         .with_resource_name(text(broker))
         .with_configuration_keys(Some(keys));
     let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let answer = client.call(4, &request).await.results.remove(0);
-    if answer.error_code != 0 {
-        return Err(answer.error_code);
+    let response = client.call(4, &request).await.results.remove(0);
+    if response.error_code != 0 {
+        return Err(response.error_code);
     }
-    let configs = &answer.configs;
+    let configs = &response.configs;
     let value = |name: &str| {
         let config = configs.iter().find(|config| &*config.name == name).unwrap();
         assert_eq!(config.config_source, 4, "{name} is set");
@@ -383,7 +386,7 @@ fn a_shard_describes_itself_and_the_bootstrap_port_any() {
 }
 
 #[test]
-fn placement_is_computed_anew_when_the_number_of_shards_changes() {
+fn placement_is_recomputed_when_shard_count_changes() {
     let mut cluster = Cluster::start(6, direct(3));
     let before = cluster.client(|bootstrap| async move {
         let leaders = topic(&bootstrap).await;
@@ -428,7 +431,7 @@ async fn is_served(client: &Client) -> bool {
 }
 
 #[test]
-fn limits_of_connections_hold_over_all_ports_together() {
+fn connection_limits_apply_across_all_ports() {
     let mut config = direct(2);
     config.limits.connections_max = 4;
     let mut cluster = Cluster::start(7, config);
@@ -460,7 +463,7 @@ fn limits_of_connections_hold_over_all_ports_together() {
 }
 
 #[test]
-fn a_stop_closes_shards_ports_and_a_busy_port_refuses_the_start() {
+fn shutdown_closes_shard_ports_and_busy_port_fails_startup() {
     let mut cluster = Cluster::start(9, direct(2));
     let leaders = cluster.client(|bootstrap| async move { topic(&bootstrap).await });
     let (index, leader) = leaders.iter().next().map(|(i, l)| (*i, *l)).unwrap();
@@ -472,8 +475,8 @@ fn a_stop_closes_shards_ports_and_a_busy_port_refuses_the_start() {
     cluster.simulation.run_for(Duration::from_secs(1));
     let (mut simulation, took) = cluster.stop();
     assert!(took < Duration::from_secs(1), "{took:?}");
-    let answer = simulation.run_until_done(&parked);
-    assert!(answer.is_none(), "its connection was closed");
+    let response = simulation.run_until_done(&parked);
+    assert!(response.is_none(), "its connection was closed");
     // Another process holds the second shard's port.
     let taken = simulation.spawn("other", async {
         let listener = tailwater_shards::Listener::bind(([127, 0, 0, 1], 9101).into()).unwrap();

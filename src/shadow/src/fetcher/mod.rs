@@ -1,7 +1,7 @@
 //! The fetch loop between one shard and one source broker. Each round fetches, appends, and waits until the appends are
 //! durable.
 
-mod history;
+mod divergence;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_broker::{Back, error_code};
+use tailwater_broker::{Truncation, error_code};
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::{FetchRequest, FetchResponse};
 use tailwater_client::{Connection, OnShard, Runtime};
@@ -18,12 +18,12 @@ use tailwater_shards::{Instant, Stream, now, sleep, yield_now};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-use crate::board::TICK;
-use crate::follower::{Ask, Claim, Follower, SourceEnds};
-use crate::problem::Problem;
-use crate::session::{DIVERGENCE_FROM, IDS_FROM, Session, WAIT};
+use crate::error::ShadowError;
+use crate::fetch_state::{Claim, PartitionFetch, ShadowFetchState, SourceOffsets};
+use crate::session::{DIVERGENCE_FROM, FETCH_MAX_WAIT, IDS_FROM, Session};
 use crate::shard::ShardShadow;
-use crate::vet::{self, Expected};
+use crate::shared_state::TICK;
+use crate::validate::{self, ValidationState};
 
 /// The number of bytes appended before yielding to other tasks on the shard. Each batch counts as `BATCH_COST_BYTES`
 /// extra.
@@ -40,15 +40,15 @@ struct Fetcher {
 }
 
 /// The fetched records of one partition.
-struct Delivery<'a> {
-    ask: &'a Ask,
+struct FetchedBatches<'a> {
+    fetch: &'a PartitionFetch,
     _claim: Claim<'a>,
-    source: SourceEnds,
+    source: SourceOffsets,
     records: Bytes,
     /// The batches of `records` whose offsets and epochs are valid.
     batches: Vec<BatchRange>,
     /// The reason why the remaining batches were rejected.
-    problem: Option<Problem>,
+    problem: Option<ShadowError>,
 }
 
 /// Fetches from the source broker `node` until it leads none of this shard's partitions.
@@ -58,32 +58,32 @@ pub(crate) async fn run(shard: Rc<ShardShadow>, node: i32) {
         node,
         session: Session::default(),
     };
-    let (mut connection, mut told) = (None, None);
-    while let Some(followers) = fetcher.shard.led_by(node) {
-        let ask = |follower: Rc<Follower>| {
-            Some(Ask {
-                position: follower.position()?,
-                follower,
+    let (mut connection, mut last_logged) = (None, None);
+    while let Some(fetch_states) = fetcher.shard.led_by(node) {
+        let fetch = |fetch_state: Rc<ShadowFetchState>| {
+            Some(PartitionFetch {
+                position: fetch_state.position()?,
+                fetch_state,
             })
         };
-        let asks: Vec<Ask> = followers.into_iter().filter_map(ask).collect();
-        if asks.is_empty() {
-            fetcher.session.begin_anew();
+        let fetches: Vec<PartitionFetch> = fetch_states.into_iter().filter_map(fetch).collect();
+        if fetches.is_empty() {
+            fetcher.session.reset();
             sleep(TICK).await;
             continue;
         }
-        let failure = fetcher.round(&mut connection, &asks).await.err();
+        let failure = fetcher.round(&mut connection, &fetches).await.err();
         if let Some(problem) = &failure {
-            if told != failure {
+            if last_logged != failure {
                 tracing::warn!(broker = node, error = %problem, "shadow: fetch from source broker failed");
             }
             connection = None;
-            fetcher.session.begin_anew();
-            for ask in asks.iter().filter(|ask| ask.is_current()) {
-                fetcher.settle(ask, Err(problem.clone()));
+            fetcher.session.reset();
+            for fetch in fetches.iter().filter(|fetch| fetch.is_current()) {
+                fetcher.record_result(fetch, Err(problem.clone()));
             }
         }
-        told = failure;
+        last_logged = failure;
     }
 }
 
@@ -91,62 +91,73 @@ impl Fetcher {
     /// Runs one fetch round. An error applies to the connection, and therefore to all of its partitions.
     async fn round(
         &mut self,
-        kept: &mut Option<Box<Connection<Stream>>>,
-        asks: &[Ask],
-    ) -> Result<(), Problem> {
-        let connection = match kept {
+        cached: &mut Option<Box<Connection<Stream>>>,
+        fetches: &[PartitionFetch],
+    ) -> Result<(), ShadowError> {
+        let connection = match cached {
             Some(connection) => connection,
-            None => kept.insert(Box::pin(self.connect()).await?),
+            None => cached.insert(Box::pin(self.connect()).await?),
         };
-        connection.keep_in(OnShard.now()).await?;
-        let has_ids = asks.iter().all(|ask| !ask.follower.source_id.is_nil());
+        connection.reauthenticate_if_due(OnShard.now()).await?;
+        let has_ids = fetches
+            .iter()
+            .all(|fetch| !fetch.fetch_state.source_id.is_nil());
         let version =
             connection.version::<FetchRequest>(if has_ids { IDS_FROM } else { IDS_FROM - 1 })?;
-        if version < DIVERGENCE_FROM && !self.compare_histories(connection, asks).await? {
+        if version < DIVERGENCE_FROM && !self.check_divergence(connection, fetches).await? {
             return Ok(());
         }
         let request = self
             .session
-            .request(asks, version, self.shard.fetch_bytes_max());
-        let asked_at = now();
-        connection.send(version, &request, WAIT).await?;
+            .request(fetches, version, self.shard.fetch_bytes_max());
+        let requested_at = now();
+        connection.send(version, &request, FETCH_MAX_WAIT).await?;
         let response = connection.receive::<FetchRequest>().await?;
-        self.session.answered(response.session_id);
+        self.session.set_session_id(response.session_id);
         let throttle =
             Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(THROTTLE_MAX);
         if response.error_code != error_code::NONE {
-            self.session.begin_anew();
+            self.session.reset();
             // The source may evict a fetch session at any time.
             return if self.session.is_incremental() {
                 Ok(())
             } else {
-                Err(Problem::of_code(response.error_code))
+                Err(ShadowError::of_code(response.error_code))
             };
         }
-        let answers = answers_to(asks, &response, version);
-        let bytes = answers
+        let partition_responses = match_responses(fetches, &response, version);
+        let bytes = partition_responses
             .iter()
             .flatten()
-            .filter_map(|answer| answer.records.as_ref())
+            .filter_map(|partition_data| partition_data.records.as_ref())
             .map(Bytes::len)
             .sum();
         // A throttled response may also omit partitions that have new data.
         let is_complete = self.session.is_incremental() && throttle.is_zero();
-        self.handle_answers(connection, asks, &answers, is_complete, asked_at)
-            .await?;
+        self.handle_responses(
+            connection,
+            fetches,
+            &partition_responses,
+            is_complete,
+            requested_at,
+        )
+        .await?;
         drop(response);
-        self.shard.shadow.pace.pay(bytes).await;
+        self.shard.shadow.rate_limiter.acquire(bytes).await;
         if !throttle.is_zero() {
-            self.session.begin_anew();
+            self.session.reset();
             sleep(throttle).await;
         }
         Ok(())
     }
 
-    async fn connect(&self) -> Result<Box<Connection<Stream>>, Problem> {
+    async fn connect(&self) -> Result<Box<Connection<Stream>>, ShadowError> {
         let shadow = &self.shard.shadow;
-        let routes = shadow.board.routes.load();
-        let address = routes.brokers.get(&self.node).ok_or(Problem::NoLeader)?;
+        let routes = shadow.shared_state.routes.load();
+        let address = routes
+            .brokers
+            .get(&self.node)
+            .ok_or(ShadowError::NoLeader)?;
         Ok(Box::new(
             Connection::open(&OnShard, address, &shadow.config.source).await?,
         ))
@@ -154,20 +165,20 @@ impl Fetcher {
 
     /// Checks each partition that has a new leader for log divergence, for sources whose Fetch version does not report
     /// it. Returns `true` if no partition needed the check.
-    async fn compare_histories(
+    async fn check_divergence(
         &mut self,
         connection: &mut Connection<Stream>,
-        asks: &[Ask],
-    ) -> Result<bool, Problem> {
+        fetches: &[PartitionFetch],
+    ) -> Result<bool, ShadowError> {
         let mut were_known = true;
-        for ask in asks
+        for fetch in fetches
             .iter()
-            .filter(|ask| !ask.follower.has_agreed_with(ask.position.leader))
+            .filter(|fetch| !fetch.fetch_state.is_verified_against(fetch.position.leader))
         {
             were_known = false;
-            match history::compare(connection, ask).await?.transpose() {
-                None => ask.follower.agree_with(ask.position.leader),
-                Some(back) => self.go_back(ask, back).await,
+            match divergence::compare(connection, fetch).await?.transpose() {
+                None => fetch.fetch_state.mark_verified(fetch.position.leader),
+                Some(back) => self.truncate(fetch, back).await,
             }
         }
         Ok(were_known)
@@ -175,124 +186,138 @@ impl Fetcher {
 
     /// Processes the partitions of a fetch response. If `is_complete`, a partition that is missing from the response is
     /// unchanged.
-    async fn handle_answers(
+    async fn handle_responses(
         &mut self,
         connection: &mut Connection<Stream>,
-        asks: &[Ask],
-        answers: &[Option<&PartitionData>],
+        fetches: &[PartitionFetch],
+        partition_responses: &[Option<&PartitionData>],
         is_complete: bool,
-        asked_at: Instant,
-    ) -> Result<(), Problem> {
-        let (mut deliveries, mut others) = (Vec::new(), Vec::new());
-        for (ask, answer) in asks.iter().zip(answers) {
-            match (ask.claim(), answer) {
-                (None, _) => self.session.begin_anew(),
-                (Some(_), None) if is_complete => ask.follower.hear(None, asked_at),
-                (Some(_), None) => {}
-                (Some(claim), Some(answer)) if history::goes_on(ask, answer) => {
-                    deliveries.push(Delivery::new(ask, claim, answer))
+        requested_at: Instant,
+    ) -> Result<(), ShadowError> {
+        let (mut fetched_batches, mut others) = (Vec::new(), Vec::new());
+        for (fetch, partition_data) in fetches.iter().zip(partition_responses) {
+            match (fetch.claim(), partition_data) {
+                (None, _) => self.session.reset(),
+                (Some(_), None) if is_complete => {
+                    fetch.fetch_state.record_response(None, requested_at)
                 }
-                (Some(_), Some(answer)) => others.push((ask, answer)),
+                (Some(_), None) => {}
+                (Some(claim), Some(partition_data))
+                    if divergence::continues(fetch, partition_data) =>
+                {
+                    fetched_batches.push(FetchedBatches::new(fetch, claim, partition_data))
+                }
+                (Some(_), Some(partition_data)) => others.push((fetch, partition_data)),
             }
         }
-        self.deliver(deliveries, asked_at).await?;
-        for (ask, answer) in others {
-            let back = Box::pin(history::way_back(connection, ask, answer)).await?;
-            self.go_back(ask, back).await;
+        self.append_fetched(fetched_batches, requested_at).await?;
+        for (fetch, partition_data) in others {
+            let back = Box::pin(divergence::truncation_for(
+                connection,
+                fetch,
+                partition_data,
+            ))
+            .await?;
+            self.truncate(fetch, back).await;
         }
         Ok(())
     }
 
-    async fn deliver(
+    async fn append_fetched(
         &mut self,
-        mut deliveries: Vec<Delivery<'_>>,
-        asked_at: Instant,
-    ) -> Result<(), Problem> {
-        let epochs = deliveries.iter().filter_map(Delivery::later_epoch);
+        mut fetched_batches: Vec<FetchedBatches<'_>>,
+        requested_at: Instant,
+    ) -> Result<(), ShadowError> {
+        let epochs = fetched_batches
+            .iter()
+            .filter_map(FetchedBatches::later_epoch);
         self.shard.broker.raise_epochs(epochs.collect()).await?;
         let mut spent = 0;
-        for delivery in &mut deliveries {
-            if let Err(problem) = delivery.append(&mut spent).await {
-                delivery.problem = Some(problem);
+        for fetched in &mut fetched_batches {
+            if let Err(problem) = fetched.append(&mut spent).await {
+                fetched.problem = Some(problem);
             }
         }
-        for delivery in deliveries {
-            let follower = &delivery.ask.follower;
-            follower.replica.durable().await?;
-            follower.hear(Some(delivery.source), asked_at);
-            self.settle(delivery.ask, delivery.problem.map_or(Ok(()), Err));
+        for fetched in fetched_batches {
+            let fetch_state = &fetched.fetch.fetch_state;
+            fetch_state.replica.durable().await?;
+            fetch_state.record_response(Some(fetched.source), requested_at);
+            self.record_result(fetched.fetch, fetched.problem.map_or(Ok(()), Err));
         }
         Ok(())
     }
 
-    async fn go_back(&mut self, ask: &Ask, back: Result<Back, Problem>) {
-        self.session.begin_anew();
-        let Some(_claim) = ask.claim() else { return };
-        let outcome = async { Box::pin(history::go_back(ask, back?)).await }.await;
+    async fn truncate(&mut self, fetch: &PartitionFetch, back: Result<Truncation, ShadowError>) {
+        self.session.reset();
+        let Some(_claim) = fetch.claim() else { return };
+        let outcome = async { Box::pin(divergence::truncate(fetch, back?)).await }.await;
         // Only a successful fetch resets a partition's backoff.
         if outcome.is_err() {
-            self.settle(ask, outcome);
+            self.record_result(fetch, outcome);
         }
     }
 
-    fn settle(&mut self, ask: &Ask, outcome: Result<(), Problem>) {
+    fn record_result(&mut self, fetch: &PartitionFetch, outcome: Result<(), ShadowError>) {
         let Err(problem) = outcome else {
-            return ask.follower.succeed();
+            return fetch.fetch_state.succeed();
         };
-        if problem.doubts_routes() {
+        if problem.indicates_stale_metadata() {
             self.shard
                 .shadow
-                .board
+                .shared_state
                 .routes_are_stale
                 .store(true, Ordering::Relaxed);
         }
-        self.session.begin_anew();
-        ask.follower.fail(problem);
+        self.session.reset();
+        fetch.fetch_state.fail(problem);
     }
 }
 
-/// Returns the response data, if any, for each partition in `asks`.
-fn answers_to<'a>(
-    asks: &[Ask],
+/// Returns the response data, if any, for each partition in `fetches`.
+fn match_responses<'a>(
+    fetches: &[PartitionFetch],
     response: &'a FetchResponse,
     version: i16,
 ) -> Vec<Option<&'a PartitionData>> {
     let mut found = BTreeMap::new();
     for topic in &response.responses {
         let (id, name) = (topic.topic_id, topic.topic.as_str());
-        for answer in &topic.partitions {
-            found.insert((id, name, answer.partition_index), answer);
+        for partition_data in &topic.partitions {
+            found.insert((id, name, partition_data.partition_index), partition_data);
         }
     }
-    let answer = |Ask { follower, .. }: &Ask| {
+    let partition_data = |PartitionFetch { fetch_state, .. }: &PartitionFetch| {
         let (id, name) = if version >= IDS_FROM {
-            (follower.source_id, "")
+            (fetch_state.source_id, "")
         } else {
-            (Uuid::nil(), &*follower.topic)
+            (Uuid::nil(), &*fetch_state.topic)
         };
-        found.get(&(id, name, follower.index())).copied()
+        found.get(&(id, name, fetch_state.index())).copied()
     };
-    asks.iter().map(answer).collect()
+    fetches.iter().map(partition_data).collect()
 }
 
-impl<'a> Delivery<'a> {
-    fn new(ask: &'a Ask, claim: Claim<'a>, answer: &PartitionData) -> Self {
-        let Ask { follower, position } = ask;
-        let source = SourceEnds {
-            log_start: answer.log_start_offset,
-            last_stable_offset: answer.last_stable_offset,
-            high_watermark: answer.high_watermark,
+impl<'a> FetchedBatches<'a> {
+    fn new(fetch: &'a PartitionFetch, claim: Claim<'a>, partition_data: &PartitionData) -> Self {
+        let PartitionFetch {
+            fetch_state,
+            position,
+        } = fetch;
+        let source = SourceOffsets {
+            log_start: partition_data.log_start_offset,
+            last_stable_offset: partition_data.last_stable_offset,
+            high_watermark: partition_data.high_watermark,
         };
-        let expected = Expected {
+        let expected = ValidationState {
             position: *position,
             source,
-            is_empty: follower.replica.is_empty(),
-            may_have_gaps: follower.may_have_gaps(),
+            is_empty: fetch_state.replica.is_empty(),
+            may_have_gaps: fetch_state.may_have_gaps(),
         };
-        let records = answer.records.clone().unwrap_or_default();
-        let (batches, problem) = vet::placed(&records, expected);
+        let records = partition_data.records.clone().unwrap_or_default();
+        let (batches, problem) = validate::valid_prefix(&records, expected);
         Self {
-            ask,
+            fetch,
             _claim: claim,
             source,
             records,
@@ -303,41 +328,43 @@ impl<'a> Delivery<'a> {
 
     /// Returns the source's leader epoch if it is newer than the one advertised to local clients.
     fn later_epoch(&self) -> Option<(TopicPartition, i32)> {
-        let replica = &self.ask.follower.replica;
+        let replica = &self.fetch.fetch_state.replica;
         let last = self
             .batches
             .last()
             .map_or(-1, |batch| batch.header.partition_leader_epoch);
-        let epoch = self.ask.position.leader.epoch.max(last);
+        let epoch = self.fetch.position.leader.epoch.max(last);
         (epoch > replica.leader_epoch()).then(|| (replica.topic_partition(), epoch))
     }
 
     /// Appends the validated batches. `spent` counts the bytes appended since the task last yielded.
-    async fn append(&self, spent: &mut usize) -> Result<(), Problem> {
-        let (follower, replica) = (&self.ask.follower, &self.ask.follower.replica);
+    async fn append(&self, spent: &mut usize) -> Result<(), ShadowError> {
+        let (fetch_state, replica) = (&self.fetch.fetch_state, &self.fetch.fetch_state.replica);
         // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
         replica.advance_log_start(self.source.log_start)?;
         if replica.is_empty() {
-            follower.begin_anew();
-        } else if follower.may_miss_tombstones() && vet::are_cleaned(&self.batches, replica.end()) {
-            tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: partition lagged for longer than delete.retention.ms; mirroring it again from the start");
-            let restart = Back::RestartAt(replica.log_start());
-            let epoch = self.ask.position.leader.epoch;
-            return Ok(replica.go_back(restart, epoch).await?);
+            fetch_state.reset();
+        } else if fetch_state.may_miss_tombstones()
+            && validate::are_compacted(&self.batches, replica.end())
+        {
+            tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), "shadow: partition lagged for longer than delete.retention.ms; mirroring it again from the start");
+            let restart = Truncation::RestartAt(replica.log_start());
+            let epoch = self.fetch.position.leader.epoch;
+            return Ok(replica.truncate(restart, epoch).await?);
         }
         for BatchRange { header, range } in &self.batches {
             let batch = self.records.slice(range.clone());
-            vet::check_sum(header, &batch)?;
+            validate::verify_crc(header, &batch)?;
             let holds_start = header.base_offset < replica.end();
             if holds_start {
-                let restart = Back::RestartAt(header.base_offset);
-                Box::pin(history::go_back(self.ask, restart)).await?;
+                let restart = Truncation::RestartAt(header.base_offset);
+                Box::pin(divergence::truncate(self.fetch, restart)).await?;
             }
             replica.append(batch, header).await?;
             if holds_start {
                 replica.advance_log_start(self.source.log_start)?;
             }
-            follower.note_newest(header.max_timestamp);
+            fetch_state.set_newest_timestamp(header.max_timestamp);
             *spent += range.len() + BATCH_COST_BYTES;
             if *spent >= STEP_BYTES {
                 *spent = 0;

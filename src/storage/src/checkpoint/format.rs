@@ -6,10 +6,10 @@ use tailwater_shards::DmaBuf;
 use crate::config::BLOCK;
 use crate::fields::{Reader, Writer, blocks, crc};
 use crate::ids::Generation;
-use crate::log::PartitionRecord;
+use crate::log::LogCheckpoint;
 
-const GROUP_MAGIC: u32 = 0x5457_6370;
-pub(crate) const GROUP_HEADER_BYTES: usize = 48;
+const CHECKPOINT_MAGIC: u32 = 0x5457_6370;
+pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
 
 /// The final end LSN of one shard's WAL from a previous generation. Nothing beyond it is ever replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(crate) struct Seal {
 
 /// One checkpoint in a checkpoint file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Group {
+pub(crate) struct CheckpointRecord {
     /// Start LSN of the file at which replay of this shard's WAL begins.
     pub(crate) replay_lsn: u64,
     /// Every WAL batch that starts below this LSN was durable.
@@ -32,12 +32,12 @@ pub(crate) struct Group {
     pub(crate) seals: Vec<Seal>,
     /// Shard 0 only: the number of metadata entries that the metadata snapshot covers, and the snapshot.
     pub(crate) metadata: Option<(u64, Bytes)>,
-    pub(crate) partitions: Vec<PartitionRecord>,
+    pub(crate) partitions: Vec<LogCheckpoint>,
 }
 
 /// Header of a checkpoint record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct GroupHeader {
+pub(crate) struct CheckpointHeader {
     /// The file's counter when the record was written. Stale records from an earlier use of the file have a different
     /// counter.
     pub(crate) counter: u64,
@@ -46,15 +46,15 @@ pub(crate) struct GroupHeader {
     pub(crate) body_crc: u32,
 }
 
-impl GroupHeader {
+impl CheckpointHeader {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.get(..GROUP_HEADER_BYTES)?;
-        let (covered, stored) = bytes.split_at_checked(GROUP_HEADER_BYTES - 4)?;
+        let bytes = bytes.get(..CHECKPOINT_HEADER_BYTES)?;
+        let (covered, stored) = bytes.split_at_checked(CHECKPOINT_HEADER_BYTES - 4)?;
         if stored != crc(covered).to_le_bytes() {
             return None;
         }
         let mut r = Reader(covered);
-        if r.u32()? != GROUP_MAGIC {
+        if r.u32()? != CHECKPOINT_MAGIC {
             return None;
         }
         let _flags = r.u32()?;
@@ -67,14 +67,14 @@ impl GroupHeader {
     }
 
     fn encode_into(&self, into: &mut [u8]) {
-        let mut w = Writer(Vec::with_capacity(GROUP_HEADER_BYTES));
-        w.u32(GROUP_MAGIC);
+        let mut w = Writer(Vec::with_capacity(CHECKPOINT_HEADER_BYTES));
+        w.u32(CHECKPOINT_MAGIC);
         w.u32(0);
         w.u64(self.counter);
         w.u64(self.seq);
         w.u32(self.body_len);
         w.u32(self.body_crc);
-        w.0.resize(GROUP_HEADER_BYTES - 4, 0);
+        w.0.resize(CHECKPOINT_HEADER_BYTES - 4, 0);
         let sum = crc(&w.0);
         w.u32(sum);
         into.copy_from_slice(&w.0);
@@ -82,7 +82,7 @@ impl GroupHeader {
 
     /// Returns the record's size on disk in bytes, including padding.
     pub(crate) fn total(&self) -> usize {
-        blocks(GROUP_HEADER_BYTES + self.body_len as usize)
+        blocks(CHECKPOINT_HEADER_BYTES + self.body_len as usize)
     }
 }
 
@@ -91,13 +91,16 @@ fn lsn(r: &mut Reader<'_>) -> Option<u64> {
     r.u62().filter(|lsn| lsn.is_multiple_of(BLOCK))
 }
 
-impl Group {
+impl CheckpointRecord {
     fn body(&self) -> Writer {
         let mut w = Writer::default();
         w.u64(self.replay_lsn);
         w.u64(self.durable_lsn);
         w.u64(self.retired_below.0);
-        w.u32(u32::try_from(self.seals.len()).expect("there is at most one seal per shard and generation"));
+        w.u32(
+            u32::try_from(self.seals.len())
+                .expect("there is at most one seal per shard and generation"),
+        );
         for seal in &self.seals {
             w.u64(seal.generation.0);
             w.u16(seal.shard);
@@ -121,47 +124,49 @@ impl Group {
     /// Encodes the record after `skip` zero bytes, padded to whole blocks.
     pub(crate) fn encode(&self, counter: u64, seq: u64, skip: usize) -> DmaBuf {
         let body = self.body();
-        let mut buf = DmaBuf::zeroed(skip + blocks(GROUP_HEADER_BYTES + body.len()));
-        let header = GroupHeader {
+        let mut buf = DmaBuf::zeroed(skip + blocks(CHECKPOINT_HEADER_BYTES + body.len()));
+        let header = CheckpointHeader {
             counter,
             seq,
             body_len: u32::try_from(body.len()).expect("a checkpoint is far below 4 GiB"),
             body_crc: crc(&body.0),
         };
-        header.encode_into(&mut buf[skip..skip + GROUP_HEADER_BYTES]);
-        let begin = skip + GROUP_HEADER_BYTES;
+        header.encode_into(&mut buf[skip..skip + CHECKPOINT_HEADER_BYTES]);
+        let begin = skip + CHECKPOINT_HEADER_BYTES;
         buf[begin..begin + body.len()].copy_from_slice(&body.0);
         buf
     }
 
     /// Decodes the record whose header is at the start of `bytes`.
-    pub(crate) fn decode(header: &GroupHeader, bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(header: &CheckpointHeader, bytes: &[u8]) -> Option<Self> {
         let body = bytes
-            .get(GROUP_HEADER_BYTES..)?
+            .get(CHECKPOINT_HEADER_BYTES..)?
             .get(..header.body_len as usize)?;
         if crc(body) != header.body_crc {
             return None;
         }
         let mut r = Reader(body);
-        let mut group = Self {
+        let mut checkpoint_record = Self {
             replay_lsn: lsn(&mut r)?,
             durable_lsn: lsn(&mut r)?,
             retired_below: Generation(r.u62()?),
             ..Self::default()
         };
         for _ in 0..r.count(18)? {
-            group.seals.push(Seal {
+            checkpoint_record.seals.push(Seal {
                 generation: Generation(r.u62()?),
                 shard: r.u16()?,
                 end_lsn: lsn(&mut r)?,
             });
         }
         if r.u8()? != 0 {
-            group.metadata = Some((r.u62()?, r.owned_bytes()?));
+            checkpoint_record.metadata = Some((r.u62()?, r.owned_bytes()?));
         }
         for _ in 0..r.count(20)? {
-            group.partitions.push(PartitionRecord::decode(&mut r)?);
+            checkpoint_record
+                .partitions
+                .push(LogCheckpoint::decode(&mut r)?);
         }
-        Some(group)
+        Some(checkpoint_record)
     }
 }

@@ -6,7 +6,7 @@
 //! incremental and list only changed partitions. When a file grows to twice the size of its full checkpoint, the other
 //! file is rewritten. The old file stays authoritative until the first record of the new one is durable.
 
+pub(crate) mod checkpointer;
 pub(crate) mod format;
 pub(crate) mod reader;
-pub(crate) mod take;
 pub(crate) mod writer;

@@ -8,19 +8,19 @@ use bytes::Bytes;
 use tailwater_shards::{BLOCK_BYTES, dir};
 use uuid::Uuid;
 
-use super::format::{GROUP_HEADER_BYTES, Group, GroupHeader};
+use super::format::{CHECKPOINT_HEADER_BYTES, CheckpointHeader, CheckpointRecord};
 use super::writer::{directory, file_name, number};
 use crate::error::StorageError;
 use crate::fields::Reader;
-use crate::file_header::{FileHeader, HeaderProblem, Kind};
+use crate::file_header::{FileHeader, FileKind, HeaderProblem};
 use crate::ids::{Generation, TopicPartition};
-use crate::patience::read_whole;
+use crate::read_retry::read_whole;
 
 /// The valid records of one checkpoint file, oldest first.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct CheckpointFile {
     pub(crate) counter: u64,
-    pub(crate) groups: Vec<Group>,
+    pub(crate) checkpoint_records: Vec<CheckpointRecord>,
     /// File position of non-zero trailing bytes that are not a valid record, if any.
     pub(crate) rest: Option<u64>,
     pub(crate) path: PathBuf,
@@ -33,24 +33,24 @@ pub(crate) struct Slot {
 /// tell which: each WAL batch references the last durable checkpoint, and files freed by a durable checkpoint are
 /// missing.
 #[derive(Debug)]
-pub(crate) struct Doubtful {
+pub(crate) struct InvalidCheckpoint {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) path: PathBuf,
     pub(crate) position: u64,
 }
 
-impl Slot {
+impl CheckpointFile {
     /// Returns the checkpoint number of the last complete record.
     pub(crate) fn number(&self) -> u64 {
-        number(self.counter, self.groups.len() as u64)
+        number(self.counter, self.checkpoint_records.len() as u64)
     }
 
     /// Drops the entries of partitions in `named`, which a later checkpoint supersedes, and adds this file's partitions
     /// to `named`.
     fn drop_superseded(&mut self, named: &mut BTreeSet<TopicPartition>) {
-        for group in self.groups.iter_mut().rev() {
-            let records = &mut group.partitions;
+        for checkpoint_record in self.checkpoint_records.iter_mut().rev() {
+            let records = &mut checkpoint_record.partitions;
             records.retain(|record| !named.contains(&record.tp));
             records.shrink_to_fit();
             named.extend(records.iter().map(|record| record.tp));
@@ -99,12 +99,12 @@ pub(crate) async fn list(
 pub(crate) async fn read_all(
     data_dir: &Path,
     cluster_id: Uuid,
-) -> Result<(Vec<Slot>, Vec<Doubtful>), StorageError> {
+) -> Result<(Vec<CheckpointFile>, Vec<InvalidCheckpoint>), StorageError> {
     let mut slots = Vec::new();
-    let mut doubtful = Vec::new();
+    let mut invalid_checkpoints = Vec::new();
     let mut named = BTreeSet::new();
     for ((generation, shard), paths) in list(data_dir).await?.into_iter().rev() {
-        let mut best: Option<Slot> = None;
+        let mut best: Option<CheckpointFile> = None;
         let mut invalid = Vec::new();
         for path in paths {
             match read_slot(&path, cluster_id, generation, shard).await? {
@@ -127,25 +127,22 @@ pub(crate) async fn read_all(
         let torn = best
             .as_ref()
             .and_then(|slot| Some((slot.path.clone(), slot.rest?)));
-        doubtful.extend(
-            invalid
-                .into_iter()
-                .chain(torn)
-                .map(|(path, position)| Doubtful {
-                    generation,
-                    shard,
-                    path,
-                    position,
-                }),
-        );
+        invalid_checkpoints.extend(invalid.into_iter().chain(torn).map(|(path, position)| {
+            InvalidCheckpoint {
+                generation,
+                shard,
+                path,
+                position,
+            }
+        }));
         if let Some(mut slot) = best {
             slot.drop_superseded(&mut named);
             slots.push(slot);
         }
     }
     slots.reverse();
-    doubtful.sort_by_key(|one| (one.generation, one.shard));
-    Ok((slots, doubtful))
+    invalid_checkpoints.sort_by_key(|one| (one.generation, one.shard));
+    Ok((slots, invalid_checkpoints))
 }
 
 /// Reads one checkpoint file. The inner error is the position of the first invalid data if the file has no complete
@@ -155,37 +152,42 @@ pub(crate) async fn read_slot(
     cluster_id: Uuid,
     generation: Generation,
     shard: u16,
-) -> Result<Result<Slot, u64>, StorageError> {
+) -> Result<Result<CheckpointFile, u64>, StorageError> {
     let bytes = read_whole(path).await?;
-    let header = match FileHeader::decode(Kind::Checkpoint, path, &bytes) {
+    let header = match FileHeader::decode(FileKind::Checkpoint, path, &bytes) {
         Ok(header) => header,
         Err(HeaderProblem::Invalid(_)) => return Ok(Err(0)),
-        Err(HeaderProblem::Refused(error)) => return Err(error),
+        Err(HeaderProblem::Unsupported(error)) => return Err(error),
     };
     let mut r = Reader(&header.body);
     let (Some(own_shard), Some(counter)) = (r.u16(), r.u62()) else {
         return Ok(Err(0));
     };
     if header.cluster_id != cluster_id || header.generation != generation || own_shard != shard {
-        let what = "checkpoint file belongs to another data directory, generation or shard".to_owned();
+        let what =
+            "checkpoint file belongs to another data directory, generation or shard".to_owned();
         return Err(StorageError::Foreign {
             path: path.into(),
             what,
         });
     }
-    let mut groups = Vec::new();
+    let mut checkpoint_records = Vec::new();
     let mut at = BLOCK_BYTES;
-    while let Some((group, end)) = group_at(&bytes, at, counter, groups.len() as u64) {
-        groups.push(group);
+    while let Some((checkpoint_record, end)) =
+        checkpoint_at(&bytes, at, counter, checkpoint_records.len() as u64)
+    {
+        checkpoint_records.push(checkpoint_record);
         at = end;
     }
     // A later record is only written once its predecessor is durable, so finding one proves that the invalid record is
     // corrupt rather than torn.
     let mut later = at + BLOCK_BYTES;
     while later < bytes.len() {
-        let header = bytes.get(later..).and_then(GroupHeader::decode);
+        let header = bytes.get(later..).and_then(CheckpointHeader::decode);
         let newer = header
-            .filter(|header| header.counter == counter && header.seq > groups.len() as u64)
+            .filter(|header| {
+                header.counter == counter && header.seq > checkpoint_records.len() as u64
+            })
             .is_some();
         if newer {
             let what = "a previously durable checkpoint is corrupt";
@@ -193,14 +195,14 @@ pub(crate) async fn read_slot(
         }
         later += BLOCK_BYTES;
     }
-    if groups.is_empty() {
+    if checkpoint_records.is_empty() {
         return Ok(Err(at as u64));
     }
     let rest = bytes.get(at..).unwrap_or_default();
     let rest = rest.iter().any(|byte| *byte != 0).then_some(at as u64);
-    Ok(Ok(Slot {
+    Ok(Ok(CheckpointFile {
         counter,
-        groups,
+        checkpoint_records,
         rest,
         path: path.into(),
         generation,
@@ -208,13 +210,18 @@ pub(crate) async fn read_slot(
     }))
 }
 
-fn group_at(bytes: &Bytes, at: usize, counter: u64, seq: u64) -> Option<(Group, usize)> {
+fn checkpoint_at(
+    bytes: &Bytes,
+    at: usize,
+    counter: u64,
+    seq: u64,
+) -> Option<(CheckpointRecord, usize)> {
     let rest = bytes.get(at..)?;
-    let header = GroupHeader::decode(rest)?;
+    let header = CheckpointHeader::decode(rest)?;
     if header.counter != counter || header.seq != seq {
         return None;
     }
-    let group = Group::decode(&header, rest)?;
-    debug_assert!(header.total() >= GROUP_HEADER_BYTES);
-    Some((group, at + header.total()))
+    let checkpoint_record = CheckpointRecord::decode(&header, rest)?;
+    debug_assert!(header.total() >= CHECKPOINT_HEADER_BYTES);
+    Some((checkpoint_record, at + header.total()))
 }

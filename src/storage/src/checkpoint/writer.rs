@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, SharedBuf, dir};
 use uuid::Uuid;
 
-use super::format::Group;
+use super::format::CheckpointRecord;
 use crate::error::StorageError;
 use crate::fields::Writer;
-use crate::file_header::{FileHeader, Kind};
+use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
 /// Size below which a checkpoint file is never rewritten, even if most of it is superseded.
@@ -24,8 +24,8 @@ pub(crate) fn file_name(generation: Generation, shard: u16, slot: char) -> Strin
 }
 
 /// Returns the checkpoint number, which increases with every checkpoint of one generation and shard.
-pub(crate) fn number(counter: u64, groups: u64) -> u64 {
-    counter << 32 | groups
+pub(crate) fn number(counter: u64, checkpoint_records: u64) -> u64 {
+    counter << 32 | checkpoint_records
 }
 
 /// Returns the file name suffix (`a` or `b`) for this file counter.
@@ -78,29 +78,36 @@ impl CheckpointWriter {
 
     /// Writes a checkpoint durably. With `full`, the checkpoint must list every partition, and it starts the other
     /// file.
-    pub(crate) async fn write(&mut self, group: &Group, full: bool) -> Result<(), StorageError> {
+    pub(crate) async fn write(
+        &mut self,
+        checkpoint_record: &CheckpointRecord,
+        full: bool,
+    ) -> Result<(), StorageError> {
         assert!(
             full || !self.needs_full(),
             "the first checkpoint of a file must be a full one"
         );
         if full {
-            self.write_full(group).await
+            self.write_full(checkpoint_record).await
         } else {
-            self.write_more(group).await
+            self.write_more(checkpoint_record).await
         }
     }
 
-    async fn write_full(&mut self, group: &Group) -> Result<(), StorageError> {
+    async fn write_full(
+        &mut self,
+        checkpoint_record: &CheckpointRecord,
+    ) -> Result<(), StorageError> {
         let counter = self.counter + 1;
         let path = self
             .dir
             .join(file_name(self.generation, self.shard, slot(counter)));
-        let mut buf = group.encode(counter, 0, BLOCK_BYTES);
+        let mut buf = checkpoint_record.encode(counter, 0, BLOCK_BYTES);
         let mut body = Writer::default();
         body.u16(self.shard);
         body.u64(counter);
         FileHeader {
-            kind: Kind::Checkpoint,
+            kind: FileKind::Checkpoint,
             cluster_id: self.cluster_id,
             generation: self.generation,
             body: body.0,
@@ -139,9 +146,17 @@ impl CheckpointWriter {
         Ok(())
     }
 
-    async fn write_more(&mut self, group: &Group) -> Result<(), StorageError> {
-        let buf = group.encode(self.counter, self.seq + 1, 0).freeze();
-        let file = self.file.clone().expect("a full checkpoint opened the file");
+    async fn write_more(
+        &mut self,
+        checkpoint_record: &CheckpointRecord,
+    ) -> Result<(), StorageError> {
+        let buf = checkpoint_record
+            .encode(self.counter, self.seq + 1, 0)
+            .freeze();
+        let file = self
+            .file
+            .clone()
+            .expect("a full checkpoint opened the file");
         write(&file, self.end, &buf)
             .await
             .map_err(StorageError::io("cannot write a checkpoint in", &self.dir))?;
@@ -153,7 +168,7 @@ impl CheckpointWriter {
 
 /// Writes an encoded checkpoint and fsyncs it.
 async fn write(file: &File, at: u64, buf: &SharedBuf) -> std::io::Result<()> {
-    if planted::is(Planted::CheckpointNotSynced) {
+    if mutant::is(Mutant::CheckpointNotSynced) {
         return file.write(IoClass::Maintenance, at, buf).await;
     }
     file.write_durable(IoClass::Maintenance, at, buf).await

@@ -16,20 +16,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tailwater_record::{
-    BatchHeader, Codec, Limits, Record, RecordStream, Retain, Workspace, emptied,
+    BatchFilter, BatchHeader, Codec, Limits, Record, RecordStream, Workspace, emptied,
 };
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
 use super::offset_map::OffsetMap;
-use super::{Halt, Pace, STEP_BYTES};
+use super::{CleanerError, STEP_BYTES, YieldBudget};
 use crate::log::AbortedTransaction;
 
 /// The cleaner's decision for one record batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum BatchRetention {
     /// Keep the batch unchanged.
-    Stays,
-    Goes,
+    Keep,
+    Discard,
     /// Replace the batch with this empty batch.
     Emptied(BatchHeader, Bytes),
     /// Replace the batch with the contents of [`Filter::out`].
@@ -58,12 +58,12 @@ pub(super) struct Filter {
     stays: Vec<bool>,
     /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they may delete one of
     /// its keys.
-    is_unsure: bool,
+    saw_unreadable_batch: bool,
 }
 
 /// Result of scanning the records of one batch.
 #[derive(Default)]
-struct Found {
+struct BatchScan {
     kept: usize,
     /// Whether a retained tombstone needs a delete horizon to be set.
     starts_horizon: bool,
@@ -88,12 +88,12 @@ impl Filter {
             limits,
             out: Vec::new(),
             stays: Vec::new(),
-            is_unsure: false,
+            saw_unreadable_batch: false,
         }
     }
 
     /// Registers aborted transactions, whose records will be removed.
-    pub(super) fn leave_out(&mut self, aborted: &[AbortedTransaction]) {
+    pub(super) fn add_aborted(&mut self, aborted: &[AbortedTransaction]) {
         for one in aborted {
             let own = self.aborted.entry(one.producer_id).or_default();
             own.push((one.first_offset, one.last_offset));
@@ -119,8 +119,8 @@ impl Filter {
         header: &BatchHeader,
         batch: &[u8],
         from: i64,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<i64>, Halt> {
+        pace: &mut YieldBudget<'_>,
+    ) -> Result<Option<i64>, CleanerError> {
         let counts = !header.attributes.is_control() && !self.is_aborted(header);
         if !counts || !self.is_readable(header, batch, pace).await? {
             return Ok(None);
@@ -149,8 +149,8 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut Pace<'_>,
-    ) -> Result<bool, Halt> {
+        pace: &mut YieldBudget<'_>,
+    ) -> Result<bool, CleanerError> {
         let limits = self.limits_of(header);
         let Ok(mut stream) = RecordStream::new(batch, header, &limits, &mut self.workspace) else {
             return Ok(false);
@@ -177,13 +177,13 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut Pace<'_>,
-    ) -> Result<Fate, Halt> {
+        pace: &mut YieldBudget<'_>,
+    ) -> Result<BatchRetention, CleanerError> {
         if header.attributes.is_control() {
-            return self.apply_to_end(header, batch, pace).await;
+            return self.apply_to_marker(header, batch, pace).await;
         }
         let found = match self.is_aborted(header) {
-            true => Some(Found::default()),
+            true => Some(BatchScan::default()),
             false => self.decide(header, batch, pace).await?,
         };
         if found.as_ref().is_none_or(|found| found.kept > 0) && header.attributes.is_transactional()
@@ -191,14 +191,14 @@ impl Filter {
             self.with_records.insert(header.producer_id);
         }
         let Some(found) = found else {
-            self.is_unsure = true;
-            return Ok(Fate::Stays);
+            self.saw_unreadable_batch = true;
+            return Ok(BatchRetention::Keep);
         };
         if found.kept == 0 {
             return Ok(self.without_records(header));
         }
         if found.kept == self.stays.len() && !found.starts_horizon {
-            return Ok(Fate::Stays);
+            return Ok(BatchRetention::Keep);
         }
         let horizon = match found.starts_horizon {
             true => Some(self.now_ms.saturating_add(self.delete_retention_ms)),
@@ -206,44 +206,48 @@ impl Filter {
         };
         let rewritten = self.rewrite(header, batch, horizon, pace).await?;
         // The batch was just decoded successfully. If rewriting it fails anyway, keep it unchanged.
-        Ok(rewritten.map_or(Fate::Stays, Fate::Rewritten))
+        Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
 
     /// Returns the decision for a batch that has no retained records.
-    fn without_records(&self, header: &BatchHeader) -> Fate {
+    fn without_records(&self, header: &BatchHeader) -> BatchRetention {
         match (self.is_last_of_producer(header), header.record_count) {
-            (false, _) => Fate::Goes,
-            (true, 0) => Fate::Stays,
+            (false, _) => BatchRetention::Discard,
+            (true, 0) => BatchRetention::Keep,
             (true, _) => {
                 let (bytes, header) = emptied(header);
-                Fate::Emptied(header, bytes)
+                BatchRetention::Emptied(header, bytes)
             }
         }
     }
 
     /// Decides what to do with a transaction marker. Consumers need the marker while records of the transaction remain,
     /// and for some time afterwards if they have just read those records.
-    async fn apply_to_end(
+    async fn apply_to_marker(
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut Pace<'_>,
-    ) -> Result<Fate, Halt> {
+        pace: &mut YieldBudget<'_>,
+    ) -> Result<BatchRetention, CleanerError> {
         if self.with_records.remove(&header.producer_id) || header.record_count == 0 {
             let is_needed = header.record_count > 0 || self.is_last_of_producer(header);
-            return Ok(if is_needed { Fate::Stays } else { Fate::Goes });
+            return Ok(if is_needed {
+                BatchRetention::Keep
+            } else {
+                BatchRetention::Discard
+            });
         }
         if header.attributes.has_delete_horizon() {
             return Ok(match self.now_ms >= header.base_timestamp {
                 true => self.without_records(header),
-                false => Fate::Stays,
+                false => BatchRetention::Keep,
             });
         }
         self.stays.clear();
         self.stays.push(true);
         let horizon = self.now_ms.saturating_add(self.delete_retention_ms);
         let rewritten = self.rewrite(header, batch, Some(horizon), pace).await?;
-        Ok(rewritten.map_or(Fate::Stays, Fate::Rewritten))
+        Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
 
     /// Returns the decoding limits for a batch. Uncompressed records are read in place, so the batch size already
@@ -256,7 +260,7 @@ impl Filter {
     }
 
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
-        if planted::is(Planted::LastSequenceCleaned) {
+        if mutant::is(Mutant::LastSequenceCleaned) {
             return false;
         }
         if !header.has_producer_id() {
@@ -273,12 +277,12 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<Found>, Halt> {
-        let mut found = Found::default();
+        pace: &mut YieldBudget<'_>,
+    ) -> Result<Option<BatchScan>, CleanerError> {
+        let mut found = BatchScan::default();
         self.stays.clear();
         let horizon = header.attributes.has_delete_horizon();
-        let expired = horizon && self.now_ms >= header.base_timestamp && !self.is_unsure;
+        let expired = horizon && self.now_ms >= header.base_timestamp && !self.saw_unreadable_batch;
         let limits = self.limits_of(header);
         let mut stream = match RecordStream::new(batch, header, &limits, &mut self.workspace) {
             Ok(stream) => stream,
@@ -301,10 +305,9 @@ impl Filter {
             let stays = match record.key {
                 Some(key) if covered => {
                     let newest = self.map.newest(key);
-                    let offset =
-                        planted::twist(Planted::NewestRecordDropped, offset, |own| own - 1);
+                    let offset = mutant::mutate(Mutant::NewestRecordDropped, offset, |own| own - 1);
                     let expired =
-                        planted::twist(Planted::TombstoneRemovedTooEarly, expired, |_| true);
+                        mutant::mutate(Mutant::TombstoneRemovedTooEarly, expired, |_| true);
                     newest.is_none_or(|newest| offset >= newest) && !(is_tombstone && expired)
                 }
                 _ => true,
@@ -323,12 +326,13 @@ impl Filter {
         header: &BatchHeader,
         batch: &[u8],
         horizon: Option<i64>,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<BatchHeader>, Halt> {
+        pace: &mut YieldBudget<'_>,
+    ) -> Result<Option<BatchHeader>, CleanerError> {
         let retained = {
             let limits = self.limits_of(header);
             let (workspace, out) = (&mut self.workspace, &mut self.out);
-            let mut retain = match Retain::new(batch, header, horizon, &limits, workspace, out) {
+            let mut retain = match BatchFilter::new(batch, header, horizon, &limits, workspace, out)
+            {
                 Ok(retain) => retain,
                 Err(_) => return Ok(None),
             };
@@ -337,7 +341,7 @@ impl Filter {
                     return Ok(None);
                 };
                 pace.spend(bytes).await?;
-                while retain.pack(STEP_BYTES) {
+                while retain.compress_pending(STEP_BYTES) {
                     pace.spend(STEP_BYTES).await?;
                 }
             }

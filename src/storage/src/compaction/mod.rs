@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Task, count, dir, fatal, wall_clock_ms, yield_now};
 
@@ -36,15 +36,15 @@ pub(crate) use self::prefix::copy_below;
 use crate::background::pause;
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::{Doomed, Log};
+use crate::log::{Log, ObsoleteSegment};
 use crate::segment::SegmentName;
 use crate::segment::writer::remove_segment;
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 /// Bytes of records processed between yields: a fraction of a millisecond with any codec.
 const STEP_BYTES: usize = 16 << 10;
 /// Number of logs examined between yields.
-const LOGS_AT_ONCE: usize = 64;
+const LOGS_PER_YIELD: usize = 64;
 /// Poll interval while the cleaner waits for blocked appends to proceed or for a reader to release a file.
 const WAIT: Duration = Duration::from_millis(10);
 
@@ -73,58 +73,58 @@ impl Cleaner {
 
 /// Reason why compaction or truncation of a log was abandoned.
 #[derive(Debug)]
-pub(crate) enum Halt {
+pub(crate) enum CleanerError {
     /// The shard is shutting down, or the log was dropped or changed concurrently.
     Stopped,
     /// The disk has no space for the new file in addition to the old ones.
-    NoRoom,
+    NoSpace,
     /// A segment is corrupt. It is left unchanged, so that a read detects and reports the corruption.
-    Damaged(Corrupt),
+    Corrupt(Corrupt),
     /// An I/O operation failed. The new file was not yet part of the log and is discarded.
     Failed(StorageError),
 }
 
-impl Halt {
+impl CleanerError {
     /// Converts a segment flush error. I/O errors other than a full disk cannot be retried safely and terminate the
     /// process.
-    pub(crate) fn of_write_behind(error: StorageError) -> Self {
-        match Halt::from(error) {
-            Halt::Failed(error) => fatal(&format!("segment flush failed: {error}")),
-            halt => halt,
+    pub(crate) fn from_flush_error(error: StorageError) -> Self {
+        match CleanerError::from(error) {
+            CleanerError::Failed(error) => fatal(&format!("segment flush failed: {error}")),
+            cleaner_error => cleaner_error,
         }
     }
 
     /// Converts to the error that is returned to the log's owner.
     pub(crate) fn into_error(self, log: &Log) -> StorageError {
         match self {
-            Halt::Stopped if log.is_dropped() => StorageError::Dropped,
-            Halt::Stopped => StorageError::ShuttingDown,
-            Halt::NoRoom => StorageError::DiskFull,
-            Halt::Damaged(damage) => StorageError::Corrupt(damage),
-            Halt::Failed(error) => error,
+            CleanerError::Stopped if log.is_dropped() => StorageError::Dropped,
+            CleanerError::Stopped => StorageError::ShuttingDown,
+            CleanerError::NoSpace => StorageError::DiskFull,
+            CleanerError::Corrupt(corruption) => StorageError::Corrupt(corruption),
+            CleanerError::Failed(error) => error,
         }
     }
 }
 
-impl From<StorageError> for Halt {
+impl From<StorageError> for CleanerError {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::ShuttingDown => Halt::Stopped,
-            StorageError::OutOfService(damage) => Halt::Damaged(damage),
-            error if error.is_no_space() => Halt::NoRoom,
-            error => Halt::Failed(error),
+            StorageError::ShuttingDown => CleanerError::Stopped,
+            StorageError::Offline(corruption) => CleanerError::Corrupt(corruption),
+            error if error.is_no_space() => CleanerError::NoSpace,
+            error => CleanerError::Failed(error),
         }
     }
 }
 
-impl From<ReadError> for Halt {
+impl From<ReadError> for CleanerError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Corrupt(damage) => Halt::Damaged(damage),
+            ReadError::Corrupt(corruption) => CleanerError::Corrupt(corruption),
             ReadError::Dropped | ReadError::Truncated | ReadError::OffsetOutOfRange { .. } => {
-                Halt::Stopped
+                CleanerError::Stopped
             }
-            ReadError::Io { path, what } => Halt::Failed(StorageError::Io {
+            ReadError::Io { path, what } => CleanerError::Failed(StorageError::Io {
                 doing: "cannot read",
                 path,
                 source: std::io::Error::other(what),
@@ -134,16 +134,16 @@ impl From<ReadError> for Halt {
 }
 
 /// Makes the cleaner yield to other tasks regularly.
-struct Pace<'a> {
-    shared: &'a Shared,
+struct YieldBudget<'a> {
+    shared: &'a StorageShard,
     log: &'a Log,
     /// The log's timeline when the pass began. A truncation changes the timeline and invalidates the pass.
     timeline: Timeline,
     spent: usize,
 }
 
-impl Pace<'_> {
-    async fn spend(&mut self, bytes: usize) -> Result<(), Halt> {
+impl YieldBudget<'_> {
+    async fn spend(&mut self, bytes: usize) -> Result<(), CleanerError> {
         self.spent += bytes;
         if self.spent >= STEP_BYTES {
             self.spent = 0;
@@ -154,32 +154,36 @@ impl Pace<'_> {
     }
 
     /// Waits while appends are blocked on WAL space, to leave them the disk. Called between batches.
-    async fn rest(&mut self) -> Result<(), Halt> {
+    async fn rest(&mut self) -> Result<(), CleanerError> {
         self.check()?;
         while self.shared.wal.is_starved() && pause(self.shared, WAIT).await {}
         self.check()
     }
 
-    fn check(&self) -> Result<(), Halt> {
+    fn check(&self) -> Result<(), CleanerError> {
         let is_cut = self.log.is_truncating() || self.log.timeline() != self.timeline;
         let ends = self.shared.stopping.get() || self.log.is_dropped() || is_cut;
-        if ends { Err(Halt::Stopped) } else { Ok(()) }
+        if ends {
+            Err(CleanerError::Stopped)
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// Replaced segment files, with their logs, that can be deleted after the next checkpoint.
 #[derive(Default)]
-struct Old {
-    files: Vec<(Log, Doomed)>,
+struct ObsoleteSegments {
+    files: Vec<(Log, ObsoleteSegment)>,
     bytes: u64,
 }
 
 /// Runs the cleaner until the shard shuts down.
-pub(crate) async fn run(shared: Rc<Shared>) {
+pub(crate) async fn run(shared: Rc<StorageShard>) {
     let interval = Duration::from_millis(shared.config.cleaner_interval_ms.max(1));
-    let mut old = Old::default();
+    let mut old = ObsoleteSegments::default();
     while pause(&shared, interval).await {
-        settle(&shared, &mut old).await;
+        retire_obsolete(&shared, &mut old).await;
         sweep_all(&shared).await;
         for tp in due(&shared).await {
             let log = shared.logs.borrow().get(&tp).cloned();
@@ -187,28 +191,28 @@ pub(crate) async fn run(shared: Rc<Shared>) {
                 continue;
             };
             let cleaned = Box::pin(clean(&shared, &log, &mut old)).await;
-            settle(&shared, &mut old).await;
+            retire_obsolete(&shared, &mut old).await;
             if cleaned.is_ok() {
                 count(Counter::Compactions);
             }
-            tell(&log, cleaned);
+            log_outcome(&log, cleaned);
         }
     }
 }
 
 /// Logs a failed compaction, and marks the log uncleanable if it is corrupt.
-fn tell(log: &Log, cleaned: Result<(), Halt>) {
+fn log_outcome(log: &Log, cleaned: Result<(), CleanerError>) {
     let tp = log.topic_partition();
     match cleaned {
-        Ok(()) | Err(Halt::Stopped) => {}
-        Err(Halt::NoRoom) => {
+        Ok(()) | Err(CleanerError::Stopped) => {}
+        Err(CleanerError::NoSpace) => {
             tracing::warn!(partition = %tp, "not enough disk space to compact log");
         }
-        Err(Halt::Damaged(damage)) => {
-            tracing::error!(partition = %tp, %damage, "log is corrupt; compaction is disabled for it");
-            log.never_clean();
+        Err(CleanerError::Corrupt(corruption)) => {
+            tracing::error!(partition = %tp, %corruption, "log is corrupt; compaction is disabled for it");
+            log.mark_uncleanable();
         }
-        Err(Halt::Failed(error)) => {
+        Err(CleanerError::Failed(error)) => {
             tracing::error!(partition = %tp, %error, "log compaction failed");
         }
     }
@@ -216,12 +220,12 @@ fn tell(log: &Log, cleaned: Result<(), Halt>) {
 
 /// Removes orphan files from logs that have not been swept yet. A crash during compaction may have left orphans,
 /// regardless of the log's current configuration.
-async fn sweep_all(shared: &Rc<Shared>) {
+async fn sweep_all(shared: &Rc<StorageShard>) {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
-    for some in logs.chunks(LOGS_AT_ONCE) {
+    for some in logs.chunks(LOGS_PER_YIELD) {
         for log in some {
             if log.wants_sweep() && !shared.stopping.get() {
-                tell(log, sweep_once(shared, log).await);
+                log_outcome(log, sweep_once(shared, log).await);
             }
         }
         yield_now().await;
@@ -229,14 +233,17 @@ async fn sweep_all(shared: &Rc<Shared>) {
 }
 
 /// Returns the logs that are due for compaction, dirtiest first.
-async fn due(shared: &Shared) -> Vec<TopicPartition> {
+async fn due(shared: &StorageShard) -> Vec<TopicPartition> {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     let now_ms = wall_clock_ms();
     let mut due = Vec::new();
-    for some in logs.chunks(LOGS_AT_ONCE) {
+    for some in logs.chunks(LOGS_PER_YIELD) {
         for log in some {
-            if let Some(dirt) = log.dirt(now_ms).filter(|dirt| dirt.due) {
-                due.push((std::cmp::Reverse(dirt.ratio), log.topic_partition()));
+            if let Some(dirty_stats) = log
+                .dirty_stats(now_ms)
+                .filter(|dirty_stats| dirty_stats.due)
+            {
+                due.push((std::cmp::Reverse(dirty_stats.ratio), log.topic_partition()));
             }
         }
         yield_now().await;
@@ -245,7 +252,11 @@ async fn due(shared: &Shared) -> Vec<TopicPartition> {
     due.into_iter().map(|(_, tp)| tp).collect()
 }
 
-async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Result<(), Halt> {
+async fn clean(
+    shared: &Rc<StorageShard>,
+    log: &Log,
+    old: &mut ObsoleteSegments,
+) -> Result<(), CleanerError> {
     sweep_once(shared, log).await?;
     write_closed(shared, log).await?;
     pass::clean(shared, log, old).await
@@ -253,18 +264,18 @@ async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Result<(), Halt
 
 /// Flushes the log's closed segments, because only fully flushed segments can be compacted. Errors are handled as
 /// segment flush errors.
-async fn write_closed(shared: &Rc<Shared>, log: &Log) -> Result<(), Halt> {
-    let _one = shared.no_writers().await;
-    if log.is_dropped() || !log.has_closed_outstanding() {
+async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), CleanerError> {
+    let _one = shared.lock_all_flushes().await;
+    if log.is_dropped() || !log.has_unflushed_closed_segment() {
         return Ok(());
     }
-    let written = crate::segment::writer::write_behind(shared, log).await;
-    written.map(drop).map_err(Halt::of_write_behind)
+    let written = crate::segment::writer::flush_segments(shared, log).await;
+    written.map(drop).map_err(CleanerError::from_flush_error)
 }
 
 /// Removes a log's orphan files, once per process. Must be awaited before creating a file that the log does not
 /// reference yet.
-pub(crate) async fn sweep_once(shared: &Shared, log: &Log) -> Result<(), Halt> {
+pub(crate) async fn sweep_once(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let _one = shared.cleaner.sweeping.acquire(1).await;
     if log.take_unswept() {
         sweep(shared, log).await?;
@@ -274,7 +285,7 @@ pub(crate) async fn sweep_once(shared: &Shared, log: &Log) -> Result<(), Halt> {
 
 /// Removes files that belong to no segment: incomplete or obsolete files left by an earlier process. Removes nothing if
 /// a segment's own file is missing, because its records may be in one of those files.
-async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
+async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let directory = log.topic_partition().directory(&shared.config.data_dir);
     let with_file = log.names_with_file();
     let Ok(entries) = dir::list(&directory).await else {
@@ -284,7 +295,7 @@ async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
     for name in with_file {
         let file = format!("{}.log", name.stem());
         if !there.contains(&*file) && log.has_segment(name) && !log.is_dropped() {
-            return Err(Halt::Damaged(Corrupt {
+            return Err(CleanerError::Corrupt(Corrupt {
                 file: directory.join(file),
                 position: 0,
                 what: "segment file is missing".to_owned(),
@@ -305,12 +316,16 @@ async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
 
 /// Takes a checkpoint that no longer references the replaced files, then deletes them. If that is not possible now, a
 /// later call or the sweep after the next startup deletes them.
-async fn settle(shared: &Rc<Shared>, old: &mut Old) {
+async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) {
     if old.files.is_empty() || shared.stopping.get() {
         return;
     }
-    if !planted::is(Planted::OldSegmentUnlinkedFirst) {
-        match Box::pin(crate::checkpoint::take::checkpoint(shared, None, false)).await {
+    if !mutant::is(Mutant::OldSegmentUnlinkedFirst) {
+        match Box::pin(crate::checkpoint::checkpointer::checkpoint(
+            shared, None, false,
+        ))
+        .await
+        {
             Ok(true) => {}
             // Appends are waiting for a WAL file, or the disk has no space for the checkpoint. Retry later.
             Ok(false) | Err(StorageError::ShuttingDown) => return,
@@ -318,13 +333,13 @@ async fn settle(shared: &Rc<Shared>, old: &mut Old) {
             Err(error) => fatal(&format!("checkpoint after compaction failed: {error}")),
         }
     }
-    remove_doomed(shared, std::mem::take(old).files).await;
+    remove_obsolete(shared, std::mem::take(old).files).await;
 }
 
 /// Deletes files that the last durable checkpoint does not reference, each after its last reader has finished.
-pub(crate) async fn remove_doomed(shared: &Shared, files: Vec<(Log, Doomed)>) {
-    for (log, doomed) in files {
-        while Rc::strong_count(&doomed.lease) > 1 {
+pub(crate) async fn remove_obsolete(shared: &StorageShard, files: Vec<(Log, ObsoleteSegment)>) {
+    for (log, obsolete) in files {
+        while Rc::strong_count(&obsolete.lease) > 1 {
             if !pause(shared, WAIT).await {
                 return;
             }
@@ -332,7 +347,7 @@ pub(crate) async fn remove_doomed(shared: &Shared, files: Vec<(Log, Doomed)>) {
         if log.is_dropped() {
             continue;
         }
-        if let Err(error) = remove_segment(shared, &log, doomed.name).await {
+        if let Err(error) = remove_segment(shared, &log, obsolete.name).await {
             tracing::warn!(%error, "failed to delete obsolete segment; it will be removed after the next restart");
         }
     }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use tailwater_record::BatchHeader;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{DmaBuf, File, IoClass, dir};
 
-use super::Halt;
+use super::CleanerError;
 use crate::error::StorageError;
 use crate::fields::blocks;
 use crate::log::{CleanSource, Log};
@@ -16,13 +16,13 @@ use crate::segment::cache::CHUNK_BYTES;
 use crate::segment::index::MemIndex;
 use crate::segment::writer::{open, write_small};
 use crate::segment::{Lease, Segment, SegmentName, index_path, log_path};
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 /// Size of every write except the last: one chunk, the unit for which the index stores a checksum.
 const PIECE_BYTES: usize = CHUNK_BYTES as usize;
 
 pub(super) struct NewSegment<'a> {
-    shared: &'a Rc<Shared>,
+    shared: &'a Rc<StorageShard>,
     log: &'a Log,
     name: SegmentName,
     path: PathBuf,
@@ -38,7 +38,7 @@ pub(super) struct NewSegment<'a> {
 }
 
 impl<'a> NewSegment<'a> {
-    pub(super) fn new(shared: &'a Rc<Shared>, log: &'a Log, name: SegmentName) -> Self {
+    pub(super) fn new(shared: &'a Rc<StorageShard>, log: &'a Log, name: SegmentName) -> Self {
         let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
         Self {
             shared,
@@ -56,7 +56,11 @@ impl<'a> NewSegment<'a> {
     }
 
     /// Appends a record batch.
-    pub(super) async fn push(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<(), Halt> {
+    pub(super) async fn push(
+        &mut self,
+        header: &BatchHeader,
+        batch: &[u8],
+    ) -> Result<(), CleanerError> {
         let relative = header.base_offset - self.name.base;
         self.index.note(relative, self.len, header.max_timestamp);
         let bound = match header.record_count {
@@ -74,11 +78,11 @@ impl<'a> NewSegment<'a> {
     }
 
     /// Writes the first `len` pending bytes, padded to a whole block.
-    async fn write(&mut self, len: usize) -> Result<(), Halt> {
+    async fn write(&mut self, len: usize) -> Result<(), CleanerError> {
         // Dropping a log waits for this permit, and the check below prevents any file creation afterwards.
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
-            return Err(Halt::Stopped);
+            return Err(CleanerError::Stopped);
         }
         let file = match &self.file {
             Some(file) => file.clone(),
@@ -103,7 +107,10 @@ impl<'a> NewSegment<'a> {
     }
 
     /// Makes the segment and its index durable. Returns `None` if no batch was appended.
-    pub(super) async fn finish(&mut self, of: &[CleanSource]) -> Result<Option<Segment>, Halt> {
+    pub(super) async fn finish(
+        &mut self,
+        of: &[CleanSource],
+    ) -> Result<Option<Segment>, CleanerError> {
         if self.len == 0 {
             return Ok(None);
         }
@@ -112,13 +119,13 @@ impl<'a> NewSegment<'a> {
         }
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
-            return Err(Halt::Stopped);
+            return Err(CleanerError::Stopped);
         }
         let file = self.file.take().expect("a non-empty segment has a file");
         file.truncate(self.len)
             .await
             .map_err(StorageError::io("cannot truncate", &self.path))?;
-        if !planted::is(Planted::OldSegmentUnlinkedFirst) {
+        if !mutant::is(Mutant::OldSegmentUnlinkedFirst) {
             file.sync(IoClass::Maintenance)
                 .await
                 .map_err(StorageError::unsynced(&self.path))?;

@@ -88,7 +88,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn it_knows_what_a_map_knows_until_it_is_full() {
+    fn matches_reference_map_until_full() {
         let mut map = OffsetMap::new(100 * SLOT_BYTES, u64::MAX, [1, 2]);
         let mut model = BTreeMap::new();
         for offset in 0..1000_i64 {
@@ -97,7 +97,10 @@ mod tests {
                 model.insert(key, offset);
             } else {
                 assert_eq!(model.len(), 75, "three quarters of the slots");
-                assert!(!model.contains_key(&key), "a full map must still accept known keys");
+                assert!(
+                    !model.contains_key(&key),
+                    "a full map must still accept known keys"
+                );
             }
         }
         assert_eq!(model.len(), 75);
@@ -108,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_no_more_memory_than_it_is_given_or_needs() {
+    fn size_is_bounded_by_memory_and_key_count() {
         assert_eq!(
             OffsetMap::new(1 << 20, u64::MAX, [0, 0]).slots.len(),
             (1 << 20) / SLOT_BYTES

@@ -6,14 +6,14 @@ use std::rc::Rc;
 use tailwater_record::Limits;
 use tailwater_shards::{random_u64, wall_clock_ms};
 
-use super::filter::{Fate, Filter};
+use super::filter::{BatchRetention, Filter};
 use super::new_segment::NewSegment;
 use super::offset_map::OffsetMap;
 use super::reader::SegmentReader;
-use super::{Halt, Old, Pace, settle};
+use super::{CleanerError, ObsoleteSegments, YieldBudget, retire_obsolete};
 use crate::log::{CleanSource, Log};
 use crate::segment::SegmentName;
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 /// Total size of replaced files at which they are deleted before compaction continues.
 const OLD_BYTES_MAX: u64 = 64 << 20;
@@ -28,13 +28,13 @@ const RECORD_BYTES_MAX: usize = 64 << 20;
 const WINDOW_LOG_MIN: u32 = 23;
 
 /// Memory borrowed from the read cache during compaction, for the offset map and one decompressed record.
-struct Loan<'a> {
-    shared: &'a Shared,
+struct MemoryLoan<'a> {
+    shared: &'a StorageShard,
     bytes: usize,
 }
 
-impl<'a> Loan<'a> {
-    fn take(shared: &'a Shared) -> Self {
+impl<'a> MemoryLoan<'a> {
+    fn take(shared: &'a StorageShard) -> Self {
         let bytes = shared.cache.lend(shared.config.cleaner_bytes());
         shared.cleaner.bytes.set(bytes);
         Self { shared, bytes }
@@ -62,7 +62,7 @@ impl<'a> Loan<'a> {
     }
 }
 
-impl Drop for Loan<'_> {
+impl Drop for MemoryLoan<'_> {
     fn drop(&mut self) {
         self.shared.cleaner.bytes.set(0);
         self.shared.cache.take_back(self.bytes);
@@ -70,8 +70,12 @@ impl Drop for Loan<'_> {
 }
 
 /// Compacts the cleanable part of a log.
-pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Result<(), Halt> {
-    let loan = Loan::take(shared);
+pub(super) async fn clean(
+    shared: &Rc<StorageShard>,
+    log: &Log,
+    old: &mut ObsoleteSegments,
+) -> Result<(), CleanerError> {
+    let loan = MemoryLoan::take(shared);
     loop {
         let now_ms = wall_clock_ms();
         let Some(compaction) = log.compaction() else {
@@ -83,7 +87,7 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
         if upto <= first_dirty {
             return Ok(());
         }
-        let mut pace = Pace {
+        let mut pace = YieldBudget {
             shared,
             log,
             timeline: log.timeline(),
@@ -95,19 +99,28 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
         let map = OffsetMap::new(loan.map_bytes(), keys_max, secret);
         let retention_ms = compaction.delete_retention_ms;
         let mut filter = Filter::new(map, loan.limits(), now_ms, retention_ms);
-        filter.leave_out(&Box::pin(log.aborted(0, upto)).await?);
+        filter.add_aborted(&Box::pin(log.aborted(0, upto)).await?);
         // Boxed, here and below, to avoid a miscompilation. With everything inlined into one function, rustc 1.95.0
         // (LLVM 22.1) overwrote the lowest byte of the exception pointer in a landing pad (`mov %r14b,%al`), and
         // release builds of the simulator crashed when a killed shard unwound through it.
-        Box::pin(learn(&mut filter, &sources, first_dirty, &mut pace)).await?;
-        assert!(filter.covered_upto > first_dirty, "every compaction pass must make progress");
+        Box::pin(build_offset_map(
+            &mut filter,
+            &sources,
+            first_dirty,
+            &mut pace,
+        ))
+        .await?;
+        assert!(
+            filter.covered_upto > first_dirty,
+            "every compaction pass must make progress"
+        );
         filter.last_batches = log.last_batches();
         for group in groups(sources, filter.covered_upto, log.segment_bytes()) {
             let bytes: u64 = group.iter().map(|source| source.len).sum();
             Box::pin(clean_group(shared, group, &mut filter, &mut pace, old)).await?;
             old.bytes += bytes;
             if old.bytes >= OLD_BYTES_MAX {
-                settle(shared, old).await;
+                retire_obsolete(shared, old).await;
             }
         }
         pace.check()?;
@@ -116,12 +129,12 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
 }
 
 /// Fills the offset map starting at `first_dirty`, and records the offset it reached.
-async fn learn(
+async fn build_offset_map(
     filter: &mut Filter,
     sources: &[CleanSource],
     first_dirty: i64,
-    pace: &mut Pace<'_>,
-) -> Result<(), Halt> {
+    pace: &mut YieldBudget<'_>,
+) -> Result<(), CleanerError> {
     for source in sources.iter().filter(|source| source.end > first_dirty) {
         let mut reader = SegmentReader::open(pace.shared, pace.log, source).await?;
         while let Some((header, batch)) = reader.next().await? {
@@ -167,22 +180,22 @@ fn groups(sources: Vec<CleanSource>, upto: i64, segment_bytes: u64) -> Vec<Vec<C
 
 /// Compacts a group of segments into one and swaps it into the log.
 async fn clean_group(
-    shared: &Rc<Shared>,
+    shared: &Rc<StorageShard>,
     group: Vec<CleanSource>,
     filter: &mut Filter,
-    pace: &mut Pace<'_>,
-    old: &mut Old,
-) -> Result<(), Halt> {
+    pace: &mut YieldBudget<'_>,
+    old: &mut ObsoleteSegments,
+) -> Result<(), CleanerError> {
     let Some(first) = group.first() else {
         return Ok(());
     };
     // The new file is at most as large as the old ones, which are deleted only later.
     let bytes = group.iter().map(|source| source.len).sum();
-    if shared.is_full() || !shared.disk_room.take(bytes) {
-        return Err(Halt::NoRoom);
+    if shared.is_full() || !shared.disk_budget.take(bytes) {
+        return Err(CleanerError::NoSpace);
     }
     let Some(version) = first.name.version.checked_add(1) else {
-        return Err(Halt::Stopped);
+        return Err(CleanerError::Stopped);
     };
     let name = SegmentName {
         version,
@@ -192,27 +205,27 @@ async fn clean_group(
     let mut new = NewSegment::new(shared, log, name);
     let made = match fill(&mut new, &group, filter, pace).await {
         Ok(()) => new.finish(&group).await,
-        Err(halt) => Err(halt),
+        Err(cleaner_error) => Err(cleaner_error),
     };
     let made = match made {
         Ok(made) => made,
-        Err(halt) => {
+        Err(cleaner_error) => {
             new.abandon().await;
-            return Err(halt);
+            return Err(cleaner_error);
         }
     };
-    let one = shared.no_writers().await;
+    let one = shared.lock_all_flushes().await;
     let replaced = pace.check().ok().and_then(|()| log.replace(&group, made));
     drop(one);
     match replaced {
-        Some(doomed) => {
+        Some(obsolete) => {
             old.files
-                .extend(doomed.into_iter().map(|doomed| (log.clone(), doomed)));
+                .extend(obsolete.into_iter().map(|obsolete| (log.clone(), obsolete)));
             Ok(())
         }
         None => {
             new.abandon().await;
-            Err(Halt::Stopped)
+            Err(CleanerError::Stopped)
         }
     }
 }
@@ -222,17 +235,17 @@ async fn fill(
     new: &mut NewSegment<'_>,
     group: &[CleanSource],
     filter: &mut Filter,
-    pace: &mut Pace<'_>,
-) -> Result<(), Halt> {
+    pace: &mut YieldBudget<'_>,
+) -> Result<(), CleanerError> {
     for source in group {
         let mut reader = SegmentReader::open(pace.shared, pace.log, source).await?;
         while let Some((header, batch)) = reader.next().await? {
             pace.rest().await?;
             match filter.apply(&header, batch, pace).await? {
-                Fate::Stays => new.push(&header, batch).await?,
-                Fate::Goes => {}
-                Fate::Emptied(header, batch) => new.push(&header, &batch).await?,
-                Fate::Rewritten(header) => new.push(&header, &filter.out).await?,
+                BatchRetention::Keep => new.push(&header, batch).await?,
+                BatchRetention::Discard => {}
+                BatchRetention::Emptied(header, batch) => new.push(&header, &batch).await?,
+                BatchRetention::Rewritten(header) => new.push(&header, &filter.out).await?,
             }
             pace.spend(batch_cost(&header)).await?;
         }

@@ -2,23 +2,23 @@
 
 use std::rc::Rc;
 
-use super::Halt;
+use super::CleanerError;
 use super::new_segment::NewSegment;
 use super::reader::SegmentReader;
 use crate::log::{CleanSource, Log};
 use crate::segment::{Segment, SegmentName};
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 /// Creates a durable segment, in the log's next timeline, from the batches entirely below `offset`. Returns the segment
 /// and its end offset. The segment is `None` if all of those batches are below the log start offset.
 pub(crate) async fn copy_below(
-    shared: &Rc<Shared>,
+    shared: &Rc<StorageShard>,
     log: &Log,
     source: &CleanSource,
     offset: i64,
-) -> Result<(Option<Segment>, i64), Halt> {
-    if shared.is_full() || !shared.disk_room.take(source.len) {
-        return Err(Halt::NoRoom);
+) -> Result<(Option<Segment>, i64), CleanerError> {
+    if shared.is_full() || !shared.disk_budget.take(source.len) {
+        return Err(CleanerError::NoSpace);
     }
     let name = SegmentName {
         timeline: log.timeline().next(),

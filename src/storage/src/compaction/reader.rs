@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use tailwater_record::{BatchHeader, HEADER_BYTES, crc_is_valid};
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions};
 
-use super::Halt;
+use super::CleanerError;
 use crate::error::{Corrupt, StorageError};
 use crate::log::{CleanSource, Log};
 use crate::segment::cache::CHUNK_BYTES;
-use crate::segment::index::{CHANGED_CHUNK, MemIndex};
+use crate::segment::index::{CHUNK_CRC_MISMATCH, MemIndex};
 use crate::segment::{index_path, log_path};
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 /// Size of one read. The buffer holds this much plus the batch that straddles the boundary.
 const READ_BYTES: usize = CHUNK_BYTES as usize;
@@ -35,25 +35,26 @@ pub(super) struct SegmentReader<'a> {
 
 impl<'a> SegmentReader<'a> {
     pub(super) async fn open(
-        shared: &Shared,
+        shared: &StorageShard,
         log: &'a Log,
         source: &'a CleanSource,
-    ) -> Result<Self, Halt> {
+    ) -> Result<Self, CleanerError> {
         let path = log_path(&shared.config.data_dir, log.topic_partition(), source.name);
         let file = match File::open(&path, OpenOptions::READ).await {
             Ok(file) => file,
             Err(error) => {
-                let halt = Halt::from(StorageError::io("cannot open", &path)(error));
-                return Err(judged(log, source, halt));
+                let cleaner_error =
+                    CleanerError::from(StorageError::io("cannot open", &path)(error));
+                return Err(unless_removed(log, source, cleaner_error));
             }
         };
         let index = match source.name.version {
             0 => None,
             _ => match sums(shared, log, source).await {
                 Ok(index) => Some(index),
-                Err(halt) => {
+                Err(cleaner_error) => {
                     file.close().await;
-                    return Err(halt);
+                    return Err(cleaner_error);
                 }
             },
         };
@@ -79,17 +80,17 @@ impl<'a> SegmentReader<'a> {
         self.bytes.get(self.taken..).unwrap_or_default()
     }
 
-    fn damaged(&self, what: &str) -> Halt {
-        let damage = Corrupt {
+    fn corrupted(&self, what: &str) -> CleanerError {
+        let corruption = Corrupt {
             file: self.path.clone(),
             position: self.position,
             what: what.to_owned(),
         };
-        judged(self.log, self.source, Halt::Damaged(damage))
+        unless_removed(self.log, self.source, CleanerError::Corrupt(corruption))
     }
 
     /// Reads until `need` bytes are buffered or the segment ends.
-    async fn fill(&mut self, need: usize) -> Result<(), Halt> {
+    async fn fill(&mut self, need: usize) -> Result<(), CleanerError> {
         while self.rest().len() < need && self.read_upto < self.source.len {
             self.bytes.drain(..self.taken);
             self.taken = 0;
@@ -104,13 +105,13 @@ impl<'a> SegmentReader<'a> {
                 )
                 .await
                 .map_err(StorageError::io("cannot read", &self.path))
-                .map_err(|error| judged(self.log, self.source, error.into()))?;
+                .map_err(|error| unless_removed(self.log, self.source, error.into()))?;
             let Some(read) = read.get(..len) else {
-                return Err(self.damaged("segment file is shorter than expected"));
+                return Err(self.corrupted("segment file is shorter than expected"));
             };
             let index = self.index.as_ref();
             if index.is_some_and(|index| index.changed_chunk(self.read_upto, read).is_some()) {
-                return Err(self.damaged(CHANGED_CHUNK));
+                return Err(self.corrupted(CHUNK_CRC_MISMATCH));
             }
             self.bytes.extend_from_slice(read);
             self.read_upto += len as u64;
@@ -119,13 +120,13 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Returns the next batch, or `None` at the end of the segment.
-    pub(super) async fn next(&mut self) -> Result<Option<(BatchHeader, &[u8])>, Halt> {
+    pub(super) async fn next(&mut self) -> Result<Option<(BatchHeader, &[u8])>, CleanerError> {
         if self.position == self.source.len {
             return Ok(None);
         }
         self.fill(HEADER_BYTES).await?;
         let Ok(header) = BatchHeader::parse(self.rest()) else {
-            return Err(self.damaged("invalid record batch header"));
+            return Err(self.corrupted("invalid record batch header"));
         };
         let len = header.total_bytes();
         self.fill(len).await?;
@@ -135,17 +136,19 @@ impl<'a> SegmentReader<'a> {
                 .follows(self.offset, header.base_offset, self.log.gaps_upto());
         let epoch = self.log.epoch_at(header.last_offset());
         if !in_place || header.last_offset_delta < 0 || header.next_offset() > self.source.end {
-            return Err(self.damaged("record batch has an unexpected base offset"));
+            return Err(self.corrupted("record batch has an unexpected base offset"));
         }
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
-            return Err(self.damaged("record batch leader epoch does not match the log's epoch history"));
+            return Err(
+                self.corrupted("record batch leader epoch does not match the log's epoch history")
+            );
         }
         let begin = self.taken;
         let Some(batch) = self.bytes.get(begin..begin + len) else {
-            return Err(self.damaged("record batch extends past the end of the segment"));
+            return Err(self.corrupted("record batch extends past the end of the segment"));
         };
         if !crc_is_valid(batch) {
-            return Err(self.damaged("record batch CRC mismatch"));
+            return Err(self.corrupted("record batch CRC mismatch"));
         }
         self.taken += len;
         self.position += len as u64;
@@ -159,25 +162,29 @@ impl<'a> SegmentReader<'a> {
 
 /// Loads the index of a previously compacted segment. Without its chunk checksums, a corrupt base offset that falls
 /// into an offset gap would be copied and given a valid checksum.
-async fn sums(shared: &Shared, log: &Log, source: &CleanSource) -> Result<MemIndex, Halt> {
+async fn sums(
+    shared: &StorageShard,
+    log: &Log,
+    source: &CleanSource,
+) -> Result<MemIndex, CleanerError> {
     let path = index_path(&shared.config.data_dir, log.topic_partition(), source.name);
     let (base, len) = (source.name.base, source.len);
     let index = MemIndex::read(&path, IoClass::Maintenance, base, len).await;
     index.ok_or_else(|| {
-        let damage = Corrupt {
+        let corruption = Corrupt {
             file: path,
             position: 0,
             what: "index of compacted segment is missing or unreadable".to_owned(),
         };
-        judged(log, source, Halt::Damaged(damage))
+        unless_removed(log, source, CleanerError::Corrupt(corruption))
     })
 }
 
 /// Replaces the error with `Stopped` if retention or deletion has removed the segment, since that is neither corruption
 /// nor a disk failure.
-fn judged(log: &Log, source: &CleanSource, halt: Halt) -> Halt {
+fn unless_removed(log: &Log, source: &CleanSource, cleaner_error: CleanerError) -> CleanerError {
     if log.is_dropped() || !log.has_segment(source.name) {
-        return Halt::Stopped;
+        return CleanerError::Stopped;
     }
-    halt
+    cleaner_error
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
 
-use super::{Appended, Contents, Log, Sync};
+use super::{Appended, Durability, Log, LogState};
 use crate::config::LogConfig;
-use crate::deque::push_sparingly;
+use crate::deque::push_minimal_growth;
 use crate::error::StorageError;
 use crate::segment::Segment;
-use crate::wal::gather::{Item, Span, Stamp};
+use crate::wal::write_queue::{BatchStamp, LogSpan, PendingEntry};
 
 /// Maximum segment size, because the index stores positions in 32 bits.
 const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
@@ -30,10 +30,10 @@ impl Log {
         &self,
         batch: Bytes,
         header: &BatchHeader,
-        sync: Sync,
+        sync: Durability,
         now_ms: i64,
     ) -> Result<Appended, StorageError> {
-        let stamp = Stamp {
+        let stamp = BatchStamp {
             base_offset: self.inner.appended.get(),
             epoch: self.inner.leader_epoch.get(),
         };
@@ -46,8 +46,8 @@ impl Log {
         &self,
         batch: Bytes,
         header: &BatchHeader,
-        stamp: Stamp,
-        sync: Sync,
+        stamp: BatchStamp,
+        sync: Durability,
         now_ms: i64,
     ) -> Result<Appended, StorageError> {
         assert_eq!(
@@ -72,18 +72,18 @@ impl Log {
             });
         }
         let len = batch.len() as u64;
-        if !shared.disk_room.take(len) {
+        if !shared.disk_budget.take(len) {
             shared.set_full(true);
             return Err(disk_full());
         }
         let span = self.place(header, stamp, len, now_ms);
         let cached = match sync {
-            Sync::Durable => None,
-            Sync::Cached => Some(self.cache_delay(len)),
+            Durability::Durable => None,
+            Durability::Cached => Some(self.cache_delay(len)),
         };
-        let ticket = shared.wal.push(
-            Item::Batch {
-                log: self.tenant(),
+        let wal_seq = shared.wal.push(
+            PendingEntry::Batch {
+                log: self.wal_listener(),
                 body: batch,
                 span,
                 stamp,
@@ -92,21 +92,21 @@ impl Log {
         );
         {
             let mut state = self.inner.state.borrow_mut();
-            match state.tickets.back_mut() {
-                Some((end, last)) if *last == ticket => *end = span.end,
-                _ => state.tickets.push_back((span.end, ticket)),
+            match state.wal_seqs.back_mut() {
+                Some((end, last)) if *last == wal_seq => *end = span.end,
+                _ => state.wal_seqs.push_back((span.end, wal_seq)),
             }
         }
         self.mark_changed();
         Ok(Appended {
             base_offset: stamp.base_offset,
             last_offset: span.end - 1,
-            ticket,
+            wal_seq,
         })
     }
 
     /// Assigns the batch a position in the active segment, rolling the segment first if needed.
-    fn place(&self, header: &BatchHeader, stamp: Stamp, len: u64, now_ms: i64) -> Span {
+    fn place(&self, header: &BatchHeader, stamp: BatchStamp, len: u64, now_ms: i64) -> LogSpan {
         let timeline = self.timeline();
         let base = self.inner.appended.get();
         let end = stamp.base_offset + i64::from(header.last_offset_delta) + 1;
@@ -118,7 +118,7 @@ impl Log {
             if let Some(active) = state.segments.back_mut() {
                 active.closed = true;
             }
-            push_sparingly(&mut state.segments, Segment::new(base, timeline, now_ms));
+            push_minimal_growth(&mut state.segments, Segment::new(base, timeline, now_ms));
         }
         let segment = state.segments.back_mut().expect("an active segment exists");
         let position = segment.len;
@@ -133,7 +133,7 @@ impl Log {
         }
         let segment = segment.base;
         self.inner.appended.set(end);
-        Span {
+        LogSpan {
             timeline,
             base,
             end,
@@ -157,7 +157,7 @@ impl Log {
     }
 }
 
-fn must_roll(state: &Contents, config: &LogConfig, end: i64, len: u64, now_ms: i64) -> bool {
+fn must_roll(state: &LogState, config: &LogConfig, end: i64, len: u64, now_ms: i64) -> bool {
     let Some(active) = state.segments.back() else {
         return true;
     };
@@ -176,6 +176,6 @@ fn must_roll(state: &Contents, config: &LogConfig, end: i64, len: u64, now_ms: i
 }
 
 fn disk_full() -> StorageError {
-    tailwater_shards::count(tailwater_shards::Counter::RefusedDiskFull);
+    tailwater_shards::count(tailwater_shards::Counter::RejectedDiskFull);
     StorageError::DiskFull
 }

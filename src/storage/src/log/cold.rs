@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tailwater_record::{BatchHeader, HEADER_BYTES, joined_crc};
+use tailwater_record::{BatchHeader, HEADER_BYTES, combine_crc};
 use tailwater_shards::{IoClass, spawn};
 
-use super::read::{SegmentSource, Want};
+use super::read::{ReadLimits, SegmentSource};
 use super::{Log, Read};
 use crate::error::{Corrupt, ReadError};
 use crate::fields::crc;
 use crate::segment::cache::{CHUNK_BYTES, Key};
-use crate::segment::index::{CHANGED_CHUNK, IndexEntry, MemIndex};
+use crate::segment::index::{CHUNK_CRC_MISMATCH, IndexEntry, MemIndex};
 use crate::segment::{Lease, SegmentName, index_path, log_path};
-use crate::storage::Shared;
+use crate::storage::StorageShard;
 
 /// Position in a record batch at which its CRC coverage starts.
 const CRC_FROM: usize = 21;
@@ -24,7 +24,7 @@ const CRC_FROM: usize = 21;
 /// A read handle for one segment file.
 struct Window {
     log: Log,
-    shared: Rc<Shared>,
+    shared: Rc<StorageShard>,
     path: PathBuf,
     name: SegmentName,
     /// Prevents deletion of the file during the read.
@@ -42,7 +42,7 @@ impl Window {
         }
     }
 
-    fn damaged(&self, position: u64, what: &str) -> ReadError {
+    fn corrupted(&self, position: u64, what: &str) -> ReadError {
         if self.log.is_dropped() || !self.log.has_segment(self.name) {
             // Not corruption: the segment is being deleted, which truncates its file first.
             return ReadError::Io {
@@ -50,13 +50,13 @@ impl Window {
                 what: "the segment was deleted".to_owned(),
             };
         }
-        let damage = Corrupt {
+        let corruption = Corrupt {
             file: self.path.clone(),
             position,
             what: what.to_owned(),
         };
-        self.log.take_out_of_service(damage.clone());
-        ReadError::Corrupt(damage)
+        self.log.take_offline(corruption.clone());
+        ReadError::Corrupt(corruption)
     }
 
     /// Returns chunk `n`, cut off at the read limit.
@@ -76,13 +76,16 @@ impl Window {
         let bytes = file.read(IoClass::ColdRead, begin, whole).await;
         let bytes = bytes.map_err(|error| self.failed(&error))?;
         if bytes.len() < len {
-            return Err(self.damaged(begin + bytes.len() as u64, "segment file is shorter than expected"));
+            return Err(self.corrupted(
+                begin + bytes.len() as u64,
+                "segment file is shorter than expected",
+            ));
         }
         // Do not cache bytes beyond the limit, because they may still be written.
         let bytes = bytes.slice(..len);
         let index = self.index.get();
         if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
-            return Err(self.damaged(at, CHANGED_CHUNK));
+            return Err(self.corrupted(at, CHUNK_CRC_MISMATCH));
         }
         Ok(self.shared.cache.keep_bytes(key, bytes))
     }
@@ -98,7 +101,7 @@ impl Window {
             let upto = (end - n * CHUNK_BYTES).min(chunk.len() as u64);
             let upto = usize::try_from(upto).expect("value is below the chunk size");
             if from >= upto {
-                return Err(self.damaged(at, "segment file is shorter than expected"));
+                return Err(self.corrupted(at, "segment file is shorter than expected"));
             }
             slices.push(chunk.slice(from..upto));
             at = n * CHUNK_BYTES + upto as u64;
@@ -111,7 +114,7 @@ impl Window {
     async fn header(&self, position: u64, offset: Option<i64>) -> Result<BatchHeader, ReadError> {
         let end = position + HEADER_BYTES as u64;
         if end > self.limit {
-            return Err(self.damaged(position, "segment ends inside a record batch header"));
+            return Err(self.corrupted(position, "segment ends inside a record batch header"));
         }
         let slices = self.slices(position, end).await?;
         let header = match slices.as_slice() {
@@ -119,20 +122,25 @@ impl Window {
             many => BatchHeader::parse(&many.concat()),
         };
         let Ok(header) = header else {
-            return Err(self.damaged(position, "invalid record batch header"));
+            return Err(self.corrupted(position, "invalid record batch header"));
         };
         let gaps_upto = self.log.gaps_upto();
         if offset.is_some_and(|offset| !self.name.follows(offset, header.base_offset, gaps_upto)) {
-            return Err(self.damaged(position, "record batch has an unexpected base offset"));
+            return Err(self.corrupted(position, "record batch has an unexpected base offset"));
         }
         // The CRC does not cover the leader epoch. Look it up by last offset, because the log start offset may be
         // inside the batch.
         let epoch = self.log.epoch_at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
-            return Err(self.damaged(position, "record batch leader epoch does not match the log's epoch history"));
+            return Err(self.corrupted(
+                position,
+                "record batch leader epoch does not match the log's epoch history",
+            ));
         }
         if header.last_offset_delta < 0 || position + header.total_bytes() as u64 > self.limit {
-            return Err(self.damaged(position, "record batch extends past the end of the segment"));
+            return Err(
+                self.corrupted(position, "record batch extends past the end of the segment")
+            );
         }
         Ok(header)
     }
@@ -145,11 +153,11 @@ impl Window {
         let (mut computed, mut skip) = (crc(&[]), CRC_FROM);
         for slice in &slices {
             let part = slice.get(skip.min(slice.len())..).unwrap_or_default();
-            computed = joined_crc(computed, crc(part), part.len());
+            computed = combine_crc(computed, crc(part), part.len());
             skip = skip.saturating_sub(slice.len());
         }
         if computed != header.crc {
-            return Err(self.damaged(position, "record batch CRC mismatch"));
+            return Err(self.corrupted(position, "record batch CRC mismatch"));
         }
         Ok(())
     }
@@ -196,7 +204,7 @@ impl Log {
         read: &mut Read,
         at: &mut i64,
         source: SegmentSource,
-        want: &Want,
+        want: &ReadLimits,
     ) -> Result<bool, ReadError> {
         let window = self.window(&source)?;
         let base = source.name.base;

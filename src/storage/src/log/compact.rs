@@ -4,16 +4,16 @@
 //! or data that depends on the WAL. This module deletes nothing: the files returned by [`Log::replace`] may be deleted
 //! once a checkpoint without them is durable.
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use super::{Contents, Log};
+use super::{Log, LogState};
 use crate::config::Compaction;
 use crate::ids::Timeline;
 use crate::segment::{Lease, Segment, SegmentName};
 
 /// A log's compaction backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Dirt {
+pub(crate) struct DirtyStats {
     /// Bytes not yet compacted, in millionths of all cleanable bytes.
     pub(crate) ratio: u32,
     /// Whether the dirty ratio or `max.compaction.lag.ms` calls for compaction now.
@@ -34,12 +34,12 @@ pub(crate) struct CleanSource {
 
 /// A segment file that its log no longer references and that awaits deletion.
 #[derive(Debug)]
-pub(crate) struct Doomed {
+pub(crate) struct ObsoleteSegment {
     pub(crate) name: SegmentName,
     pub(crate) lease: Lease,
 }
 
-impl From<Segment> for Doomed {
+impl From<Segment> for ObsoleteSegment {
     fn from(segment: Segment) -> Self {
         Self {
             name: segment.name(),
@@ -50,7 +50,7 @@ impl From<Segment> for Doomed {
 
 /// Iterates over the closed segments, except the last segment, that end at or below `durable`, each with its end
 /// offset.
-fn closed(state: &Contents, durable: i64) -> impl Iterator<Item = (&Segment, i64)> {
+fn closed(state: &LogState, durable: i64) -> impl Iterator<Item = (&Segment, i64)> {
     let ends = state.segments.iter().skip(1).map(|next| next.base);
     state
         .segments
@@ -100,7 +100,7 @@ impl Log {
     }
 
     /// Excludes the log from compaction until the next restart, because a segment is corrupt.
-    pub(crate) fn never_clean(&self) {
+    pub(crate) fn mark_uncleanable(&self) {
         self.inner.uncleanable.set(true);
     }
 
@@ -138,7 +138,7 @@ impl Log {
     }
 
     /// Computes the dirty ratio like Kafka's `LogCleanerManager`. Returns `None` if there is nothing to compact.
-    pub(crate) fn dirt(&self, now_ms: i64) -> Option<Dirt> {
+    pub(crate) fn dirty_stats(&self, now_ms: i64) -> Option<DirtyStats> {
         let compaction = self.compaction()?;
         let first_dirty = self.first_dirty();
         let cleanable_end = self.cleanable_end();
@@ -160,7 +160,7 @@ impl Log {
         }
         let ratio = u128::from(dirty) * 1_000_000 / u128::from(clean + dirty);
         let ratio = u32::try_from(ratio).expect("ratio is at most one million");
-        Some(Dirt {
+        Some(DirtyStats {
             ratio,
             due: overdue || ratio > compaction.dirty_ratio_min,
         })
@@ -181,7 +181,7 @@ impl Log {
             })
             .map(|(segment, end)| source(segment, end))
             .collect();
-        if planted::is(Planted::ActiveSegmentCleaned)
+        if mutant::is(Mutant::ActiveSegmentCleaned)
             && let Some(active) = state.segments.back()
             && sources.len() + 1 == state.segments.len()
         {
@@ -196,7 +196,7 @@ impl Log {
         &self,
         sources: &[CleanSource],
         new: Option<Segment>,
-    ) -> Option<Vec<Doomed>> {
+    ) -> Option<Vec<ObsoleteSegment>> {
         if self.is_dropped() || self.health().is_err() {
             return None;
         }
@@ -215,11 +215,15 @@ impl Log {
         }
         // Drop the cached extents of these segments, because their positions differ in the new segment.
         let kept_from = state.segments.get(end).map_or(i64::MAX, |next| next.base);
-        let outstanding = state.tail.drop_below(kept_from);
-        if !planted::is(Planted::ActiveSegmentCleaned) {
-            assert_eq!(outstanding, 0, "only fully flushed segments are compacted");
+        let unflushed = state.tail.drop_below(kept_from);
+        if !mutant::is(Mutant::ActiveSegmentCleaned) {
+            assert_eq!(unflushed, 0, "only fully flushed segments are compacted");
         }
-        let doomed = state.segments.drain(begin..end).map(Doomed::from).collect();
+        let obsolete = state
+            .segments
+            .drain(begin..end)
+            .map(ObsoleteSegment::from)
+            .collect();
         self.inner.aborted.borrow_mut().forget(first..kept_from);
         self.count_aborted_trim();
         if let Some(new) = new {
@@ -229,7 +233,7 @@ impl Log {
         drop(state);
         self.inner.has_gaps.set(true);
         self.mark_changed();
-        Some(doomed)
+        Some(obsolete)
     }
 }
 

@@ -45,7 +45,7 @@ impl Epochs {
     }
 
     /// Removes the epochs that start at or after `end`.
-    pub(crate) fn cut_back(&mut self, end: i64) {
+    pub(crate) fn truncate_from_end(&mut self, end: i64) {
         self.entries.retain(|(_, start)| *start < end);
     }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_ends_where_the_next_begins() {
+    fn epoch_ends_at_start_of_next_epoch() {
         let epochs = Epochs::from_entries(vec![(2, 0), (5, 10), (7, 20)]);
         assert_eq!(epochs.end_of(2, 30), Some((2, 10)));
         assert_eq!(epochs.end_of(3, 30), Some((2, 10)));
@@ -112,16 +112,20 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_without_records_is_replaced() {
+    fn empty_epoch_is_replaced() {
         let mut epochs = Epochs::from_entries(vec![(2, 0), (5, 10)]);
         epochs.begin(6, 10);
         assert_eq!(epochs.entries(), [(2, 0), (6, 10)]);
         epochs.begin(4, 12);
-        assert_eq!(epochs.entries(), [(2, 0), (6, 10)], "an older epoch must be ignored");
+        assert_eq!(
+            epochs.entries(),
+            [(2, 0), (6, 10)],
+            "an older epoch must be ignored"
+        );
     }
 
     #[test]
-    fn what_ended_before_the_log_start_is_forgotten() {
+    fn trims_epochs_below_log_start() {
         let mut epochs = Epochs::from_entries(vec![(2, 0), (5, 10), (7, 20)]);
         epochs.trim_start(15);
         assert_eq!(epochs.entries(), [(5, 15), (7, 20)]);

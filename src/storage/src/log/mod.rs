@@ -10,60 +10,60 @@
 //! - Every byte from the start of the first segment to the log end offset is in the durable part of a segment file, in
 //!   the tail, or queued for a WAL batch.
 
-mod aborted;
 mod append;
-mod behind;
+mod checkpoint;
 mod cold;
 mod compact;
-mod copy;
 mod epochs;
+mod follower;
+mod listener;
 mod observer;
 mod read;
-mod record;
+mod recovered;
 mod retention;
-mod seed;
 mod tail;
-mod tenant;
 mod timestamps;
 mod truncate;
+mod txn_index;
 mod types;
+mod unflushed;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
-pub use self::aborted::AbortedTransaction;
-pub(crate) use self::aborted::{Aborted, read as read_aborted};
-pub(crate) use self::behind::WriteBehind;
-pub(crate) use self::compact::{CleanSource, Doomed};
+pub(crate) use self::checkpoint::{LogCheckpoint, SegmentMetadata};
+pub(crate) use self::compact::{CleanSource, ObsoleteSegment};
 pub(crate) use self::epochs::Epochs;
 pub use self::observer::LogObserver;
 use self::observer::Observation;
-pub(crate) use self::record::{PartitionRecord, SegmentRecord};
-pub(crate) use self::seed::{SeedLog, SeedRun};
+pub(crate) use self::recovered::{RecoveredExtent, RecoveredLog};
 pub(crate) use self::tail::Tail;
-pub use self::types::{Appended, BatchSummary, Read, RecoveredProducers, Sync, TimestampHit};
+pub use self::txn_index::AbortedTransaction;
+pub(crate) use self::txn_index::{Aborted, read as read_aborted};
+pub use self::types::{Appended, BatchSummary, Durability, Read, RecoveredProducers, TimestampHit};
+pub(crate) use self::unflushed::FlushRange;
 use crate::config::LogConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Timeline, TopicPartition};
-use crate::offsets::{AppendedEnd, DurableEnd, WrittenEnd};
+use crate::offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 use crate::segment::Segment;
-use crate::storage::Shared;
-use crate::wal::Ticket;
+use crate::storage::StorageShard;
+use crate::wal::WalSeq;
 use crate::wal::file::WalFile;
-use crate::wal::gather::{Item, Mark};
-pub(crate) use crate::wal::tenant::Run;
-use crate::wal::tenant::Tenant;
+pub(crate) use crate::wal::listener::WalExtent;
+use crate::wal::listener::WalListener;
+use crate::wal::write_queue::{Mark, PendingEntry};
 
 /// A partition's log. Clones are handles to the same log.
 #[derive(Clone)]
 pub struct Log {
-    inner: Rc<Inner>,
+    inner: Rc<LogInner>,
 }
 
-struct Inner {
+struct LogInner {
     tp: TopicPartition,
-    shared: Weak<Shared>,
+    shared: Weak<StorageShard>,
     /// Shared by all logs of a topic.
     config: RefCell<Rc<LogConfig>>,
     appended: Cell<i64>,
@@ -74,7 +74,7 @@ struct Inner {
     durable_log_start: Cell<i64>,
     leader_epoch: Cell<i32>,
     /// Bytes that are durable in the WAL but not yet flushed to a segment.
-    outstanding: Cell<u64>,
+    unflushed: Cell<u64>,
     cached_unsynced: Cell<u64>,
     /// Compaction has processed all records below this offset.
     cleaned_upto: Cell<i64>,
@@ -93,26 +93,26 @@ struct Inner {
     uncleanable: Cell<bool>,
     entry_in_plan: Cell<usize>,
     /// Base offset of the last segment reported as retained because of a future timestamp.
-    told_of_future: Cell<i64>,
+    future_warning_segment: Cell<i64>,
     /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
     dropped: Cell<bool>,
     /// Whether a caller has opened the log, as opposed to recovery only.
     opened: Cell<bool>,
-    state: RefCell<Contents>,
+    state: RefCell<LogState>,
     observation: RefCell<Observation>,
     aborted: RefCell<Aborted>,
     /// Incremented whenever aborted transactions are dropped together with their records.
     aborted_trims: Cell<u64>,
-    damage: RefCell<Option<Box<Corrupt>>>,
+    corruption: RefCell<Option<Box<Corrupt>>>,
 }
 
-struct Contents {
+struct LogState {
     segments: VecDeque<Segment>,
     tail: Tail,
     epochs: Epochs,
     /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
-    tickets: VecDeque<(i64, Ticket)>,
+    wal_seqs: VecDeque<(i64, WalSeq)>,
 }
 
 impl Log {
@@ -120,28 +120,32 @@ impl Log {
     /// the log is opened.
     pub(crate) fn new(
         tp: TopicPartition,
-        shared: Weak<Shared>,
+        shared: Weak<StorageShard>,
         config: Rc<LogConfig>,
-        found: SeedLog,
+        found: RecoveredLog,
         old: &[Rc<WalFile>],
     ) -> Self {
         let mut tail = Tail::default();
-        let mut outstanding = 0;
-        for run in found.runs {
-            let run = run.among(old);
-            outstanding += u64::from(run.len);
-            run.place.file.note(tp);
-            tail.push(run);
+        let mut unflushed = 0;
+        for extent in found.extents {
+            let extent = extent.into_extent(old);
+            unflushed += u64::from(extent.len);
+            extent.place.file.note(tp);
+            tail.push(extent);
         }
-        let state = Contents {
-            segments: found.segments.iter().map(SegmentRecord::segment).collect(),
+        let state = LogState {
+            segments: found
+                .segments
+                .iter()
+                .map(SegmentMetadata::segment)
+                .collect(),
             tail,
             epochs: found.epochs,
-            tickets: VecDeque::new(),
+            wal_seqs: VecDeque::new(),
         };
         let epoch = state.epochs.latest().unwrap_or(-1);
         Self {
-            inner: Rc::new(Inner {
+            inner: Rc::new(LogInner {
                 tp,
                 shared,
                 config: RefCell::new(config),
@@ -151,7 +155,7 @@ impl Log {
                 log_start: Cell::new(found.log_start),
                 durable_log_start: Cell::new(found.log_start),
                 leader_epoch: Cell::new(epoch),
-                outstanding: Cell::new(outstanding),
+                unflushed: Cell::new(unflushed),
                 cached_unsynced: Cell::new(0),
                 cleaned_upto: Cell::new(found.cleaned_upto),
                 has_gaps: Cell::new(found.has_gaps),
@@ -162,7 +166,7 @@ impl Log {
                 swept: Cell::new(false),
                 uncleanable: Cell::new(false),
                 entry_in_plan: Cell::new(usize::MAX),
-                told_of_future: Cell::new(-1),
+                future_warning_segment: Cell::new(-1),
                 changed: Cell::new(false),
                 dropped: Cell::new(false),
                 opened: Cell::new(false),
@@ -170,7 +174,7 @@ impl Log {
                 observation: RefCell::new(Observation::NotYet(Box::new(found.producers))),
                 aborted: RefCell::new(found.aborted),
                 aborted_trims: Cell::new(0),
-                damage: RefCell::new(found.damage.map(Box::new)),
+                corruption: RefCell::new(found.corruption.map(Box::new)),
             }),
         }
     }
@@ -204,11 +208,11 @@ impl Log {
         if self.wants_sweep()
             && let Ok(shared) = self.shared()
         {
-            shared.compacts();
+            shared.ensure_cleaner_started();
         }
     }
 
-    pub(crate) fn shared(&self) -> Result<Rc<Shared>, StorageError> {
+    pub(crate) fn shared(&self) -> Result<Rc<StorageShard>, StorageError> {
         self.inner
             .shared
             .upgrade()
@@ -217,20 +221,20 @@ impl Log {
 
     /// Returns the log end offset: the next offset to be assigned.
     #[must_use]
-    pub fn appended_end(&self) -> AppendedEnd {
-        AppendedEnd(self.inner.appended.get())
+    pub fn log_end_offset(&self) -> LogEndOffset {
+        LogEndOffset(self.inner.appended.get())
     }
 
     /// Returns the offset below which all data survives a process crash.
     #[must_use]
-    pub fn written_end(&self) -> WrittenEnd {
-        WrittenEnd(self.inner.written.get())
+    pub fn written_offset(&self) -> WrittenOffset {
+        WrittenOffset(self.inner.written.get())
     }
 
     /// Returns the offset below which all data survives power loss.
     #[must_use]
-    pub fn durable_end(&self) -> DurableEnd {
-        DurableEnd(self.inner.durable.get())
+    pub fn durable_offset(&self) -> DurableOffset {
+        DurableOffset(self.inner.durable.get())
     }
 
     /// Returns the log start offset.
@@ -242,22 +246,22 @@ impl Log {
     /// Returns the WAL sequence number of the append that contains `offset`, or `None` if the offset is already durable
     /// or not yet appended.
     #[must_use]
-    pub fn ticket_of(&self, offset: i64) -> Option<Ticket> {
+    pub fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
         let state = self.inner.state.borrow();
         // Fast path: callers usually ask for the most recently appended record.
-        if let Some((end, ticket)) = state.tickets.back()
+        if let Some((end, wal_seq)) = state.wal_seqs.back()
             && *end == offset + 1
             && offset >= self.inner.durable.get()
         {
-            return Some(*ticket);
+            return Some(*wal_seq);
         }
-        let index = state.tickets.partition_point(|(end, _)| *end <= offset);
+        let index = state.wal_seqs.partition_point(|(end, _)| *end <= offset);
         let pending = offset >= self.inner.durable.get();
         state
-            .tickets
+            .wal_seqs
             .get(index)
             .filter(|_| pending)
-            .map(|(_, ticket)| *ticket)
+            .map(|(_, wal_seq)| *wal_seq)
     }
 
     /// Returns a WAL sequence number that covers advancing the log start offset to `offset`, or `None` if that is
@@ -266,10 +270,10 @@ impl Log {
     /// # Panics
     /// Panics if the log's [`Storage`](crate::Storage) has been dropped.
     #[must_use]
-    pub fn ticket_of_log_start(&self, offset: i64) -> Option<Ticket> {
+    pub fn wal_seq_of_log_start(&self, offset: i64) -> Option<WalSeq> {
         let shared = self.shared().expect("storage outlives its logs");
-        let is_owed = self.inner.durable_log_start.get() < offset;
-        shared.wal.ticket_of_marks().filter(|_| is_owed)
+        let is_pending = self.inner.durable_log_start.get() < offset;
+        shared.wal.wal_seq_of_marks().filter(|_| is_pending)
     }
 
     pub(crate) fn observe(&self) {
@@ -277,7 +281,7 @@ impl Log {
     }
 
     /// Returns the callbacks through which the WAL reports progress to this log.
-    pub(crate) fn tenant(&self) -> Rc<dyn Tenant> {
+    pub(crate) fn wal_listener(&self) -> Rc<dyn WalListener> {
         self.inner.clone()
     }
 
@@ -321,9 +325,9 @@ impl Log {
     /// # Errors
     /// Returns the corruption that took the log offline.
     pub fn health(&self) -> Result<(), Corrupt> {
-        match self.inner.damage.borrow().as_deref() {
+        match self.inner.corruption.borrow().as_deref() {
             None => Ok(()),
-            Some(damage) => Err(damage.clone()),
+            Some(corruption) => Err(corruption.clone()),
         }
     }
 
@@ -335,14 +339,14 @@ impl Log {
         if self.is_truncating() {
             return Err(StorageError::Truncating);
         }
-        self.health().map_err(StorageError::OutOfService)
+        self.health().map_err(StorageError::Offline)
     }
 
     /// Takes the log offline permanently. The next checkpoint persists the reason.
-    pub(crate) fn take_out_of_service(&self, damage: Corrupt) {
+    pub(crate) fn take_offline(&self, corruption: Corrupt) {
         tailwater_shards::count(tailwater_shards::Counter::CorruptPartitions);
-        tracing::error!(partition = %self.inner.tp, %damage, "log is corrupt; taking partition offline");
-        *self.inner.damage.borrow_mut() = Some(Box::new(damage));
+        tracing::error!(partition = %self.inner.tp, %corruption, "log is corrupt; taking partition offline");
+        *self.inner.corruption.borrow_mut() = Some(Box::new(corruption));
         self.mark_changed();
         self.observe();
     }
@@ -355,14 +359,14 @@ impl Log {
         self.inner.dropped.set(true);
     }
 
-    pub(crate) fn outstanding(&self) -> u64 {
-        self.inner.outstanding.get()
+    pub(crate) fn unflushed(&self) -> u64 {
+        self.inner.unflushed.get()
     }
 
-    fn sub_outstanding(&self, bytes: u64) {
+    fn sub_unflushed(&self, bytes: u64) {
         self.inner
-            .outstanding
-            .set(self.inner.outstanding.get().saturating_sub(bytes));
+            .unflushed
+            .set(self.inner.unflushed.get().saturating_sub(bytes));
     }
 
     /// Marks the log for inclusion in the next checkpoint.
@@ -384,7 +388,7 @@ impl Log {
     ///
     /// # Errors
     /// Fails if `offset` is negative or above the log end offset, or if the log is dropped, offline or being truncated.
-    pub fn advance_log_start(&self, offset: i64) -> Result<Ticket, StorageError> {
+    pub fn advance_log_start(&self, offset: i64) -> Result<WalSeq, StorageError> {
         let shared = self.shared()?;
         let log_start = self.inner.log_start.get();
         let end = self.inner.appended.get();
@@ -397,11 +401,11 @@ impl Log {
             });
         }
         if offset <= log_start {
-            return Ok(shared.wal.last_ticket());
+            return Ok(shared.wal.last_wal_seq());
         }
-        let ticket = shared.wal.push(
-            Item::Mark {
-                log: self.tenant(),
+        let wal_seq = shared.wal.push(
+            PendingEntry::Mark {
+                log: self.wal_listener(),
                 mark: Mark::LogStart,
                 offset,
             },
@@ -411,7 +415,7 @@ impl Log {
         self.inner.state.borrow_mut().epochs.trim_start(offset);
         self.mark_changed();
         self.observe();
-        Ok(ticket)
+        Ok(wal_seq)
     }
 
     /// Asserts the log's invariants.
@@ -423,10 +427,7 @@ impl Log {
         let state = inner.state.borrow();
         state.tail.check_invariants();
         let bases: Vec<_> = state.segments.iter().map(|segment| segment.base).collect();
-        assert!(
-            bases.is_sorted(),
-            "segments must be sorted by base offset"
-        );
+        assert!(bases.is_sorted(), "segments must be sorted by base offset");
         let open = state
             .segments
             .iter()
@@ -446,8 +447,8 @@ mod tests {
 
     /// Every partition pays this memory cost. Run `tailwater-perf parts memory` before raising the limit.
     #[test]
-    fn a_log_with_one_segment_and_one_run_takes_little_memory() {
-        let bytes = size_of::<Inner>() + size_of::<Segment>() + size_of::<Run>();
+    fn minimal_log_fits_memory_limit() {
+        let bytes = size_of::<LogInner>() + size_of::<Segment>() + size_of::<WalExtent>();
         assert!(bytes <= 640, "{bytes} bytes");
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::{Inner, Log, RecoveredProducers};
+use super::{Log, LogInner, RecoveredProducers};
 
 /// Receives a log's offset changes and supplies its producer state. No method may block.
 pub trait LogObserver {
@@ -83,7 +83,7 @@ impl Log {
     }
 }
 
-impl Inner {
+impl LogInner {
     pub(super) fn observer(&self) -> Option<Rc<dyn LogObserver>> {
         match &*self.observation.borrow() {
             Observation::NotYet(_) => None,

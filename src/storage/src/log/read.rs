@@ -7,22 +7,22 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::batches;
 use tailwater_shards::IoClass;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use super::{Log, Read, Run};
+use super::{Log, Read, WalExtent};
 use crate::error::{Corrupt, ReadError};
 use crate::segment::cache::Key;
 use crate::segment::{Lease, SegmentName};
 
 /// Offset and size limits of a read.
-pub(super) struct Want {
+pub(super) struct ReadLimits {
     /// Exclusive upper bound. A batch that contains this offset or a higher one is not returned.
     pub(super) upto: i64,
     pub(super) max_bytes: usize,
     pub(super) at_least_one: bool,
 }
 
-impl Want {
+impl ReadLimits {
     /// Returns whether a batch or extent of `len` bytes that ends at offset `end` may be added to `read`.
     pub(super) fn takes(&self, read: &Read, end: i64, len: usize) -> bool {
         let first = self.at_least_one && read.bytes == 0;
@@ -31,9 +31,9 @@ impl Want {
 }
 
 /// Location of the data for an offset.
-pub(super) enum Source {
-    Memory(Run, Bytes),
-    Wal(Run),
+pub(super) enum ReadSource {
+    Memory(WalExtent, Bytes),
+    Wal(WalExtent),
     Segment(SegmentSource),
     /// Compaction has removed all records up to this offset.
     Gap(i64),
@@ -70,7 +70,7 @@ impl Log {
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
             let upto = upto.min(self.inner.written.get());
-            let want = Want {
+            let want = ReadLimits {
                 upto,
                 max_bytes,
                 at_least_one,
@@ -88,20 +88,22 @@ impl Log {
                     self.check_range(from)?;
                 }
                 let step = match self.source(at) {
-                    Source::Memory(run, mem) => self.take(&mut read, &mut at, &run, &mem, &want),
-                    Source::Wal(run) => match self.read_run(&run).await {
-                        Ok(Some(mem)) => self.take(&mut read, &mut at, &run, &mem, &want),
+                    ReadSource::Memory(extent, mem) => {
+                        self.take(&mut read, &mut at, &extent, &mem, &want)
+                    }
+                    ReadSource::Wal(extent) => match self.read_extent(&extent).await {
+                        Ok(Some(mem)) => self.take(&mut read, &mut at, &extent, &mem, &want),
                         Ok(None) => continue,
                         Err(error) => Err(error),
                     },
-                    Source::Gap(next) => {
+                    ReadSource::Gap(next) => {
                         at = next;
                         continue;
                     }
-                    Source::Segment(source) => {
+                    ReadSource::Segment(source) => {
                         Box::pin(self.read_segment(&mut read, &mut at, source, &want)).await
                     }
-                    Source::Nowhere => break,
+                    ReadSource::Nowhere => break,
                 };
                 self.check_timeline(timeline)?;
                 match step {
@@ -135,7 +137,7 @@ impl Log {
             return Some(Err(error));
         }
         let upto = upto.min(self.inner.written.get());
-        let want = Want {
+        let want = ReadLimits {
             upto,
             max_bytes,
             at_least_one,
@@ -150,9 +152,9 @@ impl Log {
         if state.tail.first_offset().is_none_or(|first| first > from) {
             return None;
         }
-        for run in state.tail.from(from) {
-            let Some(mem) = &run.mem else { break };
-            match self.take(&mut read, &mut at, run, mem, &want) {
+        for extent in state.tail.from(from) {
+            let Some(mem) = &extent.mem else { break };
+            match self.take(&mut read, &mut at, extent, mem, &want) {
                 Ok(true) => {}
                 Ok(false) => return found(read, at),
                 Err(error) => return Some(Err(error)),
@@ -186,15 +188,15 @@ impl Log {
         Ok(())
     }
 
-    fn source(&self, at: i64) -> Source {
+    fn source(&self, at: i64) -> ReadSource {
         let state = self.inner.state.borrow();
-        if let Some(run) = state.tail.at(at) {
-            return match &run.mem {
-                Some(mem) => Source::Memory(run.clone(), mem.clone()),
-                None => Source::Wal(run.clone()),
+        if let Some(extent) = state.tail.at(at) {
+            return match &extent.mem {
+                Some(mem) => ReadSource::Memory(extent.clone(), mem.clone()),
+                None => ReadSource::Wal(extent.clone()),
             };
         }
-        let at = planted::twist(Planted::ReadStuckAtRoll, at, |at| at - 1);
+        let at = mutant::mutate(Mutant::ReadStuckAtRoll, at, |at| at - 1);
         let after = state.segments.partition_point(|segment| segment.base <= at);
         // A read may skip missing offsets only in a compacted log. In any other log they indicate lost data.
         let next = state
@@ -206,16 +208,16 @@ impl Log {
             .checked_sub(1)
             .and_then(|index| state.segments.get(index))
         else {
-            return next.map_or(Source::Nowhere, Source::Gap);
+            return next.map_or(ReadSource::Nowhere, ReadSource::Gap);
         };
         let front = state
             .tail
             .front()
-            .filter(|run| run.span.segment == segment.base);
+            .filter(|extent| extent.span.segment == segment.base);
         let limit = front
-            .map_or(segment.len, |run| run.span.position)
+            .map_or(segment.len, |extent| extent.span.position)
             .min(segment.durable_len);
-        Source::Segment(SegmentSource {
+        ReadSource::Segment(SegmentSource {
             name: segment.name(),
             lease: segment.lease.clone(),
             next,
@@ -229,13 +231,13 @@ impl Log {
         &self,
         read: &mut Read,
         at: &mut i64,
-        run: &Run,
+        extent: &WalExtent,
         mem: &Bytes,
-        want: &Want,
+        want: &ReadLimits,
     ) -> Result<bool, ReadError> {
-        if run.span.base >= *at && want.takes(read, run.span.end, mem.len()) {
+        if extent.span.base >= *at && want.takes(read, extent.span.end, mem.len()) {
             read.push(mem.clone());
-            *at = run.span.end;
+            *at = extent.span.end;
             return Ok(true);
         }
         let (mut begin, mut end) = (None, 0);
@@ -246,7 +248,7 @@ impl Log {
         let mut more = true;
         for batch in batches(mem) {
             let Ok(batch) = batch else {
-                return Err(self.damaged_run(run, "invalid record batch header"));
+                return Err(self.corrupt_extent(extent, "invalid record batch header"));
             };
             if batch.header.next_offset() <= *at {
                 continue;
@@ -266,38 +268,38 @@ impl Log {
         Ok(more)
     }
 
-    fn damaged_run(&self, run: &Run, what: &str) -> ReadError {
-        let damage = Corrupt {
-            file: run.place.file.path.clone(),
-            position: run.place.position,
+    fn corrupt_extent(&self, extent: &WalExtent, what: &str) -> ReadError {
+        let corruption = Corrupt {
+            file: extent.place.file.path.clone(),
+            position: extent.place.position,
             what: what.to_owned(),
         };
-        self.take_out_of_service(damage.clone());
-        ReadError::Corrupt(damage)
+        self.take_offline(corruption.clone());
+        ReadError::Corrupt(corruption)
     }
 
     /// Reads an extent from its WAL file. Returns `None` if the extent moved during the read, and the caller must look
     /// it up again.
-    pub(crate) async fn read_run(&self, run: &Run) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) async fn read_extent(&self, extent: &WalExtent) -> Result<Option<Bytes>, ReadError> {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
-        let key = Key::Run(self.inner.tp, run.span.timeline, run.span.base);
-        let len = run.len as usize;
+        let key = Key::WalExtent(self.inner.tp, extent.span.timeline, extent.span.base);
+        let len = extent.len as usize;
         if let Some(bytes) = shared.cache.bytes(key, len)
             && bytes.len() == len
         {
             return Ok(Some(bytes));
         }
-        let result = run
+        let result = extent
             .place
             .file
-            .read(IoClass::TailRead, run.place.position, len)
+            .read(IoClass::TailRead, extent.place.position, len)
             .await;
         // A WAL file is recycled only after all its extents have moved. If this extent's location is unchanged, the
         // bytes just read are its data.
         let unmoved = {
             let state = self.inner.state.borrow();
-            state.tail.at(run.span.base).is_some_and(|now| {
-                now.place.same(&run.place) && now.span.timeline == run.span.timeline
+            state.tail.at(extent.span.base).is_some_and(|now| {
+                now.place.same(&extent.place) && now.span.timeline == extent.span.timeline
             })
         };
         if !unmoved {
@@ -305,11 +307,14 @@ impl Log {
             return Ok(None);
         }
         let bytes = result.map_err(|error| ReadError::Io {
-            path: run.place.file.path.clone(),
+            path: extent.place.file.path.clone(),
             what: error.to_string(),
         })?;
-        if !run_is_sound(&bytes, run, self) {
-            return Err(self.damaged_run(run, "WAL extent does not contain the expected record batches"));
+        if !extent_is_valid(&bytes, extent, self) {
+            return Err(self.corrupt_extent(
+                extent,
+                "WAL extent does not contain the expected record batches",
+            ));
         }
         Ok(Some(shared.cache.keep_bytes(key, bytes)))
     }
@@ -317,8 +322,8 @@ impl Log {
 
 /// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does
 /// not cover.
-fn run_is_sound(bytes: &Bytes, run: &Run, log: &Log) -> bool {
-    let mut next = run.span.base;
+fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
+    let mut next = extent.span.base;
     for batch in batches(bytes) {
         let Ok(batch) = batch else { return false };
         let Some(body) = bytes.get(batch.range) else {
@@ -334,5 +339,5 @@ fn run_is_sound(bytes: &Bytes, run: &Run, log: &Log) -> bool {
         }
         next = batch.header.next_offset();
     }
-    next == run.span.end
+    next == extent.span.end
 }

@@ -3,7 +3,7 @@
 //! This module deletes no files. The new log start offset first becomes durable in the WAL. [`Log::trim`] then removes
 //! the segments below it from the log and returns their names for deletion.
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
 use super::Log;
 use crate::segment::SegmentName;
@@ -11,7 +11,7 @@ use crate::segment::SegmentName;
 /// Returns a segment's age in milliseconds, which is negative while its newest timestamp is in the future.
 fn age(now_ms: i64, newest_ms: i64) -> i64 {
     let age = now_ms.saturating_sub(newest_ms);
-    if planted::is(Planted::RetentionByClockJump) {
+    if mutant::is(Mutant::RetentionByClockJump) {
         return age.saturating_abs();
     }
     age
@@ -52,7 +52,7 @@ impl Log {
 
     /// Returns the first segment's newest timestamp if it is in the future and is all that keeps `retention.ms` from
     /// deleting the segment. Reports each segment only once.
-    pub(crate) fn kept_by_future(&self, now_ms: i64) -> Option<i64> {
+    pub(crate) fn future_timestamp_blocking_retention(&self, now_ms: i64) -> Option<i64> {
         let config = self.inner.config.borrow();
         let state = self.inner.state.borrow();
         let first = state.segments.front()?;
@@ -61,7 +61,7 @@ impl Log {
             && config.retention_ms >= 0
             && newest_ms > now_ms
             && age(now_ms, first.modified_ms) > config.retention_ms;
-        let is_new = waits && self.inner.told_of_future.replace(first.base) != first.base;
+        let is_new = waits && self.inner.future_warning_segment.replace(first.base) != first.base;
         is_new.then_some(newest_ms)
     }
 
@@ -69,13 +69,13 @@ impl Log {
     /// their names so that the caller can delete the files.
     pub(crate) fn trim(&self) -> Vec<SegmentName> {
         let log_start = self.inner.durable_log_start.get();
-        let log_start = planted::twist(Planted::TrimmedBeforeLogStartDurable, log_start, |_| {
+        let log_start = mutant::mutate(Mutant::TrimmedBeforeLogStartDurable, log_start, |_| {
             self.log_start()
         });
         let appended = self.inner.appended.get();
         let durable = self.inner.durable.get();
         let mut state = self.inner.state.borrow_mut();
-        let kept_from = planted::twist(Planted::TrimmedOneTooFar, log_start, |start| start + 1);
+        let kept_from = mutant::mutate(Mutant::TrimmedOneTooFar, log_start, |start| start + 1);
         let mut removed = Vec::new();
         while let Some(first) = state.segments.front() {
             let end = state.segments.get(1).map_or(appended, |next| next.base);
@@ -93,7 +93,7 @@ impl Log {
         drop(state);
         self.inner.aborted.borrow_mut().trim(kept_from);
         self.count_aborted_trim();
-        self.sub_outstanding(bytes);
+        self.sub_unflushed(bytes);
         self.mark_changed();
         removed
     }

@@ -9,20 +9,20 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{fatal, spawn};
 
 use super::compact::source;
-use super::{AbortedTransaction, CleanSource, Doomed, Epochs, Log, Tail};
+use super::{AbortedTransaction, CleanSource, Epochs, Log, ObsoleteSegment, Tail};
 use crate::background::pause;
-use crate::checkpoint::take::checkpoint;
-use crate::compaction::{self, Halt};
+use crate::checkpoint::checkpointer::checkpoint;
+use crate::compaction::{self, CleanerError};
 use crate::error::{ReadError, StorageError};
 use crate::ids::Timeline;
 use crate::segment::Segment;
-use crate::segment::writer::{remove_segment, write_behind};
-use crate::storage::Shared;
-use crate::wal::gather::{Item, Mark};
+use crate::segment::writer::{flush_segments, remove_segment};
+use crate::storage::StorageShard;
+use crate::wal::write_queue::{Mark, PendingEntry};
 
 /// Delay before retrying a checkpoint that failed for lack of space.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
@@ -37,7 +37,7 @@ enum Target {
 }
 
 /// The part of a log that survives a truncation.
-enum Remains {
+enum Remainder {
     Nothing {
         at: i64,
     },
@@ -90,7 +90,7 @@ impl Log {
             true => Target::Below(offset),
             false => Target::EmptyAt(offset),
         };
-        Box::pin(self.go_back(target, Box::new(on_cut))).await
+        Box::pin(self.truncate_to_target(target, Box::new(on_cut))).await
     }
 
     /// Removes all records and epochs and restarts the log at `offset`, which may be below or above the old end offset.
@@ -108,7 +108,7 @@ impl Log {
     ) -> Result<i64, StorageError> {
         assert!(offset >= 0, "offset must not be negative");
         self.check_changeable()?;
-        Box::pin(self.go_back(Target::EmptyAt(offset), Box::new(on_cut))).await
+        Box::pin(self.truncate_to_target(Target::EmptyAt(offset), Box::new(on_cut))).await
     }
 
     /// Returns an offset from which a scan sees the first batch of every transaction that is open at `offset`.
@@ -136,7 +136,7 @@ impl Log {
     /// # Errors
     /// Returns [`ReadError::Truncated`] otherwise.
     pub fn check_timeline(&self, timeline: Timeline) -> Result<(), ReadError> {
-        if planted::is(Planted::ReadCrossesTruncation) {
+        if mutant::is(Mutant::ReadCrossesTruncation) {
             return Ok(());
         }
         match self.timeline() == timeline {
@@ -149,39 +149,46 @@ impl Log {
         self.inner.truncating.get()
     }
 
-    async fn go_back(
+    async fn truncate_to_target(
         &self,
         target: Target,
         on_cut: Box<dyn FnOnce(i64) + '_>,
     ) -> Result<i64, StorageError> {
-        assert!(!self.has_unread_producers(), "recovered producer state must be replayed before truncation");
+        assert!(
+            !self.has_unread_producers(),
+            "recovered producer state must be replayed before truncation"
+        );
         let shared = self.shared()?;
         self.inner.truncating.set(true);
         let remains = match self.prepare(&shared, target).await {
             Ok(remains) => remains,
-            Err(halt) => {
+            Err(cleaner_error) => {
                 self.inner.truncating.set(false);
-                return Err(halt.into_error(self));
+                return Err(cleaner_error.into_error(self));
             }
         };
-        let doomed = self.swap(remains);
+        let obsolete = self.swap(remains);
         let offset = self.inner.appended.get();
         on_cut(offset);
-        if !planted::is(Planted::TruncationNotCheckpointed) {
-            insist_on_checkpoint(&shared).await?;
+        if !mutant::is(Mutant::TruncationNotCheckpointed) {
+            checkpoint_with_retry(&shared).await?;
         }
-        let (log, mark) = (self.tenant(), Mark::Truncated);
+        let (log, mark) = (self.wal_listener(), Mark::Truncated);
         shared
             .wal
-            .durable(shared.wal.push(Item::Mark { log, mark, offset }, None))
+            .durable(
+                shared
+                    .wal
+                    .push(PendingEntry::Mark { log, mark, offset }, None),
+            )
             .await?;
         self.inner.truncating.set(false);
-        let files = doomed
+        let files = obsolete
             .into_iter()
             .map(|file| (self.clone(), file))
             .collect();
         spawn("remove-truncated", async move {
-            compaction::remove_doomed(&shared, files).await
+            compaction::remove_obsolete(&shared, files).await
         })
         .detach();
         self.observe();
@@ -189,16 +196,20 @@ impl Log {
     }
 
     /// Performs all fallible steps of a truncation, without any change that is visible to readers.
-    async fn prepare(&self, shared: &Rc<Shared>, target: Target) -> Result<Remains, Halt> {
-        shared.wal.durable(shared.wal.last_ticket()).await?;
+    async fn prepare(
+        &self,
+        shared: &Rc<StorageShard>,
+        target: Target,
+    ) -> Result<Remainder, CleanerError> {
+        shared.wal.durable(shared.wal.last_wal_seq()).await?;
         self.complete_segments(shared).await?;
         compaction::sweep_once(shared, self).await?;
         let offset = match target {
-            Target::EmptyAt(at) => return Ok(Remains::Nothing { at }),
+            Target::EmptyAt(at) => return Ok(Remainder::Nothing { at }),
             Target::Below(offset) => offset,
         };
         let Some(source) = self.segment_around(offset) else {
-            return Ok(Remains::Prefix {
+            return Ok(Remainder::Prefix {
                 whole_below: offset,
                 cut: None,
                 end: offset,
@@ -210,28 +221,28 @@ impl Log {
         aborted.sort_unstable_by_key(|one| one.last_offset);
         let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
         Ok(match end > self.log_start() {
-            true => Remains::Prefix {
+            true => Remainder::Prefix {
                 whole_below: base,
                 cut: segment.map(|segment| (segment, aborted)),
                 end,
             },
-            false => Remains::Nothing { at: end },
+            false => Remainder::Nothing { at: end },
         })
     }
 
     /// Flushes all of the log's data to segments, so that no flush can run during the truncation.
-    async fn complete_segments(&self, shared: &Rc<Shared>) -> Result<(), Halt> {
-        let _alone = shared.no_writers().await;
+    async fn complete_segments(&self, shared: &Rc<StorageShard>) -> Result<(), CleanerError> {
+        let _alone = shared.lock_all_flushes().await;
         for name in self.trim() {
             remove_segment(shared, self, name).await?;
         }
         self.close_active();
-        if let Err(error) = write_behind(shared, self).await {
-            return Err(Halt::of_write_behind(error));
+        if let Err(error) = flush_segments(shared, self).await {
+            return Err(CleanerError::from_flush_error(error));
         }
-        self.health().map_err(Halt::Damaged)?;
+        self.health().map_err(CleanerError::Corrupt)?;
         if self.is_dropped() || shared.stopping.get() {
-            return Err(Halt::Stopped);
+            return Err(CleanerError::Stopped);
         }
         assert!(
             self.inner
@@ -257,16 +268,16 @@ impl Log {
     }
 
     /// Applies the truncation atomically in memory. Returns the obsolete segment files.
-    fn swap(&self, remains: Remains) -> Vec<Doomed> {
+    fn swap(&self, remains: Remainder) -> Vec<ObsoleteSegment> {
         let inner = &self.inner;
         let mut state = inner.state.borrow_mut();
         let (whole_below, cut, end) = match remains {
-            Remains::Prefix {
+            Remainder::Prefix {
                 whole_below,
                 cut,
                 end,
             } => (whole_below, cut, end),
-            Remains::Nothing { at } => {
+            Remainder::Nothing { at } => {
                 state.epochs = Epochs::default();
                 inner.log_start.set(at);
                 inner.durable_log_start.set(at);
@@ -277,14 +288,18 @@ impl Log {
         let whole = state
             .segments
             .partition_point(|segment| segment.base < whole_below);
-        let doomed = state.segments.drain(whole..).map(Doomed::from).collect();
+        let obsolete = state
+            .segments
+            .drain(whole..)
+            .map(ObsoleteSegment::from)
+            .collect();
         let mut aborted = inner.aborted.borrow_mut();
         aborted.forget(whole_below..);
         if let Some((segment, own)) = cut {
             state.segments.push_back(segment);
             aborted.listed.extend(own);
         }
-        state.epochs.cut_back(end);
+        state.epochs.truncate_from_end(end);
         state.tail = Tail::default();
         for cell in [&inner.appended, &inner.written, &inner.durable] {
             cell.set(end);
@@ -295,12 +310,12 @@ impl Log {
         self.forget_recovered_producers();
         inner.timeline.set(self.timeline().next());
         self.mark_changed();
-        doomed
+        obsolete
     }
 }
 
 /// Takes a checkpoint, retrying while the WAL or the disk is full, until the shard shuts down.
-async fn insist_on_checkpoint(shared: &Rc<Shared>) -> Result<(), StorageError> {
+async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     loop {
         match Box::pin(checkpoint(shared, None, false)).await {
             Ok(true) => return Ok(()),

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tailwater_record::{BatchHeader, EndMarker};
+use tailwater_record::{BatchHeader, EndTxnMarker};
 
-use crate::wal::Ticket;
+use crate::wal::WalSeq;
 
 /// Durability requirement of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sync {
+pub enum Durability {
     /// The append's WAL batch is fsynced immediately.
     Durable,
     /// `write.caching`: the data is written immediately, and fsynced when `flush.ms` or `flush.bytes` is reached or
@@ -24,7 +24,7 @@ pub struct Appended {
     /// The offset of the batch's last record.
     pub last_offset: i64,
     /// The WAL batch to wait for with [`crate::Storage::written`] or [`crate::Storage::durable`].
-    pub ticket: Ticket,
+    pub wal_seq: WalSeq,
 }
 
 /// Result of a read: slices that concatenate to whole record batches.
@@ -77,7 +77,7 @@ pub struct BatchSummary {
     /// Whether the batch belongs to a transaction.
     pub is_transactional: bool,
     /// The commit or abort marker, if the batch is one.
-    pub marker: Option<EndMarker>,
+    pub marker: Option<EndTxnMarker>,
 }
 
 impl BatchSummary {
@@ -85,7 +85,7 @@ impl BatchSummary {
     /// batch emptied by compaction neither opens nor ends a transaction.
     #[must_use]
     pub fn of(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
-        let marker = EndMarker::of_batch(header, batch);
+        let marker = EndTxnMarker::of_batch(header, batch);
         let counts =
             header.has_producer_id() && (marker.is_some() || !header.attributes.is_control());
         counts.then(|| Self {

@@ -7,20 +7,20 @@
 //! each kind of corruption is handled.
 #![deny(clippy::indexing_slicing)]
 
-mod doubt;
-mod enter;
-mod finish;
-mod fitting;
+mod checkpoint_validation;
+mod classification;
+mod dir_lock;
+mod handoff;
 mod inspect;
+mod missing_segments;
 mod open;
-mod past;
-mod relog;
-mod replaced;
+mod previous;
+mod reconcile;
 mod replay;
+mod rewrite_tail;
 mod scan;
 mod seal;
-mod seeds;
-mod verdict;
+mod staging_replay;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,22 +28,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{File, OpenOptions, dir, wall_clock_ms};
 use uuid::Uuid;
 
+pub use self::handoff::RecoveredShard;
+pub(crate) use self::handoff::{OldFileInfo, StartupCoordination};
 pub(crate) use self::inspect::{KnownTopics, inspect};
-use self::past::Read;
+use self::previous::PreviousState;
 use self::replay::{Partition, Replay};
-pub use self::seeds::ShardSeed;
-pub(crate) use self::seeds::{Handoff, OldFileInfo};
 use crate::config::StorageConfig;
+use crate::dir_meta::{DataDirMeta, LOCK_NAME};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Generation, TopicPartition, owner};
-use crate::log::SeedLog;
-use crate::root::{LOCK_NAME, Root};
+use crate::log::RecoveredLog;
 use crate::wal::StreamStart;
-use crate::wal::staging::StagingPlace;
+use crate::wal::staging::StagingLocation;
 
 /// The recovered cluster metadata: the last snapshot and the entries after it, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct MetadataReplay {
 
 /// The information that recovery needs about an existing topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TopicEra {
+pub struct RecoveryTopicInfo {
     /// Number of partitions. WAL entries for other partition indexes are discarded.
     pub partitions: i32,
 }
@@ -71,17 +71,17 @@ pub struct RecoveryReport {
     /// Partitions with a recovered log.
     pub partitions: usize,
     /// WAL batches read.
-    pub commits: u64,
+    pub wal_batches: u64,
     /// Bytes of WAL batches that were only in a killed process's staging rings and were written to the WAL.
-    pub finished_bytes: u64,
+    pub staging_replayed_bytes: u64,
     /// Bytes of records recovered from the WAL that were not yet flushed to a segment.
     pub replayed_bytes: u64,
     /// Number of previous WALs that ended in a torn write.
     pub torn_tails: usize,
     /// Corruption found in acknowledged data.
-    pub damage: Vec<Corrupt>,
+    pub corruption: Vec<Corrupt>,
     /// Partitions taken offline because of corruption.
-    pub out_of_service: Vec<TopicPartition>,
+    pub offline_partitions: Vec<TopicPartition>,
     /// Whether some corruption could not be attributed to partitions. A partition whose last records were in the
     /// corrupt range may have lost them undetected.
     pub unknown_losses: bool,
@@ -99,7 +99,7 @@ pub struct Recovered {
     /// The recovered cluster metadata.
     pub metadata: MetadataReplay,
     /// The recovered state of each shard, in shard order.
-    pub seeds: Vec<ShardSeed>,
+    pub shard_states: Vec<RecoveredShard>,
     /// Summary of the recovery.
     pub report: RecoveryReport,
 }
@@ -116,7 +116,7 @@ pub fn recover<'a>(
     config: &'a StorageConfig,
     node_id: i32,
     shards: u16,
-    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, TopicEra>, String> + 'a,
+    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String> + 'a,
 ) -> LocalBoxFuture<'a, Result<Recovered, StorageError>> {
     recover_boxed(config, node_id, shards, Box::new(known_topics))
 }
@@ -139,14 +139,20 @@ async fn recover_all(
 ) -> Result<Recovered, StorageError> {
     assert!(shards > 0, "a broker has at least one shard");
     let mut report = RecoveryReport::default();
-    let (mut root, mut held) = enter::enter(config, node_id, &mut report).await?;
-    let Read {
+    let (mut dir_meta, mut held) = dir_lock::lock_and_load(config, node_id, &mut report).await?;
+    let PreviousState {
         mut replay,
         checkpoints,
         wals,
-        mut past,
+        mut previous,
         has_checkpoints,
-    } = Box::pin(past::read_past(config, &mut root, &mut held, &mut report)).await?;
+    } = Box::pin(previous::read_previous_generations(
+        config,
+        &mut dir_meta,
+        &mut held,
+        &mut report,
+    ))
+    .await?;
 
     let (entries, metadata_next) = replay.metadata_entries()?;
     let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
@@ -154,108 +160,110 @@ async fn recover_all(
     let topics = known_topics(&metadata).map_err(StorageError::MetadataUnreadable)?;
     let mut logs = assemble(&mut replay, &topics, &mut report);
     let unknown = match report.unknown_losses {
-        true => report.damage.as_slice(),
+        true => report.corruption.as_slice(),
         false => &[],
     };
-    replaced::refuse_replaced(config, &checkpoints, &logs, unknown).await?;
-    let (remove, doubted) = judge_directories(config, &topics, &mut report).await?;
+    missing_segments::check_replaced_segments(config, &checkpoints, &logs, unknown).await?;
+    let (remove, uncertain) = classify_directories(config, &topics, &mut report).await?;
 
-    root.node_id = node_id;
-    let shards_before = begin_generation(config, &mut root, shards).await?;
-    keep_for_good(&doubted).await?;
-    let relogged = relog::relog(
+    dir_meta.node_id = node_id;
+    let shards_before = begin_generation(config, &mut dir_meta, shards).await?;
+    mark_kept(&uncertain).await?;
+    let relogged = rewrite_tail::rewrite_tail(
         config,
-        root.cluster_id,
+        dir_meta.cluster_id,
         &wals,
         &checkpoints,
-        &mut past,
+        &mut previous,
         &mut logs,
         &mut held,
     );
     Box::pin(relogged).await?;
-    let stream = seal::seal_past(config, &root, &past.seals, &mut held).await?;
+    let stream = seal::seal_previous_wals(config, &dir_meta, &previous.seals, &mut held).await?;
 
-    let handoff = Handoff::new(shards);
-    enter::hold_locks(held, Arc::clone(&handoff));
-    let has_past = has_checkpoints || !past.files.is_empty();
-    let files = Arc::new(past.files);
-    let mut seeds = empty_seeds(&root, &files, has_past, &handoff);
-    give_to_owners(logs, shards_before, &mut seeds);
-    let first = seeds.first_mut().expect("there is at least one shard");
+    let handoff = StartupCoordination::new(shards);
+    dir_lock::hold_locks(held, Arc::clone(&handoff));
+    let has_previous = has_checkpoints || !previous.files.is_empty();
+    let files = Arc::new(previous.files);
+    let mut shard_states = empty_shard_states(&dir_meta, &files, has_previous, &handoff);
+    assign_to_shards(logs, shards_before, &mut shard_states);
+    let first = shard_states
+        .first_mut()
+        .expect("there is at least one shard");
     first.stream = stream;
-    first.mark = (!root.has_wal).then_some(Root {
+    first.mark = (!dir_meta.has_wal).then_some(DataDirMeta {
         has_wal: true,
-        ..root
+        ..dir_meta
     });
     first.metadata_next = metadata_next;
-    first.seals = past.seals;
+    first.seals = previous.seals;
     first.remove = remove;
     Ok(Recovered {
-        generation: root.generation,
-        cluster_id: root.cluster_id,
+        generation: dir_meta.generation,
+        cluster_id: dir_meta.cluster_id,
         metadata,
-        seeds,
+        shard_states,
         report,
     })
 }
 
 /// Returns the directories of unknown topics, split into those to delete and those to keep because corruption may hide
 /// their topic's creation.
-async fn judge_directories(
+async fn classify_directories(
     config: &StorageConfig,
-    topics: &BTreeMap<Uuid, TopicEra>,
+    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
     report: &mut RecoveryReport,
 ) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
     let (mut remove, mut kept) = unknown_directories(config, topics).await?;
-    let doubted = match report.unknown_losses {
+    let uncertain = match report.unknown_losses {
         true => std::mem::take(&mut remove),
         false => Vec::new(),
     };
-    kept.extend_from_slice(&doubted);
+    kept.extend_from_slice(&uncertain);
     report.kept_directories = kept;
-    Ok((remove, doubted))
+    Ok((remove, uncertain))
 }
 
 /// Durably increments the generation. Returns the previous generation's shard count.
 async fn begin_generation(
     config: &StorageConfig,
-    root: &mut Root,
+    dir_meta: &mut DataDirMeta,
     shards: u16,
 ) -> Result<u16, StorageError> {
-    root.generation = Generation(root.generation.0 + 1);
-    let shards_before = std::mem::replace(&mut root.shards, shards);
+    dir_meta.generation = Generation(dir_meta.generation.0 + 1);
+    let shards_before = std::mem::replace(&mut dir_meta.shards, shards);
     // The old staging rings have been replayed into the WAL, and the new root file will not reference them.
     let lock = config.data_dir.join(LOCK_NAME);
     let owner = dir::identity(&lock).await;
     let owner = owner.map_err(StorageError::io("cannot stat", &lock))?;
-    if let Some(staging) = root
+    if let Some(staging) = dir_meta
         .staging
         .take_if(|staging| staging.owner == owner || staging.is_in(&config.data_dir))
     {
         staging.remove(shards_before).await;
     }
-    let place = |dir: &PathBuf| StagingPlace::new(&config.data_dir.join(dir), owner);
-    root.staging = config.staging_dir.as_ref().map(place);
+    let place = |dir: &PathBuf| StagingLocation::new(&config.data_dir.join(dir), owner);
+    dir_meta.staging = config.staging_dir.as_ref().map(place);
     // Create the directories first, so that a root file never exists without them.
-    enter::make_directories(config).await?;
-    root.store(&config.data_dir).await?;
+    dir_lock::make_directories(config).await?;
+    dir_meta.store(&config.data_dir).await?;
     Ok(shards_before)
 }
 
 /// Creates the state of each shard, with only the fields that all shards have in common.
-fn empty_seeds(
-    root: &Root,
+fn empty_shard_states(
+    dir_meta: &DataDirMeta,
     files: &Arc<Vec<OldFileInfo>>,
-    has_past: bool,
-    handoff: &Arc<Handoff>,
-) -> Vec<ShardSeed> {
-    let seed = |shard| ShardSeed {
-        generation: root.generation,
-        cluster_id: root.cluster_id,
+    has_previous: bool,
+    handoff: &Arc<StartupCoordination>,
+) -> Vec<RecoveredShard> {
+    let seed = |shard| RecoveredShard {
+        generation: dir_meta.generation,
+        cluster_id: dir_meta.cluster_id,
         shard,
         logs: Vec::new(),
         old_files: Arc::clone(files),
-        has_past,
+        has_previous,
         stream: StreamStart {
             next_seq: 1,
             ..StreamStart::default()
@@ -264,46 +272,49 @@ fn empty_seeds(
         seals: Vec::new(),
         mark: None,
         remove: Vec::new(),
-        staging: root.staging.clone(),
+        staging: dir_meta.staging.clone(),
         handoff: Arc::clone(handoff),
     };
-    (0..root.shards).map(seed).collect()
+    (0..dir_meta.shards).map(seed).collect()
 }
 
-fn give_to_owners<I>(logs: I, shards_before: u16, seeds: &mut [ShardSeed])
+fn assign_to_shards<I>(logs: I, shards_before: u16, shard_states: &mut [RecoveredShard])
 where
-    I: IntoIterator<Item = (TopicPartition, SeedLog)>,
+    I: IntoIterator<Item = (TopicPartition, RecoveredLog)>,
 {
-    let mut shards = u16::try_from(seeds.len()).expect("shard count fits in u16");
-    if planted::is(Planted::WrongOwnerAfterReshard) {
+    let mut shards = u16::try_from(shard_states.len()).expect("shard count fits in u16");
+    if mutant::is(Mutant::WrongOwnerAfterReshard) {
         shards = shards_before.clamp(1, shards);
     }
     for (tp, log) in logs {
-        let seed = seeds
+        let seed = shard_states
             .get_mut(usize::from(owner(tp, shards).0))
             .expect("owner is a valid shard index");
         seed.logs.push((tp, log));
     }
 }
 
-fn lives(topics: &BTreeMap<Uuid, TopicEra>, tp: TopicPartition) -> bool {
+fn is_live_partition(topics: &BTreeMap<Uuid, RecoveryTopicInfo>, tp: TopicPartition) -> bool {
     let era = topics.get(&tp.topic);
     era.is_some_and(|era| (0..era.partitions).contains(&tp.partition))
 }
 
-/// Implements the mutant [`Planted::DeletedTopicReplayed`]: gives a deleted log that exists only in the WALs to a topic
+/// Implements the mutant [`Mutant::DeletedTopicReplayed`]: gives a deleted log that exists only in the WALs to a topic
 /// that has no WAL entries.
 fn give_to_successors(
     partitions: &mut BTreeMap<TopicPartition, Partition>,
-    topics: &BTreeMap<Uuid, TopicEra>,
+    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
 ) {
-    let is_left =
-        |tp: &TopicPartition, log: &mut Partition| !lives(topics, *tp) && log.record.is_none();
+    let is_left = |tp: &TopicPartition, log: &mut Partition| {
+        !is_live_partition(topics, *tp) && log.record.is_none()
+    };
     let left: Vec<_> = partitions.extract_if(.., is_left).collect();
     for (TopicPartition { partition, .. }, log) in left {
         let all = topics.keys();
         let mut all = all.map(|&topic| TopicPartition { topic, partition });
-        if let Some(tp) = all.find(|tp| lives(topics, *tp) && !partitions.contains_key(tp)) {
+        if let Some(tp) =
+            all.find(|tp| is_live_partition(topics, *tp) && !partitions.contains_key(tp))
+        {
             partitions.insert(tp, log);
         }
     }
@@ -311,31 +322,37 @@ fn give_to_successors(
 
 fn assemble(
     replay: &mut Replay,
-    topics: &BTreeMap<Uuid, TopicEra>,
+    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
     report: &mut RecoveryReport,
-) -> Vec<(TopicPartition, SeedLog)> {
+) -> Vec<(TopicPartition, RecoveredLog)> {
     let now_ms = wall_clock_ms();
     let mut partitions = std::mem::take(&mut replay.partitions);
     let mut logs = Vec::with_capacity(partitions.len());
-    if planted::is(Planted::DeletedTopicReplayed) {
+    if mutant::is(Mutant::DeletedTopicReplayed) {
         give_to_successors(&mut partitions, topics);
     }
     for (tp, partition) in partitions {
-        if !lives(topics, tp) {
+        if !is_live_partition(topics, tp) {
             continue;
         }
         let log = partition.assemble(tp, now_ms, replay);
-        report.replayed_bytes += log.runs.iter().map(|run| u64::from(run.len)).sum::<u64>();
-        report.damage.extend(log.noticed.iter().cloned());
-        if let Some(damage) = &log.damage {
-            report.damage.push(damage.clone());
-            report.out_of_service.push(tp);
+        report.replayed_bytes += log
+            .extents
+            .iter()
+            .map(|extent| u64::from(extent.len))
+            .sum::<u64>();
+        report
+            .corruption
+            .extend(log.harmless_corruption.iter().cloned());
+        if let Some(corruption) = &log.corruption {
+            report.corruption.push(corruption.clone());
+            report.offline_partitions.push(tp);
         }
         logs.push((tp, log));
     }
     report.partitions = logs.len();
-    report.unknown_losses = !replay.lost_unknown.is_empty();
-    report.damage.append(&mut replay.lost_unknown);
+    report.unknown_losses = !replay.unattributed_losses.is_empty();
+    report.corruption.append(&mut replay.unattributed_losses);
     logs
 }
 
@@ -346,7 +363,7 @@ const KEPT_NAME: &str = "kept";
 /// kept.
 async fn unknown_directories(
     config: &StorageConfig,
-    topics: &BTreeMap<Uuid, TopicEra>,
+    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
 ) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
     let data_dir = &config.data_dir;
     let entries = dir::list(data_dir)
@@ -372,7 +389,7 @@ async fn unknown_directories(
 
 /// Durably marks directories as kept. A later recovery would no longer see the corruption and would otherwise delete
 /// them.
-async fn keep_for_good(directories: &[PathBuf]) -> Result<(), StorageError> {
+async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);
         let made = File::open(&mark, OpenOptions::CREATE).await;

@@ -3,45 +3,45 @@
 
 use std::path::PathBuf;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
-use super::enter::{Held, lock};
-use super::past::Checkpoints;
+use super::dir_lock::{DirLock, lock};
+use super::previous::Checkpoints;
 use super::scan::OldWal;
 use crate::config::{BLOCK, StorageConfig};
+use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
-use crate::file_header::{FileHeader, HeaderProblem, Kind};
+use crate::file_header::{FileHeader, FileKind, HeaderProblem};
 use crate::ids::Generation;
-use crate::patience::Patience;
-use crate::root::Root;
+use crate::read_retry::ReadRetry;
 use crate::wal::file::{WalFileHeader, WalName};
-use crate::wal::format::{COMMIT_HEADER_BYTES, CommitHeader};
+use crate::wal::format::{WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 use crate::wal::reader::OldFile;
 
 /// Finds, locks and fsyncs the existing WAL files, and only then reads their headers. If `held` is `None`, the files
 /// are only read.
 pub(super) async fn open_wals(
     config: &StorageConfig,
-    root: &Root,
+    dir_meta: &DataDirMeta,
     retired_below: Generation,
-    held: Option<&mut Held>,
-) -> Result<(Vec<OldWal>, Vec<Headless>), StorageError> {
+    held: Option<&mut DirLock>,
+) -> Result<(Vec<OldWal>, Vec<HeaderlessFile>), StorageError> {
     // Readable data is not necessarily durable, so fsync before reading.
-    let syncs = held.is_some() && !planted::is(Planted::TailServedBeforeSync);
-    let found = find_files(config, root, retired_below, held).await?;
+    let syncs = held.is_some() && !mutant::is(Mutant::TailServedBeforeSync);
+    let found = find_files(config, dir_meta, retired_below, held).await?;
     for (_, path, file) in found.iter().filter(|_| syncs) {
         let synced = file.sync(IoClass::Maintenance).await;
         synced.map_err(StorageError::io("cannot sync", path))?;
     }
     let mut wals: Vec<OldWal> = Vec::new();
-    let (mut headless, mut unplaced) = (Vec::new(), Vec::new());
+    let (mut headerless, mut unplaced) = (Vec::new(), Vec::new());
     for (name, path, file) in found {
-        let old = match open_old(root.cluster_id, name, path, file).await? {
+        let old = match open_old(dir_meta.cluster_id, name, path, file).await? {
             Opened::Whole(old) => old,
-            Opened::Headless(file) => {
-                headless.push(file);
+            Opened::HeaderlessFile(file) => {
+                headerless.push(file);
                 continue;
             }
             Opened::Unused(path) => {
@@ -68,7 +68,7 @@ pub(super) async fn open_wals(
             wal.unplaced.push(path);
         }
     }
-    if root.has_wal && wals.is_empty() {
+    if dir_meta.has_wal && wals.is_empty() {
         let what = "found no WAL files, although this data directory has written some; check that the WAL's disk is mounted".to_owned();
         return Err(StorageError::Foreign {
             path: config.wal_path(),
@@ -78,16 +78,16 @@ pub(super) async fn open_wals(
     for wal in &mut wals {
         wal.files.sort_unstable_by_key(|file| file.start_lsn);
     }
-    Ok((wals, headless))
+    Ok((wals, headerless))
 }
 
 /// Opens the WAL files of all unretired generations, and locks them if `held` is given. The result is sorted by name,
 /// and therefore by generation and shard.
 async fn find_files(
     config: &StorageConfig,
-    root: &Root,
+    dir_meta: &DataDirMeta,
     retired_below: Generation,
-    mut held: Option<&mut Held>,
+    mut held: Option<&mut DirLock>,
 ) -> Result<Vec<(WalName, PathBuf, File)>, StorageError> {
     let wal_dir = config.wal_path();
     let mut found = Vec::new();
@@ -101,7 +101,7 @@ async fn find_files(
         let Some(name) = WalName::parse(&entry.name) else {
             continue;
         };
-        if name.generation < retired_below || name.generation > root.generation {
+        if name.generation < retired_below || name.generation > dir_meta.generation {
             continue;
         }
         let path = wal_dir.join(&entry.name);
@@ -114,7 +114,7 @@ async fn find_files(
             .map_err(StorageError::io("cannot open", &path))?;
         if let Some(held) = &mut held {
             lock(&file, &path, config.lock_wait_ms).await?;
-            held.past.push(file.clone());
+            held.previous.push(file.clone());
         }
         found.push((name, path, file));
     }
@@ -122,7 +122,7 @@ async fn find_files(
 }
 
 /// A WAL file that was in use but whose header and first batch are both unreadable.
-pub(super) struct Headless {
+pub(super) struct HeaderlessFile {
     name: WalName,
     path: PathBuf,
     /// The file's end LSN, derived from its first readable batch.
@@ -131,22 +131,23 @@ pub(super) struct Headless {
 
 enum Opened {
     Whole(OldFile),
-    Headless(Headless),
+    HeaderlessFile(HeaderlessFile),
     Unused(PathBuf),
 }
 
 /// Fails startup if a needed, unsealed WAL has a headerless file. Recovery would otherwise stop early and drop
 /// acknowledged data, with possibly no later batch to reveal the loss. In a sealed WAL everything below the seal was
 /// durable, so missing data is reported as ordinary corruption.
-pub(super) fn refuse_headless(
-    headless: &[Headless],
+pub(super) fn reject_headerless(
+    headerless: &[HeaderlessFile],
     checkpoints: &Checkpoints,
 ) -> Result<(), StorageError> {
-    for file in headless {
+    for file in headerless {
         let key = (file.name.generation, file.name.shard);
         let known = checkpoints.known.get(&key).copied().unwrap_or_default();
         if checkpoints.seal_of(&key).is_none() && file.end_lsn > known.from_lsn {
-            let what = "the WAL file contains batches, but its header and first batch are unreadable";
+            let what =
+                "the WAL file contains batches, but its header and first batch are unreadable";
             return Err(StorageError::corrupt(&file.path, 0, what));
         }
     }
@@ -161,13 +162,13 @@ async fn open_old(
     path: PathBuf,
     file: File,
 ) -> Result<Opened, StorageError> {
-    let mut patience = Patience::default();
-    let block = patience.read(&file, &path, 0, tailwater_shards::BLOCK_BYTES);
+    let mut read_retry = ReadRetry::default();
+    let block = read_retry.read(&file, &path, 0, tailwater_shards::BLOCK_BYTES);
     let block = block.await;
     let is_readable = block.is_ok();
-    let header = match FileHeader::decode(Kind::Wal, &path, &block.unwrap_or_default()) {
+    let header = match FileHeader::decode(FileKind::Wal, &path, &block.unwrap_or_default()) {
         Ok(header) => header,
-        Err(HeaderProblem::Refused(error)) => return Err(error),
+        Err(HeaderProblem::Unsupported(error)) => return Err(error),
         Err(HeaderProblem::Invalid(what)) => {
             return without_header(name, path, file, what, is_readable).await;
         }
@@ -203,38 +204,38 @@ async fn without_header(
     let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
     let bytes = size / BLOCK * BLOCK;
     let len = tailwater_shards::BLOCK_BYTES;
-    let mut patience = Patience::default();
-    let block = patience.read(&file, &path, BLOCK, len).await;
+    let mut read_retry = ReadRetry::default();
+    let block = read_retry.read(&file, &path, BLOCK, len).await;
     let is_readable = is_readable && block.is_ok();
-    let Some((first, _)) = CommitHeader::decode(&block.unwrap_or_default()) else {
+    let Some((first, _)) = WalBatchHeader::decode(&block.unwrap_or_default()) else {
         // A tail copy is used only if its WAL is sealed, so it never needs the headerless check.
         if is_readable || name.is_copy() || bytes <= BLOCK {
             return Ok(Opened::Unused(path));
         }
-        return Ok(find_commit(OldFile::new(name, path, 0, bytes, bytes, file)).await);
+        return Ok(find_wal_batch(OldFile::new(name, path, 0, bytes, bytes, file)).await);
     };
     let is_own = first.generation == name.generation && first.shard == name.shard;
     if !is_own || first.lsn.checked_add(bytes).is_none() {
         return Ok(Opened::Unused(path));
     }
     let mut old = OldFile::new(name, path, first.lsn, bytes, bytes, file);
-    old.header_damage = Some(what);
+    old.header_corruption = Some(what);
     Ok(Opened::Whole(old))
 }
 
 /// Searches a file for any valid batch header. A file torn during creation has none. A file torn during recycling still
 /// has a valid first batch from its previous use, and does not get here.
-async fn find_commit(mut old: OldFile) -> Opened {
+async fn find_wal_batch(mut old: OldFile) -> Opened {
     let mut at = 0;
     while at < old.search_end() {
-        let block = old.at(BLOCK + at, COMMIT_HEADER_BYTES).await;
-        let found = block.and_then(|block| CommitHeader::decode(&block));
+        let block = old.at(BLOCK + at, WAL_BATCH_HEADER_BYTES).await;
+        let found = block.and_then(|block| WalBatchHeader::decode(&block));
         let own = found.filter(|(found, _)| {
             found.generation == old.name.generation && found.shard == old.name.shard
         });
         let start_lsn = own.and_then(|(found, _)| found.lsn.checked_sub(at));
         if let Some(start_lsn) = start_lsn {
-            return Opened::Headless(Headless {
+            return Opened::HeaderlessFile(HeaderlessFile {
                 end_lsn: start_lsn.saturating_add(old.bytes - BLOCK),
                 name: old.name,
                 path: old.path,

@@ -10,22 +10,22 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use tailwater_record::batches;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use super::fitting::{extend_segments, fits_segments, length_fits};
-use super::scan::{LostRange, Sink};
+use super::reconcile::{extend_segments, fits_segments, length_fits};
+use super::scan::{LostRange, ScanSink};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::{BatchSummary, Epochs, PartitionRecord, SeedLog, SeedRun};
+use crate::log::{BatchSummary, Epochs, LogCheckpoint, RecoveredExtent, RecoveredLog};
+use crate::wal::end_marker::{LogEndEntry, WalEndMarker};
 use crate::wal::format::{EntryHeader, EntryKind};
-use crate::wal::gather::Span;
-use crate::wal::witness::{Row, Testimony};
+use crate::wal::write_queue::LogSpan;
 
 /// The checkpoint entry and WAL entries collected for one partition.
 #[derive(Default)]
 pub(crate) struct Partition {
-    pub(crate) record: Option<PartitionRecord>,
-    runs: Vec<SeedRun>,
+    pub(crate) record: Option<LogCheckpoint>,
+    extents: Vec<RecoveredExtent>,
     /// Leader epochs that start inside extents, with their start offsets.
     epochs: Vec<(i32, i64)>,
     summaries: Vec<BatchSummary>,
@@ -53,16 +53,16 @@ pub(crate) struct Replay {
     /// Unreadable ranges of all WALs.
     unread: Vec<Unread>,
     /// The highest metadata entry number seen so far, plus one.
-    metadata_met: u64,
+    metadata_seen_end: u64,
     /// Corruption that caused no data loss.
-    pub(crate) noticed: Vec<Corrupt>,
-    pub(crate) lost_unknown: Vec<Corrupt>,
+    pub(crate) harmless_corruption: Vec<Corrupt>,
+    pub(crate) unattributed_losses: Vec<Corrupt>,
     /// Unreadable ranges of the WAL being scanned, in LSN order.
     lost_ranges: Vec<LostRange>,
     /// The number below which metadata entries were durable, and the lost WAL range that may have held the last one.
     metadata_end: (u64, Option<Corrupt>),
     /// File and position to report for missing records whose location is unknown.
-    pub(crate) missing_in: Option<(PathBuf, u64)>,
+    pub(crate) fallback_location: Option<(PathBuf, u64)>,
     /// Offset added to file indexes, so that the files of all WALs are numbered consecutively.
     pub(crate) file_base: usize,
     /// Whether the WAL being scanned belongs to the metadata shard.
@@ -76,7 +76,7 @@ struct Unread {
     position: u64,
     /// Number of the next expected metadata entry, if the range may contain metadata.
     metadata: Option<u64>,
-    damage: Corrupt,
+    corruption: Corrupt,
 }
 
 /// A range of missing offsets: its end, and the WAL locations of the extents before and after it.
@@ -95,14 +95,14 @@ impl Unread {
 }
 
 /// Maximum number of additional candidate locations listed in an error about lost data.
-const PLACES_MAX: usize = 4;
+const LOCATIONS_MAX: usize = 4;
 
-/// Formats the other locations that may have held the lost data, listing at most [`PLACES_MAX`].
-fn or_others<'a>(places: impl Iterator<Item = &'a Corrupt>) -> String {
+/// Formats the other locations that may have held the lost data, listing at most [`LOCATIONS_MAX`].
+fn format_other_locations<'a>(places: impl Iterator<Item = &'a Corrupt>) -> String {
     let places: Vec<&Corrupt> = places.collect();
-    let named = places.iter().take(PLACES_MAX);
+    let named = places.iter().take(LOCATIONS_MAX);
     let named = named.map(|at| format!(", or at byte {} of {}", at.position, at.file.display()));
-    let more = places.len().saturating_sub(PLACES_MAX);
+    let more = places.len().saturating_sub(LOCATIONS_MAX);
     let more = (more > 0).then(|| format!(", or at one of {more} other locations"));
     named.chain(more).collect()
 }
@@ -111,13 +111,13 @@ fn or_others<'a>(places: impl Iterator<Item = &'a Corrupt>) -> String {
 const METADATA_REMEDY: &str = "they may define topics, so startup was aborted without modifying any data; \
                                restore this file or the whole data directory from a backup";
 
-impl Sink for Replay {
+impl ScanSink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
         if !self.counts(header.tp, header.timeline) {
             return;
         }
         match header.kind {
-            EntryKind::Run | EntryKind::Carry => {
+            EntryKind::WalExtent | EntryKind::Relocated => {
                 let file = self.file_base + file;
                 self.partitions
                     .entry(header.tp)
@@ -129,7 +129,7 @@ impl Sink for Replay {
                 partition.log_start = partition.log_start.max(header.base);
             }
             EntryKind::Metadata => {
-                let number = self.meet_metadata(header);
+                let number = self.note_metadata_entry(header);
                 self.metadata.insert(number, Bytes::copy_from_slice(body));
             }
             EntryKind::EpochStart => {
@@ -141,45 +141,45 @@ impl Sink for Replay {
         }
     }
 
-    fn lost(&mut self, header: &EntryHeader, damage: &Corrupt) {
+    fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt) {
         if !self.counts(header.tp, header.timeline) {
             return;
         }
         match header.kind {
-            EntryKind::Run | EntryKind::Carry => {
+            EntryKind::WalExtent | EntryKind::Relocated => {
                 let partition = self.partitions.entry(header.tp).or_default();
                 partition
                     .lost
-                    .push((header.base, header.end, damage.clone()));
+                    .push((header.base, header.end, corruption.clone()));
             }
             EntryKind::Metadata => {
-                let number = self.meet_metadata(header);
-                self.lost_metadata.insert(number, damage.clone());
+                let number = self.note_metadata_entry(header);
+                self.lost_metadata.insert(number, corruption.clone());
             }
             EntryKind::LogStart
             | EntryKind::Seal
             | EntryKind::Truncated
-            | EntryKind::EpochStart => self.lost_unknown.push(damage.clone()),
+            | EntryKind::EpochStart => self.unattributed_losses.push(corruption.clone()),
         }
     }
 
-    fn noticed(&mut self, damage: Corrupt) {
-        self.noticed.push(damage);
+    fn harmless_corruption(&mut self, corruption: Corrupt) {
+        self.harmless_corruption.push(corruption);
     }
 
     fn lost_range(&mut self, lost: LostRange) {
-        let next = self.metadata_met.max(self.metadata_from());
+        let next = self.metadata_seen_end.max(self.metadata_from());
         self.unread.push(Unread {
             file: lost.file.map(|file| self.file_base + file),
-            position: lost.damage.position,
+            position: lost.corruption.position,
             metadata: self.has_metadata.then_some(next),
-            damage: lost.damage.clone(),
+            corruption: lost.corruption.clone(),
         });
         let list = match lost.accounted {
-            true => &mut self.noticed,
-            false => &mut self.lost_unknown,
+            true => &mut self.harmless_corruption,
+            false => &mut self.unattributed_losses,
         };
-        list.push(lost.damage.clone());
+        list.push(lost.corruption.clone());
         self.lost_ranges.push(lost);
     }
 }
@@ -212,17 +212,18 @@ impl Partition {
         }
         // The checksum matches but the body does not contain the declared batches, so the broker did not write it.
         if next != header.end || header.base < 0 || header.segment > header.base {
-            let what = "WAL extent does not contain the record batches that its header declares".to_owned();
-            let damage = Corrupt {
+            let what = "WAL extent does not contain the record batches that its header declares"
+                .to_owned();
+            let corruption = Corrupt {
                 file: format!("WAL file {file}").into(),
                 position,
                 what,
             };
-            self.lost.push((header.base, header.end, damage));
+            self.lost.push((header.base, header.end, corruption));
             return;
         }
-        self.runs.push(SeedRun {
-            span: Span::of(header),
+        self.extents.push(RecoveredExtent {
+            span: LogSpan::of(header),
             len: header.body_len,
             file,
             position,
@@ -231,7 +232,7 @@ impl Partition {
 
     /// Applies an end marker row: a lower bound of the log's end offset, and the lost range that may have held its last
     /// records.
-    fn ended(&mut self, row: &Row, lost: Option<&Corrupt>) {
+    fn ended(&mut self, row: &LogEndEntry, lost: Option<&Corrupt>) {
         self.log_start = self.log_start.max(row.log_start);
         if self.ended.as_ref().is_none_or(|(end, _)| *end < row.end) {
             self.ended = Some((row.end, lost.cloned()));
@@ -239,9 +240,14 @@ impl Partition {
     }
 
     /// Builds the recovered log from its checkpoint entry and extents.
-    pub(crate) fn assemble(mut self, tp: TopicPartition, now_ms: i64, replay: &Replay) -> SeedLog {
+    pub(crate) fn assemble(
+        mut self,
+        tp: TopicPartition,
+        now_ms: i64,
+        replay: &Replay,
+    ) -> RecoveredLog {
         let record = self.record.take();
-        let mut log = SeedLog::default();
+        let mut log = RecoveredLog::default();
         let mut expected_end = 0;
         let mut epochs = Vec::new();
         if let Some(record) = record {
@@ -250,7 +256,7 @@ impl Partition {
             log.segments = record.segments;
             log.producers = record.producers;
             log.aborted = record.aborted;
-            log.damage = record.damage;
+            log.corruption = record.corruption;
             log.cleaned_upto = record.cleaned_upto;
             log.has_gaps = record.has_gaps;
             log.gaps_upto = record.gaps_upto;
@@ -259,11 +265,11 @@ impl Partition {
             epochs = record.epochs;
         }
         // Sort by offset. Among duplicates prefer the longer extent, then the newer one, whose file is freed last.
-        self.runs.sort_by_key(|run| {
+        self.extents.sort_by_key(|extent| {
             (
-                run.span.base,
-                std::cmp::Reverse(run.span.end),
-                std::cmp::Reverse(run.file),
+                extent.span.base,
+                std::cmp::Reverse(extent.span.end),
+                std::cmp::Reverse(extent.file),
             )
         });
         let gap = self.join(&mut log, now_ms);
@@ -271,19 +277,19 @@ impl Partition {
             .iter_mut()
             .for_each(|segment| segment.date(now_ms));
         self.take_epochs_and_producers(&mut log, epochs);
-        if log.damage.is_none() {
-            log.damage = self.damage(tp, &log, gap, expected_end, replay);
+        if log.corruption.is_none() {
+            log.corruption = self.corruption(tp, &log, gap, expected_end, replay);
         }
-        if log.damage.is_none() && !length_fits(&log) {
-            let (file, position) = replay.missing_in();
-            log.damage = Some(Corrupt {
+        if log.corruption.is_none() && !length_fits(&log) {
+            let (file, position) = replay.fallback_location();
+            log.corruption = Some(Corrupt {
                 file,
                 position,
                 what: format!("the length of the last segment of {tp} does not match its records"),
             });
         }
         let elsewhere = self.lost.drain(..).filter(|(_, end, _)| *end <= log.end);
-        log.noticed = elsewhere.map(|(_, _, damage)| damage).collect();
+        log.harmless_corruption = elsewhere.map(|(_, _, corruption)| corruption).collect();
         log.log_start = log.log_start.max(self.log_start).min(log.end);
         log.gaps_upto = log.gaps_upto.max(self.gaps_upto);
         log.epochs.trim_start(log.log_start);
@@ -298,48 +304,48 @@ impl Partition {
     }
 
     /// Appends the extents to the log in order. Stops at the first gap and returns it.
-    fn join(&self, log: &mut SeedLog, now_ms: i64) -> Option<Gap> {
-        let gap = |log: &SeedLog, run: &SeedRun| {
-            let before = log.runs.last();
+    fn join(&self, log: &mut RecoveredLog, now_ms: i64) -> Option<Gap> {
+        let gap = |log: &RecoveredLog, extent: &RecoveredExtent| {
+            let before = log.extents.last();
             Some(Gap {
-                until: run.span.base,
+                until: extent.span.base,
                 before: before.map(|before| (before.file, before.position)),
-                behind: (run.file, run.position),
+                behind: (extent.file, extent.position),
             })
         };
-        for run in &self.runs {
-            if run.span.end <= log.end {
+        for extent in &self.extents {
+            if extent.span.end <= log.end {
                 continue;
             }
-            if run.span.base > log.end {
-                return gap(log, run);
+            if extent.span.base > log.end {
+                return gap(log, extent);
             }
             // Relocation merges extents but never splits them, so a longer copy replaces the extents that it covers.
             while log
-                .runs
+                .extents
                 .last()
-                .is_some_and(|last| last.span.base >= run.span.base)
+                .is_some_and(|last| last.span.base >= extent.span.base)
             {
-                log.runs.pop();
+                log.extents.pop();
             }
             if log
-                .runs
+                .extents
                 .last()
-                .is_some_and(|last| last.span.end != run.span.base)
+                .is_some_and(|last| last.span.end != extent.span.base)
             {
-                return gap(log, run);
+                return gap(log, extent);
             }
-            if !fits_segments(log, run) {
-                return gap(log, run);
+            if !fits_segments(log, extent) {
+                return gap(log, extent);
             }
-            extend_segments(log, run, now_ms);
-            log.runs.push(*run);
-            log.end = run.span.end;
+            extend_segments(log, extent, now_ms);
+            log.extents.push(*extent);
+            log.end = extent.span.end;
         }
         None
     }
 
-    fn take_epochs_and_producers(&mut self, log: &mut SeedLog, known: Vec<(i32, i64)>) {
+    fn take_epochs_and_producers(&mut self, log: &mut RecoveredLog, known: Vec<(i32, i64)>) {
         let end = log.end;
         log.epochs = Epochs::from_entries(known);
         self.epochs.retain(|(_, start)| *start < end);
@@ -361,16 +367,16 @@ impl Partition {
     }
 
     /// Returns an error if acknowledged records are missing, with the best known location of the loss.
-    fn damage(
+    fn corruption(
         &self,
         tp: TopicPartition,
-        log: &SeedLog,
+        log: &RecoveredLog,
         gap: Option<Gap>,
         expected_end: i64,
         replay: &Replay,
     ) -> Option<Corrupt> {
         if self.lacks_truncation {
-            let (file, position) = replay.missing_in();
+            let (file, position) = replay.fallback_location();
             let what = format!("the checkpoint that records a truncation of {tp} is missing");
             return Some(Corrupt {
                 file,
@@ -379,14 +385,14 @@ impl Partition {
             });
         }
         let named = self.lost.iter().find(|(_, end, _)| *end > log.end);
-        if let Some((_, _, damage)) = named {
-            return Some(damage.clone());
+        if let Some((_, _, corruption)) = named {
+            return Some(corruption.clone());
         }
         let ended = self.ended.as_ref();
         let expected_end = expected_end.max(ended.map_or(0, |(end, _)| *end));
         let at_the_end = || Gap {
             until: expected_end,
-            before: log.runs.last().map(|last| (last.file, last.position)),
+            before: log.extents.last().map(|last| (last.file, last.position)),
             behind: (usize::MAX, u64::MAX),
         };
         let is_between = gap.is_some();
@@ -395,13 +401,16 @@ impl Partition {
         let until = gap.until;
         let mut unread = replay.unread_about(&gap).into_iter();
         // The end marker has the LSN of the last records, so prefer its location for a missing tail.
-        let witnessed = ended.and_then(|(_, lost)| lost.as_ref());
-        let (lost, others) = match witnessed {
+        let marker_coverage = ended.and_then(|(_, lost)| lost.as_ref());
+        let (lost, others) = match marker_coverage {
             Some(lost) if !is_between => (Some(lost), String::new()),
-            _ => (unread.next().or(witnessed), or_others(unread)),
+            _ => (
+                unread.next().or(marker_coverage),
+                format_other_locations(unread),
+            ),
         };
         let place = lost.map(|lost| (lost.file.clone(), lost.position));
-        let (file, position) = place.unwrap_or_else(|| replay.missing_in());
+        let (file, position) = place.unwrap_or_else(|| replay.fallback_location());
         let end = log.end;
         Some(Corrupt {
             file,
@@ -425,7 +434,7 @@ impl Replay {
         if timeline > known {
             self.partitions.entry(tp).or_default().lacks_truncation = true;
         }
-        if planted::is(Planted::OldTimelineReplayed) {
+        if mutant::is(Mutant::OldTimelineReplayed) {
             return true;
         }
         timeline == known
@@ -433,21 +442,21 @@ impl Replay {
 
     /// Compares the WAL just scanned with its end marker. Rows below `from_lsn` are skipped, because the checkpoint
     /// covers them.
-    pub(crate) fn compare(&mut self, witness: Option<&Testimony>, from_lsn: u64) {
+    pub(crate) fn compare(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {
         let lost = std::mem::take(&mut self.lost_ranges);
-        let Some(witness) = witness else { return };
-        let last = lost.last().map(|lost| &lost.damage);
-        for row in witness.rows.iter().filter(|row| row.lsn >= from_lsn) {
+        let Some(end_marker) = end_marker else { return };
+        let last = lost.last().map(|lost| &lost.corruption);
+        for row in end_marker.rows.iter().filter(|row| row.lsn >= from_lsn) {
             if !self.counts(row.tp, row.timeline) {
                 continue;
             }
             // If the entry is in a lost range, it is in the last one that starts at or before its LSN.
             let own = lost.iter().rev().find(|lost| lost.from <= row.lsn);
-            let own = own.map(|lost| &lost.damage).or(last);
+            let own = own.map(|lost| &lost.corruption).or(last);
             self.partitions.entry(row.tp).or_default().ended(row, own);
         }
-        if witness.metadata_end > self.metadata_end.0 {
-            self.metadata_end = (witness.metadata_end, last.cloned());
+        if end_marker.metadata_end > self.metadata_end.0 {
+            self.metadata_end = (end_marker.metadata_end, last.cloned());
         }
     }
 
@@ -456,12 +465,14 @@ impl Replay {
     fn unread_about(&self, gap: &Gap) -> Vec<&Corrupt> {
         let mut unread: Vec<&Unread> = self.unread.iter().collect();
         unread.sort_by_key(|unread| !unread.lies_in(gap));
-        unread.iter().map(|unread| &unread.damage).collect()
+        unread.iter().map(|unread| &unread.corruption).collect()
     }
 
     /// Returns the location to report for missing data whose real location is unknown.
-    fn missing_in(&self) -> (PathBuf, u64) {
-        self.missing_in.clone().unwrap_or_else(|| ("WAL".into(), 0))
+    fn fallback_location(&self) -> (PathBuf, u64) {
+        self.fallback_location
+            .clone()
+            .unwrap_or_else(|| ("WAL".into(), 0))
     }
 
     /// Returns the number of the first metadata entry after the snapshot.
@@ -470,9 +481,9 @@ impl Replay {
     }
 
     /// Records that a metadata entry was seen, and returns its number.
-    fn meet_metadata(&mut self, header: &EntryHeader) -> u64 {
+    fn note_metadata_entry(&mut self, header: &EntryHeader) -> u64 {
         let number = u64::try_from(header.base).unwrap_or(0);
-        self.metadata_met = self.metadata_met.max(number.saturating_add(1));
+        self.metadata_seen_end = self.metadata_seen_end.max(number.saturating_add(1));
         number
     }
 
@@ -505,14 +516,14 @@ impl Replay {
             let is_between = |next| (from..upto).contains(&next);
             let unread = self.unread.iter();
             let unread = unread.filter(|unread| unread.metadata.is_some_and(is_between));
-            places.extend(unread.map(|unread| &unread.damage));
+            places.extend(unread.map(|unread| &unread.corruption));
         }
         let place = places.first().copied();
         let place = place.or(self.metadata_end.1.as_ref());
-        let place = place.or(self.lost_unknown.first());
+        let place = place.or(self.unattributed_losses.first());
         let place = place.map(|place| (place.file.clone(), place.position));
-        let (file, position) = place.unwrap_or_else(|| self.missing_in());
-        let others = or_others(places.into_iter().skip(1));
+        let (file, position) = place.unwrap_or_else(|| self.fallback_location());
+        let others = format_other_locations(places.into_iter().skip(1));
         let what = format!(
             "previously durable metadata entries {from}..{upto} were lost here{others}: \
              {METADATA_REMEDY}"
@@ -526,7 +537,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_places_some_are_named_and_the_others_counted() {
+    fn lists_first_locations_and_counts_the_rest() {
         let at = |position| Corrupt {
             file: "a.wal".into(),
             position,
@@ -535,8 +546,8 @@ mod tests {
         let places: Vec<Corrupt> = (1..8).map(at).collect();
         let named = ", or at byte 1 of a.wal, or at byte 2 of a.wal, or at byte 3 of a.wal, or at byte \
                      4 of a.wal";
-        assert_eq!(or_others(places.iter().take(4)), named);
-        let all = or_others(places.iter());
+        assert_eq!(format_other_locations(places.iter().take(4)), named);
+        let all = format_other_locations(places.iter());
         assert_eq!(all, format!("{named}, or at one of 3 other locations"));
     }
 }

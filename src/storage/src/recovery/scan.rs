@@ -7,20 +7,20 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use super::verdict::Verdict;
+use super::classification::Classification;
 use crate::config::BLOCK;
 use crate::error::Corrupt;
 use crate::fields::blocks;
 use crate::ids::Generation;
+use crate::wal::end_marker::LsnRange;
 use crate::wal::file::usize_of;
 use crate::wal::format::{
-    COMMIT_HEADER_BYTES, CommitHeader, ENTRY_HEADER_BYTES, EntryHeader, EntryKind, entry_headers,
-    mended, mended_body, mended_entry,
+    ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
+    entry_headers, repair_body, repair_entry_header, repair_header,
 };
 use crate::wal::reader::OldFile;
-use crate::wal::witness::Reach;
 
 /// The WAL of one generation and shard, with its files sorted by start LSN.
 pub(crate) struct OldWal {
@@ -32,20 +32,20 @@ pub(crate) struct OldWal {
 }
 
 /// Receiver of the results of a WAL scan.
-pub(crate) trait Sink {
+pub(crate) trait ScanSink {
     /// Handles a valid entry. `position` is the position of its body in the file with index `file`.
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64);
     /// Handles an acknowledged entry whose body is corrupt.
-    fn lost(&mut self, header: &EntryHeader, damage: &Corrupt);
+    fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt);
     /// Handles corruption that caused no data loss.
-    fn noticed(&mut self, damage: Corrupt);
+    fn harmless_corruption(&mut self, corruption: Corrupt);
     /// Handles acknowledged WAL batches whose entries are unreadable.
     fn lost_range(&mut self, lost: LostRange);
 }
 
 /// LSN bounds of a WAL that are known from checkpoints, seals and the end marker.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Known {
+pub(crate) struct KnownBounds {
     /// LSN at which replay starts.
     pub(crate) from_lsn: u64,
     /// Every WAL batch that starts below this LSN was durable.
@@ -53,13 +53,13 @@ pub(crate) struct Known {
     /// LSN at which a later generation sealed the WAL.
     pub(crate) seal: Option<u64>,
     /// The LSN range that the end marker covers.
-    pub(crate) witnessed: Option<Reach>,
+    pub(crate) marker_coverage: Option<LsnRange>,
 }
 
-impl Known {
+impl KnownBounds {
     /// Returns whether the end marker covers every log changed by the WAL batches in `from..upto`.
     fn accounts_for(&self, from: u64, upto: u64) -> bool {
-        self.witnessed
+        self.marker_coverage
             .is_some_and(|reach| reach.accounts_for(from, upto))
     }
 }
@@ -72,38 +72,38 @@ pub(crate) struct LostRange {
     pub(crate) file: Option<usize>,
     /// Whether the end marker shows which logs the batches changed.
     pub(crate) accounted: bool,
-    pub(crate) damage: Corrupt,
+    pub(crate) corruption: Corrupt,
 }
 
 /// Position and accumulated state of a WAL scan.
-struct Walk {
-    known: Known,
-    scanned: Scanned,
+struct ScanState {
+    known: KnownBounds,
+    scanned: ScanResult,
     /// LSN and header checksum of the previous batch, if known.
     before: Option<(u64, u32)>,
     lsn: u64,
     proven_lsn: u64,
     content_end: u64,
     /// The valid batches after the first invalid position. Searched once, however many invalid positions follow.
-    ahead: Option<Vec<Seen>>,
+    ahead: Option<Vec<LaterBatch>>,
 }
 
 /// Result of a WAL scan.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Scanned {
+pub(crate) struct ScanResult {
     pub(crate) end_lsn: u64,
-    pub(crate) commits: u64,
+    pub(crate) wal_batches: u64,
     pub(crate) torn: bool,
     /// Number of the last checkpoint that a WAL batch references as durable.
     pub(crate) checkpoint: u64,
     /// LSN from which the scanned data is not proven to have been durable.
-    pub(crate) unproven_lsn: Option<u64>,
+    pub(crate) unsynced_lsn: Option<u64>,
 }
 
 /// A valid batch after an invalid position, with the highest durable LSN and checkpoint number recorded by it or any
 /// later batch.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct LaterBatch {
     at: u64,
     durable_lsn: u64,
     checkpoint: u64,
@@ -119,21 +119,23 @@ struct Evidence {
 }
 
 impl Evidence {
-    fn after(lsn: u64, commits: &[Seen]) -> Self {
-        let first = commits.partition_point(|seen| seen.at <= lsn);
-        commits.get(first).map_or_else(Self::default, |seen| Self {
-            next: Some(seen.at),
-            durable_lsn: seen.durable_lsn,
-            checkpoint: seen.checkpoint,
-        })
+    fn after(lsn: u64, wal_batches: &[LaterBatch]) -> Self {
+        let first = wal_batches.partition_point(|seen| seen.at <= lsn);
+        wal_batches
+            .get(first)
+            .map_or_else(Self::default, |seen| Self {
+                next: Some(seen.at),
+                durable_lsn: seen.durable_lsn,
+                checkpoint: seen.checkpoint,
+            })
     }
 }
 
 /// Result of reading the WAL batch expected at an LSN.
-enum Found {
-    Whole(CommitHeader, u32, Bytes),
+enum ReadOutcome {
+    Whole(WalBatchHeader, u32, Bytes),
     /// The batch header is valid, but an entry is corrupt or unreadable.
-    Broken(CommitHeader, u32, Option<Bytes>),
+    Broken(WalBatchHeader, u32, Option<Bytes>),
     /// The WAL continues in the next file, at this LSN.
     Jump(u64),
     Nothing,
@@ -144,12 +146,12 @@ impl OldWal {
         self.files.iter().position(|file| file.covers(lsn))
     }
 
-    async fn look(&mut self, lsn: u64, before: Option<(u64, u32)>) -> Found {
+    async fn read_batch_at(&mut self, lsn: u64, before: Option<(u64, u32)>) -> ReadOutcome {
         let Some(index) = self.index_of(lsn) else {
-            return Found::Nothing;
+            return ReadOutcome::Nothing;
         };
         let Some(file) = self.files.get_mut(index) else {
-            return Found::Nothing;
+            return ReadOutcome::Nothing;
         };
         if let Some((header, sum)) = file.header_at(lsn).await {
             let first = header.prev_lsn == lsn;
@@ -160,28 +162,30 @@ impl OldWal {
                 None => header.prev_lsn < lsn || first,
             };
             if follows {
-                let commit = file.commit(&header).await;
-                return match commit {
-                    Some(commit) if is_whole(&header, &commit) => Found::Whole(header, sum, commit),
-                    commit => Found::Broken(header, sum, commit),
+                let wal_batch = file.wal_batch(&header).await;
+                return match wal_batch {
+                    Some(wal_batch) if is_whole(&header, &wal_batch) => {
+                        ReadOutcome::Whole(header, sum, wal_batch)
+                    }
+                    wal_batch => ReadOutcome::Broken(header, sum, wal_batch),
                 };
             }
         }
         let next_lsn = file.end_lsn();
         match self.first_of(next_lsn).await {
-            Some(next) if jumps(&next, lsn, before) => Found::Jump(next_lsn),
-            _ => Found::Nothing,
+            Some(next) if continues_in_next_file(&next, lsn, before) => ReadOutcome::Jump(next_lsn),
+            _ => ReadOutcome::Nothing,
         }
     }
 
     /// Returns the first batch header of the file that starts at `lsn`.
-    async fn first_of(&mut self, lsn: u64) -> Option<CommitHeader> {
+    async fn first_of(&mut self, lsn: u64) -> Option<WalBatchHeader> {
         let file = self.files.iter_mut().find(|file| file.start_lsn == lsn)?;
         file.header_at(lsn).await.map(|(header, _)| header)
     }
 
     /// Returns the batches after `lsn` that have valid headers, in LSN order.
-    async fn commits_after(&mut self, lsn: u64) -> Vec<Seen> {
+    async fn batches_after(&mut self, lsn: u64) -> Vec<LaterBatch> {
         let (mut seen, mut without) = (Vec::new(), 0);
         for file in self.files.iter_mut().filter(|file| file.end_lsn() > lsn) {
             let (began_after, found_before) = (file.start_lsn > lsn, seen.len());
@@ -192,7 +196,7 @@ impl OldWal {
             while at < file.search_end() {
                 match file.header_at(at).await {
                     Some((header, _)) => {
-                        seen.push(Seen {
+                        seen.push(LaterBatch {
                             at,
                             durable_lsn: header.durable_lsn,
                             checkpoint: header.checkpoint,
@@ -234,7 +238,7 @@ impl OldWal {
         lsn: u64,
         next: Option<u64>,
         durable: u64,
-    ) -> Option<(CommitHeader, Bytes)> {
+    ) -> Option<(WalBatchHeader, Bytes)> {
         if let Some(next) = next {
             let after = self.index_of(next)?;
             let (after, _) = self.files.get_mut(after)?.header_at(next).await?;
@@ -248,21 +252,21 @@ impl OldWal {
         let file = self.files.get_mut(index)?;
         let place = file.position_of(lsn);
         let block = file.at(place, tailwater_shards::BLOCK_BYTES).await?;
-        if CommitHeader::decode(&block).is_some() {
+        if WalBatchHeader::decode(&block).is_some() {
             // A valid header that belongs to another LSN is stale data, so the expected batch is gone.
             return None;
         }
         let rest = usize_of(upto.min(file.end_lsn()) - lsn);
-        let headers = block.get(COMMIT_HEADER_BYTES..)?;
+        let headers = block.get(WAL_BATCH_HEADER_BYTES..)?;
         let (count, length) = if headers.iter().all(|byte| *byte == 0) {
             // Possibly an empty batch. Require a repairable header, because a block of zeros could be any lost batch.
-            let (header, _) = mended(&block, CommitHeader::decode)?;
+            let (header, _) = repair_header(&block, WalBatchHeader::decode)?;
             (header.lsn == lsn && header.entries == 0).then_some((0, block.len()))?
         } else {
             let first = EntryHeader::decode(headers.get(..ENTRY_HEADER_BYTES)?)?;
             let end = usize::try_from(first.body_offset).ok()?;
-            let count = end.checked_sub(COMMIT_HEADER_BYTES)? / ENTRY_HEADER_BYTES;
-            if end > rest || COMMIT_HEADER_BYTES + count * ENTRY_HEADER_BYTES != end {
+            let count = end.checked_sub(WAL_BATCH_HEADER_BYTES)? / ENTRY_HEADER_BYTES;
+            if end > rest || WAL_BATCH_HEADER_BYTES + count * ENTRY_HEADER_BYTES != end {
                 return None;
             }
             let headers = file.at(place, end).await?;
@@ -277,7 +281,7 @@ impl OldWal {
             true => length == rest,
             false => length <= rest,
         };
-        let header = CommitHeader {
+        let header = WalBatchHeader {
             generation: self.generation,
             shard: self.shard,
             lsn,
@@ -288,8 +292,8 @@ impl OldWal {
             entries: u32::try_from(count).ok()?,
             checkpoint: 0,
         };
-        let commit = file.at(place, length).await?;
-        fits.then_some((header, commit))
+        let wal_batch = file.at(place, length).await?;
+        fits.then_some((header, wal_batch))
     }
 
     /// Returns the start LSN of the next file if its first batch header is invalid, since the corruption may be there.
@@ -307,17 +311,21 @@ impl OldWal {
     }
 
     /// Scans the WAL and passes every entry to `sink`, in order.
-    pub(crate) async fn scan(&mut self, known: Known, sink: &mut impl Sink) -> Scanned {
-        let mut walk = Walk::new(known);
+    pub(crate) async fn scan(
+        &mut self,
+        known: KnownBounds,
+        sink: &mut impl ScanSink,
+    ) -> ScanResult {
+        let mut walk = ScanState::new(known);
         while known.seal.is_none_or(|seal| walk.lsn < seal) {
-            match self.look(walk.lsn, walk.before).await {
-                Found::Whole(header, sum, commit) => {
-                    self.hand_over(&header, &commit, sink);
-                    walk.pass(&header, sum, has_content(&header, &commit));
+            match self.read_batch_at(walk.lsn, walk.before).await {
+                ReadOutcome::Whole(header, sum, wal_batch) => {
+                    self.emit_batch(&header, &wal_batch, sink);
+                    walk.pass(&header, sum, has_content(&header, &wal_batch));
                 }
-                Found::Jump(next) => walk.go_on(next),
+                ReadOutcome::Jump(next) => walk.advance_to(next),
                 found => {
-                    if !self.judge(&mut walk, found, sink).await {
+                    if !self.classify(&mut walk, found, sink).await {
                         break;
                     }
                 }
@@ -328,10 +336,15 @@ impl OldWal {
 
     /// Classifies an invalid batch. Returns `false` for a torn tail, which ends the WAL. For corruption, reports it,
     /// passes on the readable entries, and moves past it.
-    async fn judge(&mut self, walk: &mut Walk, found: Found, sink: &mut impl Sink) -> bool {
+    async fn classify(
+        &mut self,
+        walk: &mut ScanState,
+        found: ReadOutcome,
+        sink: &mut impl ScanSink,
+    ) -> bool {
         let (known, lsn) = (walk.known, walk.lsn);
         if walk.ahead.is_none() {
-            walk.ahead = Some(self.commits_after(lsn).await);
+            walk.ahead = Some(self.batches_after(lsn).await);
         }
         let evidence = Evidence::after(lsn, walk.ahead.as_deref().unwrap_or_default());
         walk.scanned.checkpoint = walk.scanned.checkpoint.max(evidence.checkpoint);
@@ -342,30 +355,30 @@ impl OldWal {
             known.seal.unwrap_or(0),
         ];
         let durable = proofs.into_iter().fold(0, u64::max);
-        let proofs = planted::twist(Planted::RotTakenForTornTail, proofs, |_| [0; 3]);
-        if Verdict::of_commit(lsn, proofs) == Verdict::Torn {
-            walk.scanned.torn = evidence.next.is_some() || matches!(found, Found::Broken(..));
+        let proofs = mutant::mutate(Mutant::CorruptionTreatedAsTornTail, proofs, |_| [0; 3]);
+        if Classification::for_wal_batch(lsn, proofs) == Classification::Torn {
+            walk.scanned.torn = evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
             return false;
         }
-        if let Found::Broken(header, sum, commit) = found {
-            self.hand_over_broken(&header, commit.as_ref(), known, sink);
-            walk.go_on(header.end_lsn());
+        if let ReadOutcome::Broken(header, sum, wal_batch) = found {
+            self.emit_corrupt_batch(&header, wal_batch.as_ref(), known, sink);
+            walk.advance_to(header.end_lsn());
             walk.before = Some((lsn, sum));
             return true;
         }
         walk.before = None;
-        if let Some((header, commit)) = self.without_header(lsn, evidence.next, durable).await {
+        if let Some((header, wal_batch)) = self.without_header(lsn, evidence.next, durable).await {
             let what = "WAL batch header is corrupt; its entries were recovered without it";
-            sink.noticed(self.damage_at(lsn, what));
-            self.hand_over_broken(&header, Some(&commit), known, sink);
-            walk.go_on(header.end_lsn());
+            sink.harmless_corruption(self.corruption_at(lsn, what));
+            self.emit_corrupt_batch(&header, Some(&wal_batch), known, sink);
+            walk.advance_to(header.end_lsn());
             return true;
         }
         let mut next = evidence.next.unwrap_or(durable);
         let next_file = self.next_file_is_damaged(lsn).await;
         if let Some((begin, is_unused)) = next_file.filter(|(begin, _)| *begin < durable) {
             if is_unused {
-                walk.go_on(begin);
+                walk.advance_to(begin);
                 return true;
             }
             // Stale data from an earlier use of the file also looks like a corrupt batch. Report the start of the next
@@ -377,14 +390,14 @@ impl OldWal {
             from: lsn,
             file: self.index_of(lsn),
             accounted: known.accounts_for(lsn, next),
-            damage: self.damage_at(lsn, what),
+            corruption: self.corruption_at(lsn, what),
         };
         sink.lost_range(lost);
-        walk.go_on(next);
+        walk.advance_to(next);
         true
     }
 
-    fn damage_at(&self, lsn: u64, what: &str) -> Corrupt {
+    fn corruption_at(&self, lsn: u64, what: &str) -> Corrupt {
         let place = self.index_of(lsn).and_then(|index| self.files.get(index));
         match place {
             Some(file) => Corrupt {
@@ -406,18 +419,18 @@ impl OldWal {
         }
     }
 
-    fn hand_over(&self, header: &CommitHeader, commit: &Bytes, sink: &mut impl Sink) {
-        let entries = entry_headers(header, commit).flatten();
-        self.hand_over_entries(entries, header, commit, sink);
+    fn emit_batch(&self, header: &WalBatchHeader, wal_batch: &Bytes, sink: &mut impl ScanSink) {
+        let entries = entry_headers(header, wal_batch).flatten();
+        self.emit_entries(entries, header, wal_batch, sink);
     }
 
     /// Passes the entries with valid bodies to `sink`.
-    fn hand_over_entries(
+    fn emit_entries(
         &self,
         entries: impl Iterator<Item = EntryHeader>,
-        header: &CommitHeader,
-        commit: &Bytes,
-        sink: &mut impl Sink,
+        header: &WalBatchHeader,
+        wal_batch: &Bytes,
+        sink: &mut impl ScanSink,
     ) {
         let Some(index) = self.index_of(header.lsn) else {
             return;
@@ -427,7 +440,7 @@ impl OldWal {
         };
         let begin = file.position_of(header.lsn);
         for entry in entries {
-            if let Some(body) = entry.body(commit) {
+            if let Some(body) = entry.body(wal_batch) {
                 let position = begin + u64::from(entry.body_offset);
                 sink.entry(&entry, body, index, position);
             }
@@ -435,47 +448,48 @@ impl OldWal {
     }
 
     /// Passes a corrupt batch's valid and repairable entries to `sink`, and reports the others.
-    fn hand_over_broken(
+    fn emit_corrupt_batch(
         &self,
-        header: &CommitHeader,
-        commit: Option<&Bytes>,
-        known: Known,
-        sink: &mut impl Sink,
+        header: &WalBatchHeader,
+        wal_batch: Option<&Bytes>,
+        known: KnownBounds,
+        sink: &mut impl ScanSink,
     ) {
-        let damage = self.damage_at(header.lsn, "a previously durable WAL batch is corrupt");
+        let corruption =
+            self.corruption_at(header.lsn, "a previously durable WAL batch is corrupt");
         let lost = || LostRange {
             from: header.lsn,
             file: self.index_of(header.lsn),
             accounted: known.accounts_for(header.lsn, header.end_lsn()),
-            damage: damage.clone(),
+            corruption: corruption.clone(),
         };
-        let Some(commit) = commit else {
+        let Some(wal_batch) = wal_batch else {
             return sink.lost_range(lost());
         };
-        self.hand_over(header, commit, sink);
-        for (index, entry) in entry_headers(header, commit).enumerate() {
+        self.emit_batch(header, wal_batch, sink);
+        for (index, entry) in entry_headers(header, wal_batch).enumerate() {
             let entry = entry.or_else(|| {
-                let entry = mended_entry(commit, index)?;
+                let entry = repair_entry_header(wal_batch, index)?;
                 let what = "corrected a single-bit error in a WAL entry header";
-                let damage = self.damage_at(header.lsn, what);
-                self.hand_over_entries(std::iter::once(entry), header, commit, sink);
-                sink.noticed(damage);
+                let corruption = self.corruption_at(header.lsn, what);
+                self.emit_entries(std::iter::once(entry), header, wal_batch, sink);
+                sink.harmless_corruption(corruption);
                 Some(entry)
             });
             match entry {
                 None => sink.lost_range(lost()),
-                Some(entry) if entry.body(commit).is_some() => {}
-                Some(entry) => match mended_body(&entry, commit) {
+                Some(entry) if entry.body(wal_batch).is_some() => {}
+                Some(entry) => match repair_body(&entry, wal_batch) {
                     Some(body) => {
                         // The location is a dummy, because metadata is never read back by position.
                         sink.entry(&entry, &body, 0, 0);
                         let what = "corrected a single-bit error in a metadata entry";
-                        sink.noticed(Corrupt {
+                        sink.harmless_corruption(Corrupt {
                             what: what.to_owned(),
-                            ..damage_of(&entry, &damage)
+                            ..entry_corruption(&entry, &corruption)
                         });
                     }
-                    None => sink.lost(&entry, &damage_of(&entry, &damage)),
+                    None => sink.lost(&entry, &entry_corruption(&entry, &corruption)),
                 },
             }
         }
@@ -483,7 +497,7 @@ impl OldWal {
 }
 
 /// Describes an entry whose body is corrupt.
-fn damage_of(entry: &EntryHeader, commit: &Corrupt) -> Corrupt {
+fn entry_corruption(entry: &EntryHeader, wal_batch: &Corrupt) -> Corrupt {
     let what = match entry.kind {
         EntryKind::Metadata => "a previously durable metadata entry is corrupt".into(),
         _ => format!(
@@ -492,19 +506,19 @@ fn damage_of(entry: &EntryHeader, commit: &Corrupt) -> Corrupt {
         ),
     };
     Corrupt {
-        file: commit.file.clone(),
-        position: commit.position + u64::from(entry.body_offset),
+        file: wal_batch.file.clone(),
+        position: wal_batch.position + u64::from(entry.body_offset),
         what,
     }
 }
 
-impl Walk {
-    fn new(known: Known) -> Self {
+impl ScanState {
+    fn new(known: KnownBounds) -> Self {
         Self {
             known,
-            scanned: Scanned {
+            scanned: ScanResult {
                 end_lsn: known.from_lsn,
-                ..Scanned::default()
+                ..ScanResult::default()
             },
             before: None,
             lsn: known.from_lsn,
@@ -514,30 +528,30 @@ impl Walk {
         }
     }
 
-    fn go_on(&mut self, lsn: u64) {
+    fn advance_to(&mut self, lsn: u64) {
         self.lsn = lsn;
         self.scanned.end_lsn = lsn;
     }
 
     /// Advances past a valid batch.
-    fn pass(&mut self, header: &CommitHeader, sum: u32, has_content: bool) {
-        self.scanned.commits += 1;
+    fn pass(&mut self, header: &WalBatchHeader, sum: u32, has_content: bool) {
+        self.scanned.wal_batches += 1;
         self.scanned.checkpoint = self.scanned.checkpoint.max(header.checkpoint);
         self.proven_lsn = self.proven_lsn.max(header.durable_lsn);
         if has_content {
             self.content_end = header.end_lsn();
         }
         self.before = Some((header.lsn, sum));
-        self.go_on(header.end_lsn());
+        self.advance_to(header.end_lsn());
     }
 
-    fn end(self) -> Scanned {
+    fn end(self) -> ScanResult {
         let mut scanned = self.scanned;
         let proven_lsn = self.proven_lsn.max(self.known.from_lsn);
         if let Some(seal) = self.known.seal {
             scanned.end_lsn = seal.max(self.known.from_lsn);
         } else if self.content_end > self.proven_lsn {
-            scanned.unproven_lsn = Some(proven_lsn);
+            scanned.unsynced_lsn = Some(proven_lsn);
         } else {
             // Exclude trailing empty batches: they are not proven durable and may be missing at the next startup.
             scanned.end_lsn = scanned.end_lsn.min(proven_lsn);
@@ -547,18 +561,18 @@ impl Walk {
 }
 
 /// Returns whether the batch has any entry other than seals, which the next recovery gets from other sources.
-fn has_content(header: &CommitHeader, commit: &Bytes) -> bool {
-    let mut entries = entry_headers(header, commit).flatten();
+fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
+    let mut entries = entry_headers(header, wal_batch).flatten();
     entries.any(|entry| entry.kind != EntryKind::Seal)
 }
 
-fn is_whole(header: &CommitHeader, commit: &Bytes) -> bool {
-    entry_headers(header, commit)
-        .all(|entry| entry.is_some_and(|entry| entry.body(commit).is_some()))
+fn is_whole(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
+    entry_headers(header, wal_batch)
+        .all(|entry| entry.is_some_and(|entry| entry.body(wal_batch).is_some()))
 }
 
 /// Returns whether `next`, the first batch of the next file, directly follows the batch before `lsn`.
-fn jumps(next: &CommitHeader, lsn: u64, before: Option<(u64, u32)>) -> bool {
+fn continues_in_next_file(next: &WalBatchHeader, lsn: u64, before: Option<(u64, u32)>) -> bool {
     match before {
         Some((prev_lsn, prev_crc)) => next.prev_lsn == prev_lsn && next.prev_crc == prev_crc,
         None => next.prev_lsn < lsn || next.prev_lsn == next.lsn,

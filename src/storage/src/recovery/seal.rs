@@ -4,19 +4,19 @@
 
 use tailwater_shards::{File, IoClass};
 
-use super::enter::Held;
-use super::past::{Checkpoints, add_seal};
-use super::relog;
+use super::dir_lock::DirLock;
+use super::previous::{Checkpoints, add_seal};
+use super::rewrite_tail;
 use super::scan::OldWal;
 use crate::checkpoint::format::Seal;
 use crate::config::{BLOCK, StorageConfig};
+use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
 use crate::fields::U62_END;
 use crate::ids::{Generation, TopicPartition};
-use crate::root::Root;
-use crate::steps::Step;
+use crate::pacing::WriteStep;
 use crate::wal::StreamStart;
-use crate::wal::commit::{Chain, Plan, build_headers};
+use crate::wal::batch::{BatchChain, BatchLayout, build_header_only_batch};
 use crate::wal::file::{Fill, WalFile, WalName};
 use crate::wal::format::{EntryHeader, EntryKind, entry_headers};
 
@@ -49,7 +49,7 @@ pub(super) async fn read_seals(
     for index in (0..wals.len()).rev() {
         if let Some(wal) = wals.get_mut(index) {
             let key = (wal.generation, wal.shard);
-            relog::settle(wal, checkpoints.seal_of(&key).is_some());
+            rewrite_tail::select_copies(wal, checkpoints.seal_of(&key).is_some());
         }
         let Some(wal) = wals.get_mut(index).filter(|wal| wal.shard == 0) else {
             continue;
@@ -61,9 +61,9 @@ pub(super) async fn read_seals(
         if let Some(file) = wal.files.iter_mut().find(|file| file.start_lsn == 0) {
             path = Some(file.path.clone());
             if let Some((header, _)) = file.header_at(0).await
-                && let Some(commit) = file.commit(&header).await
+                && let Some(wal_batch) = file.wal_batch(&header).await
             {
-                let entries: Vec<_> = entry_headers(&header, &commit).collect();
+                let entries: Vec<_> = entry_headers(&header, &wal_batch).collect();
                 whole = entries.iter().all(Option::is_some);
                 let found = entries.iter().flatten();
                 seals.extend(
@@ -116,11 +116,11 @@ async fn has_served(
 }
 
 /// Durably writes the seals, and returns the position at which shard 0's WAL continues.
-pub(super) async fn seal_past(
+pub(super) async fn seal_previous_wals(
     config: &StorageConfig,
-    root: &Root,
+    dir_meta: &DataDirMeta,
     seals: &[Seal],
-    held: &mut Held,
+    held: &mut DirLock,
 ) -> Result<StreamStart, StorageError> {
     if seals.is_empty() {
         return Ok(StreamStart {
@@ -128,9 +128,9 @@ pub(super) async fn seal_past(
             ..StreamStart::default()
         });
     }
-    let mut plan = Plan::of_headers(seals.iter().map(entry_of).collect());
+    let mut plan = BatchLayout::from_headers(seals.iter().map(entry_of).collect());
     let name = WalName {
-        generation: root.generation,
+        generation: dir_meta.generation,
         shard: 0,
         seq: 1,
     };
@@ -138,13 +138,13 @@ pub(super) async fn seal_past(
     let file = WalFile::create(
         &config.wal_path(),
         name,
-        root.cluster_id,
-        (bytes, Fill::Whole(&|_| Step::URGENT)),
+        dir_meta.cluster_id,
+        (bytes, Fill::Whole(&|_| WriteStep::URGENT)),
         0,
     )
     .await?;
-    let chain = Chain {
-        generation: root.generation,
+    let chain = BatchChain {
+        generation: dir_meta.generation,
         shard: 0,
         lsn: 0,
         prev_lsn: 0,
@@ -152,13 +152,16 @@ pub(super) async fn seal_past(
         durable_lsn: 0,
         checkpoint: 0,
     };
-    let built = build_headers(&mut plan, chain);
+    let built = build_header_only_batch(&mut plan, chain);
     let handle: File = file.handle();
     handle
-        .write_durable(IoClass::Commit, BLOCK, &built.buf)
+        .write_durable(IoClass::Wal, BLOCK, &built.buf)
         .await
-        .map_err(StorageError::io("cannot write the WAL seals to", &file.path))?;
-    held.past.push(handle);
+        .map_err(StorageError::io(
+            "cannot write the WAL seals to",
+            &file.path,
+        ))?;
+    held.previous.push(handle);
     let end = plan.length as u64;
     Ok(StreamStart {
         next_seq: 2,

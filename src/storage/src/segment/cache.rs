@@ -32,7 +32,7 @@ pub(crate) enum Key {
     /// The `n`-th chunk of a segment.
     Chunk(TopicPartition, SegmentName, u64),
     /// The WAL extent with this base offset.
-    Run(TopicPartition, Timeline, i64),
+    WalExtent(TopicPartition, Timeline, i64),
     /// A complete segment's index.
     Index(TopicPartition, SegmentName),
     /// The aborted transactions of a complete segment.
@@ -290,11 +290,11 @@ mod tests {
             topic: Uuid::from_u128(1),
             partition: 0,
         };
-        Key::Run(tp, Timeline::FIRST, base)
+        Key::WalExtent(tp, Timeline::FIRST, base)
     }
 
     #[test]
-    fn reading_ahead_pays_off_or_is_given_up() {
+    fn read_ahead_grows_on_hits_and_resets_on_eviction() {
         Simulation::new(1).run(async {
             let chunk = || DmaBuf::zeroed(COPIED_BYTES).freeze().bytes();
             let cache = ReadCache::new(10 * footprint(COPIED_BYTES));
@@ -302,7 +302,10 @@ mod tests {
                 cache.keep_bytes(run(base), chunk());
                 cache.note_ahead(run(base));
                 assert!(cache.bytes(run(base), 1).is_some());
-                assert!(cache.bytes(run(base), 1).is_some(), "a repeated hit must not grow the window");
+                assert!(
+                    cache.bytes(run(base), 1).is_some(),
+                    "a repeated hit must not grow the window"
+                );
                 assert_eq!(cache.ahead(), ((base as u64 + 1) / 4 + 1).min(AHEAD_MAX));
             }
             cache.keep_bytes(run(20), chunk());
@@ -310,13 +313,17 @@ mod tests {
             for base in 21..40 {
                 cache.keep_bytes(run(base), chunk());
             }
-            assert_eq!(cache.ahead(), 1, "evicting an unused chunk must reset the window");
+            assert_eq!(
+                cache.ahead(),
+                1,
+                "evicting an unused chunk must reset the window"
+            );
             assert!(cache.state.borrow().unused.is_empty());
         });
     }
 
     #[test]
-    fn a_small_read_keeps_no_blocks_around_it_and_costs_its_entry() {
+    fn small_read_is_copied_and_charged_with_overhead() {
         Simulation::new(1).run(async {
             let cache = ReadCache::new(1 << 20);
             // Many small extents, each read together with its surrounding blocks.
@@ -325,14 +332,22 @@ mod tests {
                 let kept = cache.keep_bytes(run(base), read.clone());
                 assert_eq!(kept, read);
                 let alone = kept.as_ptr() != read.as_ptr();
-                assert!(alone, "small read was not copied: retains {:?}", allocation_of(&kept));
+                assert!(
+                    alone,
+                    "small read was not copied: retains {:?}",
+                    allocation_of(&kept)
+                );
                 assert!(cache.held_bytes() <= 1 << 20);
             }
             let held = cache.state.borrow().values.len();
             assert_eq!(held, (1 << 20) / (170 + ENTRY_BYTES));
             let large = DmaBuf::zeroed(COPIED_BYTES).freeze().bytes();
             let kept = cache.keep_bytes(run(-1), large.clone());
-            assert_eq!(kept.as_ptr(), large.as_ptr(), "large reads must not be copied");
+            assert_eq!(
+                kept.as_ptr(),
+                large.as_ptr(),
+                "large reads must not be copied"
+            );
             cache.clear();
             cache.keep_bytes(run(-1), large);
             assert_eq!(cache.held_bytes(), footprint(COPIED_BYTES) + ENTRY_BYTES);

@@ -11,13 +11,13 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf};
 use uuid::Uuid;
 
 use super::cache::CHUNK_BYTES;
 use crate::fields::{Reader, Writer, blocks, crc};
-use crate::file_header::{FileHeader, Kind};
+use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
 const INTERVAL_BYTES: u64 = 8 << 10;
@@ -26,7 +26,7 @@ const ENTRIES_MAX: usize = 4096;
 const ENTRY_BYTES: usize = 16;
 
 /// Error message for a chunk of a compacted segment that fails its checksum.
-pub(crate) const CHANGED_CHUNK: &str = "checksum mismatch in compacted segment";
+pub(crate) const CHUNK_CRC_MISMATCH: &str = "checksum mismatch in compacted segment";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexEntry {
@@ -115,7 +115,7 @@ impl MemIndex {
 
     /// Returns the last entry before which every batch is older than `timestamp`.
     pub(crate) fn before_timestamp(&self, timestamp: i64) -> Option<IndexEntry> {
-        let timestamp = planted::twist(Planted::TimeIndexOffByOne, timestamp, |at| {
+        let timestamp = mutant::mutate(Mutant::TimeIndexOffByOne, timestamp, |at| {
             at.saturating_add(1)
         });
         let after = self
@@ -170,7 +170,7 @@ impl MemIndex {
         let lists = [entries.0, sums.0].concat();
         let mut buf = DmaBuf::zeroed(blocks(BLOCK_BYTES + lists.len()));
         FileHeader {
-            kind: Kind::Index,
+            kind: FileKind::Index,
             cluster_id,
             generation,
             body: body.0,
@@ -183,7 +183,7 @@ impl MemIndex {
     /// Decodes an index file. Returns `None` unless it is valid and matches this base offset and segment length.
     pub(crate) fn decode(bytes: &Bytes, base: i64, segment_len: u64) -> Option<Self> {
         let header =
-            FileHeader::decode(Kind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
+            FileHeader::decode(FileKind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
         let mut r = Reader(&header.body);
         if r.i64()? != base || r.u62()? != segment_len {
             return None;
@@ -200,7 +200,7 @@ impl MemIndex {
             .split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
         let sums = rest.get(..chunks.checked_mul(4)?)?;
         let holds = crc(entries) == sum && (chunks == 0 || crc(sums) == sum_of_sums);
-        if !planted::twist(Planted::DamagedIndexTrusted, holds, |_| true) {
+        if !mutant::mutate(Mutant::CorruptIndexTrusted, holds, |_| true) {
             return None;
         }
         let mut r = Reader(entries);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_found_at_or_before_every_offset_and_time() {
+    fn finds_floor_entry_for_every_offset_and_timestamp() {
         let index = filled(1000);
         assert!(index.is_whole());
         for offset in 0..3000 {
@@ -275,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn memory_stays_bounded_however_large_the_segment() {
+    fn index_memory_is_bounded_for_large_segments() {
         let index = filled(2_000_000);
         assert!(index.entries().len() <= ENTRIES_MAX);
         assert!(index.at_offset(5_999_000).is_some());
     }
 
     #[test]
-    fn a_file_reads_as_written_and_a_damaged_one_not_at_all() {
+    fn index_round_trips_and_rejects_corruption() {
         let index = filled(500);
         let file = index
             .encode(Uuid::from_u128(1), Generation(1), 77, 5000)
@@ -290,10 +290,10 @@ mod tests {
         assert_eq!(MemIndex::decode(&file, 77, 5000), Some(index));
         assert_eq!(MemIndex::decode(&file, 78, 5000), None);
         for at in [0, 30, BLOCK_BYTES + 7] {
-            let mut damaged = file.to_vec();
-            damaged[at] ^= 4;
+            let mut corrupted = file.to_vec();
+            corrupted[at] ^= 4;
             assert_eq!(
-                MemIndex::decode(&Bytes::from(damaged), 77, 5000),
+                MemIndex::decode(&Bytes::from(corrupted), 77, 5000),
                 None,
                 "byte {at}"
             );

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_reads_as_it_was_written_and_no_other_is_one() {
+    fn segment_name_round_trips_and_rejects_other_names() {
         for (base, timeline, version) in
             [(0, 0, 0), (17, 2, 0), (17, 0, 3), (i64::MAX, 9, u32::MAX)]
         {
@@ -163,7 +163,11 @@ mod tests {
                 let file = format!("{}.{kind}", name.stem());
                 assert_eq!(SegmentName::parse(&file), Some(name));
                 let before_first_point = file.split('.').next().unwrap();
-                assert_eq!(before_first_point.parse(), Ok(base), "Kafka must be able to parse the base offset");
+                assert_eq!(
+                    before_first_point.parse(),
+                    Ok(base),
+                    "Kafka must be able to parse the base offset"
+                );
             }
         }
         for foreign in ["1.log", "00000000000000000017.0.log", "x.index", "lock"] {

@@ -8,16 +8,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir, now, sleep};
 
 use super::{SegmentName, aborted_path, index_path, log_path};
 use crate::config::BLOCK;
 use crate::error::{Corrupt, StorageError};
 use crate::fields::blocks;
-use crate::log::{Log, Run, WriteBehind};
-use crate::steps::Step;
-use crate::storage::Shared;
+use crate::log::{FlushRange, Log, WalExtent};
+use crate::pacing::WriteStep;
+use crate::storage::StorageShard;
 
 /// Bytes written between fsyncs when the flush is not urgent. Kept small because WAL writes wait for the file system's
 /// journal commit during an fsync.
@@ -26,18 +26,21 @@ const SYNC_BYTES: u64 = 1 << 20;
 const PREALLOCATE_BYTES: u64 = 16 << 20;
 /// Bytes truncated per step when deleting a file. With the `discard` mount option, each truncation blocks the file
 /// system journal until the device has discarded the blocks.
-const SHORTEN_BYTES: u64 = 4 << 20;
+const SHRINK_STEP_BYTES: u64 = 4 << 20;
 
 /// Number of retries for creating a directory whose parent is removed concurrently.
-const CREATE_AGAIN: u32 = 16;
+const CREATE_RETRIES: u32 = 16;
 
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 /// Flushes the log's currently durable whole blocks and the remainder of its closed segments. Data that arrives
 /// meanwhile is left for a later call, because every flush costs an fsync. Returns the bytes written.
-pub(crate) async fn write_behind(shared: &Rc<Shared>, log: &Log) -> Result<u64, StorageError> {
+pub(crate) async fn flush_segments(
+    shared: &Rc<StorageShard>,
+    log: &Log,
+) -> Result<u64, StorageError> {
     let mut written = 0;
-    while let Some(next) = log.next_write_behind() {
+    while let Some(next) = log.next_flush() {
         written += write_segment(shared, log, &next).await?;
         if !next.completes {
             break;
@@ -47,19 +50,19 @@ pub(crate) async fn write_behind(shared: &Rc<Shared>, log: &Log) -> Result<u64, 
 }
 
 async fn write_segment(
-    shared: &Rc<Shared>,
+    shared: &Rc<StorageShard>,
     log: &Log,
-    next: &WriteBehind,
+    next: &FlushRange,
 ) -> Result<u64, StorageError> {
     let tp = log.topic_partition();
     let path = log_path(&shared.config.data_dir, tp, next.name);
     let file = match open(shared, &path, next.from == 0).await {
         Err(error) if next.from > 0 && error.is_not_found() => {
-            return gone(shared, log, path, next).await;
+            return handle_missing_segment(shared, log, path, next).await;
         }
         other => other?,
     };
-    cut_remains(&file, &path, next.from).await?;
+    truncate_uncheckpointed(&file, &path, next.from).await?;
     if !next.completes {
         let ahead = (next.upto / PREALLOCATE_BYTES + 1) * PREALLOCATE_BYTES;
         let step = ahead.min(next.segment_bytes_max).next_multiple_of(BLOCK);
@@ -67,7 +70,7 @@ async fn write_segment(
         let small = next.from == 0 && next.upto < PREALLOCATE_BYTES / 16;
         let due = next.from == 0 || next.from / PREALLOCATE_BYTES != next.upto / PREALLOCATE_BYTES;
         let more = step.saturating_sub(next.upto);
-        if due && !small && shared.disk_room.take_ahead(more) {
+        if due && !small && shared.disk_budget.try_take_optional(more) {
             drop(file.preallocate(step).await);
         }
     }
@@ -77,7 +80,7 @@ async fn write_segment(
     }
     if next.completes {
         let mut exact = next.upto;
-        if planted::is(Planted::RecordLostAtRoll) {
+        if mutant::is(Mutant::RecordLostAtRoll) {
             exact -= exact % BLOCK;
         }
         file.truncate(exact)
@@ -90,15 +93,15 @@ async fn write_segment(
         write_index(shared, log, next).await?;
         log.write_aborted(shared, next.name, next.end).await?;
     }
-    log.written_behind(next);
+    log.complete_flush(next);
     Ok(next.upto - next.from)
 }
 
 /// Writes the range in paced steps. Returns `false` if the log was trimmed or dropped concurrently.
 async fn write_steps(
-    shared: &Shared,
+    shared: &StorageShard,
     log: &Log,
-    next: &WriteBehind,
+    next: &FlushRange,
     file: &File,
     path: &Path,
 ) -> Result<bool, StorageError> {
@@ -109,13 +112,13 @@ async fn write_steps(
         let Some(buf) = collect(log, next.name.base, at, end).await? else {
             return Ok(false);
         };
-        file.write(IoClass::WriteBehind, at, &buf.freeze())
+        file.write(IoClass::SegmentFlush, at, &buf.freeze())
             .await
             .map_err(StorageError::io("cannot write", path))?;
         step.rest().await;
         at = end;
         // The last part is covered by the caller's final fsync.
-        if step != Step::URGENT && at - synced >= SYNC_BYTES && next.upto - at >= SYNC_BYTES {
+        if step != WriteStep::URGENT && at - synced >= SYNC_BYTES && next.upto - at >= SYNC_BYTES {
             sync(file, path).await?;
             synced = at;
         }
@@ -124,20 +127,20 @@ async fn write_steps(
 }
 
 async fn sync(file: &File, path: &Path) -> Result<(), StorageError> {
-    if planted::is(Planted::SegmentNotSynced) {
+    if mutant::is(Mutant::SegmentNotSynced) {
         return Ok(());
     }
-    let synced = file.sync(IoClass::WriteBehind).await;
+    let synced = file.sync(IoClass::SegmentFlush).await;
     synced.map_err(StorageError::unsynced(path))
 }
 
 /// Handles a missing file of a partly flushed segment. Takes the log offline, unless the log was dropped or the segment
 /// is below the log start offset and an earlier process deleted it.
-async fn gone(
-    shared: &Shared,
+async fn handle_missing_segment(
+    shared: &StorageShard,
     log: &Log,
     path: PathBuf,
-    next: &WriteBehind,
+    next: &FlushRange,
 ) -> Result<u64, StorageError> {
     let mut is_trimmed = log.is_dropped();
     for name in log.trim() {
@@ -148,19 +151,19 @@ async fn gone(
         return Ok(0);
     }
     let position = next.from;
-    let damage = Corrupt {
+    let corruption = Corrupt {
         file: path,
         position,
         what: "file of a partly flushed segment is missing".to_owned(),
     };
-    log.take_out_of_service(damage.clone());
-    Err(StorageError::OutOfService(damage))
+    log.take_offline(corruption.clone());
+    Err(StorageError::Offline(corruption))
 }
 
 /// Truncates data that an earlier process wrote but no checkpoint covers, before it is rewritten. If that process's
 /// fsync failed, no later fsync persists the file's growth, so data overwritten in place could end up beyond the
 /// durable file size.
-async fn cut_remains(file: &File, path: &Path, from: u64) -> Result<(), StorageError> {
+async fn truncate_uncheckpointed(file: &File, path: &Path, from: u64) -> Result<(), StorageError> {
     let size = file
         .size()
         .await
@@ -180,16 +183,17 @@ async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBu
     let (mut pieces, mut filled) = (Vec::new(), 0);
     while filled < len {
         let position = at + filled as u64;
-        let Some(run) = log.run_at_position(base, position) else {
+        let Some(extent) = log.extent_at_position(base, position) else {
             return Ok(None);
         };
-        let Some(mem) = run_bytes(log, &run).await? else {
+        let Some(mem) = extent_bytes(log, &extent).await? else {
             if log.is_dropped() {
                 return Ok(None);
             }
             continue;
         };
-        let skip = usize::try_from(position - run.span.position).expect("position is inside the extent");
+        let skip = usize::try_from(position - extent.span.position)
+            .expect("position is inside the extent");
         let take = (mem.len() - skip).min(len - filled);
         pieces.push(mem.slice(skip..skip + take));
         filled += take;
@@ -199,27 +203,32 @@ async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBu
 }
 
 /// Returns an extent's bytes from memory or the WAL, or `None` if it has moved and must be looked up again.
-pub(crate) async fn run_bytes(log: &Log, run: &Run) -> Result<Option<Bytes>, StorageError> {
-    if let Some(mem) = &run.mem {
+pub(crate) async fn extent_bytes(
+    log: &Log,
+    extent: &WalExtent,
+) -> Result<Option<Bytes>, StorageError> {
+    if let Some(mem) = &extent.mem {
         return Ok(Some(mem.clone()));
     }
-    match log.read_run(run).await {
+    match log.read_extent(extent).await {
         Ok(bytes) => Ok(bytes),
-        Err(crate::error::ReadError::Corrupt(damage)) => Err(StorageError::OutOfService(damage)),
+        Err(crate::error::ReadError::Corrupt(corruption)) => Err(StorageError::Offline(corruption)),
         Err(_) if log.is_dropped() => Ok(None),
         Err(error) => Err(StorageError::Io {
             doing: "cannot read unflushed records from",
-            path: run.place.file.path.clone(),
+            path: extent.place.file.path.clone(),
             source: std::io::Error::other(error.to_string()),
         }),
     }
 }
 
 /// Opens and locks a segment file for writing. With `fresh`, creates the file if it is missing.
-pub(crate) async fn open(shared: &Shared, path: &Path, fresh: bool) -> Result<File, StorageError> {
-    let parent = path
-        .parent()
-        .expect("file is in a partition directory");
+pub(crate) async fn open(
+    shared: &StorageShard,
+    path: &Path,
+    fresh: bool,
+) -> Result<File, StorageError> {
+    let parent = path.parent().expect("file is in a partition directory");
     let file = match File::open(path, OpenOptions::WRITE).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && fresh => {
             create_all(parent)
@@ -231,7 +240,7 @@ pub(crate) async fn open(shared: &Shared, path: &Path, fresh: bool) -> Result<Fi
     };
     let file = file.map_err(StorageError::io("cannot open", path))?;
     lock(shared, &file, path).await?;
-    if fresh && !planted::is(Planted::SegmentDirectoryNotSynced) {
+    if fresh && !mutant::is(Mutant::SegmentDirectoryNotSynced) {
         // Sync even if the file already existed, because its creator may have been killed before doing so.
         sync_upwards(parent, &shared.config.data_dir).await?;
     }
@@ -244,7 +253,9 @@ pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
     let mut tries = 0;
     loop {
         match dir::create_all(directory).await {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && tries < CREATE_AGAIN => {
+            Err(error)
+                if error.kind() == std::io::ErrorKind::NotFound && tries < CREATE_RETRIES =>
+            {
                 tries += 1;
             }
             other => return other,
@@ -254,7 +265,7 @@ pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
 
 /// Locks a segment file for writing. A killed process holds its lock until its in-flight writes complete; without the
 /// lock, a late write of a padded last block could overwrite newer data.
-async fn lock(shared: &Shared, file: &File, path: &Path) -> Result<(), StorageError> {
+async fn lock(shared: &StorageShard, file: &File, path: &Path) -> Result<(), StorageError> {
     let until = now() + Duration::from_millis(shared.config.lock_wait_ms);
     while !file
         .try_lock()
@@ -284,7 +295,11 @@ pub(crate) async fn sync_upwards(from: &Path, data_dir: &Path) -> Result<(), Sto
 /// Writes the index of a completed segment, if the in-memory index covers all of it. The index is durable before the
 /// segment is marked complete, so a complete segment's index is either whole or missing, and a missing one is rebuilt
 /// on demand.
-async fn write_index(shared: &Shared, log: &Log, next: &WriteBehind) -> Result<(), StorageError> {
+async fn write_index(
+    shared: &StorageShard,
+    log: &Log,
+    next: &FlushRange,
+) -> Result<(), StorageError> {
     let Some(index) = &next.index else {
         return Ok(());
     };
@@ -300,7 +315,7 @@ async fn write_index(shared: &Shared, log: &Log, next: &WriteBehind) -> Result<(
         next.name.base,
         next.upto,
     );
-    write_small(&path, &buf, IoClass::WriteBehind)
+    write_small(&path, &buf, IoClass::SegmentFlush)
         .await
         .map_err(StorageError::io("cannot write", &path))
 }
@@ -312,7 +327,7 @@ pub(crate) async fn write_small(
     class: IoClass,
 ) -> std::io::Result<()> {
     let file = File::open_or_create(path).await?;
-    // Truncate first, for the reason given at `cut_remains`.
+    // Truncate first, for the reason given at `truncate_uncheckpointed`.
     if file.size().await? > 0 {
         file.truncate(0).await?;
     }
@@ -337,14 +352,14 @@ async fn remove_torn_index(path: &Path) -> Result<(), StorageError> {
 
 /// Deletes a segment's files, shrinking the log file incrementally first.
 pub(crate) async fn remove_segment(
-    shared: &Shared,
+    shared: &StorageShard,
     log: &Log,
     name: SegmentName,
 ) -> Result<(), StorageError> {
     let tp = log.topic_partition();
     shared.cache.forget(tp, Some(name));
     let path = log_path(&shared.config.data_dir, tp, name);
-    shorten(&path).await;
+    shrink_before_delete(&path).await;
     let data_dir = &shared.config.data_dir;
     let beside = [
         index_path(data_dir, tp, name),
@@ -362,13 +377,13 @@ pub(crate) async fn remove_segment(
 }
 
 /// Shrinks a file in steps before its deletion. Errors are ignored, because the deletion frees the rest.
-pub(crate) async fn shorten(path: &Path) {
+pub(crate) async fn shrink_before_delete(path: &Path) {
     let Ok(file) = File::open(path, OpenOptions::WRITE).await else {
         return;
     };
     if let Ok(mut size) = file.size().await {
-        while size > SHORTEN_BYTES {
-            size -= SHORTEN_BYTES;
+        while size > SHRINK_STEP_BYTES {
+            size -= SHRINK_STEP_BYTES;
             let began = now();
             if file.truncate(size).await.is_err() {
                 break;
@@ -387,7 +402,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_file_written_again_after_a_failed_sync_survives_a_power_cut() {
+    fn small_file_rewritten_after_failed_fsync_survives_power_loss() {
         const EIO: i32 = 5;
         let path = Path::new("/small");
         for seed in 0..50 {
@@ -395,7 +410,7 @@ mod tests {
             sim.faults().fail(Matching::kind(IoKind::Sync), 0, EIO);
             sim.run(async move {
                 let buf = DmaBuf::gathered(8192, 0, [&[7; 8192][..]]).freeze();
-                let write = || write_small(path, &buf, IoClass::WriteBehind);
+                let write = || write_small(path, &buf, IoClass::SegmentFlush);
                 write().await.expect_err("the first fsync must fail");
                 write().await.expect("written");
                 dir::sync(Path::new("/")).await.expect("synced");

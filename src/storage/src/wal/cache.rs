@@ -13,11 +13,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tailwater_shards::{BLOCK_BYTES, Pack, footprint};
+use tailwater_shards::{Arena, BLOCK_BYTES, footprint};
 
-use super::commit::{Built, Plan};
+use super::batch::{BatchLayout, EncodedBatch};
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader};
-use super::tenant::{Run, Tenant};
+use super::listener::{WalExtent, WalListener};
 use crate::deque::PagedDeque;
 
 /// Size of the shared chunks for small WAL batches, unless the cache is too small for it.
@@ -27,24 +27,24 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNK_DIVISOR: usize = 12;
 
 /// Bookkeeping bytes per WAL batch. This and the cost per extent are doubled because short queues may be half empty.
-const COMMIT_COST: usize = 2 * size_of::<CachedCommit>() + 128;
-const RUN_COST: usize = 2 * size_of::<Run>() + size_of::<(Rc<dyn Tenant>, i64)>();
+const WAL_BATCH_COST: usize = 2 * size_of::<CachedWalBatch>() + 128;
+const EXTENT_COST: usize = 2 * size_of::<WalExtent>() + size_of::<(Rc<dyn WalListener>, i64)>();
 
 /// Returns the maximum cache memory used by WAL batches of this total size.
-pub(crate) const fn cost_max(commit_bytes: usize) -> usize {
-    let commits = commit_bytes.div_ceil(BLOCK_BYTES);
-    let runs = commit_bytes / ENTRY_HEADER_BYTES;
-    commit_bytes + commits * (footprint(0) + COMMIT_COST) + runs * RUN_COST
+pub(crate) const fn cost_max(wal_batch_bytes: usize) -> usize {
+    let wal_batches = wal_batch_bytes.div_ceil(BLOCK_BYTES);
+    let extents = wal_batch_bytes / ENTRY_HEADER_BYTES;
+    wal_batch_bytes + wal_batches * (footprint(0) + WAL_BATCH_COST) + extents * EXTENT_COST
 }
 
 /// Returns the maximum cache memory used by a WAL batch with one extent.
-pub(crate) const fn cost_of_one(commit_bytes: usize) -> usize {
-    footprint(commit_bytes) + COMMIT_COST + RUN_COST
+pub(crate) const fn cost_of_one(wal_batch_bytes: usize) -> usize {
+    footprint(wal_batch_bytes) + WAL_BATCH_COST + EXTENT_COST
 }
 
 /// The memory that holds a WAL batch's extents.
 #[derive(Clone)]
-pub(crate) struct Memory {
+pub(crate) struct BatchMemory {
     bytes: Bytes,
     /// Position in the WAL batch at which `bytes` starts.
     begin: usize,
@@ -80,7 +80,7 @@ impl Drop for Chunk {
     }
 }
 
-impl Memory {
+impl BatchMemory {
     /// Returns the bytes of the extent with this header.
     pub(crate) fn slice(&self, header: &EntryHeader) -> Bytes {
         let begin = header.body_offset as usize - self.begin;
@@ -88,34 +88,34 @@ impl Memory {
     }
 }
 
-struct CachedCommit {
+struct CachedWalBatch {
     lsn: u64,
     weight: Weight,
-    runs: CachedRuns,
+    extents: CachedExtents,
 }
 
 /// The logs that hold slices of a WAL batch's memory, each with the base offset of its extent.
-pub(crate) type CachedRuns = SmallVec<[(Rc<dyn Tenant>, i64); 1]>;
+pub(crate) type CachedExtents = SmallVec<[(Rc<dyn WalListener>, i64); 1]>;
 
-impl CachedCommit {
+impl CachedWalBatch {
     /// Returns the memory charged for this batch, excluding its shared chunk.
     fn bytes(&self) -> usize {
         let own = match &self.weight {
             Weight::Own(bytes) => *bytes,
             Weight::Shared(_) => 0,
         };
-        own + COMMIT_COST + self.runs.len() * RUN_COST
+        own + WAL_BATCH_COST + self.extents.len() * EXTENT_COST
     }
 }
 
 pub(crate) struct TailCache {
-    commits: PagedDeque<CachedCommit>,
+    wal_batches: PagedDeque<CachedWalBatch>,
     /// Memory charged for the cached batches, excluding shared chunks.
     bytes: usize,
     /// Total size of all shared chunks.
     chunk_bytes: Rc<Cell<usize>>,
     /// `None` if the cache is too small for shared chunks.
-    pack: Option<Pack>,
+    pack: Option<Arena>,
     /// The chunk that is being filled.
     open: Option<Rc<Chunk>>,
     bytes_max: usize,
@@ -127,10 +127,10 @@ impl TailCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         let chunk = CHUNK_BYTES.min(bytes_max / CHUNK_DIVISOR / BLOCK_BYTES * BLOCK_BYTES);
         Self {
-            commits: PagedDeque::default(),
+            wal_batches: PagedDeque::default(),
             bytes: 0,
             chunk_bytes: Rc::default(),
-            pack: (chunk > 0).then(|| Pack::new(chunk)),
+            pack: (chunk > 0).then(|| Arena::new(chunk)),
             open: None,
             bytes_max,
             lent: 0,
@@ -138,18 +138,18 @@ impl TailCache {
     }
 
     /// Returns the memory in which to cache a WAL batch's extents, copying small ones to a shared chunk.
-    pub(crate) fn memory_of(&mut self, plan: &Plan, built: &Built) -> Memory {
-        let runs = plan.runs_range();
-        let begin = runs.start;
-        let small = |pack: &&mut Pack| (1..=pack.part_bytes_max()).contains(&runs.len());
+    pub(crate) fn memory_of(&mut self, plan: &BatchLayout, built: &EncodedBatch) -> BatchMemory {
+        let extents = plan.extents_range();
+        let begin = extents.start;
+        let small = |pack: &&mut Arena| (1..=pack.part_bytes_max()).contains(&extents.len());
         let Some(pack) = self.pack.as_mut().filter(small) else {
-            return Memory {
+            return BatchMemory {
                 bytes: built.buf.bytes(),
                 begin: 0,
                 weight: Weight::Own(footprint(plan.length)),
             };
         };
-        let packed = pack.put(&built.buf[runs]);
+        let packed = pack.put(&built.buf[extents]);
         if packed.is_first {
             self.open = None;
         }
@@ -157,7 +157,7 @@ impl TailCache {
         let chunk = self
             .open
             .get_or_insert_with(|| Chunk::new(&self.chunk_bytes, chunk_bytes));
-        Memory {
+        BatchMemory {
             bytes: packed.bytes,
             begin,
             weight: Weight::Shared(Rc::clone(chunk)),
@@ -165,15 +165,19 @@ impl TailCache {
     }
 
     /// Registers a WAL batch whose extents' logs hold slices of `memory`.
-    pub(crate) fn insert(&mut self, lsn: u64, memory: &Memory, runs: CachedRuns) {
-        if runs.is_empty() {
+    pub(crate) fn insert(&mut self, lsn: u64, memory: &BatchMemory, extents: CachedExtents) {
+        if extents.is_empty() {
             // No log references this batch's memory.
             return;
         }
         let weight = memory.weight.clone();
-        let commit = CachedCommit { lsn, weight, runs };
-        self.bytes += commit.bytes();
-        self.commits.push_back(commit);
+        let wal_batch = CachedWalBatch {
+            lsn,
+            weight,
+            extents,
+        };
+        self.bytes += wal_batch.bytes();
+        self.wal_batches.push_back(wal_batch);
     }
 
     /// Evicts the oldest batches until the cache is within its limit. Unwritten batches are never evicted: staged data
@@ -181,12 +185,12 @@ impl TailCache {
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {
             let is_written =
-                |oldest: &CachedCommit| unwritten_lsn.is_none_or(|lsn| oldest.lsn < lsn);
-            let Some(oldest) = self.commits.pop_front_if(is_written) else {
+                |oldest: &CachedWalBatch| unwritten_lsn.is_none_or(|lsn| oldest.lsn < lsn);
+            let Some(oldest) = self.wal_batches.pop_front_if(is_written) else {
                 break;
             };
             self.bytes -= oldest.bytes();
-            for (log, base) in oldest.runs {
+            for (log, base) in oldest.extents {
                 log.evicted(base, oldest.lsn);
             }
         }
@@ -202,24 +206,24 @@ impl TailCache {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.commits = PagedDeque::default();
+        self.wal_batches = PagedDeque::default();
         self.bytes = 0;
         self.open = None;
     }
 
     pub(crate) fn check_invariants(&self) {
-        let bytes: usize = self.commits.iter().map(CachedCommit::bytes).sum();
+        let bytes: usize = self.wal_batches.iter().map(CachedWalBatch::bytes).sum();
         assert_eq!(bytes, self.bytes);
         // Count distinct chunks, because relocation batches can be inserted out of chunk order.
         let chunks = self
-            .commits
+            .wal_batches
             .iter()
-            .filter_map(|commit| match &commit.weight {
+            .filter_map(|wal_batch| match &wal_batch.weight {
                 Weight::Shared(chunk) => Some(Rc::as_ptr(chunk)),
                 Weight::Own(_) => None,
             });
         let chunks = chunks.collect::<BTreeSet<_>>().len();
-        let chunk = self.pack.as_ref().map_or(0, Pack::chunk_bytes);
+        let chunk = self.pack.as_ref().map_or(0, Arena::chunk_bytes);
         assert!(chunks * chunk <= self.chunk_bytes.get());
     }
 }

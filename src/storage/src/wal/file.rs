@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir};
 use uuid::Uuid;
 
 use crate::config::BLOCK;
 use crate::error::StorageError;
 use crate::fields::{Reader, Writer};
-use crate::file_header::{FileHeader, Kind};
+use crate::file_header::{FileHeader, FileKind};
 use crate::ids::{Generation, TopicPartition};
-use crate::steps::Step;
+use crate::pacing::WriteStep;
 
 /// Sequence number bit that marks a tail copy. No generation creates enough files to reach it.
 const COPY: u64 = 1 << 32;
@@ -80,7 +80,7 @@ impl WalFileHeader {
         body.u64(self.start_lsn);
         body.u64(self.bytes);
         FileHeader {
-            kind: Kind::Wal,
+            kind: FileKind::Wal,
             cluster_id,
             generation,
             body: body.0,
@@ -142,8 +142,8 @@ const WINDOW_BYTES: usize = 64 << 10;
 /// The part of a new file that is zero-filled before it is used.
 pub(crate) enum Fill<'a> {
     /// The whole file. The function returns the pacing for the number of bytes remaining.
-    Whole(&'a dyn Fn(u64) -> Step),
-    /// The first eighth, if the file system can preallocate the rest. [`WalFile::fill_on`] fills the rest later, so
+    Whole(&'a dyn Fn(u64) -> WriteStep),
+    /// The first eighth, if the file system can preallocate the rest. [`WalFile::fill_next`] fills the rest later, so
     /// that startup need not wait.
     Begun,
 }
@@ -161,11 +161,11 @@ impl WalFile {
             bytes.is_multiple_of(BLOCK) && bytes >= 2 * BLOCK,
             "a WAL file must be block-aligned and at least two blocks long"
         );
-        let (first, step): (_, &dyn Fn(u64) -> Step) = match fill {
+        let (first, step): (_, &dyn Fn(u64) -> WriteStep) = match fill {
             Fill::Whole(step) => (bytes, step),
             Fill::Begun => {
                 let first = (bytes / 8).next_multiple_of(BLOCK).max(2 * BLOCK);
-                (first, &|_| Step::URGENT)
+                (first, &|_| WriteStep::URGENT)
             }
         };
         let path = dir_path.join(name.file_name());
@@ -200,10 +200,10 @@ impl WalFile {
             window: None,
         });
         if let Err(error) = this.write_header(cluster_id, start_lsn).await {
-            this.unmake(dir_path).await?;
+            this.remove_incomplete(dir_path).await?;
             return Err(error);
         }
-        if planted::is(Planted::WalDirectoryNotSynced) {
+        if mutant::is(Mutant::WalDirectoryNotSynced) {
             return Ok(this);
         }
         dir::sync(dir_path)
@@ -214,7 +214,7 @@ impl WalFile {
 
     /// Returns whether the file is zero-filled, and so writable, up to `position`.
     pub(crate) fn is_filled_upto(&self, position: u64) -> bool {
-        if planted::is(Planted::WalFilledOver) {
+        if mutant::is(Mutant::WalFilledOver) {
             return true;
         }
         position <= self.filled.get()
@@ -222,9 +222,9 @@ impl WalFile {
 
     /// Zero-fills the next range that [`Fill::Begun`] left out, paced by the WAL's write `position`. Returns `None`
     /// when the file is completely filled. The range is usable before the returned step's pause.
-    pub(crate) async fn fill_on(&self, position: u64) -> Result<Option<Step>, StorageError> {
+    pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
         let from = self.filled.get();
-        let step = Step::of(0, from.saturating_sub(position));
+        let step = WriteStep::of(0, from.saturating_sub(position));
         let upto = self.bytes.min(from + step.bytes);
         if from == upto {
             return Ok(None);
@@ -239,11 +239,11 @@ impl WalFile {
     /// Durably removes a file whose header write failed. The header may have reached the disk anyway, and its LSN range
     /// is reassigned to the next file; if recovery found both, it would look for batches in the wrong one. A failure
     /// here is therefore fatal and never treated as a full disk.
-    async fn unmake(&self, dir_path: &Path) -> Result<(), StorageError> {
+    async fn remove_incomplete(&self, dir_path: &Path) -> Result<(), StorageError> {
         self.close().await;
         dir::remove_file(&self.path)
             .await
-            .map_err(StorageError::unmade(&self.path))?;
+            .map_err(StorageError::removal_failed(&self.path))?;
         dir::sync(dir_path)
             .await
             .map_err(StorageError::unsynced(dir_path))
@@ -279,7 +279,7 @@ impl WalFile {
         };
         let block = header.encode(cluster_id, self.name.generation).freeze();
         let file = self.handle();
-        let written = match planted::is(Planted::WalHeaderNotSynced) {
+        let written = match mutant::is(Mutant::WalHeaderNotSynced) {
             true => file.write(IoClass::Maintenance, 0, &block).await,
             false => file.write_durable(IoClass::Maintenance, 0, &block).await,
         };
@@ -369,7 +369,7 @@ async fn fill_first(
     file: &File,
     bytes: u64,
     first: u64,
-    step: &dyn Fn(u64) -> Step,
+    step: &dyn Fn(u64) -> WriteStep,
 ) -> std::io::Result<u64> {
     let mut filled = bytes;
     if first < bytes {
@@ -389,7 +389,7 @@ async fn fill_first(
 async fn fill_with_zeros(
     file: &File,
     range: Range<u64>,
-    step: &dyn Fn(u64) -> Step,
+    step: &dyn Fn(u64) -> WriteStep,
 ) -> std::io::Result<()> {
     let mut zeros: Option<SharedBuf> = None;
     let mut at = range.start;

@@ -1,6 +1,6 @@
 //! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued (group commit).
 //!
-//! At most `commits_in_flight_max` writes are in flight, and appends queued in the meantime form the next batch. The
+//! At most `wal_in_flight_max` writes are in flight, and appends queued in the meantime form the next batch. The
 //! flusher delays a batch only while the host is stalling writes ([`super::group_commit_delay`]). Beyond the in-flight
 //! limit, it builds batches only for the staging ring. [`super::writer`] writes the batches.
 
@@ -8,57 +8,60 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smallvec::SmallVec;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, count, now, sleep_until, spawn, timeout};
 
-use super::cache::CachedRuns;
-use super::commit::{Built, Chain, Plan, build_carries, build_headers, build_items};
+use super::batch::{
+    BatchChain, BatchLayout, EncodedBatch, build_append_batch, build_header_only_batch,
+    build_relocation_batch,
+};
+use super::cache::CachedExtents;
 use super::format::EntryKind;
-use super::gather::{CarryItem, Item, Span};
-use super::outgoing::Outgoing;
-use super::progress::{CarriedTo, Flight, Touched};
-use super::ring::{For, Placement};
-use super::tenant::{Run, WalPosition};
+use super::listener::{WalExtent, WalPosition};
+use super::progress::{InFlightBatch, LogUpdate, RelocatedExtent};
+use super::ring::{Placement, Purpose};
+use super::write_queue::{LogSpan, PendingEntry, Relocation};
+use super::writer::InFlightWrite;
 use super::{ChainState, Wal};
 use crate::fields::blocks;
 
 /// Number of staged batches that are built without delay while the in-flight limit is reached. Further batches are
 /// spaced out so that each collects more appends. Without the spacing, 64 clients each used a whole WAL block per
 /// record and ran out of WAL files; without any such batches, they waited for the disk.
-const HELD_AT_ONCE_MAX: usize = 2;
-const HELD_APART: Duration = Duration::from_micros(250);
+const HELD_UNDELAYED_MAX: usize = 2;
+const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
 
 /// The flusher's next action.
-enum Step {
-    Commit(Outgoing),
+enum FlusherAction {
+    Write(InFlightWrite),
     /// Wait for a notification.
     Wait,
     /// Wait for a notification or until this time.
     WaitUntil(Instant),
     /// Write a no-op batch if the WAL stays idle.
-    CoverSoon,
+    NoopWhenIdle,
     Stop,
 }
 
 /// The state changes to apply when a WAL batch completes.
-struct Content {
+struct BatchEffects {
     completes: u64,
     urgent: bool,
     cached: bool,
-    touched: SmallVec<[Touched; 1]>,
-    carried: Vec<CarriedTo>,
+    log_updates: SmallVec<[LogUpdate; 1]>,
+    relocated: Vec<RelocatedExtent>,
     metadata_end: u64,
 }
 
-impl Content {
+impl BatchEffects {
     /// Creates the effects of a batch that only needs to become durable.
     fn none(completes: u64) -> Self {
         Self {
             completes,
             urgent: true,
             cached: false,
-            touched: SmallVec::new(),
-            carried: Vec::new(),
+            log_updates: SmallVec::new(),
+            relocated: Vec::new(),
             metadata_end: 0,
         }
     }
@@ -67,54 +70,58 @@ impl Content {
 impl Wal {
     pub(super) fn spawn_tasks(self: &Rc<Self>) {
         spawn("wal-flusher", Rc::clone(self).flush()).detach();
-        spawn("wal-wake-waiters", Rc::clone(self).remind()).detach();
+        spawn(
+            "wal-wake-waiters",
+            Rc::clone(self).wake_waiters_periodically(),
+        )
+        .detach();
         spawn("wal-fsync-timer", Rc::clone(self).sync_cached()).detach();
-        spawn("wal-end-marker", Rc::clone(self).bear_witness()).detach();
-        for _ in 0..self.limits.commits_in_flight_max {
-            spawn("wal-writer", Rc::clone(self).carry_out()).detach();
+        spawn("wal-end-marker", Rc::clone(self).write_end_markers()).detach();
+        for _ in 0..self.limits.wal_in_flight_max {
+            spawn("wal-writer", Rc::clone(self).run_writer()).detach();
         }
     }
 
     async fn flush(self: Rc<Self>) {
         loop {
-            self.wait_for_company().await;
-            let rung = self.bells.work.notified();
+            self.delay_for_group_commit().await;
+            let notified = self.signals.work.notified();
             match self.next_step() {
-                Step::Commit(outgoing) => {
-                    self.outbox.spacing.leaves(outgoing.built);
+                FlusherAction::Write(outgoing) => {
+                    self.writes.group_commit_delay.on_batch_sent(outgoing.built);
                     self.stage_if_wanted();
                     self.send(outgoing);
                 }
-                Step::Wait => rung.await,
-                Step::WaitUntil(next) => {
-                    let _is_due = timeout(next - now(), rung).await;
+                FlusherAction::Wait => notified.await,
+                FlusherAction::WaitUntil(next) => {
+                    let _is_due = timeout(next - now(), notified).await;
                 }
-                Step::CoverSoon => {
-                    if timeout(self.limits.idle_cover, rung).await.is_err() {
-                        self.witness.say_now();
-                        if let Some(outgoing) = self.cover() {
+                FlusherAction::NoopWhenIdle => {
+                    if timeout(self.limits.idle_noop, notified).await.is_err() {
+                        self.end_marker.request_durable_write();
+                        if let Some(outgoing) = self.build_noop_batch() {
                             self.send(outgoing);
                         }
                     }
                 }
-                Step::Stop => break,
+                FlusherAction::Stop => break,
             }
         }
-        self.witness.say(self.replay_lsn(), true).await;
+        self.end_marker.persist(self.replay_lsn(), true).await;
         self.stopped.set(true);
-        self.bells.waiting.notify_one();
-        self.bells.leave.notify_all();
-        self.witness.rung.notify_one();
-        self.bells.ended.notify_all();
-        self.bells.room.notify_all();
+        self.signals.waiting.notify_one();
+        self.signals.write_ready.notify_all();
+        self.end_marker.notified.notify_one();
+        self.signals.ended.notify_all();
+        self.signals.capacity_freed.notify_all();
     }
 
     /// Applies the group commit delay, if it is active and a write is in flight. Batches that only need to reach the
     /// staging ring are not delayed.
-    async fn wait_for_company(&self) {
-        let has_company = self.outbox.in_flight.get() > 0 && !self.gather.borrow().is_empty();
+    async fn delay_for_group_commit(&self) {
+        let has_company = self.writes.in_flight.get() > 0 && !self.write_queue.borrow().is_empty();
         if has_company
-            && let Some(next) = self.outbox.spacing.next()
+            && let Some(next) = self.writes.group_commit_delay.next()
             && !self.stages_next()
         {
             sleep_until(next).await;
@@ -122,62 +129,64 @@ impl Wal {
     }
 
     /// Writes the end marker periodically, and immediately when the WAL becomes idle.
-    async fn bear_witness(self: Rc<Self>) {
+    async fn write_end_markers(self: Rc<Self>) {
         while !self.stopped.get() {
-            let rung = self.witness.rung.notified();
-            let due = self.witness.since.get();
-            match due.map(|since| since + self.limits.witness_interval) {
-                None if !self.witness.now.get() => rung.await,
-                Some(due) if !self.witness.now.get() && now() < due => {
-                    let rung = std::pin::pin!(rung);
+            let notified = self.end_marker.notified.notified();
+            let due = self.end_marker.since.get();
+            match due.map(|since| since + self.limits.end_marker_interval) {
+                None if !self.end_marker.now.get() => notified.await,
+                Some(due) if !self.end_marker.now.get() && now() < due => {
+                    let notified = std::pin::pin!(notified);
                     let due = std::pin::pin!(sleep_until(due));
-                    futures_util::future::select(due, rung).await;
+                    futures_util::future::select(due, notified).await;
                 }
                 _ => {
-                    let durably = self.witness.now.get();
-                    self.witness.say(self.replay_lsn(), durably).await;
+                    let durably = self.end_marker.now.get();
+                    self.end_marker.persist(self.replay_lsn(), durably).await;
                 }
             }
         }
     }
 
-    fn next_step(&self) -> Step {
-        let is_empty = self.gather.borrow().is_empty();
+    fn next_step(&self) -> FlusherAction {
+        let is_empty = self.write_queue.borrow().is_empty();
         // In both cases, the completion of an in-flight write wakes the flusher.
-        if (is_empty && !self.progress.borrow().is_settled()) || self.is_far_ahead() {
-            return Step::Wait;
+        if (is_empty && !self.progress.borrow().is_all_durable()) || self.is_unwritten_at_limit() {
+            return FlusherAction::Wait;
         }
-        if self.outbox.in_flight.get() >= self.limits.commits_in_flight_max {
+        if self.writes.in_flight.get() >= self.limits.wal_in_flight_max {
             if !self.stages_next() {
-                return Step::Wait;
+                return FlusherAction::Wait;
             }
-            let next = self.outbox.spacing.left() + HELD_APART;
-            if self.outbox.held.borrow().len() >= HELD_AT_ONCE_MAX && now() < next {
-                return Step::WaitUntil(next);
+            let next = self.writes.group_commit_delay.left() + HELD_BATCH_INTERVAL;
+            if self.writes.held.borrow().len() >= HELD_UNDELAYED_MAX && now() < next {
+                return FlusherAction::WaitUntil(next);
             }
         }
         if is_empty {
-            return self.step_when_settled();
+            return self.step_when_idle();
         }
-        if let Some(outgoing) = self.next_commit() {
-            return Step::Commit(outgoing);
+        if let Some(outgoing) = self.next_wal_batch() {
+            return FlusherAction::Write(outgoing);
         }
         // The WAL has no space for the queued items yet.
-        Step::Wait
+        FlusherAction::Wait
     }
 
     /// Returns the next action when the queue is empty and every batch is durable.
-    fn step_when_settled(&self) -> Step {
-        match (self.is_uncovered(&self.chain.get()), self.stopping.get()) {
-            (true, true) => self.cover().map_or(Step::Stop, Step::Commit),
-            (true, false) => Step::CoverSoon,
-            (false, true) => Step::Stop,
-            (false, false) => Step::Wait,
+    fn step_when_idle(&self) -> FlusherAction {
+        match (self.needs_noop(&self.chain.get()), self.stopping.get()) {
+            (true, true) => self
+                .build_noop_batch()
+                .map_or(FlusherAction::Stop, FlusherAction::Write),
+            (true, false) => FlusherAction::NoopWhenIdle,
+            (false, true) => FlusherAction::Stop,
+            (false, false) => FlusherAction::Wait,
         }
     }
 
     /// Returns whether the unwritten batches queued behind a slow write have reached their memory limit.
-    fn is_far_ahead(&self) -> bool {
+    fn is_unwritten_at_limit(&self) -> bool {
         let unwritten = self.progress.borrow().unwritten_bytes();
         unwritten >= self.ahead_bytes_max() as u64
     }
@@ -188,8 +197,8 @@ impl Wal {
         let Some(staging) = &self.staging else {
             return false;
         };
-        let gather = self.gather.borrow();
-        let Some(next) = gather.front() else {
+        let write_queue = self.write_queue.borrow();
+        let Some(next) = write_queue.front() else {
             return false;
         };
         let progress = self.progress.borrow();
@@ -199,69 +208,69 @@ impl Wal {
 
     /// Builds the next WAL batch, alternating between relocations and appends. If one kind does not fit in the ring,
     /// tries the other.
-    fn next_commit(&self) -> Option<Outgoing> {
-        let carries_first = !self.turns.carried_last.get();
-        let first = if carries_first {
-            self.commit_carries()
+    fn next_wal_batch(&self) -> Option<InFlightWrite> {
+        let relocations_first = !self.placement_state.relocated_last.get();
+        let first = if relocations_first {
+            self.next_relocation_batch()
         } else {
-            self.commit_list()
+            self.next_append_batch()
         };
         first.or_else(|| {
-            if carries_first {
-                self.commit_list()
+            if relocations_first {
+                self.next_append_batch()
             } else {
-                self.commit_carries()
+                self.next_relocation_batch()
             }
         })
     }
 
-    fn commit_list(&self) -> Option<Outgoing> {
+    fn next_append_batch(&self) -> Option<InFlightWrite> {
         let (list, mut plan) = {
-            let mut gather = self.gather.borrow_mut();
-            let list = gather.pop()?;
-            let plan = Plan::of_items(&list.items);
+            let mut write_queue = self.write_queue.borrow_mut();
+            let list = write_queue.pop()?;
+            let plan = BatchLayout::from_entries(&list.items);
             (list, plan)
         };
-        let awaits_zeros = self.ring.borrow().awaits_zeros(plan.length as u64);
-        if awaits_zeros || self.rolls_too_early(&plan) {
-            self.gather.borrow_mut().put_back(list);
+        let awaits_zero_fill = self.ring.borrow().awaits_zero_fill(plan.length as u64);
+        if awaits_zero_fill || self.must_wait_to_roll(&plan) {
+            self.write_queue.borrow_mut().put_back(list);
             return None;
         }
         let purpose = self.purpose_of(list.seq);
         let Some(placement) = self.ring.borrow_mut().place(plan.length as u64, purpose) else {
-            self.gather.borrow_mut().put_back(list);
-            if !self.turns.starved.replace(true) {
-                count(Counter::WaitsForWalFile);
+            self.write_queue.borrow_mut().put_back(list);
+            if !self.placement_state.starved.replace(true) {
+                count(Counter::BackpressureWalFile);
             }
-            self.bells.starving.notify_all();
-            self.bells.keep.notify_one();
-            self.bells.behind.notify_one();
+            self.signals.starving.notify_all();
+            self.signals.preallocate.notify_one();
+            self.signals.needs_segment_flush.notify_one();
             return None;
         };
-        self.turns.starved.set(false);
-        self.turns.carried_last.set(false);
-        let built = build_items(
+        self.placement_state.starved.set(false);
+        self.placement_state.relocated_last.set(false);
+        let built = build_append_batch(
             &mut plan,
             &list.items,
             self.chain_at(&placement),
-            &mut self.outbox.spares.borrow_mut(),
+            &mut self.writes.spares.borrow_mut(),
         );
         let mut metadata_end = 0;
         for item in &list.items {
-            if let Item::Metadata { number, .. } = item {
+            if let PendingEntry::Metadata { number, .. } = item {
                 metadata_end = number + 1;
                 placement.file.metadata_end.set(metadata_end);
             }
         }
-        let touched = self.place_runs(&plan, &placement, &built);
-        self.gather.borrow_mut().recycle(list.items);
-        self.bells.room.notify_all();
-        let content = Content {
+        let log_updates = self.place_extents(&plan, &placement, &built);
+        self.write_queue.borrow_mut().recycle(list.items);
+        self.signals.capacity_freed.notify_all();
+        let content = BatchEffects {
             completes: list.seq,
             urgent: list.urgent,
             cached: list.cached,
-            touched,
-            carried: Vec::new(),
+            log_updates,
+            relocated: Vec::new(),
             metadata_end,
         };
         Some(self.outgoing(content, placement, plan.length, built))
@@ -269,7 +278,7 @@ impl Wal {
 
     /// Returns whether the batch would start a new file while nothing in the current one is durable. It must then wait,
     /// because recovery's search for later batches stops at files without a valid batch.
-    fn rolls_too_early(&self, plan: &Plan) -> bool {
+    fn must_wait_to_roll(&self, plan: &BatchLayout) -> bool {
         let ring = self.ring.borrow();
         if ring.fits_current(plan.length as u64)
             || self.progress.borrow().has_durable_in(ring.current())
@@ -277,83 +286,86 @@ impl Wal {
             return false;
         }
         drop(ring);
-        if self.progress.borrow().has_unsynced_behind() {
+        if self.progress.borrow().has_deferred_fsync() {
             self.sync_everything();
         }
         true
     }
 
-    fn purpose_of(&self, seq: u64) -> For {
-        if seq <= self.turns.drain_upto.get() {
-            For::Freeing
-        } else if seq <= self.turns.through_upto.get() && self.ring.borrow().is_growth_stopped() {
-            For::MakingRoom
+    fn purpose_of(&self, seq: u64) -> Purpose {
+        if seq <= self.placement_state.drain_upto.get() {
+            Purpose::Freeing
+        } else if seq <= self.placement_state.exempt_upto.get()
+            && self.ring.borrow().is_growth_stopped()
+        {
+            Purpose::Deletions
         } else {
-            For::Appends
+            Purpose::Appends
         }
     }
 
-    fn commit_carries(&self) -> Option<Outgoing> {
-        if !self.gather.borrow().has_carries() {
+    fn next_relocation_batch(&self) -> Option<InFlightWrite> {
+        if !self.write_queue.borrow().has_relocations() {
             return None;
         }
         let items = self
-            .gather
+            .write_queue
             .borrow_mut()
-            .pop_carries(self.limits.commit_bytes_max);
-        let mut plan = Plan::of_carries(&items);
-        let placement = match self.rolls_too_early(&plan) {
+            .pop_relocations(self.limits.wal_batch_bytes_max);
+        let mut plan = BatchLayout::from_relocations(&items);
+        let placement = match self.must_wait_to_roll(&plan) {
             true => None,
             false => {
                 let mut ring = self.ring.borrow_mut();
-                ring.place(plan.length as u64, For::Freeing)
+                ring.place(plan.length as u64, Purpose::Freeing)
             }
         };
         let Some(placement) = placement else {
-            self.gather.borrow_mut().put_back_carries(items);
+            self.write_queue.borrow_mut().put_back_relocations(items);
             return None;
         };
-        self.turns.carried_last.set(true);
-        let built = build_carries(&mut plan, &items, self.chain_at(&placement));
+        self.placement_state.relocated_last.set(true);
+        let built = build_relocation_batch(&mut plan, &items, self.chain_at(&placement));
         let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
-        let place = |(item, entry): (CarryItem, &super::commit::PlannedEntry)| {
+        let place = |(item, entry): (Relocation, &super::batch::PlannedEntry)| {
             placement.file.note(item.log.topic_partition());
-            CarriedTo {
+            RelocatedExtent {
                 item,
                 position: placement.position + u64::from(entry.header.body_offset),
                 mem: memory.slice(&entry.header),
                 memory: memory.clone(),
             }
         };
-        let carried = items.into_iter().zip(&plan.entries).map(place).collect();
-        let content = Content {
-            carried,
-            ..Content::none(self.chain.get().last_completes)
+        let relocated = items.into_iter().zip(&plan.entries).map(place).collect();
+        let content = BatchEffects {
+            relocated,
+            ..BatchEffects::none(self.chain.get().last_completes)
         };
         Some(self.outgoing(content, placement, plan.length, built))
     }
 
     /// Returns whether the last batch header is out of date: a later LSN or a newer checkpoint has since become
     /// durable.
-    fn is_uncovered(&self, chain: &ChainState) -> bool {
-        chain.last_end_lsn > chain.told_durable_lsn || chain.told_checkpoint < self.checkpoint.get()
+    fn needs_noop(&self, chain: &ChainState) -> bool {
+        chain.last_end_lsn > chain.recorded_durable_lsn
+            || chain.recorded_checkpoint < self.checkpoint.get()
     }
 
     /// Builds an empty batch whose `durable_lsn` proves that the previous batch was durable.
-    fn cover(&self) -> Option<Outgoing> {
+    fn build_noop_batch(&self) -> Option<InFlightWrite> {
         let chain = self.chain.get();
-        let idle = self.gather.borrow().is_empty() && self.progress.borrow().is_settled();
-        if !idle || self.outbox.in_flight.get() > 0 || !self.is_uncovered(&chain) {
+        let idle = self.write_queue.borrow().is_empty() && self.progress.borrow().is_all_durable();
+        if !idle || self.writes.in_flight.get() > 0 || !self.needs_noop(&chain) {
             return None;
         }
-        let mut plan = Plan::of_headers(Vec::new());
+        let mut plan = BatchLayout::from_headers(Vec::new());
         let placement = self
             .ring
             .borrow_mut()
-            .place(plan.length as u64, For::Appends)?;
-        let built = build_headers(&mut plan, self.chain_at(&placement));
+            .place(plan.length as u64, Purpose::Appends)?;
+        let built = build_header_only_batch(&mut plan, self.chain_at(&placement));
         let last_end_lsn = chain.last_end_lsn;
-        let content = Content::none(chain.last_completes);
+        let content = BatchEffects::none(chain.last_completes);
         let outgoing = self.outgoing(content, placement, plan.length, built);
         // A no-op batch acknowledges nothing, so it needs no no-op batch after it.
         self.chain.set(ChainState {
@@ -363,9 +375,9 @@ impl Wal {
         Some(outgoing)
     }
 
-    fn chain_at(&self, placement: &Placement) -> Chain {
+    fn chain_at(&self, placement: &Placement) -> BatchChain {
         let (prev_lsn, prev_crc) = self.chain.get().before.unwrap_or((placement.lsn, 0));
-        Chain {
+        BatchChain {
             generation: self.generation,
             shard: self.shard,
             lsn: placement.lsn,
@@ -377,21 +389,21 @@ impl Wal {
     }
 
     /// Notifies each log of its new extents' locations, and adds their memory to the tail cache.
-    fn place_runs(
+    fn place_extents(
         &self,
-        plan: &Plan,
+        plan: &BatchLayout,
         placement: &Placement,
-        built: &Built,
-    ) -> SmallVec<[Touched; 1]> {
-        let mut touched = SmallVec::with_capacity(plan.entries.len());
-        let mut cached = CachedRuns::with_capacity(plan.entries.len());
+        built: &EncodedBatch,
+    ) -> SmallVec<[LogUpdate; 1]> {
+        let mut log_updates = SmallVec::with_capacity(plan.entries.len());
+        let mut cached = CachedExtents::with_capacity(plan.entries.len());
         let memory = self.tail_cache.borrow_mut().memory_of(plan, built);
         for entry in &plan.entries {
             let Some(log) = &entry.log else { continue };
             let header = &entry.header;
             placement.file.note(header.tp);
-            if !header.kind.is_run() {
-                touched.push(Touched {
+            if !header.kind.is_extent() {
+                log_updates.push(LogUpdate {
                     log: log.clone(),
                     end: None,
                     log_start: (header.kind == EntryKind::LogStart).then_some(header.base),
@@ -399,8 +411,8 @@ impl Wal {
                 });
                 continue;
             }
-            log.placed(Run {
-                span: Span::of(header),
+            log.placed(WalExtent {
+                span: LogSpan::of(header),
                 len: header.body_len,
                 place: WalPosition {
                     file: Rc::clone(&placement.file),
@@ -411,7 +423,7 @@ impl Wal {
                 in_segment: false,
             });
             let bytes = u64::from(header.body_len);
-            touched.push(Touched {
+            log_updates.push(LogUpdate {
                 log: log.clone(),
                 end: Some(header.end),
                 log_start: None,
@@ -422,22 +434,22 @@ impl Wal {
         self.tail_cache
             .borrow_mut()
             .insert(placement.lsn, &memory, cached);
-        touched
+        log_updates
     }
 
     fn outgoing(
         &self,
-        content: Content,
+        content: BatchEffects,
         placement: Placement,
         length: usize,
-        built: Built,
-    ) -> Outgoing {
-        let Content {
+        built: EncodedBatch,
+    ) -> InFlightWrite {
+        let BatchEffects {
             completes,
             urgent,
             cached,
-            touched,
-            carried,
+            log_updates,
+            relocated,
             metadata_end,
         } = content;
         let mut progress = self.progress.borrow_mut();
@@ -445,28 +457,28 @@ impl Wal {
         self.chain.set(ChainState {
             before: Some((placement.lsn, built.header_crc)),
             last_end_lsn: end_lsn,
-            told_durable_lsn: progress.durable_lsn,
-            told_checkpoint: self.checkpoint.get(),
+            recorded_durable_lsn: progress.durable_lsn,
+            recorded_checkpoint: self.checkpoint.get(),
             last_completes: completes,
         });
         // Combine write and fsync in one operation, unless an earlier batch needs an fsync that it might not cover or a
         // caller is waiting for the write alone.
-        let at_once =
-            urgent && progress.written_waiters.is_empty() && !progress.has_unsynced_behind();
+        let with_fsync =
+            urgent && progress.written_waiters.is_empty() && !progress.has_deferred_fsync();
         let id = progress.next_id();
         let built_at = now();
         self.times.built(id, completes, built_at);
         if urgent {
             progress.sync_wanted = id;
         }
-        let flight = Flight {
+        let flight = InFlightBatch {
             id,
             completes,
             lsn: placement.lsn,
             end_lsn,
             file: Rc::clone(&placement.file),
-            touched,
-            carried,
+            log_updates,
+            relocated,
             metadata_end,
             unwritten: Some(built.buf.clone()),
             cached,
@@ -475,15 +487,15 @@ impl Wal {
             covered: false,
             durable: false,
         };
-        if planted::is(Planted::WitnessAhead) {
-            self.witness.note(&flight);
+        if mutant::is(Mutant::EndMarkerAhead) {
+            self.end_marker.note(&flight);
         }
         progress.push(flight);
-        Outgoing {
+        InFlightWrite {
             ids: id..=id,
             placement,
             buf: built.buf,
-            at_once,
+            with_fsync,
             built: built_at,
         }
     }

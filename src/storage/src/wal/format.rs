@@ -6,20 +6,20 @@
 //! are recognized by their mismatched LSNs.
 
 use bytes::BufMut;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use uuid::Uuid;
 
 use crate::fields::{Reader, crc};
 use crate::ids::{Generation, Timeline, TopicPartition};
 
-pub(crate) const COMMIT_HEADER_BYTES: usize = 96;
+pub(crate) const WAL_BATCH_HEADER_BYTES: usize = 96;
 pub(crate) const ENTRY_HEADER_BYTES: usize = 96;
-const COMMIT_MAGIC: u32 = 0x5457_434d;
+const WAL_BATCH_MAGIC: u32 = 0x5457_434d;
 const FORMAT: u16 = 1;
 
 /// Header of a WAL batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CommitHeader {
+pub(crate) struct WalBatchHeader {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) lsn: u64,
@@ -37,12 +37,12 @@ pub(crate) struct CommitHeader {
     pub(crate) checkpoint: u64,
 }
 
-impl CommitHeader {
+impl WalBatchHeader {
     /// Encodes the header and returns its checksum, which the next batch stores as `prev_crc`.
     pub(crate) fn encode_into(&self, into: &mut [u8]) -> u32 {
-        let (into, _) = into.split_at_mut(COMMIT_HEADER_BYTES);
+        let (into, _) = into.split_at_mut(WAL_BATCH_HEADER_BYTES);
         let mut w = &mut *into;
-        w.put_u32_le(COMMIT_MAGIC);
+        w.put_u32_le(WAL_BATCH_MAGIC);
         w.put_u16_le(FORMAT);
         w.put_u16_le(self.shard);
         w.put_u64_le(self.generation.0);
@@ -59,9 +59,9 @@ impl CommitHeader {
 
     /// Decodes a header and returns it with its checksum, or `None` if it is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
-        let bytes = bytes.get(..COMMIT_HEADER_BYTES)?;
+        let bytes = bytes.get(..WAL_BATCH_HEADER_BYTES)?;
         let mut r = Reader(bytes);
-        if r.u32()? != COMMIT_MAGIC || r.u16()? != FORMAT {
+        if r.u32()? != WAL_BATCH_MAGIC || r.u16()? != FORMAT {
             return None;
         }
         let shard = r.u16()?;
@@ -76,7 +76,7 @@ impl CommitHeader {
             entries: r.u32()?,
             checkpoint: r.u62()?,
         };
-        let (covered, stored) = bytes.split_at_checked(COMMIT_HEADER_BYTES - 4)?;
+        let (covered, stored) = bytes.split_at_checked(WAL_BATCH_HEADER_BYTES - 4)?;
         let sum = crc(covered);
         let sane = stored == sum.to_le_bytes()
             && header.length > 0
@@ -102,9 +102,9 @@ fn seal(header: &mut [u8]) -> u32 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EntryKind {
     /// Consecutive record batches of one partition and segment.
-    Run,
+    WalExtent,
     /// An extent that was rewritten so that an older WAL file can be freed.
-    Carry,
+    Relocated,
     /// The partition's log start offset has moved to `base`.
     LogStart,
     /// The WAL of generation `base` and shard `partition` ends at LSN `end`.
@@ -122,8 +122,8 @@ impl EntryKind {
     // Code 8 is reserved for external entries.
     fn code(self) -> u8 {
         match self {
-            EntryKind::Run => 1,
-            EntryKind::Carry => 2,
+            EntryKind::WalExtent => 1,
+            EntryKind::Relocated => 2,
             EntryKind::LogStart => 3,
             EntryKind::Seal => 4,
             EntryKind::Metadata => 5,
@@ -134,8 +134,8 @@ impl EntryKind {
 
     fn from_code(code: u8) -> Option<Self> {
         Some(match code {
-            1 => EntryKind::Run,
-            2 => EntryKind::Carry,
+            1 => EntryKind::WalExtent,
+            2 => EntryKind::Relocated,
             3 => EntryKind::LogStart,
             4 => EntryKind::Seal,
             5 => EntryKind::Metadata,
@@ -146,8 +146,8 @@ impl EntryKind {
     }
 
     /// Returns whether the entry's body consists of record batches.
-    pub(crate) fn is_run(self) -> bool {
-        matches!(self, EntryKind::Run | EntryKind::Carry)
+    pub(crate) fn is_extent(self) -> bool {
+        matches!(self, EntryKind::WalExtent | EntryKind::Relocated)
     }
 }
 
@@ -239,19 +239,19 @@ impl EntryHeader {
     }
 
     /// Returns the entry's body, if it lies within the WAL batch and its checksum matches.
-    pub(crate) fn body<'a>(&self, commit: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn body<'a>(&self, wal_batch: &'a [u8]) -> Option<&'a [u8]> {
         let begin = usize::try_from(self.body_offset).ok()?;
         let len = usize::try_from(self.body_len).ok()?;
-        let body = commit.get(begin..begin.checked_add(len)?)?;
+        let body = wal_batch.get(begin..begin.checked_add(len)?)?;
         let sound = crc(body) == self.body_crc;
-        planted::twist(Planted::TornTailAccepted, sound, |_| true).then_some(body)
+        mutant::mutate(Mutant::TornTailAccepted, sound, |_| true).then_some(body)
     }
 }
 
 /// Decodes a header that has a single-bit error. The correction is unambiguous, because any two 96-byte headers with
 /// valid checksums differ in at least six bits (Koopman, "32-Bit Cyclic Redundancy Codes for Internet Applications",
 /// 2002).
-pub(crate) fn mended<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
+pub(crate) fn repair_header<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
     let mut header = *bytes.first_chunk::<ENTRY_HEADER_BYTES>()?;
     (0..8 * ENTRY_HEADER_BYTES).find_map(|bit| {
         let mask = 1 << (bit % 8);
@@ -263,23 +263,23 @@ pub(crate) fn mended<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>) -> Op
 }
 
 /// Returns the header of the entry with this index after correcting a single-bit error, if that makes it valid.
-pub(crate) fn mended_entry(commit: &[u8], index: usize) -> Option<EntryHeader> {
-    let begin = COMMIT_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
-    mended(commit.get(begin..)?, EntryHeader::decode)
+pub(crate) fn repair_entry_header(wal_batch: &[u8], index: usize) -> Option<EntryHeader> {
+    let begin = WAL_BATCH_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
+    repair_header(wal_batch.get(begin..)?, EntryHeader::decode)
 }
 
 /// Maximum size of a body that is repaired. Up to this size, any two valid bodies with their checksums differ in at
 /// least six bits, as headers do.
-const MENDED_BODY_BYTES_MAX: usize = 512;
+const REPAIR_BODY_BYTES_MAX: usize = 512;
 
 /// Returns the body of a metadata entry after correcting a single-bit error. Only metadata is repaired, because its
 /// entries are short and losing one affects whole topics.
-pub(crate) fn mended_body(entry: &EntryHeader, commit: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn repair_body(entry: &EntryHeader, wal_batch: &[u8]) -> Option<Vec<u8>> {
     let begin = usize::try_from(entry.body_offset).ok()?;
     let len = usize::try_from(entry.body_len).ok()?;
-    let is_mended = entry.kind == EntryKind::Metadata && len <= MENDED_BODY_BYTES_MAX;
-    let body = commit.get(begin..begin.checked_add(len)?)?;
-    let mut body = is_mended.then(|| body.to_vec())?;
+    let is_repairable = entry.kind == EntryKind::Metadata && len <= REPAIR_BODY_BYTES_MAX;
+    let body = wal_batch.get(begin..begin.checked_add(len)?)?;
+    let mut body = is_repairable.then(|| body.to_vec())?;
     for bit in 0..8 * len {
         let mask = 1 << (bit % 8);
         *body.get_mut(bit / 8)? ^= mask;
@@ -293,13 +293,13 @@ pub(crate) fn mended_body(entry: &EntryHeader, commit: &[u8]) -> Option<Vec<u8>>
 
 /// Iterates over the entry headers of a WAL batch, yielding `None` for an invalid one.
 pub(crate) fn entry_headers(
-    header: &CommitHeader,
-    commit: &[u8],
+    header: &WalBatchHeader,
+    wal_batch: &[u8],
 ) -> impl Iterator<Item = Option<EntryHeader>> {
     let count = usize::try_from(header.entries).expect("a u32 fits");
     (0..count).map(move |index| {
-        let begin = COMMIT_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
-        commit
+        let begin = WAL_BATCH_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
+        wal_batch
             .get(begin..begin + ENTRY_HEADER_BYTES)
             .and_then(EntryHeader::decode)
     })
@@ -310,8 +310,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_read_as_they_were_written_and_notice_each_flipped_bit() {
-        let header = CommitHeader {
+    fn headers_round_trip_and_detect_bit_flips() {
+        let header = WalBatchHeader {
             generation: Generation(9),
             shard: 3,
             lsn: 8192,
@@ -322,41 +322,41 @@ mod tests {
             entries: 2,
             checkpoint: 3,
         };
-        let mut bytes = [0; COMMIT_HEADER_BYTES];
+        let mut bytes = [0; WAL_BATCH_HEADER_BYTES];
         let sum = header.encode_into(&mut bytes);
-        assert_eq!(CommitHeader::decode(&bytes), Some((header, sum)));
+        assert_eq!(WalBatchHeader::decode(&bytes), Some((header, sum)));
         let tp = TopicPartition::new(Uuid::from_u128(5), 4);
-        let mut entry = EntryHeader::plain(EntryKind::Run, tp, 10, 20);
+        let mut entry = EntryHeader::plain(EntryKind::WalExtent, tp, 10, 20);
         entry.body_len = 3;
         entry.appended_ms = 1_700_000_000_000;
         let mut entry_bytes = [0; ENTRY_HEADER_BYTES];
         entry.encode_into(&mut entry_bytes);
         assert_eq!(EntryHeader::decode(&entry_bytes), Some(entry));
-        for at in 0..COMMIT_HEADER_BYTES {
-            let mut damaged = bytes;
-            damaged[at] ^= 1;
+        for at in 0..WAL_BATCH_HEADER_BYTES {
+            let mut corrupted = bytes;
+            corrupted[at] ^= 1;
             assert_eq!(
-                CommitHeader::decode(&damaged),
+                WalBatchHeader::decode(&corrupted),
                 None,
                 "WAL batch header byte {at}"
             );
-            let mut damaged = entry_bytes;
-            damaged[at] ^= 1;
+            let mut corrupted = entry_bytes;
+            corrupted[at] ^= 1;
             assert_eq!(
-                EntryHeader::decode(&damaged),
+                EntryHeader::decode(&corrupted),
                 None,
                 "entry header byte {at}"
             );
-            assert_eq!(mended(&damaged, EntryHeader::decode), Some(entry));
-            damaged[(at + 7) % ENTRY_HEADER_BYTES] ^= 1;
-            assert_eq!(mended(&damaged, EntryHeader::decode), None);
+            assert_eq!(repair_header(&corrupted, EntryHeader::decode), Some(entry));
+            corrupted[(at + 7) % ENTRY_HEADER_BYTES] ^= 1;
+            assert_eq!(repair_header(&corrupted, EntryHeader::decode), None);
         }
     }
 
     #[test]
-    fn one_wrong_bit_of_short_metadata_is_mended_and_of_nothing_else() {
+    fn repairs_only_single_bit_errors_in_short_metadata() {
         let tp = TopicPartition::new(Uuid::nil(), 0);
-        for len in [1, 64, MENDED_BODY_BYTES_MAX, MENDED_BODY_BYTES_MAX + 1] {
+        for len in [1, 64, REPAIR_BODY_BYTES_MAX, REPAIR_BODY_BYTES_MAX + 1] {
             let body: Vec<u8> = (0..len).map(|at| (at * 7 % 251) as u8).collect();
             let mut entry = EntryHeader::plain(EntryKind::Metadata, tp, 3, 4);
             entry.body_offset = 5;
@@ -364,20 +364,24 @@ mod tests {
             entry.body_crc = crc(&body);
             let whole = [&[9; 5], body.as_slice()].concat();
             for bit in (0..8 * len).step_by(1 + len / 10) {
-                let mut commit = whole.clone();
-                commit[5 + bit / 8] ^= 1 << (bit % 8);
-                let is_short = len <= MENDED_BODY_BYTES_MAX;
+                let mut wal_batch = whole.clone();
+                wal_batch[5 + bit / 8] ^= 1 << (bit % 8);
+                let is_short = len <= REPAIR_BODY_BYTES_MAX;
                 let expected = is_short.then(|| body.clone());
-                assert_eq!(mended_body(&entry, &commit), expected, "bit {bit} of {len}");
-                commit[5 + (bit / 8 + 1) % len] ^= 4;
+                assert_eq!(
+                    repair_body(&entry, &wal_batch),
+                    expected,
+                    "bit {bit} of {len}"
+                );
+                wal_batch[5 + (bit / 8 + 1) % len] ^= 4;
                 if len > 1 {
-                    assert_eq!(mended_body(&entry, &commit), None, "two bits of {len}");
+                    assert_eq!(repair_body(&entry, &wal_batch), None, "two bits of {len}");
                 }
-                entry.kind = EntryKind::Run;
-                assert_eq!(mended_body(&entry, &commit), None);
+                entry.kind = EntryKind::WalExtent;
+                assert_eq!(repair_body(&entry, &wal_batch), None);
                 entry.kind = EntryKind::Metadata;
             }
-            assert_eq!(mended_body(&entry, &whole[..len]), None, "cut short");
+            assert_eq!(repair_body(&entry, &whole[..len]), None, "cut short");
         }
     }
 }

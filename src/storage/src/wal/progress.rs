@@ -14,17 +14,17 @@ use std::task::Waker;
 
 use smallvec::SmallVec;
 use tailwater_shards::SharedBuf;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use super::cache::Memory;
+use super::cache::BatchMemory;
 use super::file::WalFile;
-use super::gather::CarryItem;
-use super::tenant::Tenant;
+use super::listener::WalListener;
+use super::write_queue::Relocation;
 
 /// The change to one log that takes effect when a WAL batch completes.
 #[derive(Clone)]
-pub(crate) struct Touched {
-    pub(crate) log: Rc<dyn Tenant>,
+pub(crate) struct LogUpdate {
+    pub(crate) log: Rc<dyn WalListener>,
     /// The log's new end offset, set only for extents.
     pub(crate) end: Option<i64>,
     /// The new log start offset, set only for log start entries.
@@ -34,24 +34,24 @@ pub(crate) struct Touched {
 }
 
 /// The new location of a relocated extent, effective once its WAL batch is durable.
-pub(crate) struct CarriedTo {
-    pub(crate) item: CarryItem,
+pub(crate) struct RelocatedExtent {
+    pub(crate) item: Relocation,
     pub(crate) position: u64,
     pub(crate) mem: bytes::Bytes,
     /// The batch memory that `mem` is a slice of.
-    pub(crate) memory: Memory,
+    pub(crate) memory: BatchMemory,
 }
 
 /// A WAL batch that is built but not yet durable.
-pub(crate) struct Flight {
+pub(crate) struct InFlightBatch {
     pub(crate) id: u64,
     /// The sequence number that is reached once the prefix includes this batch.
     pub(crate) completes: u64,
     pub(crate) lsn: u64,
     pub(crate) end_lsn: u64,
     pub(crate) file: Rc<WalFile>,
-    pub(crate) touched: SmallVec<[Touched; 1]>,
-    pub(crate) carried: Vec<CarriedTo>,
+    pub(crate) log_updates: SmallVec<[LogUpdate; 1]>,
+    pub(crate) relocated: Vec<RelocatedExtent>,
     /// All metadata entries in the batch have numbers below this; 0 if it has none.
     pub(crate) metadata_end: u64,
     /// The encoded batch, kept for the staging ring until it is written.
@@ -67,7 +67,7 @@ pub(crate) struct Flight {
     pub(crate) durable: bool,
 }
 
-impl Flight {
+impl InFlightBatch {
     fn outlives_process(&self) -> bool {
         self.written || self.staged
     }
@@ -79,10 +79,10 @@ type Wakers = SmallVec<[Waker; 8]>;
 /// Notifications to deliver after a prefix advances, once no state is borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
-    pub(crate) written: SmallVec<[Touched; 1]>,
-    pub(crate) durable: SmallVec<[Flight; 1]>,
+    pub(crate) written: SmallVec<[LogUpdate; 1]>,
+    pub(crate) durable: SmallVec<[InFlightBatch; 1]>,
     pub(crate) wakers: Wakers,
-    pub(crate) durable_ticket: u64,
+    pub(crate) durable_seq: u64,
 }
 
 /// Tasks waiting for a WAL sequence number.
@@ -108,12 +108,12 @@ impl Waiters {
     }
 
     /// Registers a waker, or updates the one registered under `id`. Returns the waiter's ID.
-    pub(crate) fn register(&mut self, ticket: u64, id: Option<u64>, waker: &Waker) -> u64 {
+    pub(crate) fn register(&mut self, wal_seq: u64, id: Option<u64>, waker: &Waker) -> u64 {
         let id = id.unwrap_or_else(|| {
             self.next_id += 1;
             self.next_id
         });
-        let place = (ticket, id);
+        let place = (wal_seq, id);
         match self.index_of(place) {
             Ok(at) => {
                 if let Some(waiter) = self.waiting.get_mut(at) {
@@ -131,13 +131,13 @@ impl Waiters {
         id
     }
 
-    pub(crate) fn forget(&mut self, ticket: u64, id: u64) {
+    pub(crate) fn forget(&mut self, wal_seq: u64, id: u64) {
         // Fast path: usually the waiter has already been woken and removed, with all earlier ones.
         if self
             .waiting
             .front()
-            .is_some_and(|first| first.place.0 <= ticket)
-            && let Ok(at) = self.index_of((ticket, id))
+            .is_some_and(|first| first.place.0 <= wal_seq)
+            && let Ok(at) = self.index_of((wal_seq, id))
         {
             self.waiting.remove(at);
         }
@@ -147,8 +147,8 @@ impl Waiters {
         self.waiting.is_empty()
     }
 
-    fn take_upto(&mut self, ticket: u64, into: &mut Wakers) {
-        while let Some(first) = self.waiting.pop_front_if(|first| first.place.0 <= ticket) {
+    fn take_upto(&mut self, wal_seq: u64, into: &mut Wakers) {
+        while let Some(first) = self.waiting.pop_front_if(|first| first.place.0 <= wal_seq) {
             into.push(first.waker);
         }
     }
@@ -157,13 +157,13 @@ impl Waiters {
 #[derive(Default)]
 pub(crate) struct Progress {
     /// Batches in LSN order. They are removed from the front once durable.
-    flights: VecDeque<Flight>,
+    flights: VecDeque<InFlightBatch>,
     /// Number of leading batches that survive a process crash.
     kept_prefix: usize,
     /// Number of leading batches whose writes have completed. Never exceeds `kept_prefix`.
     written_prefix: usize,
-    pub(crate) written_ticket: u64,
-    pub(crate) durable_ticket: u64,
+    pub(crate) written_seq: u64,
+    pub(crate) durable_seq: u64,
     pub(crate) durable_lsn: u64,
     /// This process has made the metadata entries below this number durable.
     pub(crate) durable_metadata_end: u64,
@@ -176,12 +176,12 @@ pub(crate) struct Progress {
 
 impl std::fmt::Debug for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let flight = |f: &Flight| (f.id, f.completes, f.written, f.covered, f.durable);
+        let flight = |f: &InFlightBatch| (f.id, f.completes, f.written, f.covered, f.durable);
         let flights: Vec<_> = self.flights.iter().map(flight).collect();
         f.debug_struct("Progress")
             .field("in_flight_batches", &flights)
-            .field("written", &self.written_ticket)
-            .field("durable", &self.durable_ticket)
+            .field("written", &self.written_seq)
+            .field("durable", &self.durable_seq)
             .field("durable_lsn", &self.durable_lsn)
             .field("sync_wanted", &self.sync_wanted)
             .finish()
@@ -206,7 +206,7 @@ impl Progress {
         self.next_id
     }
 
-    pub(crate) fn push(&mut self, flight: Flight) {
+    pub(crate) fn push(&mut self, flight: InFlightBatch) {
         if let Some(last) = self.flights.back() {
             assert!(
                 flight.id > last.id && flight.lsn >= last.end_lsn,
@@ -217,7 +217,7 @@ impl Progress {
     }
 
     /// Returns whether all built batches are durable.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_all_durable(&self) -> bool {
         self.flights.is_empty()
     }
 
@@ -240,7 +240,7 @@ impl Progress {
     }
 
     /// Returns whether all batches from `id` on are staged and no fsync has been requested for them.
-    pub(crate) fn is_only_kept_from(&self, id: u64) -> bool {
+    pub(crate) fn is_only_staged_from(&self, id: u64) -> bool {
         self.flights.back().is_some_and(|last| last.staged) && id > self.sync_wanted
     }
 
@@ -263,7 +263,7 @@ impl Progress {
     }
 
     /// Returns whether all batches in `file` are durable.
-    pub(crate) fn is_settled_in(&self, file: &Rc<WalFile>) -> bool {
+    pub(crate) fn is_durable_in(&self, file: &Rc<WalFile>) -> bool {
         !self
             .flights
             .iter()
@@ -272,11 +272,11 @@ impl Progress {
 
     /// Returns whether the durable prefix extends into `file`, or the file has no batch in flight.
     pub(crate) fn has_durable_in(&self, file: &Rc<WalFile>) -> bool {
-        self.durable_lsn > file.start_lsn.get() || self.is_settled_in(file)
+        self.durable_lsn > file.start_lsn.get() || self.is_durable_in(file)
     }
 
     /// Returns whether some batch has no fsync requested yet.
-    pub(crate) fn has_unsynced_behind(&self) -> bool {
+    pub(crate) fn has_deferred_fsync(&self) -> bool {
         self.flights
             .iter()
             .any(|flight| flight.id > self.sync_wanted)
@@ -300,7 +300,8 @@ impl Progress {
     /// Marks the written batches that an fsync submitted now covers. Returns their IDs and the files to fsync.
     pub(crate) fn begin_sync(&mut self, for_id: u64) -> Option<(Vec<u64>, Vec<Rc<WalFile>>)> {
         let mut files: Vec<Rc<WalFile>> = Vec::new();
-        let wanted = |flight: &&Flight| flight.id <= for_id && flight.written && !flight.covered;
+        let wanted =
+            |flight: &&InFlightBatch| flight.id <= for_id && flight.written && !flight.covered;
         for flight in self.flights.iter().filter(wanted) {
             if !files.iter().any(|file| Rc::ptr_eq(file, &flight.file)) {
                 files.push(Rc::clone(&flight.file));
@@ -325,7 +326,7 @@ impl Progress {
 
     /// Records that the fsync for these batches has completed.
     pub(crate) fn end_sync(&mut self, ids: &[u64]) -> Advance {
-        if planted::is(Planted::SyncCoversLaterWrites) {
+        if mutant::is(Mutant::SyncCoversLaterWrites) {
             self.flights
                 .iter_mut()
                 .for_each(|flight| flight.durable |= flight.written);
@@ -345,37 +346,43 @@ impl Progress {
                 break;
             }
             self.kept_prefix += 1;
-            self.written_ticket = flight.completes;
-            advance.written.extend(flight.touched.iter().cloned());
+            self.written_seq = flight.completes;
+            advance.written.extend(flight.log_updates.iter().cloned());
         }
-        let on_disk = |flight: &Flight| flight.written;
+        let on_disk = |flight: &InFlightBatch| flight.written;
         while self.flights.get(self.written_prefix).is_some_and(on_disk) {
             self.written_prefix += 1;
         }
         while self.flights.front().is_some_and(|flight| flight.durable) {
-            let flight = self.flights.pop_front().expect("front element was just checked");
-            assert!(self.written_prefix > 0, "a durable batch must have been written");
+            let flight = self
+                .flights
+                .pop_front()
+                .expect("front element was just checked");
+            assert!(
+                self.written_prefix > 0,
+                "a durable batch must have been written"
+            );
             self.written_prefix -= 1;
             self.kept_prefix -= 1;
-            self.durable_ticket = flight.completes;
+            self.durable_seq = flight.completes;
             self.durable_lsn = flight.end_lsn;
             self.durable_metadata_end = self.durable_metadata_end.max(flight.metadata_end);
             advance.durable.push(flight);
         }
         self.written_waiters
-            .take_upto(self.written_ticket, &mut advance.wakers);
+            .take_upto(self.written_seq, &mut advance.wakers);
         self.durable_waiters
-            .take_upto(self.durable_ticket, &mut advance.wakers);
-        advance.durable_ticket = self.durable_ticket;
+            .take_upto(self.durable_seq, &mut advance.wakers);
+        advance.durable_seq = self.durable_seq;
         advance
     }
 
     /// Requests an fsync of the batch that completes this sequence number, if it is built. Returns the batch's ID.
-    pub(crate) fn want_sync_of(&mut self, ticket: u64) -> Option<u64> {
+    pub(crate) fn want_sync_of(&mut self, wal_seq: u64) -> Option<u64> {
         let flight = self
             .flights
             .iter()
-            .find(|flight| flight.completes >= ticket)?;
+            .find(|flight| flight.completes >= wal_seq)?;
         let id = flight.id;
         self.sync_wanted = self.sync_wanted.max(id);
         Some(id)
@@ -400,7 +407,7 @@ impl Progress {
     }
 
     pub(crate) fn check_invariants(&self) {
-        assert!(self.durable_ticket <= self.written_ticket);
+        assert!(self.durable_seq <= self.written_seq);
         assert!(self.written_prefix <= self.kept_prefix && self.kept_prefix <= self.flights.len());
         for (index, flight) in self.flights.iter().enumerate() {
             assert!(flight.written || !flight.durable);

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, SharedBuf};
 
 use super::file::WalName;
-use super::format::{COMMIT_HEADER_BYTES, CommitHeader};
+use super::format::{WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 use crate::config::BLOCK;
-use crate::patience::Patience;
+use crate::read_retry::ReadRetry;
 
 const WINDOW_BYTES: u64 = 1 << 20;
 
@@ -24,9 +24,9 @@ pub(crate) struct OldFile {
     there: u64,
     pub(crate) file: File,
     /// Why the header is invalid, if it is. The LSN range was then derived from the first batch.
-    pub(crate) header_damage: Option<&'static str>,
+    pub(crate) header_corruption: Option<&'static str>,
     window: Option<(u64, Bytes)>,
-    patience: Patience,
+    read_retry: ReadRetry,
 }
 
 impl OldFile {
@@ -47,9 +47,9 @@ impl OldFile {
             bytes,
             there: bytes.min(size),
             file,
-            header_damage: None,
+            header_corruption: None,
             window: None,
-            patience: Patience::default(),
+            read_retry: ReadRetry::default(),
         }
     }
 
@@ -101,15 +101,19 @@ impl OldFile {
         }
         // Some block in the window is unreadable. Retry with only the requested blocks.
         let exact = len.next_multiple_of(BLOCK_BYTES);
-        let read = self.patience.read(&self.file, &self.path, position, exact);
+        let read = self
+            .read_retry
+            .read(&self.file, &self.path, position, exact);
         let bytes = read.await.ok()?;
         (bytes.len() >= len).then(|| bytes.slice(..len))
     }
 
     /// Returns the batch header at `lsn` with its checksum, or `None` if it is invalid or stale.
-    pub(crate) async fn header_at(&mut self, lsn: u64) -> Option<(CommitHeader, u32)> {
-        let block = self.at(self.position_of(lsn), COMMIT_HEADER_BYTES).await?;
-        let (header, sum) = CommitHeader::decode(&block)?;
+    pub(crate) async fn header_at(&mut self, lsn: u64) -> Option<(WalBatchHeader, u32)> {
+        let block = self
+            .at(self.position_of(lsn), WAL_BATCH_HEADER_BYTES)
+            .await?;
+        let (header, sum) = WalBatchHeader::decode(&block)?;
         let fits = header.lsn == lsn
             && header.generation == self.name.generation
             && header.shard == self.name.shard
@@ -124,12 +128,12 @@ impl OldFile {
     pub(crate) async fn is_unused(&mut self, lsn: u64) -> bool {
         let block = self.at(self.position_of(lsn), BLOCK_BYTES).await;
         block.is_some_and(|block| {
-            block.iter().all(|byte| *byte == 0) || CommitHeader::decode(&block).is_some()
+            block.iter().all(|byte| *byte == 0) || WalBatchHeader::decode(&block).is_some()
         })
     }
 
     /// Reads the whole batch for a header.
-    pub(crate) async fn commit(&mut self, header: &CommitHeader) -> Option<Bytes> {
+    pub(crate) async fn wal_batch(&mut self, header: &WalBatchHeader) -> Option<Bytes> {
         let len = usize::try_from(header.length).ok()?;
         self.at(self.position_of(header.lsn), len).await
     }

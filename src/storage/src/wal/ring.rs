@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
 use super::file::WalFile;
 use crate::config::{BLOCK, StorageConfig, WAL_FILES_MIN};
@@ -15,7 +15,7 @@ use crate::config::{BLOCK, StorageConfig, WAL_FILES_MIN};
 /// WAL usage, as a percentage of the space available to appends, at which files start being freed.
 pub(crate) const FREE_FROM_PERCENT: u64 = 50;
 /// WAL usage percentage at which files are freed without pacing or yielding.
-pub(crate) const HURRY_FROM_PERCENT: u64 = 75;
+pub(crate) const URGENT_FROM_PERCENT: u64 = 75;
 
 /// The location assigned to a WAL batch.
 pub(crate) struct Placement {
@@ -25,24 +25,24 @@ pub(crate) struct Placement {
 }
 
 /// Number of files that appends leave for freeing WAL space. Freeing a file itself writes to the WAL: it relocates
-/// small extents, and it drains the write queue for a checkpoint. Each of these is limited to 1/[`FREEING_PART`] of a
+/// small extents, and it drains the write queue for a checkpoint. Each of these is limited to 1/[`RESERVE_DIVISOR`] of a
 /// file, so freeing gains more space than it uses.
-pub(crate) const KEEP_FOR_FREEING: usize = 3;
+pub(crate) const RESERVED_FILES: usize = 3;
 
 /// The purpose of a WAL batch, which determines the reserves that it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum For {
-    /// Appends, which must leave [`KEEP_FOR_FREEING`] files and half a file of already allocated space.
+pub(crate) enum Purpose {
+    /// Appends, which must leave [`RESERVED_FILES`] files and half a file of already allocated space.
     Appends,
     /// Deletions, and the appends queued before them, when no new file may be created. They may use the half file that
     /// appends leave, except for a quarter of it that is kept for freeing.
-    MakingRoom,
+    Deletions,
     /// Writes needed to free a file.
     Freeing,
 }
 
 /// Divisor of the file size that limits both the relocated bytes per freed file and the write queue.
-pub(crate) const FREEING_PART: u64 = 4;
+pub(crate) const RESERVE_DIVISOR: u64 = 4;
 
 pub(crate) struct Ring {
     /// Oldest first; the last is the current one.
@@ -150,24 +150,27 @@ impl Ring {
     }
 
     /// Returns whether `len` bytes fit in the current file but reach into the part that is not zero-filled yet.
-    pub(crate) fn awaits_zeros(&self, len: u64) -> bool {
+    pub(crate) fn awaits_zero_fill(&self, len: u64) -> bool {
         self.fits_current(len) && !self.current().is_filled_upto(self.position + len)
     }
 
     /// Allocates `len` bytes. Returns `None` if the caller must wait for a file to be freed, prepared or zero-filled.
-    pub(crate) fn place(&mut self, len: u64, purpose: For) -> Option<Placement> {
-        if !self.leaves_enough(len, purpose) {
+    pub(crate) fn place(&mut self, len: u64, purpose: Purpose) -> Option<Placement> {
+        if !self.leaves_reserve(len, purpose) {
             return None;
         }
         if !self.fits_current(len) {
             if self.ready.front().is_none_or(|next| next.capacity() < len) {
                 return None;
             }
-            let next = self.ready.pop_front().expect("front element was just checked");
+            let next = self
+                .ready
+                .pop_front()
+                .expect("front element was just checked");
             self.in_use.push_back(next);
             self.position = BLOCK;
         }
-        if self.awaits_zeros(len) {
+        if self.awaits_zero_fill(len) {
             return None;
         }
         let position = self.position;
@@ -186,18 +189,18 @@ impl Ring {
     /// Appends may not use the rest of a reserved file that freeing has started on, except that a ring with one file in
     /// use has nothing to free. They also leave half a file of already allocated space, so that deletions can be logged
     /// after another process fills the disk.
-    fn leaves_enough(&self, len: u64, purpose: For) -> bool {
+    fn leaves_reserve(&self, len: u64, purpose: Purpose) -> bool {
         let file = self.file_bytes.min(self.current().bytes);
         let at_hand = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
         let left = self.current().bytes - self.position + at_hand;
         // A batch almost as large as a file would need two files to leave the reserve, so it may use whatever exists.
-        let large = len > file / FREEING_PART;
+        let large = len > file / RESERVE_DIVISOR;
         let single = self.in_use.len() == 1;
         match purpose {
-            For::Freeing => true,
-            For::MakingRoom => single || large || left >= len + file / 8,
-            For::Appends => {
-                let kept = KEEP_FOR_FREEING + usize::from(!self.fits_current(len));
+            Purpose::Freeing => true,
+            Purpose::Deletions => single || large || left >= len + file / 8,
+            Purpose::Appends => {
+                let kept = RESERVED_FILES + usize::from(!self.fits_current(len));
                 (single || self.spare() >= kept) && (large || left >= len + file / 2)
             }
         }
@@ -226,7 +229,7 @@ impl Ring {
     /// available to appends.
     fn taken(&self) -> (u64, u64) {
         let full: u64 = self.in_use.iter().map(|file| file.bytes).sum();
-        let for_freeing = KEEP_FOR_FREEING as u64 * self.file_bytes;
+        let for_freeing = RESERVED_FILES as u64 * self.file_bytes;
         (full - self.left_in_current(), self.bytes_max - for_freeing)
     }
 
@@ -262,7 +265,7 @@ impl Ring {
 
     /// Returns the LSN at which replay will start once the oldest file is freed.
     pub(crate) fn replay_lsn_without_oldest(&self) -> u64 {
-        let next = planted::twist(Planted::WalFreedTooEarly, 1, |next| next + 1);
+        let next = mutant::mutate(Mutant::WalFreedTooEarly, 1, |next| next + 1);
         self.in_use
             .get(next)
             .map_or_else(|| self.replay_lsn(), |file| file.start_lsn.get())
@@ -286,7 +289,7 @@ impl Ring {
 
     /// Records that the disk had no space for the file that [`Self::prepare`] requested. No file is created until free
     /// space is sampled again.
-    pub(crate) fn not_prepared(&mut self) {
+    pub(crate) fn on_prepare_failed(&mut self) {
         assert!(self.preparing, "one file is prepared at a time");
         self.preparing = false;
         self.bytes -= self.file_bytes;
@@ -295,7 +298,7 @@ impl Ring {
     }
 
     /// Returns whether [`Self::prepare`] has work to do.
-    pub(crate) fn wants_keeper(&self) -> bool {
+    pub(crate) fn needs_preallocation(&self) -> bool {
         let grows = self.ready.is_empty() && self.can_grow();
         !self.preparing && (grows || !self.freed.is_empty())
     }

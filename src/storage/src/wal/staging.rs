@@ -18,18 +18,18 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, StagingMemory, staging};
 use uuid::Uuid;
 
 use super::file::usize_of;
-use super::format::{CommitHeader, entry_headers};
+use super::format::{WalBatchHeader, entry_headers};
 use crate::fields::{Reader, Writer};
 use crate::ids::Generation;
 
 /// Location of a generation's staging rings, identified by a random ID chosen at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StagingPlace {
+pub(crate) struct StagingLocation {
     pub(crate) dir: PathBuf,
     pub(crate) id: Uuid,
     /// Identity of the data directory that owns the rings. A copy of that directory may replay them too, but does not
@@ -37,7 +37,7 @@ pub(crate) struct StagingPlace {
     pub(crate) owner: u128,
 }
 
-impl StagingPlace {
+impl StagingLocation {
     pub(crate) fn new(dir: &Path, owner: u128) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -105,7 +105,7 @@ pub(crate) struct Staging {
 
 impl Staging {
     /// Creates a shard's ring. Logs a warning and returns `None` on failure.
-    pub(crate) async fn create(place: &StagingPlace, shard: u16, bytes: usize) -> Option<Self> {
+    pub(crate) async fn create(place: &StagingLocation, shard: u16, bytes: usize) -> Option<Self> {
         let path = place.path(shard);
         match StagingMemory::create(&path, bytes + table_bytes(bytes)).await {
             Ok(memory) => Some(Self {
@@ -126,31 +126,31 @@ impl Staging {
 
     /// Returns whether this many bytes of unwritten batches fit in the ring at once.
     pub(crate) fn holds(&self, unwritten_bytes: u64) -> bool {
-        if planted::is(Planted::StagingOverwritten) {
+        if mutant::is(Mutant::StagingOverwritten) {
             return true;
         }
         unwritten_bytes <= self.ring_bytes as u64
     }
 
     /// Copies a batch into the ring. Returns `false` if that would overwrite a batch at or after `unwritten_lsn`.
-    pub(crate) fn put(&self, unwritten_lsn: u64, lsn: u64, commit: &[u8]) -> bool {
-        let end_lsn = lsn + commit.len() as u64;
-        if !self.holds(end_lsn - unwritten_lsn) || commit.len() > self.ring_bytes {
+    pub(crate) fn put(&self, unwritten_lsn: u64, lsn: u64, wal_batch: &[u8]) -> bool {
+        let end_lsn = lsn + wal_batch.len() as u64;
+        if !self.holds(end_lsn - unwritten_lsn) || wal_batch.len() > self.ring_bytes {
             return false;
         }
         let at = usize_of(lsn % self.ring_bytes as u64);
-        for covered in (0..commit.len()).step_by(BLOCK_BYTES) {
-            self.say((at + covered) % self.ring_bytes, NONE);
+        for covered in (0..wal_batch.len()).step_by(BLOCK_BYTES) {
+            self.set_table_word((at + covered) % self.ring_bytes, NONE);
         }
-        let (first, wrapped) = commit.split_at(commit.len().min(self.ring_bytes - at));
+        let (first, wrapped) = wal_batch.split_at(wal_batch.len().min(self.ring_bytes - at));
         self.memory.write(at, first);
         self.memory.write(0, wrapped);
-        self.say(at, lsn | BEGINS);
+        self.set_table_word(at, lsn | BEGINS);
         true
     }
 
     /// Writes the table word for a block.
-    fn say(&self, block: usize, word: u64) {
+    fn set_table_word(&self, block: usize, word: u64) {
         let at = self.ring_bytes + block / BLOCK_BYTES * WORD_BYTES;
         self.memory.write(at, &word.to_le_bytes());
     }
@@ -166,14 +166,14 @@ impl Staging {
 /// A complete WAL batch found in a staging ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Staged {
-    pub(crate) header: CommitHeader,
+    pub(crate) header: WalBatchHeader,
     /// The header's checksum, which the next batch stores as `prev_crc`.
     pub(crate) crc: u32,
     pub(crate) bytes: Vec<u8>,
 }
 
 /// Returns the complete batches of one WAL from the contents of its staging ring, in LSN order.
-pub(crate) fn commits_in(left: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
+pub(crate) fn staged_batches(left: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
     let blocks = left.len() / (BLOCK_BYTES + WORD_BYTES);
     let Some((ring, table)) = left.split_at_checked(blocks * BLOCK_BYTES) else {
         return Vec::new();
@@ -183,15 +183,15 @@ pub(crate) fn commits_in(left: &[u8], generation: Generation, shard: u16) -> Vec
     let mut found: Vec<_> = begins
         .zip((0..ring.len()).step_by(BLOCK_BYTES))
         .filter(|(word, _)| word & BEGINS != 0)
-        .filter_map(|(word, at)| commit_at(ring, at, word & !BEGINS))
+        .filter_map(|(word, at)| staged_batch_at(ring, at, word & !BEGINS))
         .filter(|staged| (staged.header.generation, staged.header.shard) == (generation, shard))
         .collect();
     found.sort_unstable_by_key(|staged| staged.header.lsn);
     found
 }
 
-fn commit_at(ring: &[u8], at: usize, lsn: u64) -> Option<Staged> {
-    let (header, crc) = CommitHeader::decode(ring.get(at..)?)?;
+fn staged_batch_at(ring: &[u8], at: usize, lsn: u64) -> Option<Staged> {
+    let (header, crc) = WalBatchHeader::decode(ring.get(at..)?)?;
     let len = usize::try_from(header.length).ok()?;
     let first = ring.get(at..ring.len().min(at.checked_add(len)?))?;
     let wrapped = ring.get(..len.checked_sub(first.len())?)?;
@@ -207,31 +207,31 @@ mod tests {
     use super::*;
     use crate::fields::crc;
     use crate::ids::TopicPartition;
-    use crate::wal::format::{COMMIT_HEADER_BYTES, EntryHeader, EntryKind};
+    use crate::wal::format::{EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES};
 
     const GENERATION: Generation = Generation(7);
     const RING_BYTES: usize = 8 * BLOCK_BYTES;
 
     /// Builds a WAL batch of `blocks` blocks with one extent that fills them.
-    fn commit(lsn: u64, blocks: usize) -> Vec<u8> {
+    fn wal_batch(lsn: u64, blocks: usize) -> Vec<u8> {
         let at = 0..blocks * BLOCK_BYTES;
-        commit_of(
+        wal_batch_from(
             lsn,
             at.map(|at| (lsn / 4096) as u8 ^ (at % 251) as u8).collect(),
         )
     }
 
     /// Builds a WAL batch from `bytes`, overwriting their start with the headers.
-    fn commit_of(lsn: u64, mut bytes: Vec<u8>) -> Vec<u8> {
+    fn wal_batch_from(lsn: u64, mut bytes: Vec<u8>) -> Vec<u8> {
         let len = bytes.len();
-        let body = COMMIT_HEADER_BYTES + crate::wal::format::ENTRY_HEADER_BYTES;
+        let body = WAL_BATCH_HEADER_BYTES + crate::wal::format::ENTRY_HEADER_BYTES;
         let tp = TopicPartition::new(Uuid::from_u128(5), 4);
-        let mut entry = EntryHeader::plain(EntryKind::Run, tp, 10, 20);
+        let mut entry = EntryHeader::plain(EntryKind::WalExtent, tp, 10, 20);
         entry.body_offset = u32::try_from(body).unwrap();
         entry.body_len = u32::try_from(len - body).unwrap();
         entry.body_crc = crc(&bytes[body..]);
-        entry.encode_into(&mut bytes[COMMIT_HEADER_BYTES..body]);
-        let header = CommitHeader {
+        entry.encode_into(&mut bytes[WAL_BATCH_HEADER_BYTES..body]);
+        let header = WalBatchHeader {
             generation: GENERATION,
             shard: 3,
             lsn,
@@ -251,65 +251,65 @@ mod tests {
     }
 
     /// Simulates a [`Staging::put`] that is interrupted after `upto` bytes.
-    fn put_upto(left: &mut [u8], lsn: u64, commit: &[u8], upto: usize) {
+    fn put_upto(left: &mut [u8], lsn: u64, wal_batch: &[u8], upto: usize) {
         let word = |at: usize| {
             let begin = RING_BYTES + at % RING_BYTES / BLOCK_BYTES * WORD_BYTES;
             begin..begin + WORD_BYTES
         };
-        for at in (0..commit.len()).step_by(BLOCK_BYTES) {
+        for at in (0..wal_batch.len()).step_by(BLOCK_BYTES) {
             left[word(lsn as usize + at)].fill(0);
         }
-        for (at, byte) in commit[..upto].iter().enumerate() {
+        for (at, byte) in wal_batch[..upto].iter().enumerate() {
             left[(lsn as usize + at) % RING_BYTES] = *byte;
         }
-        if upto == commit.len() {
+        if upto == wal_batch.len() {
             left[word(lsn as usize)].copy_from_slice(&(lsn | BEGINS).to_le_bytes());
         }
     }
 
-    fn put(left: &mut [u8], lsn: u64, commit: &[u8]) {
-        put_upto(left, lsn, commit, commit.len());
+    fn put(left: &mut [u8], lsn: u64, wal_batch: &[u8]) {
+        put_upto(left, lsn, wal_batch, wal_batch.len());
     }
 
     fn lsns(ring: &[u8]) -> Vec<u64> {
-        let found = commits_in(ring, GENERATION, 3);
+        let found = staged_batches(ring, GENERATION, 3);
         found.iter().map(|staged| staged.header.lsn).collect()
     }
 
     #[test]
-    fn whole_commits_are_found_in_their_order_wherever_the_ring_turns() {
+    fn finds_complete_batches_in_order_across_wraparound() {
         let mut ring = empty();
         let mut lsn = 0;
         let mut put_so_far = Vec::new();
         for blocks in [1, 3, 2, 4, 1, 5, 2, 8, 1] {
-            let commit = commit(lsn, blocks);
-            put(&mut ring, lsn, &commit);
-            put_so_far.push((lsn, commit));
+            let wal_batch = wal_batch(lsn, blocks);
+            put(&mut ring, lsn, &wal_batch);
+            put_so_far.push((lsn, wal_batch));
             lsn += (blocks * BLOCK_BYTES) as u64;
             let whole = put_so_far
                 .iter()
                 .filter(|(at, _)| at + RING_BYTES as u64 >= lsn);
             let whole: Vec<_> = whole.collect();
-            let found = commits_in(&ring, GENERATION, 3);
+            let found = staged_batches(&ring, GENERATION, 3);
             assert_eq!(found.len(), whole.len());
             for (staged, (at, bytes)) in found.iter().zip(whole) {
                 assert_eq!((staged.header.lsn, &staged.bytes), (*at, bytes));
             }
         }
         assert!(
-            commits_in(&ring, GENERATION, 2).is_empty(),
+            staged_batches(&ring, GENERATION, 2).is_empty(),
             "batches of another shard must be ignored"
         );
         assert!(
-            commits_in(&ring, Generation(8), 3).is_empty(),
+            staged_batches(&ring, Generation(8), 3).is_empty(),
             "batches of another generation must be ignored"
         );
     }
 
     #[test]
-    fn a_copy_that_was_broken_off_is_not_taken_nor_what_it_half_covers() {
-        let (old, other) = (commit(0, 3), commit(3 * BLOCK_BYTES as u64, 5));
-        let new = commit(RING_BYTES as u64, 3);
+    fn ignores_partial_copy_and_overwritten_batch() {
+        let (old, other) = (wal_batch(0, 3), wal_batch(3 * BLOCK_BYTES as u64, 5));
+        let new = wal_batch(RING_BYTES as u64, 3);
         for upto in [0, 1, 100, 4095, 4096, 4097, 9000, 3 * BLOCK_BYTES - 1] {
             let mut ring = empty();
             put(&mut ring, 0, &old);
@@ -322,17 +322,17 @@ mod tests {
 
     /// Record data from a client may look like a WAL batch, at exactly the position where that batch would be.
     #[test]
-    fn a_record_that_looks_like_a_commit_is_none() {
+    fn ignores_record_that_mimics_wal_batch() {
         let mut ring = empty();
-        let forged = commit(2 * BLOCK_BYTES as u64, 1);
+        let forged = wal_batch(2 * BLOCK_BYTES as u64, 1);
         let mut record = vec![7; 4 * BLOCK_BYTES];
         record[2 * BLOCK_BYTES..3 * BLOCK_BYTES].copy_from_slice(&forged);
         put(
             &mut ring,
             2 * BLOCK_BYTES as u64,
-            &commit(2 * BLOCK_BYTES as u64, 1),
+            &wal_batch(2 * BLOCK_BYTES as u64, 1),
         );
-        put(&mut ring, 0, &commit_of(0, record));
+        put(&mut ring, 0, &wal_batch_from(0, record));
         assert_eq!(lsns(&ring), [0]);
     }
 }

@@ -1,6 +1,6 @@
 //! Timestamps of the most recent WAL batches, for breaking down request latency.
 //!
-//! Only the last [`COMMITS_MAX`] batches are kept. A timestamp is zero if the batch is no longer kept or has not
+//! Only the last [`ENTRIES_MAX`] batches are kept. A timestamp is zero if the batch is no longer kept or has not
 //! reached that stage.
 
 use std::cell::{Cell, RefCell};
@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use tailwater_shards::{Instant, poll_began};
 
 /// History length, far above the number of batches in flight.
-const COMMITS_MAX: usize = 256;
+const ENTRIES_MAX: usize = 256;
 
 /// Monotonic clock times at which a WAL batch reached each stage; 0 if not reached yet or unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CommitTimes {
+pub struct WalBatchTimes {
     /// When the batch was built from the queued appends.
     pub built_ns: u64,
     /// When the batch's write completed.
@@ -25,28 +25,28 @@ pub struct CommitTimes {
 struct Entry {
     id: u64,
     completes: u64,
-    times: CommitTimes,
+    times: WalBatchTimes,
 }
 
 /// Bounded history of WAL batch timestamps.
 #[derive(Default)]
-pub(super) struct Times {
+pub(super) struct BatchTimeHistory {
     /// Sorted by batch ID and sequence number.
     entries: RefCell<VecDeque<Entry>>,
     /// Cache of the last durable batch looked up, since all its requests ask for it.
-    last: Cell<(u64, CommitTimes)>,
+    last: Cell<(u64, WalBatchTimes)>,
 }
 
-impl Times {
+impl BatchTimeHistory {
     /// Records that the batch that reaches sequence number `completes` was built.
     pub(super) fn built(&self, id: u64, completes: u64, at: Instant) {
         let mut entries = self.entries.borrow_mut();
-        if entries.len() == COMMITS_MAX {
+        if entries.len() == ENTRIES_MAX {
             entries.pop_front();
         }
-        let times = CommitTimes {
+        let times = WalBatchTimes {
             built_ns: at.as_nanos(),
-            ..CommitTimes::default()
+            ..WalBatchTimes::default()
         };
         entries.push_back(Entry {
             id,
@@ -65,7 +65,7 @@ impl Times {
         self.change(id, |times| times.durable_ns = poll_began().as_nanos());
     }
 
-    fn change(&self, id: u64, change: impl FnOnce(&mut CommitTimes)) {
+    fn change(&self, id: u64, change: impl FnOnce(&mut WalBatchTimes)) {
         let mut entries = self.entries.borrow_mut();
         if let Some(entry) = entries.iter_mut().rfind(|entry| entry.id == id) {
             change(&mut entry.times);
@@ -73,20 +73,20 @@ impl Times {
     }
 
     /// Returns the timestamps of the batch with this sequence number.
-    pub(super) fn of(&self, ticket: u64) -> CommitTimes {
-        if self.last.get().0 == ticket {
+    pub(super) fn of(&self, wal_seq: u64) -> WalBatchTimes {
+        if self.last.get().0 == wal_seq {
             return self.last.get().1;
         }
         let entries = self.entries.borrow();
         // Search backwards, because the batch is usually among the latest.
-        let before = entries.iter().rposition(|entry| entry.completes < ticket);
+        let before = entries.iter().rposition(|entry| entry.completes < wal_seq);
         let at = before.map_or(0, |before| before + 1);
         // The batch may be older than the history.
-        let is_known = at > 0 || entries.len() < COMMITS_MAX;
+        let is_known = at > 0 || entries.len() < ENTRIES_MAX;
         let entry = entries.get(at).filter(|_| is_known);
-        let times = entry.map_or_else(CommitTimes::default, |entry| entry.times);
+        let times = entry.map_or_else(WalBatchTimes::default, |entry| entry.times);
         if times.durable_ns > 0 {
-            self.last.set((ticket, times));
+            self.last.set((wal_seq, times));
         }
         times
     }

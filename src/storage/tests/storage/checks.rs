@@ -32,12 +32,12 @@ pub fn check_metadata(found: &MetadataReplay, model: &Model) -> usize {
 
 /// Checks that after corruption a log is either complete or offline, so that no data is silently lost and no wrong data
 /// is served.
-pub async fn check_damaged(log: &Log, model: &Rc<RefCell<Model>>) {
+pub async fn check_after_corruption(log: &Log, model: &Rc<RefCell<Model>>) {
     let tp = log.topic_partition();
     // Use small reads, so that each one starts with an index lookup.
     let read = try_read_all(log, 5_000).await;
     let mut model = model.borrow_mut();
-    let costs_nothing = model.damage_costs_nothing;
+    let costs_nothing = model.corruption_is_recoverable;
     let partition = model.partitions.entry(tp).or_default();
     let known = |batch: &Known| (batch.base, batch.last, batch.crc, batch.epoch);
     let kept = partition
@@ -47,7 +47,10 @@ pub async fn check_damaged(log: &Log, model: &Rc<RefCell<Model>>) {
     let expected: Vec<_> = kept.map(known).collect();
     match read {
         Err(error) => {
-            assert!(!costs_nothing, "{tp}: a corrupt index should have been rebuilt: {error}");
+            assert!(
+                !costs_nothing,
+                "{tp}: a corrupt index should have been rebuilt: {error}"
+            );
             assert!(log.health().is_err(), "{tp} is still online after {error}");
         }
         Ok(read) => {
@@ -70,8 +73,12 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     let power_was_cut = model.power_was_cut;
     let cached = model.topics[&tp.topic].1;
     let partition = model.partitions.entry(tp).or_default();
-    let end = log.appended_end().0;
-    assert_eq!(log.durable_end().0, end, "recovered data must be durable");
+    let end = log.log_end_offset().0;
+    assert_eq!(
+        log.durable_offset().0,
+        end,
+        "recovered data must be durable"
+    );
     for lost in partition.batches.iter().filter(|batch| batch.last >= end) {
         assert!(
             !lost.durable,
@@ -103,7 +110,11 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
         .collect();
     assert_eq!(read, expected, "{tp}");
     for (_, last, _, epoch) in &read {
-        assert_eq!(log.epoch_at(*last), Some(*epoch), "{tp}: wrong leader epoch history");
+        assert_eq!(
+            log.epoch_at(*last),
+            Some(*epoch),
+            "{tp}: wrong leader epoch history"
+        );
     }
     assert_eq!(
         end,
@@ -124,7 +135,7 @@ fn check_producers(log: &Log, partition: &Partition) -> i32 {
         .filter(|last| *last >= 0);
     if let Some((upto, _)) = found.snapshot {
         assert!(
-            upto <= log.appended_end().0,
+            upto <= log.log_end_offset().0,
             "producer snapshot is ahead of the log"
         );
     }
@@ -169,7 +180,7 @@ pub async fn read_all(log: &Log) -> Vec<(i64, i64, u32, i32)> {
 /// Returns the base offset, last offset, CRC and leader epoch of every batch.
 async fn try_read_all(log: &Log, bytes_max: usize) -> Result<Vec<(i64, i64, u32, i32)>, ReadError> {
     let mut at = log.log_start();
-    let end = log.appended_end().0;
+    let end = log.log_end_offset().0;
     let mut found = Vec::new();
     while at < end {
         let read = log.read(at, end, bytes_max, true).await?;

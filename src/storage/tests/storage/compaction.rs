@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_record::{BatchBuilder, BatchHeader, Codec, Compression, NewRecord};
-use tailwater_shards::sim::{CutKind, CutMoment, Ending, Simulation};
+use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
 use tailwater_shards::{ShardId, sleep, spawn, wall_clock_ms};
 use tailwater_storage::{
-    Compaction, Log, LogConfig, LogObserver, ShardSeed, Storage, StorageConfig, StorageError, Sync,
-    TopicEra, TopicPartition, owner, recover,
+    Compaction, Durability, Log, LogConfig, LogObserver, RecoveredShard, RecoveryTopicInfo,
+    Storage, StorageConfig, StorageError, TopicPartition, owner, recover,
 };
 use uuid::Uuid;
 
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    fn run(&mut self, shards: u16) -> Ending {
+    fn run(&mut self, shards: u16) -> ProcessExit {
         let boot = Rc::new(Boot {
             shards,
             config: self.config.clone(),
@@ -87,7 +87,7 @@ impl World {
             .sim
             .boot(shards, move |shard| Rc::clone(&boot).main(shard));
         let ending = self.sim.run_until_ended(process);
-        if let Ending::Fatal(reason) = &ending {
+        if let ProcessExit::Fatal(reason) = &ending {
             panic!("the process hit a fatal error: {reason}");
         }
         ending
@@ -96,7 +96,7 @@ impl World {
     fn stop_cleanly(&mut self, shards: u16, steps: u64, rest: Duration) {
         (self.steps, self.rest) = (steps, rest);
         let ending = self.run(shards);
-        assert!(matches!(ending, Ending::Returned), "{ending:?}");
+        assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
     }
 
     fn verify(&mut self) {
@@ -119,7 +119,7 @@ struct Boot {
     steps: u64,
     rest: Duration,
     stop: Rc<Cell<bool>>,
-    seeds: RefCell<BTreeMap<u16, ShardSeed>>,
+    seeds: RefCell<BTreeMap<u16, RecoveredShard>>,
     checked: Cell<u16>,
 }
 
@@ -128,16 +128,19 @@ impl Boot {
         if shard.0 == 0 {
             let known = BTreeMap::from([(
                 TOPIC,
-                TopicEra {
+                RecoveryTopicInfo {
                     partitions: PARTITIONS,
                 },
             )]);
             let recovered = recover(&self.config, 7, self.shards, |_| Ok(known)).await;
             let recovered = recovered.unwrap();
             let report = &recovered.report;
-            assert!(report.damage.is_empty(), "recovery found corruption: {report:?}");
+            assert!(
+                report.corruption.is_empty(),
+                "recovery found corruption: {report:?}"
+            );
             self.model.borrow_mut().generation = recovered.generation.0;
-            let seeds = recovered.seeds.into_iter().enumerate();
+            let seeds = recovered.shard_states.into_iter().enumerate();
             *self.seeds.borrow_mut() = seeds
                 .map(|(shard, seed)| (u16::try_from(shard).unwrap(), seed))
                 .collect();
@@ -182,14 +185,14 @@ impl Boot {
         let mut step = 0;
         while !logs.is_empty() && !self.stop.get() && step < self.steps {
             step += 1;
-            storage.room().await;
+            storage.wait_for_capacity().await;
             let log = &logs[below(logs.len() as u64) as usize];
             append(&self.model, storage, log);
             match below(400) {
                 0 => move_log_start(&self.model, storage, log),
                 1..40 => {
                     let from = log.log_start();
-                    let at = from + below((log.durable_end().0 - from).max(1) as u64) as i64;
+                    let at = from + below((log.durable_offset().0 - from).max(1) as u64) as i64;
                     read_some(&self.model, log, at).await;
                 }
                 40..44 => check(&self.model, log).await,
@@ -264,7 +267,7 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     let appended = match log.append(
         body,
         &header,
-        Sync::Durable,
+        Durability::Durable,
         tailwater_shards::wall_clock_ms(),
     ) {
         Ok(appended) => appended,
@@ -287,7 +290,7 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     drop(model_ref);
     let (model, storage) = (Rc::clone(model), storage.clone());
     spawn("ack", async move {
-        if storage.durable(appended.ticket).await.is_ok() {
+        if storage.durable(appended.wal_seq).await.is_ok() {
             let mut model = model.borrow_mut();
             let known = model.partitions.get_mut(&partition).unwrap();
             known.batches.get_mut(&base).unwrap().durable = true;
@@ -299,15 +302,15 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
 fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     let partition = log.topic_partition().partition;
     let from = log.log_start();
-    let to = from + below((log.durable_end().0 - from).max(1) as u64 / 4 + 1) as i64;
-    let ticket = log.advance_log_start(to).unwrap();
+    let to = from + below((log.durable_offset().0 - from).max(1) as u64 / 4 + 1) as i64;
+    let wal_seq = log.advance_log_start(to).unwrap();
     let mut model_ref = model.borrow_mut();
     let known = model_ref.partitions.entry(partition).or_default();
     known.log_start_asked = known.log_start_asked.max(to);
     drop(model_ref);
     let (model, storage) = (Rc::clone(model), storage.clone());
     spawn("log-start", async move {
-        if storage.durable(ticket).await.is_ok() {
+        if storage.durable(wal_seq).await.is_ok() {
             let mut model = model.borrow_mut();
             let known = model.partitions.get_mut(&partition).unwrap();
             known.log_start_durable = known.log_start_durable.max(to);
@@ -339,7 +342,7 @@ pub fn history(seed: u64) {
         world.sim.cut_at_io(nth, moment, kind);
         let ending = world.run(u16::try_from(next(2) + 1).unwrap());
         assert!(
-            matches!(ending, Ending::Killed | Ending::PowerCut),
+            matches!(ending, ProcessExit::Killed | ProcessExit::PowerCut),
             "{ending:?}"
         );
         if next(2) == 0 {
@@ -354,7 +357,7 @@ pub fn history(seed: u64) {
 }
 
 #[test]
-fn what_is_not_superseded_survives_every_crash_where_it_was() {
+fn latest_records_keep_their_offsets_across_crashes() {
     for seed in 0..30 {
         history(seed);
     }
@@ -362,7 +365,7 @@ fn what_is_not_superseded_survives_every_crash_where_it_was() {
 
 /// Runs the additional seeds given in `COMPACTION_SEEDS=from..to`.
 #[test]
-fn more_seeds_when_asked() {
+fn more_seeds_from_environment() {
     let Ok(range) = std::env::var("COMPACTION_SEEDS") else {
         return;
     };
@@ -373,7 +376,7 @@ fn more_seeds_when_asked() {
 }
 
 #[test]
-fn a_compacted_log_holds_little_more_than_one_record_a_key() {
+fn compaction_removes_superseded_records_and_tombstones() {
     let mut world = World::new(7);
     world.log.compact.as_mut().unwrap().dirty_ratio_min = 0;
     world.stop_cleanly(1, 2000, Duration::from_secs(3));
@@ -382,7 +385,10 @@ fn a_compacted_log_holds_little_more_than_one_record_a_key() {
     world.stop_cleanly(1, 30, Duration::from_secs(3));
     world.verify();
     let model = world.model.borrow();
-    assert!(model.tombstones_gone > 0, "expired tombstones must be removed");
+    assert!(
+        model.tombstones_gone > 0,
+        "expired tombstones must be removed"
+    );
     assert!(
         model.emptied > 0,
         "a producer's last batch must be kept as an empty batch"

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use tailwater_record::{BatchBuilder, BatchHeader, Codec, Compression, NewRecord, batches};
 use tailwater_shards::sim::{ENOSPC, IoKind, Matching, Simulation};
 use tailwater_shards::{dir, sleep, wall_clock_ms};
-use tailwater_storage::{Compaction, Log, LogConfig, ReadError, StorageConfig, Sync, verify};
+use tailwater_storage::{Compaction, Durability, Log, LogConfig, ReadError, StorageConfig, verify};
 
-use crate::corruption::{checkpoint, groups, roomy};
+use crate::corruption::{checkpoint, groups, large_wal};
 use crate::harness::{DATA, small};
-use crate::solo::{Started, append, refused, solo, tp};
+use crate::single_shard::{Started, append, refused, solo, tp};
 
 fn compacted() -> LogConfig {
     LogConfig {
@@ -47,17 +47,17 @@ fn keyed(key: Option<&[u8]>, codec_is_wrong: bool) -> Bytes {
 
 async fn fill(started: &Started, log: &Log, batches: usize, key: impl Fn(usize) -> Option<u8>) {
     for number in 0..batches {
-        started.storage.room().await;
+        started.storage.wait_for_capacity().await;
         let key = key(number).map(|key| [key]);
         let batch = keyed(key.as_ref().map(|key| &key[..]), false);
-        let appended = append(log, batch, Sync::Durable).unwrap();
-        started.storage.durable(appended.ticket).await.unwrap();
+        let appended = append(log, batch, Durability::Durable).unwrap();
+        started.storage.durable(appended.wal_seq).await.unwrap();
     }
 }
 
 /// Returns the base offsets of all batches.
 async fn offsets(log: &Log) -> Vec<i64> {
-    let (mut at, end) = (log.log_start(), log.durable_end().0);
+    let (mut at, end) = (log.log_start(), log.durable_offset().0);
     let mut found = Vec::new();
     while at < end {
         let read = log.read(at, end, 1 << 20, true).await.unwrap();
@@ -69,32 +69,39 @@ async fn offsets(log: &Log) -> Vec<i64> {
 }
 
 #[test]
-fn what_cannot_be_judged_stays() {
+fn keeps_unreadable_batches_and_keyless_records() {
     solo(&mut Simulation::new(1), &small(), |started| async move {
         let log = started.log_with(0, compacted());
-        append(&log, keyed(Some(b"\x01"), true), Sync::Durable).unwrap();
-        append(&log, keyed(None, false), Sync::Durable).unwrap();
+        append(&log, keyed(Some(b"\x01"), true), Durability::Durable).unwrap();
+        append(&log, keyed(None, false), Durability::Durable).unwrap();
         fill(&started, &log, 40, |_| Some(1)).await;
         sleep(Duration::from_secs(2)).await;
         let left = offsets(&log).await;
-        assert_eq!(left[..2], [0, 1], "the unreadable batch and the keyless record must be kept");
-        assert!(left.len() < 20, "superseded records must be removed: {left:?}");
+        assert_eq!(
+            left[..2],
+            [0, 1],
+            "the unreadable batch and the keyless record must be kept"
+        );
+        assert!(
+            left.len() < 20,
+            "superseded records must be removed: {left:?}"
+        );
     });
 }
 
 /// A producer can send a record that is too large for the cleaner to decompress but that consumers can read. Its batch
 /// must be kept, and so must the tombstone that deletes it.
 #[test]
-fn a_tombstone_stays_for_a_record_that_cannot_be_judged() {
+fn keeps_tombstone_after_unreadable_batch() {
     // With this little memory, the cleaner cannot decompress records larger than 4 MiB.
-    for (bytes, is_judged) in [(3 << 20, true), ((4 << 20) + 1, false)] {
+    for (bytes, is_readable) in [(3 << 20, true), ((4 << 20) + 1, false)] {
         solo(&mut Simulation::new(1), &small(), move |started| {
-            a_large_record_and_its_tombstone(started, bytes, is_judged)
+            check_large_record_and_tombstone(started, bytes, is_readable)
         });
     }
 }
 
-async fn a_large_record_and_its_tombstone(started: Started, bytes: usize, is_judged: bool) {
+async fn check_large_record_and_tombstone(started: Started, bytes: usize, is_readable: bool) {
     let mut config = compacted();
     config.compact = config.compact.map(|compact| Compaction {
         delete_retention_ms: 0,
@@ -108,7 +115,7 @@ async fn a_large_record_and_its_tombstone(started: Started, bytes: usize, is_jud
         value: Some(&vec![0; bytes]),
         headers: &[],
     });
-    append(&log, large.build(), Sync::Durable).unwrap();
+    append(&log, large.build(), Durability::Durable).unwrap();
     for key in [b"\x09", b"\x08"] {
         let mut tombstone = BatchBuilder::new();
         tombstone.push(NewRecord {
@@ -117,29 +124,39 @@ async fn a_large_record_and_its_tombstone(started: Started, bytes: usize, is_jud
             value: None,
             headers: &[],
         });
-        append(&log, tombstone.build(), Sync::Durable).unwrap();
+        append(&log, tombstone.build(), Durability::Durable).unwrap();
     }
     for _ in 0..3 {
         fill(&started, &log, 40, |_| Some(1)).await;
         sleep(Duration::from_secs(2)).await;
     }
     let left = offsets(&log).await;
-    if is_judged {
-        assert!(left[0] > 2, "the record and both tombstones must be removed: {left:?}");
+    if is_readable {
+        assert!(
+            left[0] > 2,
+            "the record and both tombstones must be removed: {left:?}"
+        );
     } else {
-        assert_eq!(left[..3], [0, 1, 2], "tombstones after an unreadable batch must be kept");
+        assert_eq!(
+            left[..3],
+            [0, 1, 2],
+            "tombstones after an unreadable batch must be kept"
+        );
     }
-    assert!(left.len() < 20, "superseded records must be removed: {left:?}");
+    assert!(
+        left.len() < 20,
+        "superseded records must be removed: {left:?}"
+    );
 }
 
 /// A reader that started before a compaction may have an end offset that is now inside a gap.
 #[test]
-fn a_read_that_ends_in_a_gap_comes_to_its_end() {
+fn read_ending_in_offset_gap_terminates() {
     solo(&mut Simulation::new(1), &small(), |started| async move {
         let log = started.log_with(0, compacted());
         fill(&started, &log, 60, |number| Some((number % 5) as u8)).await;
         sleep(Duration::from_secs(1)).await;
-        let (start, end) = (log.log_start(), log.durable_end().0);
+        let (start, end) = (log.log_start(), log.durable_offset().0);
         let all = offsets(&log).await;
         assert!(all.len() < 40, "log must be compacted: {all:?}");
         for upto in start + 1..=end {
@@ -169,7 +186,7 @@ async fn dirty(started: &Started) -> Log {
 }
 
 #[test]
-fn a_file_that_the_disk_has_no_room_for_is_given_up_and_nothing_is_lost() {
+fn compaction_aborts_on_enospc_without_data_loss() {
     let mut sim = Simulation::new(2);
     let faults = sim.faults();
     solo(&mut sim, &small(), move |started| async move {
@@ -191,7 +208,7 @@ fn a_file_that_the_disk_has_no_room_for_is_given_up_and_nothing_is_lost() {
 }
 
 #[test]
-fn on_a_full_disk_nothing_is_cleaned() {
+fn skips_compaction_on_full_disk() {
     let mut sim = Simulation::new(2);
     let faults = sim.faults();
     solo(&mut sim, &small(), move |started| async move {
@@ -215,7 +232,7 @@ fn on_a_full_disk_nothing_is_cleaned() {
 
 /// Compaction does not copy a corrupt segment, and reading it fails with a corruption error.
 #[test]
-fn what_is_rotten_is_neither_copied_nor_served() {
+fn corrupt_segment_is_neither_compacted_nor_served() {
     let mut sim = Simulation::new(3);
     let faults = sim.faults();
     let directory = solo(&mut sim, &small(), move |started| async move {
@@ -232,7 +249,7 @@ fn what_is_rotten_is_neither_copied_nor_served() {
         let is_there = |name: &str| names.iter().any(|entry| entry.name == name);
         assert!(is_there("00000000000000000075.log"), "{names:?}");
         assert!(!is_there("00000000000000000075.1.log"), "{names:?}");
-        let end = log.durable_end().0;
+        let end = log.durable_offset().0;
         let read = log.read(75, end, 1 << 20, true).await;
         assert!(
             matches!(read, Err(ReadError::Corrupt(_))),
@@ -244,7 +261,7 @@ fn what_is_rotten_is_neither_copied_nor_served() {
 
 /// Kafka's batch CRC does not cover the base offset, so a corrupt offset inside a compaction gap looks plausible.
 #[test]
-fn an_offset_that_rots_into_a_gap_is_neither_copied_nor_served() {
+fn corrupt_offset_inside_gap_is_neither_compacted_nor_served() {
     for compacts in [false, true] {
         let mut sim = Simulation::new(4);
         solo(&mut sim, &small(), move |started| async move {
@@ -277,7 +294,7 @@ fn an_offset_that_rots_into_a_gap_is_neither_copied_nor_served() {
                 fill(&started, &log, 60, |number| Some((number % 5) as u8)).await;
                 sleep(Duration::from_secs(3)).await;
             }
-            let read = log.read(0, log.durable_end().0, 1 << 20, true).await;
+            let read = log.read(0, log.durable_offset().0, 1 << 20, true).await;
             assert!(matches!(read, Err(ReadError::Corrupt(_))));
         });
     }
@@ -285,7 +302,7 @@ fn an_offset_that_rots_into_a_gap_is_neither_copied_nor_served() {
 
 /// Without the index's checksums, the segment's offsets cannot be validated.
 #[test]
-fn a_cleaned_segment_without_its_index_is_not_copied() {
+fn compacted_segment_without_index_is_not_recompacted() {
     let mut sim = Simulation::new(5);
     solo(&mut sim, &small(), move |started| async move {
         let log = started.log_with(0, compacted());
@@ -331,7 +348,7 @@ fn gap(segment: &[u8]) -> Option<(u64, u8)> {
 }
 
 #[test]
-fn nothing_is_made_of_a_log_that_was_dropped() {
+fn dropping_log_during_compaction_leaves_no_files() {
     for seed in 0..20 {
         solo(
             &mut Simulation::new(seed),
@@ -386,7 +403,7 @@ async fn orphans_in(directory: &Path) -> usize {
 }
 
 #[test]
-fn what_a_killed_cleaning_left_behind_goes_when_the_log_is_not_compacted_any_more() {
+fn removes_orphans_after_compaction_is_disabled() {
     for at_the_start in [true, false] {
         let mut sim = Simulation::new(5);
         let directory = with_orphans(&mut sim);
@@ -412,7 +429,7 @@ fn what_a_killed_cleaning_left_behind_goes_when_the_log_is_not_compacted_any_mor
 }
 
 #[test]
-fn what_a_killed_cleaning_left_behind_goes_with_the_next() {
+fn next_compaction_removes_orphans() {
     let mut sim = Simulation::new(5);
     let directory = with_orphans(&mut sim);
     solo(&mut sim, &small(), move |started| async move {
@@ -425,7 +442,11 @@ fn what_a_killed_cleaning_left_behind_goes_with_the_next() {
         let mut bases: Vec<_> = bases.map(|entry| entry.name[..20].to_owned()).collect();
         let count = bases.len();
         bases.dedup();
-        assert_eq!(bases.len(), count, "expected one file per segment: {names:?}");
+        assert_eq!(
+            bases.len(),
+            count,
+            "expected one file per segment: {names:?}"
+        );
         assert!(offsets(&log).await.len() < 40);
     });
 }
@@ -433,10 +454,10 @@ fn what_a_killed_cleaning_left_behind_goes_with_the_next() {
 /// The previous checkpoint references files that compaction has deleted. Recovery must not fall back to it, or the new
 /// files would be deleted as orphans.
 #[test]
-fn a_checkpoint_that_rots_after_a_cleaning_refuses_the_start_and_nothing_is_removed() {
+fn corrupt_checkpoint_after_compaction_fails_startup_and_keeps_files() {
     let config = StorageConfig {
         cleaner_interval_ms: 20,
-        ..roomy()
+        ..large_wal()
     };
     let mut sim = Simulation::new(6);
     let faults = sim.faults();

@@ -63,8 +63,12 @@ pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
             .partitions
             .entry(log.topic_partition().partition)
             .or_default();
-        let end = log.appended_end().0;
-        assert_eq!(log.durable_end().0, end, "recovered data must be durable");
+        let end = log.log_end_offset().0;
+        assert_eq!(
+            log.durable_offset().0,
+            end,
+            "recovered data must be durable"
+        );
         let lost = known.batches.split_off(&end);
         assert!(lost.values().all(|batch| !batch.durable), "{lost:?}");
         known.records.split_off(&end);
@@ -93,7 +97,10 @@ fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &m
         let batch = batch.unwrap();
         let (header, body) = (batch.header, &bytes[batch.range]);
         assert!(crc_is_valid(body));
-        assert!(header.last_offset() >= next, "batches must stay in offset order");
+        assert!(
+            header.last_offset() >= next,
+            "batches must stay in offset order"
+        );
         let was = &known.batches[&header.base_offset];
         assert_eq!(
             (header.last_offset(), header.partition_leader_epoch),
@@ -126,7 +133,7 @@ fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &m
 
 /// Checks that a read at `at` returns the data that follows that offset.
 pub async fn read_some(model: &Rc<RefCell<Model>>, log: &Log, at: i64) {
-    let end = log.durable_end().0;
+    let end = log.durable_offset().0;
     // The log start offset may advance past `at` during the read.
     let Ok(read) = log.read(at, end, 20_000, true).await else {
         assert!(at < log.log_start(), "a read at {at} fails");
@@ -138,7 +145,7 @@ pub async fn read_some(model: &Rc<RefCell<Model>>, log: &Log, at: i64) {
 }
 
 async fn read_all(model: &Rc<RefCell<Model>>, log: &Log) -> Option<(Held, i64)> {
-    let (mut at, end) = (log.log_start(), log.durable_end().0);
+    let (mut at, end) = (log.log_start(), log.durable_offset().0);
     let mut held = Held::default();
     while at < end {
         let read = match log.read(at, end, 30_000, true).await {
@@ -166,11 +173,11 @@ pub async fn check(model: &Rc<RefCell<Model>>, log: &Log) {
     if start_before != log.log_start() {
         return;
     }
-    judge(model, log, &held, start_before, end);
+    check_retained(model, log, &held, start_before, end);
     check_times(log, &held, end).await;
 }
 
-fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end: i64) {
+fn check_retained(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end: i64) {
     let now_ms = wall_clock_ms();
     let found: BTreeMap<i64, i64> = held.records.iter().copied().collect();
     let mut gone_tombstones = 0;
@@ -181,7 +188,7 @@ fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end:
         newest.insert(key, *offset);
     }
     // Records that became durable during the read may have superseded the latest record of a key.
-    let later = known.records.range(end..log.durable_end().0);
+    let later = known.records.range(end..log.durable_offset().0);
     let later: BTreeSet<_> = later.map(|(_, (key, ..))| key).collect();
     for (key, offset) in newest.into_iter().filter(|(_, at)| *at >= start_before) {
         if found.contains_key(&offset) || later.contains(key) {

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use tailwater_shards::sim::{EIO, IoKind, Matching, Simulation};
 use tailwater_shards::{File, OpenOptions, dir, sleep};
-use tailwater_storage::{LogConfig, ReadError, StorageConfig, StorageError, Sync, verify};
+use tailwater_storage::{Durability, LogConfig, ReadError, StorageConfig, StorageError, verify};
 
 use crate::checks::read_all;
 use crate::harness::{DATA, small};
-use crate::solo::{append, fill, logged, one, refused, restore, solo, tp, until_files_are_ready};
+use crate::single_shard::{
+    append, fill, logged, one, refused, restore, solo, tp, until_files_are_ready,
+};
 
 /// Returns a configuration whose WAL is large enough that no file is freed.
-pub fn roomy() -> StorageConfig {
+pub fn large_wal() -> StorageConfig {
     StorageConfig {
         wal_bytes: 16 << 20,
         wal_first_file_bytes: 1 << 20,
@@ -28,7 +30,7 @@ pub fn wal(generation: u64, seq: u64) -> PathBuf {
 
 /// Appends to three partitions, each record batch in its own WAL batch, followed by a no-op batch.
 pub fn write_three(sim: &mut Simulation) {
-    solo(sim, &roomy(), |started| async move {
+    solo(sim, &large_wal(), |started| async move {
         for _ in 0..3 {
             for partition in 0..3 {
                 fill(&started, &started.log(partition), 1, 100).await;
@@ -40,7 +42,7 @@ pub fn write_three(sim: &mut Simulation) {
 }
 
 #[test]
-fn a_rotten_record_takes_its_partition_out_of_service_and_no_other() {
+fn corrupt_record_takes_only_its_partition_offline() {
     let mut sim = Simulation::new(1);
     write_three(&mut sim);
     // Block 0 is the file header, followed by WAL batches of one block each. The fifth holds the second record batch of
@@ -48,23 +50,23 @@ fn a_rotten_record_takes_its_partition_out_of_service_and_no_other() {
     let place = 4096 * 5 + 96 + 96 + 80;
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
     for start in 0..3 {
-        solo(&mut sim, &roomy(), move |started| async move {
+        solo(&mut sim, &large_wal(), move |started| async move {
             if start == 0 {
-                assert_eq!(started.report.out_of_service, [tp(1)]);
-                let damage = &started.report.damage[0];
-                assert_eq!(damage.file, wal(1, 1));
-                assert!((4096 * 5..4096 * 6).contains(&damage.position));
-                assert!(damage.what.contains("records 1..2"), "{damage}");
+                assert_eq!(started.report.offline_partitions, [tp(1)]);
+                let corruption = &started.report.corruption[0];
+                assert_eq!(corruption.file, wal(1, 1));
+                assert!((4096 * 5..4096 * 6).contains(&corruption.position));
+                assert!(corruption.what.contains("records 1..2"), "{corruption}");
                 assert!(!started.report.unknown_losses);
             }
-            let damaged = started.log(1);
-            damaged.health().unwrap_err();
+            let corrupted = started.log(1);
+            corrupted.health().unwrap_err();
             assert!(matches!(
-                damaged.read(0, 9, 100, true).await,
+                corrupted.read(0, 9, 100, true).await,
                 Err(ReadError::Corrupt(_))
             ));
-            let refused = append(&damaged, one(10, 0), Sync::Durable);
-            assert!(matches!(refused, Err(StorageError::OutOfService(_))));
+            let refused = append(&corrupted, one(10, 0), Durability::Durable);
+            assert!(matches!(refused, Err(StorageError::Offline(_))));
             for partition in [0, 2] {
                 let log = started.log(partition);
                 log.health().unwrap();
@@ -85,15 +87,15 @@ fn a_rotten_record_takes_its_partition_out_of_service_and_no_other() {
 }
 
 /// Corrupts any record except a partition's last, and checks that other partitions' later records are still served.
-pub fn a_rotten_record_hides_nothing_behind_it(seed: u64) {
+pub fn check_replay_continues_after_corrupt_record(seed: u64) {
     let mut sim = Simulation::new(seed);
     write_three(&mut sim);
     let block = 1 + seed % 8;
     let rotten = i32::try_from((block - 1) % 3).unwrap();
     let place = 4096 * block + 96 + 96 + 80;
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
-    solo(&mut sim, &roomy(), move |started| async move {
-        assert_eq!(started.report.out_of_service, [tp(rotten)]);
+    solo(&mut sim, &large_wal(), move |started| async move {
+        assert_eq!(started.report.offline_partitions, [tp(rotten)]);
         for partition in (0..3).filter(|partition| *partition != rotten) {
             assert_eq!(read_all(&started.log(partition)).await.len(), 3);
         }
@@ -101,14 +103,14 @@ pub fn a_rotten_record_hides_nothing_behind_it(seed: u64) {
 }
 
 #[test]
-fn a_rotten_record_anywhere_hides_nothing_behind_it() {
+fn replay_continues_after_corrupt_record() {
     for seed in 0..8 {
-        a_rotten_record_hides_nothing_behind_it(seed);
+        check_replay_continues_after_corrupt_record(seed);
     }
 }
 
 #[test]
-fn a_rotten_commit_header_is_named_and_its_entries_are_served() {
+fn corrupt_batch_header_is_reported_and_entries_are_recovered() {
     let mut sim = Simulation::new(2);
     write_three(&mut sim);
     // Corrupt the header of a batch with an entry, and of the final no-op batch, which has none.
@@ -120,13 +122,17 @@ fn a_rotten_commit_header_is_named_and_its_entries_are_served() {
         let found = checked
             .problems
             .iter()
-            .any(|damage| damage.file == wal(1, 1) && damage.position == 4096 * block);
-        assert_eq!(found, block == 5, "the no-op batch was never acknowledged, so it must not be reported");
+            .any(|corruption| corruption.file == wal(1, 1) && corruption.position == 4096 * block);
+        assert_eq!(
+            found,
+            block == 5,
+            "the no-op batch was never acknowledged, so it must not be reported"
+        );
     }
-    solo(&mut sim, &roomy(), |started| async move {
-        assert!(started.report.out_of_service.is_empty());
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert!(started.report.offline_partitions.is_empty());
         assert!(!started.report.unknown_losses);
-        assert_eq!(started.report.damage.len(), 1, "{:?}", started.report);
+        assert_eq!(started.report.corruption.len(), 1, "{:?}", started.report);
         for partition in 0..3 {
             assert_eq!(read_all(&started.log(partition)).await.len(), 3);
         }
@@ -134,7 +140,7 @@ fn a_rotten_commit_header_is_named_and_its_entries_are_served() {
 }
 
 #[test]
-fn a_rotten_commit_without_any_header_is_noticed_by_what_does_not_follow() {
+fn batch_without_valid_headers_is_detected_by_offset_gap() {
     let mut sim = Simulation::new(2);
     write_three(&mut sim);
     for place in [20, 96 + 20] {
@@ -142,9 +148,9 @@ fn a_rotten_commit_without_any_header_is_noticed_by_what_does_not_follow() {
             .corrupt(&wal(1, 1), 4096 * 5 + place, 0x20)
             .unwrap();
     }
-    solo(&mut sim, &roomy(), |started| async move {
+    solo(&mut sim, &large_wal(), |started| async move {
         assert_eq!(
-            started.report.out_of_service,
+            started.report.offline_partitions,
             [tp(1)],
             "the offset gap must take the partition offline"
         );
@@ -152,29 +158,29 @@ fn a_rotten_commit_without_any_header_is_noticed_by_what_does_not_follow() {
             !started.report.unknown_losses,
             "the end marker must account for the whole loss"
         );
-        assert_eq!(started.report.damage.len(), 2);
+        assert_eq!(started.report.corruption.len(), 2);
         assert_eq!(read_all(&started.log(0)).await.len(), 3);
         assert_eq!(read_all(&started.log(2)).await.len(), 3);
     });
 }
 
 #[test]
-fn an_unreadable_block_is_damage_too() {
+fn unreadable_block_is_reported_as_corruption() {
     let mut sim = Simulation::new(3);
     write_three(&mut sim);
     sim.faults().unreadable(&wal(1, 1), 4096 * 5).unwrap();
-    solo(&mut sim, &roomy(), |started| async move {
-        assert_eq!(started.report.out_of_service, [tp(1)]);
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert_eq!(started.report.offline_partitions, [tp(1)]);
         assert_eq!(read_all(&started.log(0)).await.len(), 3);
     });
 }
 
 #[test]
-fn reads_that_fail_for_a_moment_cost_nothing() {
+fn transient_read_errors_lose_no_data() {
     for first in 0..12 {
         let mut sim = Simulation::new(3);
         // No no-op batch follows the last batches, so nothing else proves that they were durable.
-        solo(&mut sim, &roomy(), |started| async move {
+        solo(&mut sim, &large_wal(), |started| async move {
             for _ in 0..3 {
                 for partition in 0..3 {
                     fill(&started, &started.log(partition), 1, 100).await;
@@ -186,10 +192,10 @@ fn reads_that_fail_for_a_moment_cost_nothing() {
         let faults = sim.faults();
         faults.fail(reads(), first, EIO);
         faults.fail(reads(), first + 1, EIO);
-        solo(&mut sim, &roomy(), |started| async move {
+        solo(&mut sim, &large_wal(), |started| async move {
             // Only reads during recovery should fail.
             faults.clear();
-            assert!(started.report.damage.is_empty());
+            assert!(started.report.corruption.is_empty());
             for partition in 0..3 {
                 assert_eq!(read_all(&started.log(partition)).await.len(), 3);
             }
@@ -198,12 +204,12 @@ fn reads_that_fail_for_a_moment_cost_nothing() {
 }
 
 #[test]
-fn a_wal_file_whose_beginning_cannot_be_read_refuses_the_start_if_it_was_used() {
-    for commits in [3, 24] {
+fn used_wal_file_with_unreadable_start_fails_startup() {
+    for wal_batches in [3, 24] {
         let mut sim = Simulation::new(6);
-        solo(&mut sim, &roomy(), move |started| async move {
+        solo(&mut sim, &large_wal(), move |started| async move {
             until_files_are_ready().await;
-            for _ in 0..commits {
+            for _ in 0..wal_batches {
                 fill(&started, &started.log(0), 1, 60_000).await;
             }
         });
@@ -213,46 +219,46 @@ fn a_wal_file_whose_beginning_cannot_be_read_refuses_the_start_if_it_was_used() 
         for block in [0, 1] {
             sim.faults().unreadable(&path, 4096 * block).unwrap();
         }
-        if commits == 3 {
+        if wal_batches == 3 {
             // An unused file looks like one whose creation was interrupted by power loss.
-            solo(&mut sim, &roomy(), |started| async move {
-                assert!(started.report.damage.is_empty());
+            solo(&mut sim, &large_wal(), |started| async move {
+                assert!(started.report.corruption.is_empty());
                 assert_eq!(read_all(&started.log(0)).await.len(), 3);
             });
             continue;
         }
         let root = sim.read_file(Path::new("/data/root")).unwrap();
         for _ in 0..2 {
-            let error = refused(&mut sim, &roomy(), 1);
-            let StorageError::Corrupt(damage) = error else {
+            let error = refused(&mut sim, &large_wal(), 1);
+            let StorageError::Corrupt(corruption) = error else {
                 panic!("{error}");
             };
-            assert_eq!((damage.file, damage.position), (path.clone(), 0));
+            assert_eq!((corruption.file, corruption.position), (path.clone(), 0));
         }
         assert_eq!(root, sim.read_file(Path::new("/data/root")).unwrap());
     }
 }
 
 #[test]
-fn the_last_acknowledged_commit_is_covered_too() {
+fn detects_corruption_in_last_acknowledged_batch() {
     let mut sim = Simulation::new(4);
     write_three(&mut sim);
     // The ninth WAL batch is the last before the no-op batch.
     sim.faults()
         .corrupt(&wal(1, 1), 4096 * 9 + 96 + 96 + 80, 0x20)
         .unwrap();
-    solo(&mut sim, &roomy(), |started| async move {
-        assert_eq!(started.report.out_of_service, [tp(2)]);
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert_eq!(started.report.offline_partitions, [tp(2)]);
     });
 }
 
 /// Batches of almost one file each are unsynced at power loss, so any of their files may survive.
 #[test]
-fn a_rotten_record_before_unsynced_files_is_named() {
+fn reports_corrupt_record_before_unsynced_files() {
     let mut left = 0;
     for seed in 0..40 {
         let mut sim = Simulation::new(seed);
-        solo(&mut sim, &roomy(), |started| async move {
+        solo(&mut sim, &large_wal(), |started| async move {
             fill(&started, &started.log(0), 1, 600_000).await;
             fill(&started, &started.log(1), 1, 100).await;
             let config = LogConfig {
@@ -263,8 +269,8 @@ fn a_rotten_record_before_unsynced_files_is_named() {
             let cached = started.log_with(2, config);
             for _ in 0..3 {
                 let batch = one(900_000, tailwater_shards::wall_clock_ms());
-                let ticket = append(&cached, batch, Sync::Cached).unwrap().ticket;
-                started.storage.written(ticket).await.unwrap();
+                let wal_seq = append(&cached, batch, Durability::Cached).unwrap().wal_seq;
+                started.storage.written(wal_seq).await.unwrap();
             }
         });
         sim.power_cut();
@@ -283,8 +289,8 @@ fn a_rotten_record_before_unsynced_files_is_named() {
         });
         let place = rotten.unwrap() as u64 + 96 + 96 + 80;
         sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
-        solo(&mut sim, &roomy(), move |started| async move {
-            let is_named = started.report.out_of_service == [tp(1)];
+        solo(&mut sim, &large_wal(), move |started| async move {
+            let is_named = started.report.offline_partitions == [tp(1)];
             // The record may already be in its segment.
             let is_whole = !is_named && read_all(&started.log(1)).await.len() == 1;
             assert!(is_named || is_whole, "seed {seed}: {:?}", started.report);
@@ -295,10 +301,10 @@ fn a_rotten_record_before_unsynced_files_is_named() {
 
 /// If a file holds a single WAL batch, only the next file may prove that it was durable.
 #[test]
-fn the_only_commit_of_a_file_is_missed_when_the_next_file_has_one() {
+fn next_file_reveals_corruption_of_single_batch_file() {
     for byte in [20, 96 + 96 + 80] {
         let mut sim = Simulation::new(6);
-        solo(&mut sim, &roomy(), |started| async move {
+        solo(&mut sim, &large_wal(), |started| async move {
             fill(&started, &started.log(0), 1, 600_000).await;
             fill(&started, &started.log(1), 1, 900_000).await;
             fill(&started, &started.log(2), 1, 900_000).await;
@@ -306,12 +312,12 @@ fn the_only_commit_of_a_file_is_missed_when_the_next_file_has_one() {
         sim.power_cut();
         let place = 4096 + byte;
         sim.faults().corrupt(&wal(1, 2), place, 0b111).unwrap();
-        solo(&mut sim, &roomy(), move |started| async move {
+        solo(&mut sim, &large_wal(), move |started| async move {
             let report = &started.report;
-            assert!(!report.damage.is_empty(), "byte {byte}: {report:?}");
+            assert!(!report.corruption.is_empty(), "byte {byte}: {report:?}");
             // The entries of a WAL batch are readable even if its header is corrupt.
-            let lost = report.out_of_service == [tp(1)];
-            let end = |index| started.log(index).durable_end().0;
+            let lost = report.offline_partitions == [tp(1)];
+            let end = |index| started.log(index).durable_offset().0;
             assert!(lost || end(1) == 1, "byte {byte}: {report:?}");
             assert_eq!(end(2), 1, "byte {byte}");
         });
@@ -319,9 +325,9 @@ fn the_only_commit_of_a_file_is_missed_when_the_next_file_has_one() {
 }
 
 #[test]
-fn a_torn_tail_is_no_damage() {
+fn torn_tail_is_not_corruption() {
     let mut sim = Simulation::new(5);
-    solo(&mut sim, &roomy(), |started| async move {
+    solo(&mut sim, &large_wal(), |started| async move {
         for _ in 0..3 {
             fill(&started, &started.log(0), 1, 100).await;
         }
@@ -331,18 +337,18 @@ fn a_torn_tail_is_no_damage() {
     sim.faults()
         .corrupt(&wal(1, 1), 4096 * 3 + 96 + 96 + 80, 0x20)
         .unwrap();
-    solo(&mut sim, &roomy(), |started| async move {
-        assert!(started.report.damage.is_empty(), "{:?}", started.report);
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
         let log = started.log(0);
-        assert_eq!(log.durable_end().0, 2);
+        assert_eq!(log.durable_offset().0, 2);
         fill(&started, &log, 1, 100).await;
     });
 }
 
 /// A torn WAL batch is cut off by a seal, its offsets are reused, and then it becomes valid again.
-pub fn a_torn_commit_comes_back(seed: u64) {
+pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
     let mut sim = Simulation::new(seed);
-    solo(&mut sim, &roomy(), |started| async move {
+    solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 1, 100).await;
         fill(&started, &log, 1, 100).await;
@@ -352,16 +358,16 @@ pub fn a_torn_commit_comes_back(seed: u64) {
     sim.run_until_idle();
     let place = 4096 * 3 + 96 + 96 + 80;
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
-    let second = solo(&mut sim, &roomy(), |started| async move {
+    let second = solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
-        assert_eq!(log.durable_end().0, 2);
+        assert_eq!(log.durable_offset().0, 2);
         fill(&started, &log, 1, 100).await;
         read_all(&log).await
     });
     sim.power_cut();
     // Even if the old WAL batch becomes valid again, it is beyond the seal and must not be replayed.
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
-    let third = solo(&mut sim, &roomy(), |started| async move {
+    let third = solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
         read_all(&log).await
     });
@@ -369,14 +375,14 @@ pub fn a_torn_commit_comes_back(seed: u64) {
 }
 
 #[test]
-fn nothing_past_a_seal_is_replayed() {
-    a_torn_commit_comes_back(6);
+fn ignores_batches_past_seal() {
+    check_sealed_torn_batch_is_not_replayed(6);
 }
 
 #[test]
-fn a_missing_wal_file_is_damage() {
+fn missing_wal_file_is_reported_as_corruption() {
     let mut sim = Simulation::new(7);
-    solo(&mut sim, &roomy(), |started| async move {
+    solo(&mut sim, &large_wal(), |started| async move {
         // Each partition stays below the segment flush threshold, so the data is only in the WAL.
         for round in 0..40 {
             for partition in 0..3 {
@@ -388,10 +394,10 @@ fn a_missing_wal_file_is_damage() {
     });
     sim.run_until_idle();
     sim.run(async { dir::remove_file(&wal(1, 1)).await.unwrap() });
-    solo(&mut sim, &roomy(), |started| async move {
-        assert!(!started.report.damage.is_empty());
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert!(!started.report.corruption.is_empty());
         assert!(
-            !started.report.out_of_service.is_empty(),
+            !started.report.offline_partitions.is_empty(),
             "{:?}",
             started.report
         );
@@ -422,7 +428,7 @@ async fn segments_are_there(log: &tailwater_storage::Log) -> bool {
 }
 
 #[test]
-fn a_rotten_only_checkpoint_that_has_freed_something_is_refused_and_nothing_is_removed() {
+fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
     // In the second generation, a file of seals precedes the ring and the first generation's files are deleted.
     for generation in [1, 2] {
         let mut sim = Simulation::new(8 + generation);
@@ -442,11 +448,11 @@ fn a_rotten_only_checkpoint_that_has_freed_something_is_refused_and_nothing_is_r
             sim.faults().corrupt(&path, place, 1).unwrap();
             let before = sim.read_file(Path::new("/data/root")).unwrap();
             let error = refused(&mut sim, &small(), 1);
-            let StorageError::Corrupt(damage) = error else {
+            let StorageError::Corrupt(corruption) = error else {
                 panic!("{error}");
             };
-            assert_eq!(damage.file, path, "{damage}");
-            assert_eq!(damage.position, if place < 4096 { 0 } else { 4096 });
+            assert_eq!(corruption.file, path, "{corruption}");
+            assert_eq!(corruption.position, if place < 4096 { 0 } else { 4096 });
             assert_eq!(before, sim.read_file(Path::new("/data/root")).unwrap());
             sim.faults().corrupt(&path, place, 1).unwrap();
         }
@@ -460,7 +466,7 @@ fn a_rotten_only_checkpoint_that_has_freed_something_is_refused_and_nothing_is_r
 /// Power loss can undo the deletion of only some retired files, restoring a WAL without its checkpoint. If the
 /// checkpoint that retired both is corrupt, the error must name that checkpoint, not the missing one.
 #[test]
-fn a_rotten_checkpoint_that_retired_an_older_one_is_named_in_its_place() {
+fn reports_corrupt_checkpoint_instead_of_the_one_it_retired() {
     let mut sim = Simulation::new(10);
     solo(&mut sim, &small(), |started| async move {
         fill(&started, &started.log(0), 300, 8_000).await;
@@ -490,16 +496,19 @@ fn a_rotten_checkpoint_that_retired_an_older_one_is_named_in_its_place() {
     }
     let last = *groups(&mut sim, &checkpoint(2)).last().unwrap();
     sim.faults().corrupt(&checkpoint(2), last + 60, 1).unwrap();
-    let StorageError::Corrupt(damage) = refused(&mut sim, &small(), 1) else {
+    let StorageError::Corrupt(corruption) = refused(&mut sim, &small(), 1) else {
         panic!("startup failed with an unexpected error");
     };
-    assert_eq!((&damage.file, damage.position), (&checkpoint(2), last));
+    assert_eq!(
+        (&corruption.file, corruption.position),
+        (&checkpoint(2), last)
+    );
 }
 
 #[test]
-fn a_rotten_last_checkpoint_group_is_named_and_the_wal_serves_what_it_said() {
+fn corrupt_last_checkpoint_is_reported_and_recovered_from_wal() {
     let mut sim = Simulation::new(11);
-    solo(&mut sim, &roomy(), |started| async move {
+    solo(&mut sim, &large_wal(), |started| async move {
         for _ in 0..3 {
             fill(&started, &started.log(0), 2, 100).await;
             assert!(started.storage.checkpoint_now().await.unwrap());
@@ -512,27 +521,27 @@ fn a_rotten_last_checkpoint_group_is_named_and_the_wal_serves_what_it_said() {
     sim.faults()
         .corrupt(&checkpoint(1), groups[2] + 60, 1)
         .unwrap();
-    solo(&mut sim, &roomy(), move |started| async move {
-        assert_eq!(started.report.damage.len(), 1, "{:?}", started.report);
-        assert_eq!(started.report.damage[0].file, checkpoint(1));
-        assert_eq!(started.report.damage[0].position, groups[2]);
+    solo(&mut sim, &large_wal(), move |started| async move {
+        assert_eq!(started.report.corruption.len(), 1, "{:?}", started.report);
+        assert_eq!(started.report.corruption[0].file, checkpoint(1));
+        assert_eq!(started.report.corruption[0].position, groups[2]);
         assert!(!started.report.unknown_losses);
         assert_eq!(read_all(&started.log(0)).await.len(), 6);
     });
 }
 
 #[test]
-fn a_checkpoint_torn_when_it_was_written_is_no_damage() {
+fn torn_checkpoint_is_not_corruption() {
     let mut sim = Simulation::new(12);
-    solo(&mut sim, &roomy(), |started| async move {
+    solo(&mut sim, &large_wal(), |started| async move {
         fill(&started, &started.log(0), 2, 100).await;
         assert!(started.storage.checkpoint_now().await.unwrap());
         // Exit before any WAL batch can reference the checkpoint as durable.
     });
     sim.run_until_idle();
     sim.faults().corrupt(&checkpoint(1), 4096 + 60, 1).unwrap();
-    solo(&mut sim, &roomy(), |started| async move {
-        assert!(started.report.damage.is_empty(), "{:?}", started.report);
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
         assert_eq!(read_all(&started.log(0)).await.len(), 2);
     });
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tailwater_shards::sim::{CutKind, CutMoment, Ending};
+use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit};
 
 use crate::harness::World;
 
@@ -26,7 +26,7 @@ fn vary(world: &mut World, seed: u64) -> bool {
 }
 
 /// Restarts repeatedly, each time with a crash at a random I/O operation and a random shard count.
-fn crash_again_and_again(seed: u64, kinds: &[CutKind], starts: u32) {
+fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
     let mut world = World::new(seed);
     let jumps = vary(&mut world, seed);
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -58,7 +58,7 @@ fn crash_again_and_again(seed: u64, kinds: &[CutKind], starts: u32) {
         let process = world.boot(shards);
         let ending = world.ended(process);
         assert!(
-            matches!(ending, Ending::Killed | Ending::PowerCut),
+            matches!(ending, ProcessExit::Killed | ProcessExit::PowerCut),
             "{ending:?}"
         );
         if next(2) == 0 {
@@ -72,43 +72,43 @@ fn crash_again_and_again(seed: u64, kinds: &[CutKind], starts: u32) {
 }
 
 #[test]
-fn a_clean_stop_keeps_everything() {
+fn clean_shutdown_loses_no_data() {
     for seed in 0..5 {
         let mut world = World::new(seed);
         for shards in [2, 3, 1] {
             world.load.steps = Some(300);
             let process = world.boot(shards);
             let ending = world.ended(process);
-            assert!(matches!(ending, Ending::Returned), "{ending:?}");
+            assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
         }
         world.check(2);
     }
 }
 
 #[test]
-fn kills_lose_nothing_that_was_written() {
+fn written_data_survives_kills() {
     for seed in 0..40 {
-        crash_again_and_again(seed, &[CutKind::Kill], 6);
+        crash_repeatedly(seed, &[CutKind::Kill], 6);
     }
 }
 
 #[test]
-fn power_cuts_lose_nothing_that_was_durable() {
+fn durable_data_survives_power_loss() {
     for seed in 0..40 {
-        crash_again_and_again(1000 + seed, &[CutKind::PowerCut], 6);
+        crash_repeatedly(1000 + seed, &[CutKind::PowerCut], 6);
     }
 }
 
 #[test]
-fn kills_and_power_cuts_mixed_lose_nothing_that_was_durable() {
+fn durable_data_survives_mixed_kills_and_power_loss() {
     for seed in 0..40 {
-        crash_again_and_again(2000 + seed, &[CutKind::Kill, CutKind::PowerCut], 8);
+        crash_repeatedly(2000 + seed, &[CutKind::Kill, CutKind::PowerCut], 8);
     }
 }
 
 /// Runs additional seeds: `STORAGE_SEEDS=from..to cargo test ... more_seeds`.
 #[test]
-fn more_seeds_when_asked() {
+fn more_seeds_from_environment() {
     let Ok(range) = std::env::var("STORAGE_SEEDS") else {
         return;
     };
@@ -125,5 +125,5 @@ pub fn history(seed: u64) {
         1 => &[CutKind::PowerCut],
         _ => &[CutKind::Kill, CutKind::PowerCut],
     };
-    crash_again_and_again(seed, kinds, 10);
+    crash_repeatedly(seed, kinds, 10);
 }

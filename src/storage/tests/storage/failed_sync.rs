@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use tailwater_shards::sim::{EIO, Ending, IoKind, Matching, Simulation};
+use tailwater_shards::sim::{EIO, IoKind, Matching, ProcessExit, Simulation};
 use tailwater_shards::{dir, sleep};
-use tailwater_storage::{StorageConfig, Sync};
+use tailwater_storage::{Durability, StorageConfig};
 
 use crate::checks::read_all;
 use crate::harness::{DATA, World, small};
-use crate::solo::{append, boot, both, fill, one, solo};
+use crate::single_shard::{append, boot, both, fill, one, solo};
 
-fn roomy() -> StorageConfig {
+fn large_wal() -> StorageConfig {
     StorageConfig {
         wal_bytes: 16 << 20,
         wal_first_file_bytes: 1 << 20,
@@ -22,24 +22,24 @@ fn roomy() -> StorageConfig {
 }
 
 #[test]
-fn what_a_start_serves_after_a_failed_sync_is_durable() {
+fn data_served_after_failed_fsync_is_durable() {
     for seed in 0..10 {
         let mut sim = Simulation::new(seed);
         let faults = sim.faults();
-        let (process, _) = boot(&mut sim, &roomy(), both(), |started| async move {
+        let (process, _) = boot(&mut sim, &large_wal(), both(), |started| async move {
             let log = started.log(0);
             fill(&started, &log, 3, 100).await;
             sleep(Duration::from_secs(1)).await;
             faults.fail(Matching::kind(IoKind::Sync).on("/wal/"), 0, EIO);
-            let last = append(&log, one(100, 0), Sync::Durable).unwrap();
-            drop(started.storage.durable(last.ticket).await);
+            let last = append(&log, one(100, 0), Durability::Durable).unwrap();
+            drop(started.storage.durable(last.wal_seq).await);
         });
         let ending = sim.run_until_ended(process);
-        assert!(matches!(ending, Ending::Fatal(_)), "{ending:?}");
+        assert!(matches!(ending, ProcessExit::Fatal(_)), "{ending:?}");
         // Read the records after each of two restarts, as a consumer would.
         let mut seen = Vec::new();
         for start in 0..2 {
-            let served = solo(&mut sim, &roomy(), |started| async move {
+            let served = solo(&mut sim, &large_wal(), |started| async move {
                 read_all(&started.log(0)).await
             });
             assert!(start == 0 || served == seen);
@@ -47,14 +47,18 @@ fn what_a_start_serves_after_a_failed_sync_is_durable() {
         }
         assert_eq!(seen.len(), 4, "written records must be served");
         sim.power_cut();
-        solo(&mut sim, &roomy(), |started| async move {
-            assert!(started.report.damage.is_empty(), "{:?}", started.report);
+        solo(&mut sim, &large_wal(), |started| async move {
+            assert!(started.report.corruption.is_empty(), "{:?}", started.report);
             let log = started.log(0);
-            assert_eq!(read_all(&log).await, seen, "records that were served must survive power loss");
+            assert_eq!(
+                read_all(&log).await,
+                seen,
+                "records that were served must survive power loss"
+            );
             fill(&started, &log, 1, 100).await;
             // Wait until the old WAL files are deleted.
             sleep(Duration::from_secs(10)).await;
-            let wal = dir::list(&roomy().wal_path()).await.unwrap();
+            let wal = dir::list(&large_wal().wal_path()).await.unwrap();
             assert!(wal.iter().all(|file| file.name.starts_with("0000000004")));
         });
     }
@@ -63,7 +67,7 @@ fn what_a_start_serves_after_a_failed_sync_is_durable() {
 /// The file's blocks were allocated by the process whose fsync failed. Overwriting makes their data durable, but no
 /// later fsync persists the file's growth.
 #[test]
-fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
+fn segment_rewritten_after_failed_fsync_is_durable() {
     for seed in 0..20 {
         let mut sim = Simulation::new(seed);
         let faults = sim.faults();
@@ -75,11 +79,11 @@ fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
             sleep(Duration::from_secs(10)).await;
         });
         let ending = sim.run_until_ended(process);
-        assert!(matches!(ending, Ending::Fatal(_)), "{ending:?}");
+        assert!(matches!(ending, ProcessExit::Fatal(_)), "{ending:?}");
         let mut before = None;
         for start in 0..4 {
             let read = solo(&mut sim, &small(), move |started| async move {
-                assert!(started.report.damage.is_empty(), "{:?}", started.report);
+                assert!(started.report.corruption.is_empty(), "{:?}", started.report);
                 let log = started.log(0);
                 let read = read_all(&log).await;
                 // Cycle the WAL ring until the data exists only in the segment.
@@ -96,7 +100,7 @@ fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
 }
 
 /// Restarts repeatedly, each time running until an fsync fails, with random power loss in between.
-fn syncs_fail_again_and_again(seed: u64) {
+fn fail_fsyncs_repeatedly(seed: u64) {
     let mut world = World::new(seed);
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = |n: u64| {
@@ -125,7 +129,7 @@ fn syncs_fail_again_and_again(seed: u64) {
         }
         let ending = world.sim.run_until_ended(process);
         assert!(
-            matches!(ending, Ending::Fatal(_) | Ending::Killed),
+            matches!(ending, ProcessExit::Fatal(_) | ProcessExit::Killed),
             "{ending:?}"
         );
         world.storages.borrow_mut().clear();
@@ -139,8 +143,8 @@ fn syncs_fail_again_and_again(seed: u64) {
 }
 
 #[test]
-fn failed_syncs_and_power_cuts_lose_nothing_that_was_durable_or_served() {
+fn durable_and_served_data_survives_failed_fsyncs_and_power_loss() {
     for seed in 0..30 {
-        syncs_fail_again_and_again(seed);
+        fail_fsyncs_repeatedly(seed);
     }
 }

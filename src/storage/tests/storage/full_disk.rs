@@ -7,16 +7,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::sim::{ENOSPC, Ending, IoKind, Matching, Simulation};
+use tailwater_shards::sim::{ENOSPC, IoKind, Matching, ProcessExit, Simulation};
 use tailwater_shards::{dir, sleep, timeout, wall_clock_ms};
-use tailwater_storage::{LogConfig, StorageConfig, StorageError, Sync};
+use tailwater_storage::{Durability, LogConfig, StorageConfig, StorageError};
 
 use crate::checks::read_all;
 use crate::harness::{DATA, small};
-use crate::solo::{Started, append, boot, both, fill, one, solo, tp};
+use crate::single_shard::{Started, append, boot, both, fill, one, solo, tp};
 
 #[test]
-fn a_full_disk_refuses_appends_before_it_is_full_and_recovers() {
+fn rejects_appends_at_disk_reserve_and_recovers() {
     let mut sim = Simulation::new(6);
     let config = StorageConfig {
         disk_reserve_bytes: 4 << 20,
@@ -33,10 +33,10 @@ fn a_full_disk_refuses_appends_before_it_is_full_and_recovers() {
         );
         let mut appended = 0;
         loop {
-            started.storage.room().await;
-            match append(&log, one(3000, wall_clock_ms()), Sync::Durable) {
+            started.storage.wait_for_capacity().await;
+            match append(&log, one(3000, wall_clock_ms()), Durability::Durable) {
                 Ok(done) => {
-                    started.storage.durable(done.ticket).await.unwrap();
+                    started.storage.durable(done.wal_seq).await.unwrap();
                     appended += 1;
                 }
                 Err(StorageError::DiskFull) => break,
@@ -45,17 +45,24 @@ fn a_full_disk_refuses_appends_before_it_is_full_and_recovers() {
             sleep(Duration::from_millis(20)).await;
         }
         assert!(started.storage.is_full());
-        assert_eq!(read_all(&log).await.len(), appended, "reads must work on a full disk");
-        let ticket = log.advance_log_start(log.durable_end().0).unwrap();
-        started.storage.durable(ticket).await.unwrap();
+        assert_eq!(
+            read_all(&log).await.len(),
+            appended,
+            "reads must work on a full disk"
+        );
+        let wal_seq = log.advance_log_start(log.durable_offset().0).unwrap();
+        started.storage.durable(wal_seq).await.unwrap();
         sleep(Duration::from_secs(3)).await;
-        assert!(!started.storage.is_full(), "deletions must free space on a full disk");
+        assert!(
+            !started.storage.is_full(),
+            "deletions must free space on a full disk"
+        );
         fill(&started, &log, 1, 100).await;
     });
 }
 
 #[test]
-fn a_disk_that_fills_up_in_a_moment_refuses_before_it_is_full_too() {
+fn fast_appends_do_not_overrun_disk_reserve() {
     let mut sim = Simulation::new(6);
     let config = StorageConfig {
         disk_reserve_bytes: 4 << 20,
@@ -68,14 +75,14 @@ fn a_disk_that_fills_up_in_a_moment_refuses_before_it_is_full_too() {
         sleep(Duration::from_millis(10)).await;
         // The disk fills before the next periodic free space check.
         loop {
-            started.storage.room().await;
-            match append(&log, one(30_000, wall_clock_ms()), Sync::Durable) {
-                Ok(done) => started.storage.durable(done.ticket).await.unwrap(),
+            started.storage.wait_for_capacity().await;
+            match append(&log, one(30_000, wall_clock_ms()), Durability::Durable) {
+                Ok(done) => started.storage.durable(done.wal_seq).await.unwrap(),
                 Err(StorageError::DiskFull) => break,
                 Err(error) => panic!("{error}"),
             }
         }
-        let appended = log.appended_end().0;
+        let appended = log.log_end_offset().0;
         assert!(appended > 100, "{appended} batches of 30 KB in 20 MB");
         sleep(Duration::from_secs(3)).await;
         assert!(dir::free_bytes(Path::new(DATA)).await.unwrap().0 >= 4 << 20);
@@ -87,10 +94,10 @@ async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> 
     let mut acknowledged = vec![0; usize::try_from(partitions).unwrap()];
     for partition in (0..partitions).cycle() {
         let log = started.log(partition);
-        started.storage.room().await;
-        match append(&log, one(bytes, wall_clock_ms()), Sync::Durable) {
+        started.storage.wait_for_capacity().await;
+        match append(&log, one(bytes, wall_clock_ms()), Durability::Durable) {
             Ok(done) => {
-                let durable = started.storage.durable(done.ticket);
+                let durable = started.storage.durable(done.wal_seq);
                 let waited = timeout(Duration::from_secs(30), durable).await;
                 waited.expect("append timed out").unwrap();
                 acknowledged[usize::try_from(partition).unwrap()] += 1;
@@ -104,7 +111,7 @@ async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> 
 
 /// After `before` batches are acknowledged, another process fills the whole disk at once, during segment flushes,
 /// checkpoints and WAL file creation.
-fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
+fn fill_disk_externally(seed: u64, before: usize) {
     let mut sim = Simulation::new(seed);
     let config = StorageConfig {
         disk_reserve_bytes: 2 << 20,
@@ -126,8 +133,12 @@ fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
         let mut counts = Vec::new();
         for partition in 0..20 {
             let log = started.log(partition);
-            let end = usize::try_from(log.appended_end().0).unwrap();
-            assert_eq!(read_all(&log).await.len(), end, "reads must work on a full disk");
+            let end = usize::try_from(log.log_end_offset().0).unwrap();
+            assert_eq!(
+                read_all(&log).await.len(),
+                end,
+                "reads must work on a full disk"
+            );
             counts.push(end);
         }
         // Deletions, both metadata entries and log start changes, must be logged even with no free space.
@@ -136,10 +147,10 @@ fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
             let durable = timeout(Duration::from_secs(5), started.storage.durable(entry));
             durable.await.expect("deletion timed out").unwrap();
             started.storage.drop_log(tp(partition)).await;
-            let ticket = started.log(partition - 10).advance_log_start(1);
+            let wal_seq = started.log(partition - 10).advance_log_start(1);
             let durable = timeout(
                 Duration::from_secs(5),
-                started.storage.durable(ticket.unwrap()),
+                started.storage.durable(wal_seq.unwrap()),
             );
             durable.await.expect("log start change timed out").unwrap();
         }
@@ -157,7 +168,7 @@ fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
         for partition in 0..10 {
             let log = started.log(partition);
             let had = i64::try_from(acknowledged[usize::try_from(partition).unwrap()]).unwrap();
-            assert_eq!(log.appended_end().0, had + 40, "partition {partition}");
+            assert_eq!(log.log_end_offset().0, had + 40, "partition {partition}");
             let kept = usize::try_from(had + 40 - log.log_start()).unwrap();
             assert_eq!(read_all(&log).await.len(), kept);
         }
@@ -165,14 +176,14 @@ fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
 }
 
 #[test]
-fn a_disk_that_others_fill_ends_nothing_and_loses_nothing() {
+fn survives_disk_filled_by_another_process() {
     for seed in 0..12 {
-        a_foreign_file_takes_it_all(seed, 60 + usize::try_from(seed).unwrap() * 37);
+        fill_disk_externally(seed, 60 + usize::try_from(seed).unwrap() * 37);
     }
 }
 
 #[test]
-fn a_disk_that_was_full_from_the_start_takes_deletions() {
+fn accepts_deletions_when_wal_cannot_grow() {
     let mut sim = Simulation::new(3);
     let config = StorageConfig {
         disk_reserve_bytes: 4 << 20,
@@ -200,7 +211,7 @@ fn a_disk_that_was_full_from_the_start_takes_deletions() {
 }
 
 /// Writes unflushed data to several logs, then limits the disk to `left` free bytes.
-fn tails_and_then_only(sim: &mut Simulation, config: &StorageConfig, left: u64) {
+fn write_tails_and_limit_disk(sim: &mut Simulation, config: &StorageConfig, left: u64) {
     solo(sim, config, |started| async move {
         for partition in 0..40 {
             fill(&started, &started.log(partition), 3, 2000).await;
@@ -212,14 +223,14 @@ fn tails_and_then_only(sim: &mut Simulation, config: &StorageConfig, left: u64) 
 }
 
 #[test]
-fn a_start_without_room_for_another_wal_file_clears_its_past_away() {
+fn removes_previous_generations_when_wal_cannot_grow() {
     let mut sim = Simulation::new(8);
     let config = StorageConfig {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
     // More unflushed data than can be relocated at once, and no space for another WAL file.
-    tails_and_then_only(&mut sim, &config, 4 << 20);
+    write_tails_and_limit_disk(&mut sim, &config, 4 << 20);
     solo(&mut sim, &config, |started| async move {
         sleep(Duration::from_secs(5)).await;
         let files = dir::list(&Path::new(DATA).join("wal")).await.unwrap();
@@ -235,7 +246,7 @@ fn a_start_without_room_for_another_wal_file_clears_its_past_away() {
 }
 
 #[test]
-fn a_start_on_a_full_disk_reads_and_deletes_and_refuses_appends() {
+fn startup_on_full_disk_allows_reads_and_deletions_only() {
     let mut sim = Simulation::new(9);
     let config = StorageConfig {
         wal_first_file_bytes: 1 << 20,
@@ -244,18 +255,22 @@ fn a_start_on_a_full_disk_reads_and_deletes_and_refuses_appends() {
         ..small()
     };
     // Enough space for the `root` file, the seals and a much smaller first WAL file than configured.
-    tails_and_then_only(&mut sim, &config, 160 << 10);
+    write_tails_and_limit_disk(&mut sim, &config, 160 << 10);
     let faults = sim.faults();
     solo(&mut sim, &config, move |started| async move {
         for partition in 0..10 {
             assert_eq!(read_all(&started.log(partition)).await.len(), 3);
         }
         sleep(Duration::from_secs(2)).await;
-        let refused = append(&started.log(0), one(100, wall_clock_ms()), Sync::Durable);
+        let refused = append(
+            &started.log(0),
+            one(100, wall_clock_ms()),
+            Durability::Durable,
+        );
         assert!(matches!(refused, Err(StorageError::DiskFull)));
         for partition in 0..10 {
-            let ticket = started.log(partition).advance_log_start(1).unwrap();
-            let durable = timeout(Duration::from_secs(5), started.storage.durable(ticket));
+            let wal_seq = started.log(partition).advance_log_start(1).unwrap();
+            let durable = timeout(Duration::from_secs(5), started.storage.durable(wal_seq));
             durable.await.expect("log start change timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
@@ -274,10 +289,10 @@ fn a_start_on_a_full_disk_reads_and_deletes_and_refuses_appends() {
 }
 
 #[test]
-fn a_disk_without_a_free_byte_refuses_the_start_and_keeps_everything() {
+fn startup_without_free_space_fails_without_data_loss() {
     let mut sim = Simulation::new(10);
     let config = small();
-    tails_and_then_only(&mut sim, &config, 0);
+    write_tails_and_limit_disk(&mut sim, &config, 0);
     let refused = sim.run(async {
         let recovered = tailwater_storage::recover(&small(), 1, 1, |_| Ok(both())).await;
         recovered.err().map(|error| error.to_string())
@@ -292,7 +307,7 @@ fn a_disk_without_a_free_byte_refuses_the_start_and_keeps_everything() {
 }
 
 /// Fails the `nth` write to the WAL with `ENOSPC`.
-fn a_write_finds_no_room(nth: u64, seed: u64) {
+fn fail_nth_write_with_enospc(nth: u64, seed: u64) {
     let mut sim = Simulation::new(seed);
     let faults = sim.faults();
     let acknowledged = Rc::new(Cell::new(0));
@@ -304,10 +319,10 @@ fn a_write_finds_no_room(nth: u64, seed: u64) {
         while more > 0 {
             more -= i32::from(!faults.errors_left());
             let log = started.log(0);
-            started.storage.room().await;
-            match append(&log, one(9000, wall_clock_ms()), Sync::Durable) {
+            started.storage.wait_for_capacity().await;
+            match append(&log, one(9000, wall_clock_ms()), Durability::Durable) {
                 Ok(done) => {
-                    started.storage.durable(done.ticket).await.unwrap();
+                    started.storage.durable(done.wal_seq).await.unwrap();
                     count.set(count.get() + 1);
                 }
                 Err(StorageError::DiskFull) => sleep(Duration::from_millis(100)).await,
@@ -317,15 +332,18 @@ fn a_write_finds_no_room(nth: u64, seed: u64) {
     });
     let ending = sim.run_until_ended(process);
     assert!(
-        matches!(ending, Ending::Returned | Ending::Fatal(_)),
+        matches!(ending, ProcessExit::Returned | ProcessExit::Fatal(_)),
         "{ending:?}"
     );
     if seed == 0 {
         sim.power_cut();
     }
     solo(&mut sim, &small(), move |started| async move {
-        let damage = &started.report.damage;
-        assert!(damage.is_empty(), "write {nth}, seed {seed}: {damage:?}");
+        let corruption = &started.report.corruption;
+        assert!(
+            corruption.is_empty(),
+            "write {nth}, seed {seed}: {corruption:?}"
+        );
         let there = read_all(&started.log(0)).await.len();
         let had = acknowledged.get();
         assert!(
@@ -338,8 +356,8 @@ fn a_write_finds_no_room(nth: u64, seed: u64) {
 /// A write that fails with `ENOSPC` may still have reached the disk. That includes a file header whose LSN range is
 /// then reassigned to the next file.
 #[test]
-fn whatever_write_to_the_wal_finds_no_room_nothing_acknowledged_is_lost() {
+fn enospc_on_any_wal_write_loses_no_acknowledged_data() {
     for nth in 0..40 {
-        (0..4).for_each(|seed| a_write_finds_no_room(nth, seed));
+        (0..4).for_each(|seed| fail_nth_write_with_enospc(nth, seed));
     }
 }

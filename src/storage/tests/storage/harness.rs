@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
-use tailwater_shards::sim::{Ending, Process, Simulation};
+use tailwater_shards::sim::{Process, ProcessExit, Simulation};
 use tailwater_shards::{ShardId, now, random_u64, sleep, spawn};
 use tailwater_storage::{
-    Log, LogConfig, RecoveryReport, STAGING_DIR_NAME, ShardSeed, Storage, StorageConfig,
-    StorageError, Sync, TopicEra, TopicPartition, owner, recover,
+    Durability, Log, LogConfig, RecoveredShard, RecoveryReport, RecoveryTopicInfo,
+    STAGING_DIR_NAME, Storage, StorageConfig, StorageError, TopicPartition, owner, recover,
 };
 use uuid::Uuid;
 
-use crate::checks::{check_damaged, check_log, check_metadata, set_producers};
+use crate::checks::{check_after_corruption, check_log, check_metadata, set_producers};
 
 pub const DATA: &str = "/data";
 
@@ -29,15 +29,15 @@ pub fn small() -> StorageConfig {
         wal_bytes: 1 << 20,
         wal_first_file_bytes: 64 << 10,
         wal_file_bytes: 128 << 10,
-        commit_bytes_max: 32 << 10,
+        wal_batch_bytes_max: 32 << 10,
         pending_bytes_max: 64 << 10,
         disk_reserve_bytes: 0,
         memory_bytes: 512 << 10,
         staging_bytes: 12 << 10,
-        write_behind_bytes: 24 << 10,
-        carry_below_bytes: 8 << 10,
+        segment_flush_bytes: 24 << 10,
+        relocate_below_bytes: 8 << 10,
         retention_interval_ms: 200,
-        witness_interval_ms: 5,
+        end_marker_interval_ms: 5,
         cleaner_interval_ms: 20,
         ..StorageConfig::new(DATA)
     }
@@ -77,9 +77,9 @@ pub struct Model {
     pub generation: u64,
     pub reports: Vec<RecoveryReport>,
     /// Whether the test has injected corruption.
-    pub damage_expected: bool,
+    pub corruption_expected: bool,
     /// Whether the corruption only affects files that can be rebuilt, so that no log may lose data.
-    pub damage_costs_nothing: bool,
+    pub corruption_is_recoverable: bool,
     /// Whether startup failed because of corrupt metadata.
     pub refused: bool,
     pub starts: u32,
@@ -188,16 +188,16 @@ impl World {
     }
 
     /// Runs until the process exits, and records how it ended.
-    pub fn ended(&mut self, process: Process) -> Ending {
+    pub fn ended(&mut self, process: Process) -> ProcessExit {
         let ending = self.sim.run_until_ended(process);
         self.note(&ending);
         ending
     }
 
-    pub fn note(&mut self, ending: &Ending) {
+    pub fn note(&mut self, ending: &ProcessExit) {
         self.storages.borrow_mut().clear();
-        self.model.borrow_mut().power_was_cut |= matches!(ending, Ending::PowerCut);
-        if let Ending::Fatal(reason) = ending {
+        self.model.borrow_mut().power_was_cut |= matches!(ending, ProcessExit::PowerCut);
+        if let ProcessExit::Fatal(reason) = ending {
             panic!("the process hit a fatal error: {reason}");
         }
     }
@@ -234,7 +234,7 @@ impl World {
         );
         let process = self.boot(shards);
         let ending = self.ended(process);
-        assert!(matches!(ending, Ending::Returned), "{ending:?}");
+        assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
         self.load = load;
         self.verify();
     }
@@ -245,7 +245,7 @@ struct Boot {
     config: StorageConfig,
     load: Load,
     model: Rc<RefCell<Model>>,
-    seeds: RefCell<BTreeMap<u16, ShardSeed>>,
+    seeds: RefCell<BTreeMap<u16, RecoveredShard>>,
     stop: Rc<Cell<bool>>,
     ready: Rc<Cell<u16>>,
     storages: Rc<RefCell<Vec<Storage>>>,
@@ -272,8 +272,8 @@ impl Boot {
         }
         let logs = self.open(&storage, shard);
         for log in &logs {
-            if self.model.borrow().damage_expected {
-                check_damaged(log, &self.model).await;
+            if self.model.borrow().corruption_expected {
+                check_after_corruption(log, &self.model).await;
             } else {
                 check_log(log, &self.model).await;
             }
@@ -301,7 +301,7 @@ impl Boot {
         let recovered = recover(&self.config, 7, self.shards, |metadata| {
             let model = model.borrow();
             settled.set(check_metadata(metadata, &model));
-            let era = |partitions: &i32| TopicEra {
+            let era = |partitions: &i32| RecoveryTopicInfo {
                 partitions: *partitions,
             };
             let topics = model.topics.iter();
@@ -311,9 +311,12 @@ impl Boot {
         })
         .await;
         let recovered = match recovered {
-            Err(StorageError::Corrupt(damage)) if self.model.borrow().damage_expected => {
+            Err(StorageError::Corrupt(corruption)) if self.model.borrow().corruption_expected => {
                 // Only corrupt metadata may fail startup.
-                assert!(damage.what.contains("metadata"), "unexpected startup failure: {damage}");
+                assert!(
+                    corruption.what.contains("metadata"),
+                    "unexpected startup failure: {corruption}"
+                );
                 self.model.borrow_mut().refused = true;
                 return;
             }
@@ -327,12 +330,15 @@ impl Boot {
         model.generation = recovered.generation.0;
         model.metadata.truncate(settled.get());
         model.metadata_durable = settled.get();
-        if !model.damage_expected {
+        if !model.corruption_expected {
             let report = &recovered.report;
-            assert!(report.damage.is_empty(), "recovery found corruption: {report:?}");
+            assert!(
+                report.corruption.is_empty(),
+                "recovery found corruption: {report:?}"
+            );
         }
         model.reports.push(recovered.report);
-        let seeds = recovered.seeds.into_iter().enumerate();
+        let seeds = recovered.shard_states.into_iter().enumerate();
         *self.seeds.borrow_mut() = seeds
             .map(|(i, seed)| (u16::try_from(i).unwrap(), seed))
             .collect();
@@ -358,7 +364,7 @@ impl Boot {
         while !self.stop.get() && self.load.steps.is_none_or(|steps| step < steps) {
             step += 1;
             if !logs.is_empty() {
-                storage.room().await;
+                storage.wait_for_capacity().await;
                 let log = &logs[below(logs.len() as u64) as usize];
                 append(&self.model, storage, log, self.load.value_bytes_max);
                 if below(1000) < self.load.log_starts {
@@ -366,10 +372,10 @@ impl Boot {
                 }
                 if below(20) == 0 {
                     let from = log.log_start();
-                    let span = (log.written_end().0 - from).max(1) as u64;
+                    let span = (log.written_offset().0 - from).max(1) as u64;
                     let at = from + below(span) as i64;
                     // The log start offset may advance past `at` during the read.
-                    drop(log.read(at, log.written_end().0, 20_000, true).await);
+                    drop(log.read(at, log.written_offset().0, 20_000, true).await);
                 }
             }
             if tailwater_shards::shard().0 == 0 && below(1000) < self.load.metadata {
@@ -427,9 +433,9 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
     let body = batch(size, producer, sequence, tailwater_shards::wall_clock_ms());
     let header = BatchHeader::parse(&body).unwrap();
     let sync = if cached && below(30) > 0 {
-        Sync::Cached
+        Durability::Cached
     } else {
-        Sync::Durable
+        Durability::Durable
     };
     let appended = match log.append(body, &header, sync, tailwater_shards::wall_clock_ms()) {
         Ok(appended) => appended,
@@ -454,24 +460,24 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
     }
     let (model, storage, log) = (Rc::clone(model), storage.clone(), log.clone());
     spawn("ack", async move {
-        if storage.written(appended.ticket).await.is_err() {
+        if storage.written(appended.wal_seq).await.is_err() {
             return;
         }
-        assert!(log.written_end().0 > appended.last_offset);
+        assert!(log.written_offset().0 > appended.last_offset);
         mark(&model, tp, appended.base_offset, |batch| {
             batch.written = true
         });
         // For most write-cached batches, wait for the `flush.ms` fsync instead of forcing one.
-        if sync == Sync::Cached && below(4) > 0 {
+        if sync == Durability::Cached && below(4) > 0 {
             let due = now() + CACHED_MAX;
-            while log.durable_end().0 <= appended.last_offset {
+            while log.durable_offset().0 <= appended.last_offset {
                 assert!(now() < due, "data was not fsynced within flush.ms");
                 sleep(Duration::from_millis(1)).await;
             }
-        } else if storage.durable(appended.ticket).await.is_err() {
+        } else if storage.durable(appended.wal_seq).await.is_err() {
             return;
         }
-        assert!(log.durable_end().0 > appended.last_offset);
+        assert!(log.durable_offset().0 > appended.last_offset);
         mark(&model, tp, appended.base_offset, |batch| {
             batch.durable = true
         });
@@ -495,8 +501,8 @@ fn mark(
 fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     let tp = log.topic_partition();
     let from = log.log_start();
-    let to = from + below((log.durable_end().0 - from).max(1) as u64) as i64;
-    let ticket = log.advance_log_start(to).unwrap();
+    let to = from + below((log.durable_offset().0 - from).max(1) as u64) as i64;
+    let wal_seq = log.advance_log_start(to).unwrap();
     {
         let mut model = model.borrow_mut();
         let asked = &mut model.partitions.entry(tp).or_default().log_start_asked;
@@ -504,7 +510,7 @@ fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     }
     let (model, storage) = (Rc::clone(model), storage.clone());
     spawn("log-start", async move {
-        if storage.durable(ticket).await.is_ok() {
+        if storage.durable(wal_seq).await.is_ok() {
             let mut model = model.borrow_mut();
             let durable = &mut model.partitions.get_mut(&tp).unwrap().log_start_durable;
             *durable = to.max(*durable);
@@ -517,10 +523,10 @@ fn append_metadata(model: &Rc<RefCell<Model>>, storage: &Storage) {
     let entry = Bytes::copy_from_slice(&random_u64().to_le_bytes());
     model.borrow_mut().metadata.push(entry.clone());
     let count = model.borrow().metadata.len();
-    let ticket = storage.append_metadata(entry);
+    let wal_seq = storage.append_metadata(entry);
     let (model, storage) = (Rc::clone(model), storage.clone());
     spawn("metadata", async move {
-        if storage.durable(ticket).await.is_ok() {
+        if storage.durable(wal_seq).await.is_ok() {
             let durable = &mut model.borrow_mut().metadata_durable;
             *durable = count.max(*durable);
         }

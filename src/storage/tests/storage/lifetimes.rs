@@ -7,13 +7,13 @@ use std::time::Duration;
 use tailwater_shards::sim::{ENOENT, IoKind, Matching, Simulation};
 use tailwater_shards::{Counter, IoClass, counters, dir, io_stats, sleep};
 use tailwater_storage::{
-    LogConfig, MetadataReplay, ReadError, StorageConfig, StorageError, Sync, TopicEra,
-    TopicPartition, verify, verify_known,
+    Durability, LogConfig, MetadataReplay, ReadError, RecoveryTopicInfo, StorageConfig,
+    StorageError, TopicPartition, verify, verify_known,
 };
 
 use crate::checks::read_all;
 use crate::harness::{DATA, small};
-use crate::solo::{OTHER, TOPIC, append, boot, fill, one, solo, tp};
+use crate::single_shard::{OTHER, TOPIC, append, boot, fill, one, solo, tp};
 
 async fn names(path: PathBuf) -> Vec<String> {
     dir::list(&path)
@@ -29,7 +29,7 @@ fn directory(partition: i32) -> PathBuf {
 }
 
 #[test]
-fn a_wal_far_smaller_than_what_goes_through_it_is_recycled() {
+fn small_wal_is_recycled() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &small(), |started| async move {
         // Many small logs, which are relocated, and a large one, which is flushed.
@@ -53,7 +53,7 @@ fn a_wal_far_smaller_than_what_goes_through_it_is_recycled() {
 }
 
 #[test]
-fn appends_wait_for_room_and_go_on_when_the_disk_is_slow() {
+fn slow_disk_applies_backpressure_to_appends() {
     let mut sim = Simulation::new(2);
     sim.faults().slow(
         Matching::kind(IoKind::Write).on(".log"),
@@ -63,35 +63,38 @@ fn appends_wait_for_room_and_go_on_when_the_disk_is_slow() {
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
         for _ in 0..1500 {
-            started.storage.room().await;
-            append(&log, one(4000, 0), Sync::Durable).unwrap();
+            started.storage.wait_for_capacity().await;
+            append(&log, one(4000, 0), Durability::Durable).unwrap();
         }
-        let ticket = log.ticket_of(1499).unwrap();
-        started.storage.durable(ticket).await.unwrap();
+        let wal_seq = log.wal_seq_of(1499).unwrap();
+        started.storage.durable(wal_seq).await.unwrap();
         assert!(
-            started.storage.room_waits() > 0,
+            started.storage.backpressure_waits() > 0,
             "appending 6 MB to a 1 MiB WAL must cause backpressure"
         );
     });
 }
 
 #[test]
-fn files_are_freed_before_steady_appends_wait_for_one() {
+fn steady_appends_never_wait_for_wal_file() {
     let mut sim = Simulation::new(4);
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
         // Append 8 MB/s to a disk that sustains tens of MB/s.
         for _ in 0..2000 {
-            append(&log, one(4000, 0), Sync::Durable).unwrap();
+            append(&log, one(4000, 0), Durability::Durable).unwrap();
             sleep(Duration::from_micros(500)).await;
         }
-        let waits = counters().total(Counter::WaitsForWalFile);
-        assert_eq!(waits, 0, "appends must not wait while the 1 MiB WAL is recycled eight times");
+        let waits = counters().total(Counter::BackpressureWalFile);
+        assert_eq!(
+            waits, 0,
+            "appends must not wait while the 1 MiB WAL is recycled eight times"
+        );
     });
 }
 
 #[test]
-fn logs_are_written_side_by_side() {
+fn flushes_logs_concurrently() {
     let mut sim = Simulation::new(6);
     let slow = Matching::kind(IoKind::Sync).on(".log");
     sim.faults().slow(slow, 100, Duration::from_secs(1));
@@ -101,13 +104,16 @@ fn logs_are_written_side_by_side() {
         }
         // The first flush started alone. Sequential flushes would only have reached the third log by now.
         sleep(Duration::from_millis(2500)).await;
-        let written = io_stats().class(IoClass::WriteBehind).writes;
-        assert!(written >= 5, "expected four concurrent flushes; writes: {written}");
+        let written = io_stats().class(IoClass::SegmentFlush).writes;
+        assert!(
+            written >= 5,
+            "expected four concurrent flushes; writes: {written}"
+        );
     });
 }
 
 #[test]
-fn carried_runs_share_commits_when_they_have_to_be_read_from_the_disk() {
+fn extents_relocated_from_disk_share_wal_batches() {
     let mut sim = Simulation::new(5);
     let config = StorageConfig {
         // The extents are evicted from the tail cache long before they are relocated.
@@ -117,17 +123,17 @@ fn carried_runs_share_commits_when_they_have_to_be_read_from_the_disk() {
     solo(&mut sim, &config, |started| async move {
         for _ in 0..30 {
             for partition in 0..400 {
-                append(&started.log(partition), one(20, 0), Sync::Durable).unwrap();
-                started.storage.room().await;
+                append(&started.log(partition), one(20, 0), Durability::Durable).unwrap();
+                started.storage.wait_for_capacity().await;
             }
         }
-        let last = started.log(399).ticket_of(29).unwrap();
+        let last = started.log(399).wal_seq_of(29).unwrap();
         started.storage.durable(last).await.unwrap();
     });
 }
 
 #[test]
-fn a_dropped_topic_is_gone_and_its_name_is_free_for_another_id() {
+fn dropped_topic_is_removed_and_new_id_starts_empty() {
     let mut sim = Simulation::new(3);
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
@@ -142,7 +148,7 @@ fn a_dropped_topic_is_gone_and_its_name_is_free_for_another_id() {
             log.read(0, 9, 100, true).await,
             Err(ReadError::Dropped)
         ));
-        let refused = append(&log, one(10, 0), Sync::Durable);
+        let refused = append(&log, one(10, 0), Durability::Durable);
         assert!(matches!(refused, Err(StorageError::Dropped)));
         sleep(Duration::from_secs(1)).await;
         assert!(!dir::exists(&directory(0)).await.unwrap());
@@ -152,11 +158,11 @@ fn a_dropped_topic_is_gone_and_its_name_is_free_for_another_id() {
             .storage
             .open_log(other, LogConfig::default(), 1)
             .unwrap();
-        assert_eq!(log.appended_end().0, 0);
+        assert_eq!(log.log_end_offset().0, 0);
         fill(&started, &log, 3, 100).await;
     });
     sim.power_cut();
-    let other = BTreeMap::from([(OTHER, TopicEra { partitions: 1 })]);
+    let other = BTreeMap::from([(OTHER, RecoveryTopicInfo { partitions: 1 })]);
     let (process, output) = boot(&mut sim, &small(), other, |started| async move {
         assert_eq!(
             started.storage.recovered_logs(),
@@ -170,7 +176,7 @@ fn a_dropped_topic_is_gone_and_its_name_is_free_for_another_id() {
 }
 
 #[test]
-fn a_partition_is_written_while_the_topics_other_one_takes_its_directory_along() {
+fn flush_survives_concurrent_topic_directory_removal() {
     let mut sim = Simulation::new(6);
     // Slow enough for the other partition's first segment to be created during the removal.
     for kind in [IoKind::RemoveDir, IoKind::RemoveDirAll] {
@@ -195,12 +201,12 @@ fn a_partition_is_written_while_the_topics_other_one_takes_its_directory_along()
 }
 
 #[test]
-fn a_directory_that_vanishes_while_it_is_made_is_made_again() {
+fn retries_directory_creation_on_enoent() {
     let mut sim = Simulation::new(7);
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 1, 100).await;
-        append(&log, one(9000, 0), Sync::Durable).unwrap();
+        append(&log, one(9000, 0), Durability::Durable).unwrap();
     });
     let makings = Matching::kind(IoKind::CreateDirs).on(&TOPIC.as_hyphenated().to_string());
     for skip in 0..3 {
@@ -215,7 +221,7 @@ fn a_directory_that_vanishes_while_it_is_made_is_made_again() {
 }
 
 #[test]
-fn verification_takes_a_dropped_log_for_no_loss() {
+fn verify_ignores_dropped_log() {
     // Eighty checkpoints are enough to switch to the other file, which starts with a full checkpoint.
     for checkpoints in [1, 80] {
         let mut sim = Simulation::new(5);
@@ -241,7 +247,7 @@ fn verification_takes_a_dropped_log_for_no_loss() {
 
 /// A process that is killed while removing a deleted topic leaves some of its partitions behind.
 #[test]
-fn verification_misses_nothing_of_a_topic_that_is_known_to_be_deleted() {
+fn verify_ignores_missing_files_of_deleted_topic() {
     let mut sim = Simulation::new(5);
     solo(&mut sim, &small(), |started| async move {
         for partition in 0..2 {
@@ -252,23 +258,36 @@ fn verification_misses_nothing_of_a_topic_that_is_known_to_be_deleted() {
     });
     let mut problems = |topics: Option<i32>| {
         let known = move |_: &MetadataReplay| {
-            let era = |partitions| (TOPIC, TopicEra { partitions });
+            let era = |partitions| (TOPIC, RecoveryTopicInfo { partitions });
             Ok(topics.map(era).into_iter().collect())
         };
         let report = sim.run(verify_known(Path::new(DATA), None, known));
         (report.partitions, report.problems.len())
     };
     assert_eq!(problems(None), (0, 0), "the topic is deleted");
-    assert_eq!(problems(Some(1)), (1, 0), "the topic has only one partition");
-    assert_eq!(problems(Some(2)), (2, 1), "a missing partition of an existing topic must be reported");
-    dir_is_gone_with_its_topic(&mut sim);
+    assert_eq!(
+        problems(Some(1)),
+        (1, 0),
+        "the topic has only one partition"
+    );
+    assert_eq!(
+        problems(Some(2)),
+        (2, 1),
+        "a missing partition of an existing topic must be reported"
+    );
+    check_missing_topic_directory_is_reported(&mut sim);
 }
 
 /// Checks that missing files are reported even if the topic's whole directory is missing.
-fn dir_is_gone_with_its_topic(sim: &mut Simulation) {
+fn check_missing_topic_directory_is_reported(sim: &mut Simulation) {
     let topic = directory(0).parent().unwrap().to_path_buf();
     sim.run(async move { dir::remove_dir_all(&topic).await.unwrap() });
-    let known = |_: &MetadataReplay| Ok(BTreeMap::from([(TOPIC, TopicEra { partitions: 1 })]));
+    let known = |_: &MetadataReplay| {
+        Ok(BTreeMap::from([(
+            TOPIC,
+            RecoveryTopicInfo { partitions: 1 },
+        )]))
+    };
     let report = sim.run(verify_known(Path::new(DATA), None, known));
     assert_eq!(report.problems.len(), 1, "{report:?}");
 }
@@ -322,18 +341,18 @@ fn retention_by_size_and_time_removes_whole_segments() {
         assert_eq!(log.log_start(), 300, "all segments must have expired");
         assert_eq!(log.bytes(), 0);
         fill(&started, &log, 1, 100).await;
-        assert_eq!(log.appended_end().0, 301);
+        assert_eq!(log.log_end_offset().0, 301);
     });
     sim.power_cut();
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
-        assert_eq!((log.log_start(), log.appended_end().0), (300, 301));
+        assert_eq!((log.log_start(), log.log_end_offset().0), (300, 301));
         assert_eq!(read_all(&log).await.len(), 1);
     });
 }
 
 #[test]
-fn without_any_time_a_segment_is_as_old_as_its_last_append_whatever_starts_come_between() {
+fn segment_without_timestamps_ages_from_last_append_across_restarts() {
     for is_clean in [false, true] {
         let mut sim = Simulation::new(9);
         let config = LogConfig {
@@ -343,10 +362,10 @@ fn without_any_time_a_segment_is_as_old_as_its_last_append_whatever_starts_come_
         let before = config.clone();
         solo(&mut sim, &small(), move |started| async move {
             let log = started.log_with(0, before);
-            append(&log, one(100, -1), Sync::Durable).unwrap();
+            append(&log, one(100, -1), Durability::Durable).unwrap();
             sleep(Duration::from_secs(30)).await;
-            let last = append(&log, one(100, -1), Sync::Durable).unwrap();
-            started.storage.durable(last.ticket).await.unwrap();
+            let last = append(&log, one(100, -1), Durability::Durable).unwrap();
+            started.storage.durable(last.wal_seq).await.unwrap();
             if is_clean {
                 started.storage.shutdown().await;
             }
@@ -364,7 +383,7 @@ fn without_any_time_a_segment_is_as_old_as_its_last_append_whatever_starts_come_
 }
 
 #[test]
-fn a_record_without_a_time_does_not_keep_what_follows() {
+fn record_without_timestamp_does_not_block_retention() {
     let mut sim = Simulation::new(10);
     solo(&mut sim, &small(), |started| async move {
         let config = LogConfig {
@@ -373,7 +392,7 @@ fn a_record_without_a_time_does_not_keep_what_follows() {
             ..LogConfig::default()
         };
         let log = started.log_with(0, config);
-        append(&log, one(100, -1), Sync::Durable).unwrap();
+        append(&log, one(100, -1), Durability::Durable).unwrap();
         sleep(Duration::from_millis(1_300)).await;
         fill(&started, &log, 1, 100).await;
         sleep(Duration::from_millis(1_000)).await;
@@ -384,7 +403,7 @@ fn a_record_without_a_time_does_not_keep_what_follows() {
 }
 
 #[test]
-fn a_record_from_the_future_is_kept_until_its_time_has_come_and_gone() {
+fn future_timestamp_delays_retention() {
     let mut sim = Simulation::new(11);
     solo(&mut sim, &small(), |started| async move {
         let config = LogConfig {
@@ -393,7 +412,7 @@ fn a_record_from_the_future_is_kept_until_its_time_has_come_and_gone() {
         };
         let log = started.log_with(0, config);
         let in_a_minute = tailwater_shards::wall_clock_ms() + 60_000;
-        append(&log, one(100, in_a_minute), Sync::Durable).unwrap();
+        append(&log, one(100, in_a_minute), Durability::Durable).unwrap();
         sleep(Duration::from_secs(61)).await;
         assert_eq!(log.log_start(), 0);
         sleep(Duration::from_secs(2)).await;
@@ -402,7 +421,7 @@ fn a_record_from_the_future_is_kept_until_its_time_has_come_and_gone() {
 }
 
 #[test]
-fn checkpoints_take_turns_in_their_files_and_stay_small() {
+fn checkpoint_files_alternate_and_stay_small() {
     let mut sim = Simulation::new(7);
     solo(&mut sim, &small(), |started| async move {
         for partition in 0..500 {
@@ -441,7 +460,7 @@ fn checkpoints_take_turns_in_their_files_and_stay_small() {
 }
 
 #[test]
-fn ten_thousand_idle_partitions_cost_a_start_a_few_reads() {
+fn startup_with_many_idle_partitions_needs_few_reads() {
     let mut sim = Simulation::new(8);
     let config = StorageConfig {
         disk_reserve_bytes: 0,
@@ -454,10 +473,10 @@ fn ten_thousand_idle_partitions_cost_a_start_a_few_reads() {
     };
     solo(&mut sim, &config, |started| async move {
         for partition in 0..10_000 {
-            append(&started.log(partition), one(20, 0), Sync::Durable).unwrap();
-            started.storage.room().await;
+            append(&started.log(partition), one(20, 0), Durability::Durable).unwrap();
+            started.storage.wait_for_capacity().await;
         }
-        let last = started.log(9_999).ticket_of(0).unwrap();
+        let last = started.log(9_999).wal_seq_of(0).unwrap();
         started.storage.durable(last).await.unwrap();
         started.storage.shutdown().await;
     });

@@ -10,12 +10,14 @@
     reason = "tests"
 )]
 
+mod bit_rot;
 mod checks;
 mod compaction;
 mod compaction_edges;
 mod compaction_model;
 mod corruption;
 mod crashes;
+mod end_marker;
 mod failed_sync;
 mod full_disk;
 mod group_commit;
@@ -25,10 +27,8 @@ mod memory;
 mod metadata;
 mod planted;
 mod reads;
-mod real;
-mod rot;
-mod solo;
+mod real_disk;
+mod single_shard;
 mod staging;
-mod starts;
+mod startup;
 mod truncation;
-mod witness;

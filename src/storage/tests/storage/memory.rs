@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tailwater_shards::sim::{IoKind, Matching, Simulation};
 use tailwater_shards::{now, sleep};
-use tailwater_storage::{Log, LogConfig, StorageConfig, Sync};
+use tailwater_storage::{Durability, Log, LogConfig, StorageConfig};
 
 use crate::checks::read_all;
 use crate::harness::small;
-use crate::solo::{Started, append, one, solo};
+use crate::single_shard::{Started, append, one, solo};
 
 /// Returns a configuration with much less memory than WAL space.
 fn little() -> StorageConfig {
@@ -19,12 +19,17 @@ fn little() -> StorageConfig {
 }
 
 /// Appends for `time` as fast as backpressure allows. Returns the number of batches appended.
-async fn append_for(started: &Started, config: LogConfig, sync: Sync, time: Duration) -> usize {
+async fn append_for(
+    started: &Started,
+    config: LogConfig,
+    sync: Durability,
+    time: Duration,
+) -> usize {
     let log = started.log_with(0, config);
     let until = now() + time;
     let mut count = 0;
     while now() < until {
-        started.storage.room().await;
+        started.storage.wait_for_capacity().await;
         append(&log, one(1000, 0), sync).unwrap();
         count += 1;
         if count % 8 == 0 {
@@ -50,7 +55,7 @@ fn kept() -> LogConfig {
 }
 
 #[test]
-fn commits_behind_a_slow_one_hold_no_more_memory_than_they_may() {
+fn memory_stays_bounded_behind_slow_write() {
     let mut sim = Simulation::new(31);
     let faults = sim.faults();
     solo(&mut sim, &little(), |started| async move {
@@ -61,17 +66,17 @@ fn commits_behind_a_slow_one_hold_no_more_memory_than_they_may() {
             Duration::from_secs(3),
         );
         let time = Duration::from_secs(2);
-        append_for(&started, kept(), Sync::Durable, time).await;
+        append_for(&started, kept(), Durability::Durable, time).await;
         let log = started.log(0);
-        let last = log.ticket_of(log.appended_end().0 - 1);
+        let last = log.wal_seq_of(log.log_end_offset().0 - 1);
         started.storage.durable(last.unwrap()).await.unwrap();
-        let count = usize::try_from(log.durable_end().0).unwrap();
+        let count = usize::try_from(log.durable_offset().0).unwrap();
         assert_eq!(read_all(&log).await.len(), count);
     });
 }
 
 #[test]
-fn write_cached_commits_are_no_memory_until_they_are_synced() {
+fn unsynced_write_cached_batches_can_be_evicted() {
     let mut sim = Simulation::new(32);
     solo(&mut sim, &little(), |started| async move {
         let never = LogConfig {
@@ -80,10 +85,10 @@ fn write_cached_commits_are_no_memory_until_they_are_synced() {
             ..kept()
         };
         let time = Duration::from_secs(5);
-        let count = append_for(&started, never, Sync::Cached, time).await;
+        let count = append_for(&started, never, Durability::Cached, time).await;
         assert!(count > 500, "{count} batches of 1 KB in 64 KiB of memory");
         let log = started.log(0);
-        let last = log.ticket_of(log.appended_end().0 - 1);
+        let last = log.wal_seq_of(log.log_end_offset().0 - 1);
         if let Some(last) = last {
             started.storage.durable(last).await.unwrap();
         }
@@ -93,13 +98,13 @@ fn write_cached_commits_are_no_memory_until_they_are_synced() {
 
 /// Appends a record batch in its own WAL batch and waits until it is durable.
 async fn durably(started: &Started, log: &Log, bytes: usize) {
-    started.storage.room().await;
-    let appended = append(log, one(bytes, 0), Sync::Durable).unwrap();
-    started.storage.durable(appended.ticket).await.unwrap();
+    started.storage.wait_for_capacity().await;
+    let appended = append(log, one(bytes, 0), Durability::Durable).unwrap();
+    started.storage.durable(appended.wal_seq).await.unwrap();
 }
 
 #[test]
-fn small_commits_are_kept_for_what_they_hold_and_not_for_their_blocks() {
+fn small_batches_are_cached_without_block_padding() {
     let mut sim = Simulation::new(33);
     let config = StorageConfig {
         memory_bytes: 2 << 20,

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::sim::{Ending, Simulation};
+use tailwater_shards::sim::{ProcessExit, Simulation};
 use tailwater_shards::{dir, sleep};
 use tailwater_storage::{
     Corrupt, RecoveryReport, Storage, StorageConfig, StorageError, recover, verify,
 };
 
-use crate::corruption::{roomy, wal};
+use crate::corruption::{large_wal, wal};
 use crate::harness::DATA;
-use crate::solo::{Started, both, fill, solo};
+use crate::single_shard::{Started, both, fill, solo};
 
 const BLOCK: u64 = 4096;
 /// Position of the first entry header in a WAL batch. `NUMBER` is the position of its metadata entry number.
@@ -27,10 +27,10 @@ const BODY: u64 = 2 * 96;
 const METADATA: u8 = 5;
 
 async fn write_entry(started: &Started, entry: u8) {
-    let ticket = started
+    let wal_seq = started
         .storage
         .append_metadata(Bytes::from(vec![entry; 40]));
-    started.storage.durable(ticket).await.unwrap();
+    started.storage.durable(wal_seq).await.unwrap();
 }
 
 /// Writes metadata entries, each followed by a record, all in separate WAL batches. No metadata snapshot callback is
@@ -39,11 +39,11 @@ fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
     let process = sim.boot(1, move |_| {
         let entries = entries.clone();
         async move {
-            let recovered = recover(&roomy(), 1, 1, |_| Ok(both())).await.unwrap();
+            let recovered = recover(&large_wal(), 1, 1, |_| Ok(both())).await.unwrap();
             let generation = recovered.generation.0;
             let report = recovered.report;
-            let seed = recovered.seeds.into_iter().next().unwrap();
-            let storage = Storage::start(seed, &roomy()).await.unwrap();
+            let seed = recovered.shard_states.into_iter().next().unwrap();
+            let storage = Storage::start(seed, &large_wal()).await.unwrap();
             let started = Started {
                 storage,
                 report,
@@ -58,7 +58,7 @@ fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
         }
     });
     let ending = sim.run_until_ended(process);
-    assert!(matches!(ending, Ending::Returned), "{ending:?}");
+    assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
     sim.run_until_idle();
 }
 
@@ -112,22 +112,25 @@ fn start(
     output.borrow_mut().take().unwrap()
 }
 
-fn refusal(sim: &mut Simulation, config: &StorageConfig) -> Corrupt {
+fn startup_error(sim: &mut Simulation, config: &StorageConfig) -> Corrupt {
     let root = sim.read_file(Path::new("/data/root")).unwrap();
     let refused = start(sim, config).map(drop).unwrap_err();
-    let StorageError::Corrupt(damage) = refused else {
+    let StorageError::Corrupt(corruption) = refused else {
         panic!("{refused}");
     };
     assert_eq!(root, sim.read_file(Path::new("/data/root")).unwrap());
-    assert!(damage.what.contains("restore this file"), "{damage}");
+    assert!(
+        corruption.what.contains("restore this file"),
+        "{corruption}"
+    );
     let verified = sim.run(async { verify(Path::new(DATA), None).await });
-    let named = |problem: &Corrupt| problem.file == damage.file;
+    let named = |problem: &Corrupt| problem.file == corruption.file;
     assert!(verified.problems.iter().any(named), "{verified:?}");
-    damage
+    corruption
 }
 
 #[test]
-fn lost_metadata_of_any_generation_refuse_the_start_by_file_and_position() {
+fn lost_metadata_fails_startup_with_file_and_position() {
     for index in 0..6 {
         let mut sim = two_generations(index);
         let places = places(&mut sim);
@@ -135,47 +138,51 @@ fn lost_metadata_of_any_generation_refuse_the_start_by_file_and_position() {
         assert_eq!(numbers, [0, 1, 2, 3, 4, 5]);
         let (number, path, at) = places[usize::try_from(index).unwrap()].clone();
         sim.faults().unreadable(&path, at).unwrap();
-        let damage = refusal(&mut sim, &roomy());
-        assert_eq!((&damage.file, damage.position), (&path, at), "{damage}");
+        let corruption = startup_error(&mut sim, &large_wal());
+        assert_eq!(
+            (&corruption.file, corruption.position),
+            (&path, at),
+            "{corruption}"
+        );
         let entries = format!("metadata entries {number}..{}", number + 1);
-        assert!(damage.what.contains(&entries), "{damage}");
+        assert!(corruption.what.contains(&entries), "{corruption}");
     }
 }
 
 #[test]
-fn metadata_with_several_wrong_bits_are_named_at_their_own_place() {
+fn multi_bit_metadata_corruption_is_reported_at_entry_position() {
     let mut sim = two_generations(7);
     let (_, path, at) = places(&mut sim)[4].clone();
     sim.faults().corrupt(&path, at + BODY + 3, 0x11).unwrap();
-    let damage = refusal(&mut sim, &roomy());
-    assert_eq!((damage.file, damage.position), (path, at + BODY));
-    assert!(damage.what.contains("metadata entries 4..5"));
+    let corruption = startup_error(&mut sim, &large_wal());
+    assert_eq!((corruption.file, corruption.position), (path, at + BODY));
+    assert!(corruption.what.contains("metadata entries 4..5"));
 }
 
 #[test]
-fn a_wrong_bit_in_metadata_costs_nothing() {
+fn repairs_single_bit_error_in_metadata() {
     for index in 0..6 {
         let mut sim = two_generations(20 + index);
         let (_, path, at) = places(&mut sim)[usize::try_from(index).unwrap()].clone();
         let place = at + BODY + 5 * index;
         sim.faults().corrupt(&path, place, 1 << index).unwrap();
-        let (entries, report) = start(&mut sim, &roomy()).unwrap();
+        let (entries, report) = start(&mut sim, &large_wal()).unwrap();
         let expected: Vec<Bytes> = (0..6).map(|entry| Bytes::from(vec![entry; 40])).collect();
         assert_eq!(entries, expected);
-        assert_eq!(report.damage.len(), 1, "{report:?}");
-        let damage = &report.damage[0];
-        assert_eq!((&damage.file, damage.position), (&path, at + BODY));
-        assert!(report.out_of_service.is_empty() && !report.unknown_losses);
+        assert_eq!(report.corruption.len(), 1, "{report:?}");
+        let corruption = &report.corruption[0];
+        assert_eq!((&corruption.file, corruption.position), (&path, at + BODY));
+        assert!(report.offline_partitions.is_empty() && !report.unknown_losses);
     }
 }
 
 /// Writes WAL batches that no end marker covers, so that lost metadata is detectable only as a gap in the entry
 /// numbers.
-fn unwitnessed() -> (Simulation, StorageConfig) {
+fn without_end_marker() -> (Simulation, StorageConfig) {
     let mut sim = Simulation::new(9);
     let config = StorageConfig {
-        witness_interval_ms: 60_000,
-        ..roomy()
+        end_marker_interval_ms: 60_000,
+        ..large_wal()
     };
     solo(&mut sim, &config, |started| async move {
         for entry in 0..3 {
@@ -193,27 +200,33 @@ fn unwitnessed() -> (Simulation, StorageConfig) {
 }
 
 #[test]
-fn of_several_lost_commits_that_is_named_which_held_the_metadata() {
-    let (mut sim, config) = unwitnessed();
+fn reports_the_lost_batch_that_held_metadata() {
+    let (mut sim, config) = without_end_marker();
     for block in [1, 6] {
         let at = BLOCK * block;
         sim.faults().unreadable(&wal(1, 1), at).unwrap();
     }
-    let damage = refusal(&mut sim, &config);
-    assert_eq!((&damage.file, damage.position), (&wal(1, 1), 6 * BLOCK));
-    assert!(damage.what.contains("entries 1..2"), "{damage}");
-    assert!(!damage.what.contains("or at byte"), "{damage}");
+    let corruption = startup_error(&mut sim, &config);
+    assert_eq!(
+        (&corruption.file, corruption.position),
+        (&wal(1, 1), 6 * BLOCK)
+    );
+    assert!(corruption.what.contains("entries 1..2"), "{corruption}");
+    assert!(!corruption.what.contains("or at byte"), "{corruption}");
 }
 
 #[test]
-fn where_nobody_can_tell_which_commit_held_the_metadata_all_are_named() {
-    let (mut sim, config) = unwitnessed();
+fn reports_all_candidate_batches_for_lost_metadata() {
+    let (mut sim, config) = without_end_marker();
     for block in [1, 4, 6] {
         let at = BLOCK * block;
         sim.faults().unreadable(&wal(1, 1), at).unwrap();
     }
-    let damage = refusal(&mut sim, &config);
-    assert_eq!((&damage.file, damage.position), (&wal(1, 1), 4 * BLOCK));
+    let corruption = startup_error(&mut sim, &config);
+    assert_eq!(
+        (&corruption.file, corruption.position),
+        (&wal(1, 1), 4 * BLOCK)
+    );
     let others = format!("or at byte {} of {}:", 6 * BLOCK, wal(1, 1).display());
-    assert!(damage.what.contains(&others), "{damage}");
+    assert!(corruption.what.contains(&others), "{corruption}");
 }

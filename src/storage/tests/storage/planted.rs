@@ -4,67 +4,67 @@ use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{compaction, corruption, crashes, reads, rot};
+use crate::{bit_rot, compaction, corruption, crashes, reads};
 
 /// The storage mutants that this crate's histories can reach.
-const BUGS: [Planted; 39] = [
-    Planted::TruncationNotCheckpointed,
-    Planted::OldTimelineReplayed,
-    Planted::ReadCrossesTruncation,
-    Planted::AckBeforeSync,
-    Planted::SyncCoversLaterWrites,
-    Planted::WalFreedTooEarly,
-    Planted::WalHeaderNotSynced,
-    Planted::WalDirectoryNotSynced,
-    Planted::WalFilledOver,
-    Planted::CarryLost,
-    Planted::EndNotWitnessed,
-    Planted::WitnessAhead,
-    Planted::StagingOverwritten,
-    Planted::StagingLeftBehind,
-    Planted::TornTailAccepted,
-    Planted::RotTakenForTornTail,
-    Planted::StaleCommitPastSeal,
-    Planted::TailServedBeforeSync,
-    Planted::GenerationNotDurable,
-    Planted::WrongOwnerAfterReshard,
-    Planted::SegmentDirectoryNotSynced,
-    Planted::SegmentNotSynced,
-    Planted::HalfRunInSegment,
-    Planted::RecordLostAtRoll,
-    Planted::ReadStuckAtRoll,
-    Planted::TrimmedOneTooFar,
-    Planted::TrimmedBeforeLogStartDurable,
-    Planted::DamagedIndexTrusted,
-    Planted::CheckpointNotSynced,
-    Planted::CheckpointPassesTail,
-    Planted::LogStartLostAtCheckpoint,
-    Planted::SnapshotSkipsMetadata,
-    Planted::RetentionByClockJump,
-    Planted::CachedNeverFlushed,
-    Planted::OldSegmentUnlinkedFirst,
-    Planted::TombstoneRemovedTooEarly,
-    Planted::NewestRecordDropped,
-    Planted::ActiveSegmentCleaned,
-    Planted::LastSequenceCleaned,
+const BUGS: [Mutant; 39] = [
+    Mutant::TruncationNotCheckpointed,
+    Mutant::OldTimelineReplayed,
+    Mutant::ReadCrossesTruncation,
+    Mutant::AckBeforeSync,
+    Mutant::SyncCoversLaterWrites,
+    Mutant::WalFreedTooEarly,
+    Mutant::WalHeaderNotSynced,
+    Mutant::WalDirectoryNotSynced,
+    Mutant::WalFilledOver,
+    Mutant::RelocationLost,
+    Mutant::EndMarkerNotWritten,
+    Mutant::EndMarkerAhead,
+    Mutant::StagingOverwritten,
+    Mutant::StagingNotReplayed,
+    Mutant::TornTailAccepted,
+    Mutant::CorruptionTreatedAsTornTail,
+    Mutant::StaleBatchPastSeal,
+    Mutant::TailServedBeforeSync,
+    Mutant::GenerationNotDurable,
+    Mutant::WrongOwnerAfterReshard,
+    Mutant::SegmentDirectoryNotSynced,
+    Mutant::SegmentNotSynced,
+    Mutant::PartialExtentInSegment,
+    Mutant::RecordLostAtRoll,
+    Mutant::ReadStuckAtRoll,
+    Mutant::TrimmedOneTooFar,
+    Mutant::TrimmedBeforeLogStartDurable,
+    Mutant::CorruptIndexTrusted,
+    Mutant::CheckpointNotSynced,
+    Mutant::CheckpointPassesTail,
+    Mutant::LogStartLostAtCheckpoint,
+    Mutant::SnapshotSkipsMetadata,
+    Mutant::RetentionByClockJump,
+    Mutant::CachedNeverFlushed,
+    Mutant::OldSegmentUnlinkedFirst,
+    Mutant::TombstoneRemovedTooEarly,
+    Mutant::NewestRecordDropped,
+    Mutant::ActiveSegmentCleaned,
+    Mutant::LastSequenceCleaned,
 ];
 
 /// Compaction mutants, which use the compaction histories.
-const OF_COMPACTION: [Planted; 5] = [
-    Planted::OldSegmentUnlinkedFirst,
-    Planted::TombstoneRemovedTooEarly,
-    Planted::NewestRecordDropped,
-    Planted::ActiveSegmentCleaned,
-    Planted::LastSequenceCleaned,
+const COMPACTION_BUGS: [Mutant; 5] = [
+    Mutant::OldSegmentUnlinkedFirst,
+    Mutant::TombstoneRemovedTooEarly,
+    Mutant::NewestRecordDropped,
+    Mutant::ActiveSegmentCleaned,
+    Mutant::LastSequenceCleaned,
 ];
 
 /// Truncation mutants, which use the truncation histories.
-const OF_TRUNCATION: [Planted; 3] = [
-    Planted::TruncationNotCheckpointed,
-    Planted::OldTimelineReplayed,
-    Planted::ReadCrossesTruncation,
+const TRUNCATION_BUGS: [Mutant; 3] = [
+    Mutant::TruncationNotCheckpointed,
+    Mutant::OldTimelineReplayed,
+    Mutant::ReadCrossesTruncation,
 ];
 
 /// Maximum number of seeds tried per mutant.
@@ -73,51 +73,52 @@ const SEEDS_MAX: u64 = 3000;
 thread_local! {
     static SEARCHING: Cell<bool> = const { Cell::new(false) };
     /// Message of the first panic in the current history.
-    static SAID: RefCell<Option<String>> = const { RefCell::new(None) };
+    static PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Runs one history and returns its panic message if it fails. Corruption histories alternate with crash histories.
-fn failure(bug: Planted, seed: u64) -> Option<String> {
-    SAID.set(None);
+fn failure(bug: Mutant, seed: u64) -> Option<String> {
+    PANIC_MESSAGE.set(None);
     let run = || match seed % 4 {
         // Use a targeted test, because a random history needs two precisely timed power losses to revive a torn batch.
-        _ if bug == Planted::StaleCommitPastSeal => corruption::a_torn_commit_comes_back(seed),
+        _ if bug == Mutant::StaleBatchPastSeal => {
+            corruption::check_sealed_torn_batch_is_not_replayed(seed)
+        }
         // The end marker detects most of the loss, so check that unaffected partitions keep their records.
-        _ if bug == Planted::RotTakenForTornTail => {
-            corruption::a_rotten_record_hides_nothing_behind_it(seed);
+        _ if bug == Mutant::CorruptionTreatedAsTornTail => {
+            corruption::check_replay_continues_after_corrupt_record(seed);
         }
         // Use a targeted test, because random corruption rarely hits an index that is read again.
-        _ if bug == Planted::DamagedIndexTrusted => reads::a_bit_of_an_index_rots(seed),
-        _ if OF_COMPACTION.contains(&bug) => compaction::history(seed),
-        _ if OF_TRUNCATION.contains(&bug) => crate::truncation::history(seed),
-        3 if (seed / 4).is_multiple_of(2) => rot::history(seed / 8),
-        3 => rot::end_is_lost(seed / 8),
+        _ if bug == Mutant::CorruptIndexTrusted => reads::check_index_bit_flip(seed),
+        _ if COMPACTION_BUGS.contains(&bug) => compaction::history(seed),
+        _ if TRUNCATION_BUGS.contains(&bug) => crate::truncation::history(seed),
+        3 if (seed / 4).is_multiple_of(2) => bit_rot::history(seed / 8),
+        3 => bit_rot::end_is_lost(seed / 8),
         _ => crashes::history(seed),
     };
     catch_unwind(AssertUnwindSafe(run)).err()?;
-    Some(SAID.take().unwrap_or_default())
+    Some(PANIC_MESSAGE.take().unwrap_or_default())
 }
 
 /// Installs a panic hook that records the first panic message of a search instead of printing it.
-fn keep_what_panics_say() {
+fn capture_panic_messages() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if !SEARCHING.get() {
             return before(info);
         }
-        let said = info
-            .payload_as_str()
-            .unwrap_or("panic without a message");
-        SAID.with_borrow_mut(|kept| kept.get_or_insert_with(|| said.to_owned()).truncate(4000));
+        let said = info.payload_as_str().unwrap_or("panic without a message");
+        PANIC_MESSAGE
+            .with_borrow_mut(|kept| kept.get_or_insert_with(|| said.to_owned()).truncate(4000));
     }));
 }
 
 /// Returns the number of seeds needed to catch the mutant, and the panic message.
-fn caught(bug: Planted, first: u64) -> Option<(u64, String)> {
+fn caught(bug: Mutant, first: u64) -> Option<(u64, String)> {
     SEARCHING.set(true);
-    planted::set(Some(bug));
+    mutant::set(Some(bug));
     let found = (1..=SEEDS_MAX).find_map(|count| Some((count, failure(bug, first + count)?)));
-    planted::set(None);
+    mutant::set(None);
     found
 }
 
@@ -129,12 +130,12 @@ fn first_line(text: &str) -> String {
 
 /// `PLANTED_FROM=SEED` sets the first seed, and `PLANTED=NAME` selects a single mutant.
 #[test]
-fn each_planted_bug_is_caught() {
-    keep_what_panics_say();
+fn every_mutant_is_caught() {
+    capture_panic_messages();
     let first = std::env::var("PLANTED_FROM").map_or(0, |from| from.parse().unwrap());
     let only = std::env::var("PLANTED").ok();
-    let wanted = |bug: &Planted| only.as_ref().is_none_or(|name| *name == bug.name());
-    let left: Vec<Planted> = BUGS.into_iter().rev().filter(wanted).collect();
+    let wanted = |bug: &Mutant| only.as_ref().is_none_or(|name| *name == bug.name());
+    let left: Vec<Mutant> = BUGS.into_iter().rev().filter(wanted).collect();
     assert!(!left.is_empty(), "PLANTED does not name a storage mutant");
     let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {

@@ -7,11 +7,11 @@ use futures_util::join;
 use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::sim::{IoKind, Matching, Simulation};
 use tailwater_shards::{IoClass, io_stats, sleep};
-use tailwater_storage::{Log, LogConfig, ReadError, StorageConfig, Sync, verify};
+use tailwater_storage::{Durability, Log, LogConfig, ReadError, StorageConfig, verify};
 
 use crate::checks::read_all;
 use crate::harness::{DATA, small};
-use crate::solo::{Started, TOPIC, append, fill, one, solo};
+use crate::single_shard::{Started, TOPIC, append, fill, one, solo};
 
 /// Returns a configuration with small caches, so that most reads go to disk.
 fn tiny_memory() -> StorageConfig {
@@ -30,7 +30,7 @@ fn rolling() -> LogConfig {
 }
 
 async fn check_bounds(log: &Log) {
-    let end = log.appended_end().0;
+    let end = log.log_end_offset().0;
     for from in (0..end).step_by(37) {
         let first = log.read(from, end, 1, true).await.unwrap();
         let bytes = first.slices.concat();
@@ -48,7 +48,10 @@ async fn check_bounds(log: &Log) {
             .unwrap();
         let some = some.slices.concat();
         let last = batches(&some).last().unwrap().unwrap().header;
-        assert!(last.next_offset() <= from + 5, "read must not pass the end offset");
+        assert!(
+            last.next_offset() <= from + 5,
+            "read must not pass the end offset"
+        );
         let bounded = log.read(from, end, 10_000, false).await.unwrap();
         assert!(bounded.bytes <= 10_000);
     }
@@ -60,7 +63,7 @@ async fn check_bounds(log: &Log) {
 }
 
 #[test]
-fn reads_keep_their_bounds_wherever_the_bytes_are() {
+fn reads_respect_limits_from_every_source() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &tiny_memory(), |started| async move {
         let log = started.log_with(0, rolling());
@@ -78,13 +81,13 @@ fn reads_keep_their_bounds_wherever_the_bytes_are() {
 }
 
 #[test]
-fn the_tail_is_read_from_memory_without_any_copy() {
+fn tail_reads_are_zero_copy() {
     let mut sim = Simulation::new(2);
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 10, 1000).await;
         let before = io_stats().total().reads;
-        let end = log.durable_end().0;
+        let end = log.durable_offset().0;
         let read = log.try_read(0, end, 1 << 20, true).unwrap().unwrap();
         let again = log.read(0, end, 1 << 20, true).await.unwrap();
         assert_eq!(io_stats().total().reads, before);
@@ -96,28 +99,36 @@ fn the_tail_is_read_from_memory_without_any_copy() {
 }
 
 #[test]
-fn consecutive_batches_of_a_commit_are_one_slice() {
+fn consecutive_batches_are_read_as_one_slice() {
     let mut sim = Simulation::new(3);
     solo(&mut sim, &small(), |started| async move {
         let (a, b) = (started.log(0), started.log(1));
         sleep(Duration::from_millis(50)).await;
         let mut last = None;
         for _ in 0..10 {
-            append(&a, one(100, 0), Sync::Durable).unwrap();
-            last = Some(append(&b, one(100, 0), Sync::Durable).unwrap());
+            append(&a, one(100, 0), Durability::Durable).unwrap();
+            last = Some(append(&b, one(100, 0), Durability::Durable).unwrap());
         }
-        started.storage.durable(last.unwrap().ticket).await.unwrap();
+        started
+            .storage
+            .durable(last.unwrap().wal_seq)
+            .await
+            .unwrap();
         let read = a.try_read(0, 10, 1 << 20, true).unwrap().unwrap();
-        assert_eq!(read.slices.len(), 1, "record batches of one WAL batch must form one slice");
+        assert_eq!(
+            read.slices.len(),
+            1,
+            "record batches of one WAL batch must form one slice"
+        );
     });
 }
 
 #[test]
-fn offsets_are_found_by_time() {
+fn finds_offsets_by_timestamp() {
     let mut sim = Simulation::new(4);
     let check = |started: Started| async move {
         let log = started.log_with(0, rolling());
-        let end = log.durable_end().0;
+        let end = log.durable_offset().0;
         for wanted in [0, 1, 500, 999, 1333, 1398] {
             let hit = log
                 .offset_for_timestamp(10_000 + wanted, end)
@@ -138,11 +149,11 @@ fn offsets_are_found_by_time() {
     solo(&mut sim, &tiny_memory(), move |started| async move {
         let log = started.log_with(0, rolling());
         for i in 0..700 {
-            started.storage.room().await;
-            append(&log, one(1500, 10_000 + i * 2), Sync::Durable).unwrap();
+            started.storage.wait_for_capacity().await;
+            append(&log, one(1500, 10_000 + i * 2), Durability::Durable).unwrap();
         }
-        let ticket = log.ticket_of(699).unwrap();
-        started.storage.durable(ticket).await.unwrap();
+        let wal_seq = log.wal_seq_of(699).unwrap();
+        started.storage.durable(wal_seq).await.unwrap();
         check(started.clone()).await;
         started.storage.shutdown().await;
     });
@@ -150,7 +161,7 @@ fn offsets_are_found_by_time() {
 }
 
 #[test]
-fn a_reader_of_old_records_has_each_piece_read_once() {
+fn sequential_cold_read_reads_each_chunk_once() {
     let config = StorageConfig {
         memory_bytes: 8 << 20,
         wal_bytes: 16 << 20,
@@ -185,12 +196,12 @@ fn first_segment(extension: &str) -> PathBuf {
 }
 
 #[test]
-fn a_damaged_index_is_rebuilt_and_nothing_is_lost() {
-    a_bit_of_an_index_rots(5);
+fn corrupt_index_is_rebuilt() {
+    check_index_bit_flip(5);
 }
 
 /// Flips one seed-selected bit in an index file and checks that reads are unaffected.
-pub fn a_bit_of_an_index_rots(seed: u64) {
+pub fn check_index_bit_flip(seed: u64) {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, &tiny_memory(), |started| async move {
         let log = started.log_with(0, rolling());
@@ -208,7 +219,7 @@ pub fn a_bit_of_an_index_rots(seed: u64) {
 }
 
 #[test]
-fn a_damaged_leader_epoch_is_never_served_though_no_checksum_covers_it() {
+fn corrupt_leader_epoch_is_never_served() {
     let mut sim = Simulation::new(7);
     solo(&mut sim, &tiny_memory(), |started| async move {
         fill(&started, &started.log_with(0, rolling()), 400, 1500).await;
@@ -219,14 +230,14 @@ fn a_damaged_leader_epoch_is_never_served_though_no_checksum_covers_it() {
     sim.faults().corrupt(&path, 15, 0x04).unwrap();
     let checked = sim.run(async { verify(std::path::Path::new(DATA), None).await });
     assert!(
-        matches!(checked.problems.as_slice(), [damage] if damage.file == path && damage.position == 0),
+        matches!(checked.problems.as_slice(), [corruption] if corruption.file == path && corruption.position == 0),
         "{checked:?}"
     );
     solo(&mut sim, &tiny_memory(), move |started| async move {
         let log = started.log_with(0, rolling());
-        let read = log.read(0, log.durable_end().0, 2000, true).await;
+        let read = log.read(0, log.durable_offset().0, 2000, true).await;
         assert!(
-            matches!(&read, Err(ReadError::Corrupt(damage)) if damage.file == path && damage.position == 0),
+            matches!(&read, Err(ReadError::Corrupt(corruption)) if corruption.file == path && corruption.position == 0),
             "{read:?}"
         );
         log.health().unwrap_err();
@@ -234,7 +245,7 @@ fn a_damaged_leader_epoch_is_never_served_though_no_checksum_covers_it() {
 }
 
 #[test]
-fn a_damaged_segment_is_never_served_and_takes_its_log_out_of_service() {
+fn corrupt_segment_is_never_served_and_takes_log_offline() {
     for unreadable in [false, true] {
         let mut sim = Simulation::new(6);
         solo(&mut sim, &tiny_memory(), |started| async move {
@@ -255,7 +266,7 @@ fn a_damaged_segment_is_never_served_and_takes_its_log_out_of_service() {
         }
         solo(&mut sim, &tiny_memory(), move |started| async move {
             let log = started.log_with(0, rolling());
-            let end = log.durable_end().0;
+            let end = log.durable_offset().0;
             let mut at = 0;
             let error = loop {
                 match log.read(at, end, 2000, true).await {
@@ -275,12 +286,16 @@ fn a_damaged_segment_is_never_served_and_takes_its_log_out_of_service() {
             if unreadable {
                 assert!(matches!(error, ReadError::Io { .. }), "{error}");
             } else {
-                assert!(matches!(&error, ReadError::Corrupt(damage)
-                    if damage.file == first_segment("log") && damage.position < 40_961));
+                assert!(matches!(&error, ReadError::Corrupt(corruption)
+                    if corruption.file == first_segment("log") && corruption.position < 40_961));
                 log.health().unwrap_err();
-                assert!(append(&log, one(10, 0), Sync::Durable).is_err());
+                assert!(append(&log, one(10, 0), Durability::Durable).is_err());
             }
-            assert_eq!(read_all(&started.log(1)).await.len(), 4, "other partitions must stay readable");
+            assert_eq!(
+                read_all(&started.log(1)).await.len(),
+                4,
+                "other partitions must stay readable"
+            );
             assert!(io_stats().class(IoClass::ColdRead).reads > 0);
         });
     }
@@ -288,7 +303,7 @@ fn a_damaged_segment_is_never_served_and_takes_its_log_out_of_service() {
 
 /// As in Kafka, a consumer must learn that the requested offset was deleted.
 #[test]
-fn a_read_whose_records_are_deleted_meanwhile_is_out_of_range_and_not_empty() {
+fn read_of_concurrently_deleted_records_is_out_of_range() {
     let mut sim = Simulation::new(8);
     let faults = sim.faults();
     solo(&mut sim, &tiny_memory(), |started| async move {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tailwater_shards::sim::{CutKind, CutMoment, IoKind, Matching, Simulation};
 use tailwater_shards::{IoClass, io_stats, now, sleep};
-use tailwater_storage::{STAGING_DIR_NAME, StorageConfig, Sync};
+use tailwater_storage::{Durability, STAGING_DIR_NAME, StorageConfig};
 
 use crate::checks::read_all;
 use crate::harness::small;
-use crate::solo::{append, boot, both, fill, logged, one, restore, solo};
+use crate::single_shard::{append, boot, both, fill, logged, one, restore, solo};
 
 /// The number of WAL batches that can be in flight or held without delay.
 const RECORDS: i64 = 4;
@@ -37,30 +37,30 @@ fn staged_on_disk() -> StorageConfig {
 }
 
 /// Returns a machine whose process acknowledged records without any disk write completing, and then exited immediately.
-fn answered_and_ended(seed: u64, config: &StorageConfig) -> Simulation {
+fn acknowledge_and_exit(seed: u64, config: &StorageConfig) -> Simulation {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, config, |started| async move {
         let log = started.log(0);
         let begun = now();
         for at in 0..RECORDS {
             let sync = match at % 2 {
-                0 => Sync::Durable,
-                _ => Sync::Cached,
+                0 => Durability::Durable,
+                _ => Durability::Cached,
             };
-            let ticket = append(&log, one(700, 0), sync).unwrap().ticket;
-            started.storage.written(ticket).await.unwrap();
+            let wal_seq = append(&log, one(700, 0), sync).unwrap().wal_seq;
+            started.storage.written(wal_seq).await.unwrap();
         }
         assert_eq!(begun, now(), "acknowledgement must not wait for the disk");
-        assert_eq!(log.written_end().0, RECORDS);
-        assert_eq!(log.durable_end().0, 0);
+        assert_eq!(log.written_offset().0, RECORDS);
+        assert_eq!(log.durable_offset().0, 0);
         assert_eq!(read_all(&log).await.len() as i64, RECORDS);
     });
     sim
 }
 
 #[test]
-fn what_was_answered_without_a_write_outlives_a_kill_and_other_flags() {
-    let mut sim = answered_and_ended(1, &staged());
+fn staged_data_survives_kill_and_config_change() {
+    let mut sim = acknowledge_and_exit(1, &staged());
     // Kill the following startups before they serve anything.
     for nth in [1, 4, 9, 16] {
         sim.cut_at_io(nth, CutMoment::Submitted, CutKind::Kill);
@@ -70,55 +70,58 @@ fn what_was_answered_without_a_write_outlives_a_kill_and_other_flags() {
         sim.run_until_ended(process);
     }
     let read = solo(&mut sim, &small(), |started| async move {
-        assert!(started.report.damage.is_empty(), "{:?}", started.report);
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
         read_all(&started.log(0)).await
     });
     assert_eq!(read.len() as i64, RECORDS);
 }
 
 #[test]
-fn a_power_cut_takes_it_and_that_is_no_damage() {
-    let mut sim = answered_and_ended(1, &staged());
+fn losing_staged_data_on_power_loss_is_not_corruption() {
+    let mut sim = acknowledge_and_exit(1, &staged());
     sim.power_cut();
     solo(&mut sim, &staged(), |started| async move {
-        assert!(started.report.damage.is_empty(), "{:?}", started.report);
-        assert_eq!(started.report.finished_bytes, 0);
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
+        assert_eq!(started.report.staging_replayed_bytes, 0);
         assert!((read_all(&started.log(0)).await.len() as i64) < RECORDS);
     });
 }
 
 #[test]
-fn a_power_cut_leaves_any_of_it_on_a_disk_and_that_is_no_damage() {
+fn partial_on_disk_staging_ring_is_not_corruption() {
     let read = |seed| {
-        let mut sim = answered_and_ended(seed, &staged_on_disk());
+        let mut sim = acknowledge_and_exit(seed, &staged_on_disk());
         sim.power_cut();
         solo(&mut sim, &staged(), |started| async move {
-            assert!(started.report.damage.is_empty(), "{:?}", started.report);
+            assert!(started.report.corruption.is_empty(), "{:?}", started.report);
             read_all(&started.log(0)).await.len() as i64
         })
     };
     let read: BTreeSet<i64> = (0..40).map(read).collect();
-    assert!(read.len() > 2, "expected none, some and all records to survive across seeds: {read:?}");
+    assert!(
+        read.len() > 2,
+        "expected none, some and all records to survive across seeds: {read:?}"
+    );
 }
 
 #[test]
-fn what_is_in_the_data_directory_outlives_a_kill_too() {
-    let mut sim = answered_and_ended(1, &staged_on_disk());
+fn staging_ring_in_data_directory_survives_kill() {
+    let mut sim = acknowledge_and_exit(1, &staged_on_disk());
     let read = solo(&mut sim, &small(), |started| async move {
-        assert!(started.report.finished_bytes > 0);
+        assert!(started.report.staging_replayed_bytes > 0);
         read_all(&started.log(0)).await
     });
     assert_eq!(read.len() as i64, RECORDS);
 }
 
 #[test]
-fn what_lingers_there_is_written_together_beside_a_write_under_way() {
+fn lingering_batches_are_coalesced_into_one_write() {
     let mut sim = Simulation::new(4);
     let writes = Matching::kind(IoKind::Write).on(".wal");
     sim.faults()
         .slow(writes, 10_000, Duration::from_micros(500));
     let config = StorageConfig {
-        commit_bytes_max: 256 << 10,
+        wal_batch_bytes_max: 256 << 10,
         wal_file_bytes: 1 << 20,
         wal_bytes: 8 << 20,
         ..staged()
@@ -126,21 +129,21 @@ fn what_lingers_there_is_written_together_beside_a_write_under_way() {
     solo(&mut sim, &config, |started| async move {
         let log = started.log(0);
         sleep(Duration::from_millis(100)).await;
-        let before = io_stats().class(IoClass::Commit).writes;
+        let before = io_stats().class(IoClass::Wal).writes;
         let begun = now();
         for _ in 0..200 {
-            let appended = append(&log, one(700, 0), Sync::Cached).unwrap();
-            started.storage.written(appended.ticket).await.unwrap();
+            let appended = append(&log, one(700, 0), Durability::Cached).unwrap();
+            started.storage.written(appended.wal_seq).await.unwrap();
             sleep(Duration::from_micros(50)).await;
         }
         let lasted = (now() - begun).as_millis() as u64;
-        let writes = io_stats().class(IoClass::Commit).writes - before;
+        let writes = io_stats().class(IoClass::Wal).writes - before;
         assert!(writes <= lasted + 2, "{writes} writes in {lasted} ms");
     });
 }
 
 #[test]
-fn what_finds_no_room_there_waits_for_its_write() {
+fn batch_that_does_not_fit_staging_ring_waits_for_write() {
     let config = StorageConfig {
         staging_bytes: 16 << 10,
         ..staged()
@@ -149,12 +152,15 @@ fn what_finds_no_room_there_waits_for_its_write() {
     let read = solo(&mut sim, &config, |started| async move {
         let log = started.log(0);
         let begun = now();
-        let large = append(&log, one(20_000, 0), Sync::Cached).unwrap();
-        started.storage.written(large.ticket).await.unwrap();
-        assert!(now() > begun, "a batch larger than the ring must wait for its write");
+        let large = append(&log, one(20_000, 0), Durability::Cached).unwrap();
+        started.storage.written(large.wal_seq).await.unwrap();
+        assert!(
+            now() > begun,
+            "a batch larger than the ring must wait for its write"
+        );
         for _ in 0..100 {
-            let small = append(&log, one(3000, 0), Sync::Cached).unwrap();
-            started.storage.written(small.ticket).await.unwrap();
+            let small = append(&log, one(3000, 0), Durability::Cached).unwrap();
+            started.storage.written(small.wal_seq).await.unwrap();
             started.storage.check_invariants();
         }
         read_all(&log).await
@@ -167,7 +173,7 @@ fn what_finds_no_room_there_waits_for_its_write() {
 
 /// A backup of the WAL that predates the staged batches is restored after a kill.
 #[test]
-fn a_log_that_is_older_than_its_ring_gets_none_of_it_and_is_not_damaged() {
+fn restored_older_wal_ignores_staging_ring() {
     let mut sim = Simulation::new(3);
     let (is_saved, goes_on) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(false)));
     let (saved, go_on) = (Rc::clone(&is_saved), Rc::clone(&goes_on));
@@ -180,8 +186,8 @@ fn a_log_that_is_older_than_its_ring_gets_none_of_it_and_is_not_damaged() {
             sleep(Duration::from_millis(1)).await;
         }
         fill(&started, &log, 10, 900).await;
-        let last = append(&log, one(900, 0), Sync::Cached).unwrap();
-        started.storage.written(last.ticket).await.unwrap();
+        let last = append(&log, one(900, 0), Durability::Cached).unwrap();
+        started.storage.written(last.wal_seq).await.unwrap();
     });
     sim.run_until(|| is_saved.get());
     let before = logged(&mut sim);
@@ -193,8 +199,8 @@ fn a_log_that_is_older_than_its_ring_gets_none_of_it_and_is_not_damaged() {
         restore(&mut sim, &path, &bytes);
     }
     solo(&mut sim, &staged(), |started| async move {
-        assert!(started.report.damage.is_empty(), "{:?}", started.report);
-        assert_eq!(started.report.finished_bytes, 0);
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
+        assert_eq!(started.report.staging_replayed_bytes, 0);
         assert_eq!(read_all(&started.log(0)).await.len(), 20);
     });
 }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
-use tailwater_shards::sim::{CutKind, CutMoment, Ending, Simulation};
+use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
 use tailwater_shards::{random_u64, sleep, spawn};
 use tailwater_storage::{
     AbortedTransaction, Compaction, Log, LogConfig, ReadError, StorageError, verify,
 };
 
 use crate::harness::{DATA, small};
-use crate::solo::{Started, boot, both, logged, solo, tp};
+use crate::single_shard::{Started, boot, both, logged, solo, tp};
 
 /// Number of logs in a history. The last is compacted, but loses nothing because no record has a key.
 const LOGS: i32 = 3;
@@ -107,7 +107,7 @@ fn open(started: &Started, partition: i32) -> Log {
 }
 
 async fn content(log: &Log) -> Result<Content, ReadError> {
-    let (start, end) = (log.log_start(), log.durable_end().0);
+    let (start, end) = (log.log_start(), log.durable_offset().0);
     let bytes = Bytes::from(
         log.read(start, end, usize::MAX, true)
             .await?
@@ -166,7 +166,7 @@ async fn keep_reading(log: Log, models: Models, index: usize) {
     }
 }
 
-async fn go_back(log: &Log, model: &RefCell<Model>) {
+async fn truncate_randomly(log: &Log, model: &RefCell<Model>) {
     let old = model.borrow().appended.clone();
     let restarts = below(8) == 0;
     let offset = (old.end - below(40) + if restarts { 20 } else { 0 }).max(0);
@@ -183,7 +183,11 @@ async fn go_back(log: &Log, model: &RefCell<Model>) {
     assert_eq!(end.unwrap(), new.end);
     let timeline = log.timeline();
     assert_eq!(log.truncate_to(offset, drop).await.unwrap(), new.end);
-    assert_eq!(log.timeline(), timeline, "a repeated truncation must change nothing");
+    assert_eq!(
+        log.timeline(),
+        timeline,
+        "a repeated truncation must change nothing"
+    );
     let mut model = model.borrow_mut();
     if new != old {
         model.durable = new.end;
@@ -200,11 +204,11 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
     );
     for _ in 0..steps {
         if below(14) == 0 {
-            go_back(&log, model).await;
+            truncate_randomly(&log, model).await;
             continue;
         }
-        started.storage.room().await;
-        let ticket = {
+        started.storage.wait_for_capacity().await;
+        let wal_seq = {
             let mut model = model.borrow_mut();
             model.epoch += i32::from(below(10) == 0);
             let gap = if below(6) == 0 { below(5) } else { 0 };
@@ -213,28 +217,31 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();
             model.appended.batches.push((header, bytes.clone()));
-            log.append_as_is(bytes, &header).unwrap().ticket
+            log.append_as_follower(bytes, &header).unwrap().wal_seq
         };
         if below(3) == 0 {
-            started.storage.durable(ticket).await.unwrap();
-            model.borrow_mut().durable = log.appended_end().0;
+            started.storage.durable(wal_seq).await.unwrap();
+            model.borrow_mut().durable = log.log_end_offset().0;
         }
         started.storage.check_invariants();
     }
 }
 
-fn run(sim: &mut Simulation, models: &Models, steps: u32) -> Ending {
+fn run(sim: &mut Simulation, models: &Models, steps: u32) -> ProcessExit {
     let models = Rc::clone(models);
     let (process, _) = boot(sim, &small(), both(), move |started| async move {
-        assert_eq!(started.report.damage, []);
+        assert_eq!(started.report.corruption, []);
         join_all((0..LOGS).map(|partition| work(&started, &models, partition, steps))).await;
     });
     let ending = sim.run_until_ended(process);
     assert!(
-        matches!(ending, Ending::Returned | Ending::Killed | Ending::PowerCut),
+        matches!(
+            ending,
+            ProcessExit::Returned | ProcessExit::Killed | ProcessExit::PowerCut
+        ),
         "{ending:?}"
     );
-    sim.cut_no_more();
+    sim.cancel_cut();
     ending
 }
 
@@ -265,7 +272,7 @@ pub fn history(seed: u64) {
 
 /// Set `TRUNCATION_SEEDS=N` to run more seeds.
 #[test]
-fn after_any_crashes_a_log_is_the_old_one_or_the_new_one() {
+fn truncation_is_atomic_across_crashes() {
     let seeds = std::env::var("TRUNCATION_SEEDS").map_or(100, |seeds| seeds.parse().unwrap());
     (0..seeds).for_each(history);
 }
@@ -273,12 +280,12 @@ fn after_any_crashes_a_log_is_the_old_one_or_the_new_one() {
 /// The process is killed before a checkpoint file's directory entry is durable, recovery uses the file, and then power
 /// fails.
 #[test]
-fn a_checkpoint_that_a_start_has_believed_outlives_a_power_cut() {
+fn checkpoint_used_by_recovery_survives_power_loss() {
     history(405);
 }
 
 #[test]
-fn truncations_bear_a_kill_and_a_power_cut_at_every_operation() {
+fn truncation_survives_crash_at_every_io() {
     for (moment, kind) in CUTS {
         let is_cut = |nth: &u64| {
             let (mut sim, models) = (Simulation::new(7), Models::default());
@@ -286,10 +293,13 @@ fn truncations_bear_a_kill_and_a_power_cut_at_every_operation() {
             sim.cut_at_io(*nth, moment, kind);
             let ending = run(&mut sim, &models, 20);
             check_at_last(&mut sim, &models);
-            !matches!(ending, Ending::Returned)
+            !matches!(ending, ProcessExit::Returned)
         };
         let operations = (1..).take_while(is_cut).count();
-        assert!(operations > 150, "{operations} I/O operations are too few to include truncations");
+        assert!(
+            operations > 150,
+            "{operations} I/O operations are too few to include truncations"
+        );
     }
 }
 
@@ -297,13 +307,13 @@ fn truncations_bear_a_kill_and_a_power_cut_at_every_operation() {
 async fn copy(started: &Started, log: &Log, offsets: std::ops::Range<i64>, epoch: i32) {
     for offset in offsets {
         let (header, bytes) = batch(offset, epoch, 1, 3_000);
-        let appended = log.append_as_is(bytes, &header).unwrap();
-        started.storage.durable(appended.ticket).await.unwrap();
+        let appended = log.append_as_follower(bytes, &header).unwrap();
+        started.storage.durable(appended.wal_seq).await.unwrap();
     }
 }
 
 #[test]
-fn an_epoch_without_records_outlives_a_power_cut_and_goes_by_a_truncation() {
+fn empty_epoch_survives_power_loss_and_is_truncated() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &small(), |started| async move {
         let log = open(&started, 0);
@@ -323,8 +333,8 @@ fn an_epoch_without_records_outlives_a_power_cut_and_goes_by_a_truncation() {
         );
         for (header, bytes) in [batch(3, 5, 1, 8), batch(2, 7, 1, 8)] {
             assert!(matches!(
-                log.append_as_is(bytes, &header),
-                Err(StorageError::Misplaced { .. })
+                log.append_as_follower(bytes, &header),
+                Err(StorageError::OutOfOrderAppend { .. })
             ));
         }
         assert_eq!(log.truncate_to(3, drop).await.unwrap(), 3);
@@ -338,7 +348,7 @@ fn an_epoch_without_records_outlives_a_power_cut_and_goes_by_a_truncation() {
 }
 
 #[test]
-fn aborted_transactions_times_and_snapshots_go_back_with_the_log() {
+fn truncation_updates_aborted_txns_timestamps_and_snapshots() {
     let aborted = |last_offset| AbortedTransaction {
         producer_id: 1,
         first_offset: last_offset - 1,
@@ -349,7 +359,7 @@ fn aborted_transactions_times_and_snapshots_go_back_with_the_log() {
         let log = open(&started, 0);
         for end in (5..=40).step_by(5) {
             copy(&started, &log, end - 5..end, 1).await;
-            log.note_aborted(aborted(end - 1));
+            log.record_aborted(aborted(end - 1));
         }
         log.begin_snapshot(40)
             .await
@@ -373,7 +383,7 @@ fn aborted_transactions_times_and_snapshots_go_back_with_the_log() {
 }
 
 #[test]
-fn a_truncation_without_room_changes_nothing_and_can_be_tried_again() {
+fn truncation_on_full_disk_changes_nothing_and_is_retryable() {
     let mut sim = Simulation::new(3);
     let faults = sim.faults();
     solo(&mut sim, &small(), |started| async move {
@@ -394,7 +404,7 @@ fn a_truncation_without_room_changes_nothing_and_can_be_tried_again() {
 }
 
 #[test]
-fn truncated_records_do_not_return_when_the_checkpoint_rots() {
+fn corrupt_checkpoint_does_not_resurrect_truncated_records() {
     let mut sim = Simulation::new(4);
     solo(&mut sim, &small(), |started| async move {
         let log = open(&started, 0);
@@ -407,7 +417,7 @@ fn truncated_records_do_not_return_when_the_checkpoint_rots() {
         }
     }
     solo(&mut sim, &small(), |started| async move {
-        let damage = open(&started, 0).health().unwrap_err();
-        assert!(damage.what.contains("truncation"), "{damage}");
+        let corruption = open(&started, 0).health().unwrap_err();
+        assert!(corruption.what.contains("truncation"), "{corruption}");
     });
 }

@@ -8,6 +8,6 @@ mod tests;
 
 pub use request::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
 pub use response::{
-    AbortedTransaction, DivergingEpoch, FetchAnswer, FetchPartitionResponse, FetchResponse,
+    AbortedTransaction, DivergingEpoch, FetchPartitionResponse, FetchResponse, FetchResponseWriter,
     FetchTopicResponse, RECORD_BYTES_MAX,
 };

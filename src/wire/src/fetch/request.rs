@@ -5,8 +5,8 @@ use kafka_protocol::protocol::StrBytes;
 use smallvec::SmallVec;
 
 use crate::error::WireError;
-use crate::primitives::{Lengths, Reader, TopicRef, topic};
-use crate::skim::decoded_bytes_max;
+use crate::prevalidate::decoded_bytes_max;
+use crate::primitives::{LengthEncoding, Reader, TopicRef, topic};
 
 /// A fetch request. Its strings are slices of the request frame; copy any that must outlive the request.
 #[derive(Debug, Clone, PartialEq)]
@@ -79,7 +79,7 @@ pub(super) const TOPIC_IDS_FROM: i16 = 13;
 #[derive(Debug, Clone, Copy)]
 struct Layout {
     version: i16,
-    lengths: Lengths,
+    lengths: LengthEncoding,
     by_id: bool,
     tag_bytes: usize,
 }
@@ -89,7 +89,7 @@ impl Layout {
         let flexible = version >= 12;
         Layout {
             version,
-            lengths: Lengths::of(flexible),
+            lengths: LengthEncoding::of(flexible),
             by_id: version >= TOPIC_IDS_FROM,
             tag_bytes: usize::from(flexible),
         }
@@ -172,12 +172,12 @@ impl FetchRequest {
         reader.tagged(|reader, tag| {
             match tag {
                 0 => {
-                    self.cluster_id = reader.nullable_str(Lengths::Compact, body)?;
+                    self.cluster_id = reader.nullable_str(LengthEncoding::Compact, body)?;
                 }
                 1 if version >= 15 => {
                     self.replica_id = reader.i32()?;
                     self.replica_epoch = reader.i64()?;
-                    reader.skip_tagged(Lengths::Compact)?;
+                    reader.skip_tagged(LengthEncoding::Compact)?;
                 }
                 _ => return Ok(false),
             }

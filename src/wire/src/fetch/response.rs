@@ -7,7 +7,8 @@ use super::request::TOPIC_IDS_FROM;
 use crate::error::WireError;
 use crate::header::RequestHeader;
 use crate::primitives::{
-    Lengths, NodeEndpoint, TopicNamed, TopicRef, Write, put_current_leader, put_node_endpoints,
+    BorrowedTopicRef, LengthEncoding, NodeEndpoint, TopicRef, Write, put_current_leader,
+    put_node_endpoints,
 };
 use crate::produce::CurrentLeader;
 use crate::response::{Encoded, set_length};
@@ -65,7 +66,7 @@ pub struct FetchPartitionResponse {
 
 impl FetchPartitionResponse {
     /// Returns a partition result with the given error code, no records and unknown offsets.
-    pub fn refused(index: i32, error_code: i16) -> Self {
+    pub fn with_error(index: i32, error_code: i16) -> Self {
         FetchPartitionResponse {
             index,
             error_code,
@@ -112,13 +113,13 @@ const TOPIC_BYTES: usize = 64;
 /// A streaming encoder for a fetch response. Everything except records is written to one buffer, which is split at the
 /// positions where record slices belong.
 #[derive(Debug)]
-pub struct FetchAnswer {
+pub struct FetchResponseWriter {
     header: RequestHeader,
-    lengths: Lengths,
+    lengths: LengthEncoding,
     out: Pieces,
 }
 
-impl FetchAnswer {
+impl FetchResponseWriter {
     /// Starts the response to the request with this `header`. `topics` is the number of topics that will follow.
     pub fn new(
         header: &RequestHeader,
@@ -127,10 +128,10 @@ impl FetchAnswer {
         session_id: i32,
         topics: usize,
     ) -> Self {
-        let lengths = Lengths::of(header.version >= 12);
+        let lengths = LengthEncoding::of(header.version >= 12);
         let mut out = Pieces::default();
         out.buffer.reserve(2 * TOPIC_BYTES + PARTITION_BYTES);
-        header.begin_answer(&mut out.buffer);
+        header.begin_response(&mut out.buffer);
         out.buffer.put_i32(throttle_time_ms);
         if header.version >= 7 {
             out.buffer.put_i16(error_code);
@@ -147,7 +148,7 @@ impl FetchAnswer {
     /// Appends a topic and its partition results. The version determines whether `topic` must be a name or an ID.
     pub fn topic(
         &mut self,
-        topic: TopicNamed<'_>,
+        topic: BorrowedTopicRef<'_>,
         partitions: impl ExactSizeIterator<Item = FetchPartitionResponse>,
     ) {
         let (version, lengths) = (self.header.version, self.lengths);
@@ -177,7 +178,9 @@ impl FetchAnswer {
             return Err(WireError::Encode {
                 api: self.header.api,
                 version: self.header.version,
-                reason: format!("{record_bytes} bytes of records exceed the limit of {RECORD_BYTES_MAX}"),
+                reason: format!(
+                    "{record_bytes} bytes of records exceed the limit of {RECORD_BYTES_MAX}"
+                ),
             });
         }
         Ok(self.out.finish())
@@ -187,7 +190,7 @@ impl FetchAnswer {
 impl FetchResponse {
     /// Encodes the length prefix, header and body as a list of buffers.
     pub(crate) fn encode(self, header: &RequestHeader) -> Result<Encoded, WireError> {
-        let mut answer = FetchAnswer::new(
+        let mut writer = FetchResponseWriter::new(
             header,
             self.throttle_time_ms,
             self.error_code,
@@ -195,14 +198,14 @@ impl FetchResponse {
             self.topics.len(),
         );
         for topic in self.topics {
-            answer.topic((&topic.topic).into(), topic.partitions.into_iter());
+            writer.topic((&topic.topic).into(), topic.partitions.into_iter());
         }
-        answer.end(&self.node_endpoints)
+        writer.end(&self.node_endpoints)
     }
 }
 
 impl FetchPartitionResponse {
-    fn put(self, out: &mut Pieces, version: i16, lengths: Lengths) {
+    fn put(self, out: &mut Pieces, version: i16, lengths: LengthEncoding) {
         let buffer = &mut out.buffer;
         buffer.put_i32(self.index);
         buffer.put_i16(self.error_code);
@@ -225,7 +228,7 @@ impl FetchPartitionResponse {
         if version >= 11 {
             buffer.put_i32(self.preferred_read_replica);
         }
-        // Clamp the length here; `FetchAnswer::end` reports an oversized response as an error.
+        // Clamp the length here; `FetchResponseWriter::end` reports an oversized response as an error.
         let bytes: usize = self.records.iter().map(Bytes::len).sum();
         buffer.put_count(lengths, bytes.min(RECORD_BYTES_MAX));
         out.put_records(self.records);

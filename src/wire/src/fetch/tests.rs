@@ -10,10 +10,10 @@ use uuid::Uuid;
 
 use super::*;
 use crate::api::ApiKey;
+use crate::prevalidate::{self, generate::request_body};
 use crate::primitives::{NodeEndpoint, TopicRef};
 use crate::produce::CurrentLeader;
-use crate::skim::{self, generate::body_of};
-use crate::testing::{Numbers, header, mutate};
+use crate::testing::{TestRng, header, mutate};
 use crate::{Encoded, Response, encode_response};
 
 fn versions() -> impl Iterator<Item = i16> {
@@ -78,11 +78,11 @@ fn by_codec(version: i16, mut body: Bytes) -> FetchRequest {
 }
 
 #[test]
-fn requests_of_each_version_are_what_the_codec_decodes() {
-    let mut numbers = Numbers(4);
+fn decoding_matches_kafka_protocol_in_every_version() {
+    let mut rng = TestRng(4);
     for version in versions() {
         for _ in 0..300 {
-            let body = Bytes::from(body_of(ApiKey::Fetch, version, &mut numbers));
+            let body = Bytes::from(request_body(ApiKey::Fetch, version, &mut rng));
             let request = FetchRequest::decode(version, &body).unwrap();
             assert_eq!(request, by_codec(version, body), "version {version}");
         }
@@ -229,7 +229,7 @@ fn encode(version: i16, response: FetchResponse) -> Encoded {
 }
 
 #[test]
-fn answers_of_each_version_are_byte_for_byte_what_the_codec_encodes() {
+fn encoding_matches_kafka_protocol_in_every_version() {
     for version in versions() {
         for (topics, partitions, endpoints) in [(0, 0, 0), (1, 1, 1), (1, 3, 0), (2, 5, 2)] {
             let response = response(version, topics, partitions, endpoints);
@@ -254,7 +254,7 @@ fn answers_of_each_version_are_byte_for_byte_what_the_codec_encodes() {
 }
 
 #[test]
-fn records_leave_as_the_slices_that_they_were_given_as() {
+fn records_are_encoded_without_copying() {
     for version in versions() {
         let response = response(version, 2, 5, 1);
         let given: Vec<_> = response
@@ -281,7 +281,7 @@ fn records_leave_as_the_slices_that_they_were_given_as() {
 }
 
 #[test]
-fn encoding_allocates_for_all_but_the_records() {
+fn encoding_does_not_allocate_for_records() {
     let mut response = response(17, 1, 1, 0);
     response.topics[0].partitions[0].records = [Bytes::from(vec![1; 8 << 20])].into();
     let info = allocation_counter::measure(|| {
@@ -292,7 +292,7 @@ fn encoding_allocates_for_all_but_the_records() {
 }
 
 #[test]
-fn more_records_than_a_length_can_say_are_an_error() {
+fn encoding_fails_above_record_bytes_limit() {
     let mut response = response(17, 1, 1, 0);
     let slice = Bytes::from(vec![0; 1 << 20]);
     response.topics[0].partitions[0].records = vec![slice.clone(); RECORD_BYTES_MAX >> 20].into();
@@ -306,12 +306,12 @@ fn more_records_than_a_length_can_say_are_an_error() {
 
 #[test]
 #[should_panic(expected = "topic must be identified by name or ID as the API version requires")]
-fn a_topic_by_name_in_a_version_of_ids_is_a_mistake() {
+fn topic_name_in_topic_id_version_panics() {
     encode(13, response(12, 1, 1, 0));
 }
 
 #[test]
-fn a_count_of_partitions_that_cannot_fit_is_refused() {
+fn rejects_count_larger_than_body() {
     for version in versions() {
         let mut body = BytesMut::new();
         body.put_bytes(0, 200);
@@ -326,16 +326,16 @@ fn a_count_of_partitions_that_cannot_fit_is_refused() {
 
 proptest! {
     #[test]
-    fn mutated_requests_are_refused_exactly_when_the_shape_refuses_them(seed in any::<u64>()) {
-        let mut numbers = Numbers(seed);
+    fn decoder_and_schema_agree_on_mutated_requests(seed in any::<u64>()) {
+        let mut rng = TestRng(seed);
         for version in versions() {
-            let mut body = body_of(ApiKey::Fetch, version, &mut numbers);
-            mutate(&mut body, &mut numbers);
+            let mut body = request_body(ApiKey::Fetch, version, &mut rng);
+            mutate(&mut body, &mut rng);
             let body = Bytes::from(body);
-            match (FetchRequest::decode(version, &body), skim::check(ApiKey::Fetch, version, body)) {
-                (Ok(request), Ok(plain)) => prop_assert_eq!(request, by_codec(version, plain)),
+            match (FetchRequest::decode(version, &body), prevalidate::check(ApiKey::Fetch, version, body)) {
+                (Ok(request), Ok(canonical)) => prop_assert_eq!(request, by_codec(version, canonical)),
                 (Err(_), Err(_)) => {}
-                (ours, shape) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {shape:?}"),
+                (ours, schema) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {schema:?}"),
             }
         }
     }

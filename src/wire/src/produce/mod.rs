@@ -9,6 +9,6 @@ mod tests;
 pub(crate) use request::PartitionCost;
 pub use request::{ProducePartition, ProduceRequest, ProduceTopic};
 pub use response::{
-    CurrentLeader, ProduceAnswer, ProducePartitionResponse, ProduceResponse, ProduceTopicResponse,
-    RecordError,
+    CurrentLeader, ProducePartitionResponse, ProduceResponse, ProduceResponseWriter,
+    ProduceTopicResponse, RecordError,
 };

@@ -5,8 +5,8 @@ use kafka_protocol::protocol::StrBytes;
 use smallvec::SmallVec;
 
 use crate::error::WireError;
-use crate::primitives::{Lengths, Reader, TopicRef, topic};
-use crate::skim::decoded_bytes_max;
+use crate::prevalidate::decoded_bytes_max;
+use crate::primitives::{LengthEncoding, Reader, TopicRef, topic};
 
 /// A produce request. Topic names and records are slices of the request frame and keep it alive. The common case of one
 /// topic with one partition needs no heap allocation.
@@ -60,8 +60,8 @@ impl ProduceRequest {
         body: &Bytes,
         bytes_max: usize,
     ) -> Result<ProduceRequest, WireError> {
-        let lengths = Lengths::of(version >= 9);
-        let tag_bytes = usize::from(lengths == Lengths::Compact);
+        let lengths = LengthEncoding::of(version >= 9);
+        let tag_bytes = usize::from(lengths == LengthEncoding::Compact);
         let by_id = version >= TOPIC_IDS_FROM;
         let topic_bytes_min = if by_id {
             16
@@ -82,7 +82,8 @@ impl ProduceRequest {
                 topic,
                 partitions: SmallVec::new(),
             });
-            let ProduceTopic { partitions, .. } = topics.get_mut(at).expect("topic was just pushed");
+            let ProduceTopic { partitions, .. } =
+                topics.get_mut(at).expect("topic was just pushed");
             let bytes_min = 4 + lengths.array_bytes_min() + tag_bytes;
             let count = reader.count(lengths, bytes_min, size_of::<PartitionCost>())?;
             partitions.reserve_exact(count);

@@ -8,7 +8,7 @@ use kafka_protocol::protocol::StrBytes;
 use super::request::TOPIC_IDS_FROM;
 use crate::header::RequestHeader;
 use crate::primitives::{
-    Lengths, NodeEndpoint, TopicRef, Write, put_current_leader, put_node_endpoints,
+    LengthEncoding, NodeEndpoint, TopicRef, Write, put_current_leader, put_node_endpoints,
 };
 use crate::response::{Encoded, set_length};
 
@@ -55,7 +55,7 @@ pub struct ProducePartitionResponse {
 
 impl ProducePartitionResponse {
     /// Returns a partition result with the given error code and unknown offsets.
-    pub fn refused(index: i32, error_code: i16) -> Self {
+    pub fn with_error(index: i32, error_code: i16) -> Self {
         ProducePartitionResponse {
             index,
             error_code,
@@ -88,26 +88,26 @@ pub struct CurrentLeader {
 }
 
 /// The buffer space reserved for a single-partition response, so that a new buffer rarely has to grow.
-const ANSWER_BYTES_USUAL: usize = 128;
+const TYPICAL_RESPONSE_BYTES: usize = 128;
 
 /// A streaming encoder for a produce response.
 #[derive(Debug)]
-pub struct ProduceAnswer<'a> {
+pub struct ProduceResponseWriter<'a> {
     buffer: &'a mut BytesMut,
     /// The position in `buffer` at which this response starts.
     begin: usize,
     version: i16,
-    lengths: Lengths,
+    lengths: LengthEncoding,
 }
 
-impl<'a> ProduceAnswer<'a> {
+impl<'a> ProduceResponseWriter<'a> {
     /// Starts the response to the request with this `header`, appending to `buffer`. `topics` is the number of topics
     /// that will follow.
     #[inline]
     pub fn new(buffer: &'a mut BytesMut, header: &RequestHeader, topics: usize) -> Self {
-        let (begin, lengths) = (buffer.len(), Lengths::of(header.version >= 9));
-        buffer.reserve(ANSWER_BYTES_USUAL);
-        header.begin_answer(buffer);
+        let (begin, lengths) = (buffer.len(), LengthEncoding::of(header.version >= 9));
+        buffer.reserve(TYPICAL_RESPONSE_BYTES);
+        header.begin_response(buffer);
         buffer.put_count(lengths, topics);
         Self {
             buffer,
@@ -142,8 +142,8 @@ impl<'a> ProduceAnswer<'a> {
         } else {
             self.buffer.put_no_tags(self.lengths);
         }
-        let (_, answer) = self.buffer.split_at_mut(self.begin);
-        set_length(answer, answer.len());
+        let (_, encoded) = self.buffer.split_at_mut(self.begin);
+        set_length(encoded, encoded.len());
     }
 }
 
@@ -151,18 +151,18 @@ impl ProduceResponse {
     /// Encodes the length prefix, header and body.
     pub(crate) fn encode(&self, header: &RequestHeader) -> Encoded {
         let mut buffer = BytesMut::new();
-        let mut answer = ProduceAnswer::new(&mut buffer, header, self.topics.len());
+        let mut writer = ProduceResponseWriter::new(&mut buffer, header, self.topics.len());
         for topic in &self.topics {
-            answer.topic(&topic.topic, topic.partitions.iter());
+            writer.topic(&topic.topic, topic.partitions.iter());
         }
-        answer.end(self.throttle_time_ms, &self.node_endpoints);
+        writer.end(self.throttle_time_ms, &self.node_endpoints);
         Encoded::one(buffer)
     }
 }
 
 impl ProducePartitionResponse {
     #[inline]
-    fn put(&self, buffer: &mut BytesMut, version: i16, lengths: Lengths) {
+    fn put(&self, buffer: &mut BytesMut, version: i16, lengths: LengthEncoding) {
         let mut fixed = [0; 22];
         let mut fields = &mut fixed[..];
         fields.put_i32(self.index);

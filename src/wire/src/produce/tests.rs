@@ -10,10 +10,10 @@ use uuid::Uuid;
 
 use super::*;
 use crate::api::ApiKey;
-use crate::error::{Problem, WireError};
+use crate::error::{MalformedReason, WireError};
+use crate::prevalidate::{self, generate::request_body};
 use crate::primitives::{NodeEndpoint, TopicRef};
-use crate::skim::{self, generate::body_of};
-use crate::testing::{Numbers, header, mutate};
+use crate::testing::{TestRng, header, mutate};
 use crate::{Response, encode_response};
 
 fn versions() -> impl Iterator<Item = i16> {
@@ -54,11 +54,11 @@ fn by_codec(version: i16, mut body: Bytes) -> ProduceRequest {
 }
 
 #[test]
-fn requests_of_each_version_are_what_the_codec_decodes() {
-    let mut numbers = Numbers(3);
+fn decoding_matches_kafka_protocol_in_every_version() {
+    let mut rng = TestRng(3);
     for version in versions() {
         for _ in 0..300 {
-            let body = Bytes::from(body_of(ApiKey::Produce, version, &mut numbers));
+            let body = Bytes::from(request_body(ApiKey::Produce, version, &mut rng));
             let request = ProduceRequest::decode(version, &body).unwrap();
             assert_eq!(request, by_codec(version, body), "version {version}");
         }
@@ -66,7 +66,7 @@ fn requests_of_each_version_are_what_the_codec_decodes() {
 }
 
 #[test]
-fn names_and_records_are_slices_of_the_frame_and_nothing_else_holds_it() {
+fn only_names_and_records_reference_the_frame() {
     for version in versions() {
         let records = Bytes::from(vec![7; 5000]);
         let partition = kafka_protocol::messages::produce_request::PartitionProduceData::default()
@@ -100,14 +100,14 @@ fn names_and_records_are_slices_of_the_frame_and_nothing_else_holds_it() {
 }
 
 #[test]
-fn a_request_that_costs_too_much_is_refused() {
+fn rejects_topic_count_larger_than_body() {
     let mut body = BytesMut::new();
     body.extend_from_slice(&[0xff, 0xff, 0, 1, 0, 0, 0, 0]);
     body.extend_from_slice(&1_000_000_u32.to_be_bytes());
     let error = ProduceRequest::decode(3, &body.clone().freeze()).unwrap_err();
-    let problem = Problem::CountTooLarge {
+    let problem = MalformedReason::CountTooLarge {
         count: 1_000_000,
-        least_bytes: 6,
+        min_bytes_each: 6,
         remaining: 0,
     };
     assert_eq!(error, WireError::Malformed { at: 12, problem });
@@ -210,7 +210,7 @@ fn codec_response(version: i16, response: &ProduceResponse) -> codec::ProduceRes
 }
 
 #[test]
-fn answers_of_each_version_are_byte_for_byte_what_the_codec_encodes() {
+fn encoding_matches_kafka_protocol_in_every_version() {
     for version in versions() {
         for (topics, partitions, with_endpoints) in [(0, 0, false), (1, 1, false), (2, 4, true)] {
             let topic = ProduceTopicResponse {
@@ -252,23 +252,23 @@ fn answers_of_each_version_are_byte_for_byte_what_the_codec_encodes() {
 
 proptest! {
     #[test]
-    fn mutated_requests_are_refused_exactly_when_the_shape_refuses_them(seed in any::<u64>()) {
-        let mut numbers = Numbers(seed);
+    fn decoder_and_schema_agree_on_mutated_requests(seed in any::<u64>()) {
+        let mut rng = TestRng(seed);
         for version in versions() {
-            let mut body = body_of(ApiKey::Produce, version, &mut numbers);
-            mutate(&mut body, &mut numbers);
+            let mut body = request_body(ApiKey::Produce, version, &mut rng);
+            mutate(&mut body, &mut rng);
             let body = Bytes::from(body);
-            match (ProduceRequest::decode(version, &body), skim::check(ApiKey::Produce, version, body)) {
-                (Ok(request), Ok(plain)) => prop_assert_eq!(request, by_codec(version, plain)),
+            match (ProduceRequest::decode(version, &body), prevalidate::check(ApiKey::Produce, version, body)) {
+                (Ok(request), Ok(canonical)) => prop_assert_eq!(request, by_codec(version, canonical)),
                 (Err(_), Err(_)) => {}
-                (ours, shape) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {shape:?}"),
+                (ours, schema) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {schema:?}"),
             }
         }
     }
 }
 
 #[test]
-fn a_crowd_of_partitions_without_batches_is_refused() {
+fn rejects_many_partitions_without_batches() {
     let decoded = |batch_bytes: u8| {
         let head = b"\xff\xff\0\x01\0\0\0\0\0\0\0\x01\0\x01t\0\0\x10\0";
         let part = [&[0; 7][..], &[batch_bytes], &vec![0; batch_bytes.into()]].concat();

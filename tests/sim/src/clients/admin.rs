@@ -15,7 +15,7 @@ use crate::history::Command;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, command: &Command) {
+pub(super) async fn execute(broker: &Broker, client: &Rc<Client>, command: &Command) {
     match command {
         Command::Create {
             topic,
@@ -48,14 +48,14 @@ pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, command: &Co
                 delete_records(broker, client, &topic, *partition, *upto).await;
             }
         }
-        Command::AskOffsets { topic, partition } => {
+        Command::ListOffsets { topic, partition } => {
             if let Some(topic) = client.topic(broker, *topic) {
-                ask_offsets(broker, client, &topic, *partition).await;
+                list_offsets(broker, client, &topic, *partition).await;
             }
         }
         Command::Produce(_)
         | Command::SendAgain
-        | Command::AskProducerId
+        | Command::RequestProducerId
         | Command::LeaveGap { .. }
         | Command::Fetch(_)
         | Command::ProduceKeyed(_)
@@ -86,7 +86,7 @@ async fn create(
     };
     let outcome = broker.create_topics(vec![request], false, TIMEOUT).await;
     if let Some((name, Ok(created))) = outcome.into_iter().next() {
-        client.world().tell(Event::Created {
+        client.world().report(Event::Created {
             id: created.id,
             name,
             partitions: created.partitions,
@@ -97,10 +97,10 @@ async fn create(
 
 async fn delete(broker: &Broker, client: &Client, topic: &Topic) {
     let id = topic.id;
-    client.world().tell(Event::DeleteBegan { id });
+    client.world().report(Event::DeleteBegan { id });
     client
         .world()
-        .facts
+        .model
         .borrow_mut()
         .apply(&Event::DeleteBegan { id });
     let outcome = broker.delete_topics(vec![TopicKey::Id(id)], TIMEOUT).await;
@@ -108,7 +108,7 @@ async fn delete(broker: &Broker, client: &Client, topic: &Topic) {
         .first()
         .is_some_and(|deleted| deleted.result.is_ok())
     {
-        client.world().tell(Event::Deleted { id });
+        client.world().report(Event::Deleted { id });
     }
 }
 
@@ -123,7 +123,7 @@ async fn grow(broker: &Broker, client: &Client, topic: &Topic) {
         .create_partitions(vec![request], false, TIMEOUT)
         .await;
     if outcome.first().is_some_and(|(_, grown)| grown.is_ok()) {
-        client.world().tell(Event::Grown {
+        client.world().report(Event::Grown {
             id: topic.id,
             partitions,
         });
@@ -139,8 +139,8 @@ async fn configure(
 ) {
     let id = topic.id;
     let began = Event::ConfigureBegan { id, name, value };
-    client.world().facts.borrow_mut().apply(&began);
-    client.world().tell(began);
+    client.world().model.borrow_mut().apply(&began);
+    client.world().report(began);
     let change = ConfigChange {
         resource: ConfigResource {
             kind: ResourceKind::Topic,
@@ -150,20 +150,22 @@ async fn configure(
     };
     let outcome = broker.alter_configs(vec![change], false).await;
     if outcome.first().is_some_and(|(_, altered)| altered.is_ok()) {
-        client.world().tell(Event::Configured { id, name, value });
+        client.world().report(Event::Configured { id, name, value });
     }
 }
 
 async fn delete_records(broker: &Broker, client: &Client, topic: &Topic, partition: u8, upto: u8) {
     let tp = tp_of(topic, partition);
-    let known = client.world().facts.borrow().known_span(tp);
+    let known = client.world().model.borrow().known_span(tp);
     let offset = known.0 + (known.1 - known.0) * i64::from(upto) / 256;
-    client.world().tell(Event::LogStartAsked { tp, offset });
     client
         .world()
-        .facts
+        .report(Event::LogStartRequested { tp, offset });
+    client
+        .world()
+        .model
         .borrow_mut()
-        .apply(&Event::LogStartAsked { tp, offset });
+        .apply(&Event::LogStartRequested { tp, offset });
     let part = DeleteRecords {
         topic: TopicTarget::Known(tp.0),
         partition: tp.1,
@@ -174,11 +176,11 @@ async fn delete_records(broker: &Broker, client: &Client, topic: &Topic, partiti
         let low_watermark = *low_watermark;
         client
             .world()
-            .tell(Event::LogStartMoved { tp, low_watermark });
+            .report(Event::LogStartMoved { tp, low_watermark });
     }
 }
 
-async fn ask_offsets(broker: &Broker, client: &Client, topic: &Topic, partition: u8) {
+async fn list_offsets(broker: &Broker, client: &Client, topic: &Topic, partition: u8) {
     let tp = tp_of(topic, partition);
     let asked = wall_clock_ms() - 30_000;
     let query = OffsetQuery {
@@ -191,7 +193,7 @@ async fn ask_offsets(broker: &Broker, client: &Client, topic: &Topic, partition:
         .list_offsets(Isolation::ReadUncommitted, vec![query])
         .await;
     if let Some(Ok(found)) = outcome.first() {
-        client.world().tell(Event::TimeFound {
+        client.world().report(Event::TimeFound {
             tp,
             asked,
             offset: found.offset,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tailwater_broker::Broker;
 use tailwater_broker::error_code as code;
 use tailwater_broker::fetch::{
-    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, HeldReply,
+    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ResponseReservation,
 };
 use tailwater_broker::metadata::{Topic, TopicKey};
 use tailwater_broker::offsets::Isolation;
@@ -19,10 +19,10 @@ use tailwater_record::{
 use tailwater_shards::{allocation_of, sleep, spawn};
 
 use super::{Client, tp_of};
-use crate::event::{Event, Fetched, Found, Tp};
-use crate::facts::Facts;
+use crate::event::{Event, Fetched, FetchedBatch, Tp};
 use crate::history::{CONSUMERS, Fetch, From, PRODUCERS};
-use crate::world::Shared;
+use crate::model::Model;
+use crate::world::World;
 
 /// The index of the only consumer that uses a fetch session.
 const IN_SESSION: u8 = PRODUCERS + CONSUMERS - 1;
@@ -47,26 +47,26 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
     }
     let id = world.next_fetch.get();
     world.next_fetch.set(id + 1);
-    world.tell(Event::FetchBegan {
+    world.report(Event::FetchBegan {
         fetch: id,
         wants: wants.iter().map(|(tp, from, _)| (*tp, *from)).collect(),
         wait_ms: fetch.wait_ms,
     });
     let lags = client.unread.get() > 0;
     let (outcome, held) = broker.fetch_within(request, &move || lags).await;
-    world.tell(Event::Replied {
+    world.report(Event::Replied {
         client: client.index,
         bytes: kept_bytes(&outcome),
-        held: held.as_ref().map_or(0, HeldReply::bytes),
+        held: held.as_ref().map_or(0, ResponseReservation::bytes),
     });
     if let Some(held) = held {
         take_slowly(client, &outcome, held, fetch.takes_ms);
     }
     if in_session {
-        let generation = world.facts.borrow().generation;
+        let generation = world.model.borrow().generation;
         let answered = client.session.borrow_mut().answered(&outcome, generation);
         if let Err(code) = answered {
-            world.tell(Event::SessionLost { code });
+            world.report(Event::SessionLost { code });
         }
     }
     let refused = outcome.error.is_some();
@@ -77,7 +77,8 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
         let tp = (topic, part.partition);
         let asked = wants.iter().find(|(wanted, _, _)| *wanted == tp);
         let (_, from, last_epoch) = asked.copied().unwrap_or((tp, -1, -1));
-        let Some(fetched) = told(&world, id, client.index, tp, from, last_epoch, &part) else {
+        let Some(fetched) = to_fetched(&world, id, client.index, tp, from, last_epoch, &part)
+        else {
             continue;
         };
         if matches!(
@@ -89,9 +90,9 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
         if fetch.from == From::Next {
             follow(client, &world, &fetched);
         }
-        world.tell(Event::Fetched(Box::new(fetched)));
+        world.report(Event::Fetched(Box::new(fetched)));
     }
-    world.tell(Event::FetchEnded { fetch: id, refused });
+    world.report(Event::FetchEnded { fetch: id, refused });
 }
 
 /// Returns the fetch positions as (partition, offset, leader epoch of the previous record).
@@ -105,7 +106,7 @@ fn wanted(client: &Client, fetch: &Fetch, topic: &Topic) -> Vec<(Tp, i64, i32)> 
         let (next, epoch) = position.unwrap_or((0, -1));
         match fetch.from {
             From::Next => (tp, next, epoch),
-            From::Start => (tp, world.facts.borrow().log_start(tp), -1),
+            From::Start => (tp, world.model.borrow().log_start(tp), -1),
             From::Before(part) => (tp, next * i64::from(part) / 256, -1),
         }
     };
@@ -126,7 +127,12 @@ fn kept_bytes(outcome: &FetchOutcome) -> usize {
 }
 
 /// Simulates a slow reader by holding the response and its memory reservation for `takes_ms`.
-fn take_slowly(client: &Rc<Client>, outcome: &FetchOutcome, held: HeldReply, takes_ms: u32) {
+fn take_slowly(
+    client: &Rc<Client>,
+    outcome: &FetchOutcome,
+    held: ResponseReservation,
+    takes_ms: u32,
+) {
     let parts = outcome.partitions.iter();
     let records: Vec<Bytes> = parts.flat_map(|part| part.records.clone()).collect();
     let client = client.clone();
@@ -169,20 +175,20 @@ pub(crate) fn request(
 }
 
 /// Advances the consumer's position, or resets it after log divergence or an out-of-range offset.
-fn follow(client: &Client, world: &Shared, fetched: &Fetched) {
+fn follow(client: &Client, world: &World, fetched: &Fetched) {
     let mut positions = client.positions.borrow_mut();
     let position = positions.entry(fetched.tp).or_insert((0, -1));
     if let Some((_, end)) = fetched.diverging {
         *position = (end.min(position.0), -1);
     } else if fetched.error == Some(code::OFFSET_OUT_OF_RANGE) {
-        *position = (world.facts.borrow().log_start(fetched.tp), -1);
+        *position = (world.model.borrow().log_start(fetched.tp), -1);
     } else if let Some(last) = fetched.batches.last() {
         *position = (last.end, last.epoch);
     }
 }
 
-fn told(
-    world: &Shared,
+fn to_fetched(
+    world: &World,
     fetch: u64,
     client: u8,
     tp: Tp,
@@ -190,10 +196,10 @@ fn told(
     last_epoch: i32,
     part: &FetchedPartition,
 ) -> Option<Fetched> {
-    let batches = match parse(&world.facts.borrow(), tp, &part.records) {
+    let batches = match parse(&world.model.borrow(), tp, &part.records) {
         Ok(batches) => batches,
         Err(message) => {
-            world.tell(Event::Garbled { message });
+            world.report(Event::InvalidData { message });
             return None;
         }
     };
@@ -214,7 +220,7 @@ fn told(
 
 /// Parses fetched data and matches each batch to the one that a client sent. Compares every byte that the topic's
 /// configuration does not rewrite.
-pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Found>, String> {
+pub(crate) fn parse(model: &Model, tp: Tp, records: &[Bytes]) -> Result<Vec<FetchedBatch>, String> {
     let bytes: Bytes = match records {
         [] => return Ok(Vec::new()),
         [one] => one.clone(),
@@ -222,16 +228,18 @@ pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Foun
     };
     let mut all = Vec::new();
     for found in batches(&bytes) {
-        let found = found.map_err(|error| format!("{tp:?}: fetched data is not a valid batch: {error}"))?;
+        let found =
+            found.map_err(|error| format!("{tp:?}: fetched data is not a valid batch: {error}"))?;
         let body = bytes.slice(found.range);
         let header = found.header;
         let at = header.base_offset;
-        let batch = match facts.by_crc(header.crc) {
+        let batch = match model.by_crc(header.crc) {
             Some((batch, sent)) if sent.get(17..) == body.get(17..) => batch,
-            _ => rewritten(facts, &body, &header)
-                .ok_or_else(|| format!("{tp:?}: the batch fetched at offset {at} was never produced"))?,
+            _ => rewritten(model, &body, &header).ok_or_else(|| {
+                format!("{tp:?}: the batch fetched at offset {at} was never produced")
+            })?,
         };
-        let sent = facts.batches.get(batch).ok_or("unknown batch id")?;
+        let sent = model.batches.get(batch).ok_or("unknown batch id")?;
         if sent.tp != tp {
             return Err(format!(
                 "{tp:?}: the batch fetched at offset {at} was produced to {:?}",
@@ -239,7 +247,7 @@ pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Foun
             ));
         }
         let log_append = header.attributes.timestamp_type() == TimestampType::LogAppendTime;
-        all.push(Found {
+        all.push(FetchedBatch {
             batch,
             base: at,
             end: header.next_offset(),
@@ -252,7 +260,7 @@ pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Foun
 }
 
 /// Identifies the original of a batch that the broker recompressed or stamped with LogAppendTime.
-fn rewritten(facts: &Facts, body: &[u8], header: &BatchHeader) -> Option<usize> {
+fn rewritten(model: &Model, body: &[u8], header: &BatchHeader) -> Option<usize> {
     if !crc_is_valid(body) {
         return None;
     }
@@ -270,7 +278,7 @@ fn rewritten(facts: &Facts, body: &[u8], header: &BatchHeader) -> Option<usize> 
         if index != count || batch.is_some_and(|batch| batch != id) {
             return None;
         }
-        let sent = facts.batches.get(id)?;
+        let sent = model.batches.get(id)?;
         if value.len() != 13 + sent.value_bytes {
             return None;
         }
@@ -278,5 +286,5 @@ fn rewritten(facts: &Facts, body: &[u8], header: &BatchHeader) -> Option<usize> 
         count += 1;
     }
     let batch = batch?;
-    (facts.batches.get(batch)?.timestamps.len() == count).then_some(batch)
+    (model.batches.get(batch)?.timestamps.len() == count).then_some(batch)
 }

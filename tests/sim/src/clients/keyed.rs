@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tailwater_broker::Broker;
 use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::offsets::Isolation;
-use tailwater_broker::produce::ProduceTerms;
+use tailwater_broker::produce::ProduceParams;
 use tailwater_record::{
     BatchBuilder, Header, Limits, NewRecord, RecordStream, Workspace, batches, crc_is_valid,
 };
@@ -17,7 +17,7 @@ use super::{Client, request, tp_of};
 use crate::event::{Event, KeyedFound, KeyedRead, KeyedRecord, Tp};
 use crate::history::KEYED;
 use crate::keyed::{ProduceKeyed, ReadKeyed};
-use crate::world::Shared;
+use crate::world::World;
 
 const TIMEOUT: Duration = Duration::from_millis(500);
 const NAME: &[u8] = b"id";
@@ -48,14 +48,14 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
         records.push(KeyedRecord { id, key, value });
     }
     let ids: Vec<u64> = records.iter().map(|record| record.id).collect();
-    world.tell(Event::KeyedSent { tp, records });
+    world.report(Event::KeyedSent { tp, records });
     let acks = produce.acks;
     let batch = (TopicTarget::Known(tp.0), tp.1, builder.build());
-    let submitted = broker.submit_produce(ProduceTerms::new(acks, TIMEOUT), [batch]);
+    let submitted = broker.submit_produce(ProduceParams::new(acks, TIMEOUT), [batch]);
     let outcome = submitted.await.answered().await;
     if let Some(Ok(produced)) = outcome.into_iter().next() {
         let base = produced.base_offset;
-        world.tell(Event::KeyedAnswered {
+        world.report(Event::KeyedAnswered {
             tp,
             ids,
             acks,
@@ -75,7 +75,7 @@ pub(super) async fn read(broker: &Broker, client: &Rc<Client>, read: &ReadKeyed)
     if let Some(found) = scan(broker, &world, tp, from, read.bytes_max).await {
         let end = found.high_watermark.max(end);
         client.keyed_end.borrow_mut().insert(tp, end);
-        world.tell(Event::KeyedRead(Box::new(found)));
+        world.report(Event::KeyedRead(Box::new(found)));
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn read(broker: &Broker, client: &Rc<Client>, read: &ReadKeyed)
 /// model.
 pub(crate) async fn scan(
     broker: &Broker,
-    world: &Shared,
+    world: &World,
     tp: Tp,
     from: i64,
     bytes_max: i32,
@@ -112,7 +112,7 @@ pub(crate) async fn scan(
         let before = read.upto;
         if let Err(message) = take(&mut read, &part.records) {
             let message = format!("{tp:?}: {message}");
-            world.tell(Event::Garbled { message });
+            world.report(Event::InvalidData { message });
             return None;
         }
         if read.upto == before || read.upto >= read.high_watermark {
@@ -129,7 +129,9 @@ fn take(read: &mut KeyedRead, records: &[Bytes]) -> Result<(), String> {
         let (header, body) = (batch.header, &bytes[batch.range]);
         let base = header.base_offset;
         if !crc_is_valid(body) || header.next_offset() <= read.upto {
-            return Err(format!("the batch at {base} has an invalid CRC or ends before the fetch offset"));
+            return Err(format!(
+                "the batch at {base} has an invalid CRC or ends before the fetch offset"
+            ));
         }
         let wrong = |error: &dyn std::fmt::Display| format!("the batch at {base}: {error}");
         let mut workspace = Workspace::new();

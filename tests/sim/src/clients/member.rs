@@ -14,7 +14,7 @@ use tailwater_group::{
 
 use super::{Client, name};
 use crate::event::Event;
-use crate::groups::{Act, GroupStep, Protocol, TOPIC, read_offsets};
+use crate::groups::{GroupAction, GroupStep, Protocol, TOPIC, read_offsets};
 
 /// The minimum session timeout that the broker allows.
 const SESSION_MS: i32 = 6_000;
@@ -36,36 +36,38 @@ pub(super) struct Membership {
 pub(super) type Memberships = BTreeMap<Protocol, Membership>;
 
 /// The context for executing one member step.
-struct Turn<'a> {
+struct StepRunner<'a> {
     broker: &'a Broker,
     client: &'a Rc<Client>,
     topic: Arc<Topic>,
     protocol: Protocol,
 }
 
-pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, step: GroupStep) {
+pub(super) async fn execute(broker: &Broker, client: &Rc<Client>, step: GroupStep) {
     let Some(topic) = client.topic(broker, TOPIC) else {
         return;
     };
     if broker.ensure_group_coordinators().await.is_err() {
         return;
     }
-    let turn = Turn {
+    let turn = StepRunner {
         broker,
         client,
         topic,
         protocol: step.protocol,
     };
     match step.act {
-        Act::Beat if step.protocol == Protocol::Classic => turn.beat_classic().await,
-        Act::Beat => turn.beat_consumer().await,
-        Act::Commit => turn.commit(0).await,
-        Act::CommitLate if step.protocol == Protocol::Classic => turn.commit(1).await,
+        GroupAction::Heartbeat if step.protocol == Protocol::Classic => {
+            turn.heartbeat_classic().await
+        }
+        GroupAction::Heartbeat => turn.heartbeat_consumer().await,
+        GroupAction::Commit => turn.commit(0).await,
+        GroupAction::CommitLate if step.protocol == Protocol::Classic => turn.commit(1).await,
         // Skipped for KIP-848, which accepts an older epoch for partitions that the member has owned since then.
-        Act::CommitLate => {}
-        Act::Read => drop(read_offsets(broker, &client.world(), step.protocol).await),
-        Act::Leave => turn.leave().await,
-        Act::Vanish => turn.begin_anew(),
+        GroupAction::CommitLate => {}
+        GroupAction::Read => drop(read_offsets(broker, &client.world(), step.protocol).await),
+        GroupAction::Leave => turn.leave().await,
+        GroupAction::Vanish => turn.reset_membership(),
     }
 }
 
@@ -76,7 +78,7 @@ fn identity() -> Identity {
     }
 }
 
-impl Turn<'_> {
+impl StepRunner<'_> {
     fn has(&self) -> Membership {
         let memberships = self.client.memberships.borrow();
         memberships.get(&self.protocol).cloned().unwrap_or_default()
@@ -88,7 +90,7 @@ impl Turn<'_> {
     }
 
     /// Releases all partitions and discards the member ID.
-    fn begin_anew(&self) {
+    fn reset_membership(&self) {
         self.release();
         self.set(|member| {
             member.id = String::new();
@@ -101,7 +103,7 @@ impl Turn<'_> {
             member.epoch = 0;
             member.owned.clear();
         });
-        self.client.world().tell(Event::GroupReleased {
+        self.client.world().report(Event::GroupReleased {
             protocol: self.protocol,
             client: self.client.index,
         });
@@ -110,8 +112,8 @@ impl Turn<'_> {
     /// Records a new assignment and reports it to the model.
     fn take(&self, floor: i32, epoch: i32, owned: BTreeSet<i32>) {
         let world = self.client.world();
-        world.told.borrow_mut().reach(self.protocol, epoch);
-        world.tell(Event::GroupAssigned {
+        world.group_model.borrow_mut().reach(self.protocol, epoch);
+        world.report(Event::GroupAssigned {
             protocol: self.protocol,
             client: self.client.index,
             floor,
@@ -126,12 +128,12 @@ impl Turn<'_> {
 
     async fn ask(&self, request: Request) -> Option<Reply> {
         self.broker
-            .ask_group(self.protocol.group(), request)
+            .call_group_coordinator(self.protocol.group(), request)
             .await
             .ok()
     }
 
-    async fn beat_classic(&self) {
+    async fn heartbeat_classic(&self) {
         let member = self.has();
         if member.epoch > 0 {
             let heartbeat = Request::Heartbeat(Heartbeat {
@@ -142,13 +144,18 @@ impl Turn<'_> {
             });
             match self.ask(heartbeat).await {
                 Some(Reply::Heartbeat(Err(GroupError::RebalanceInProgress))) => {}
-                Some(Reply::Heartbeat(Err(_))) => self.begin_anew(),
+                Some(Reply::Heartbeat(Err(_))) => self.reset_membership(),
                 _ => return,
             }
         }
         // Eager rebalancing: revoke all partitions before rejoining.
         self.release();
-        let floor = self.client.world().told.borrow().epoch(self.protocol);
+        let floor = self
+            .client
+            .world()
+            .group_model
+            .borrow()
+            .epoch(self.protocol);
         if let Some(joined) = self.join_classic().await {
             self.sync_classic(floor, &joined).await;
         }
@@ -165,18 +172,22 @@ impl Turn<'_> {
             protocols: vec![(Arc::from("sim"), Bytes::from_static(b"m"))],
             session_timeout_ms: SESSION_MS,
             rebalance_timeout_ms: REBALANCE_MS,
-            needs_known_member: false,
+            requires_known_member_id: false,
             can_skip_assignment: false,
             reason: None,
             has_denied_topics: false,
         });
-        match self.broker.ask_group_and_wait(&group, join, || {}).await {
+        match self
+            .broker
+            .call_group_coordinator_parked(&group, join, || {})
+            .await
+        {
             Ok(Reply::Joined(Ok(joined))) => {
                 self.set(|member| member.id = joined.member.to_string());
                 Some(joined)
             }
             Ok(_) => {
-                self.begin_anew();
+                self.reset_membership();
                 None
             }
             Err(_) => None,
@@ -201,17 +212,21 @@ impl Turn<'_> {
             protocol_name: None,
             assignments,
         });
-        match self.broker.ask_group_and_wait(&group, sync, || {}).await {
+        match self
+            .broker
+            .call_group_coordinator_parked(&group, sync, || {})
+            .await
+        {
             Ok(Reply::Synced(Ok(synced))) => {
                 let owned = synced.assignment.iter().map(|it| i32::from(*it)).collect();
                 self.take(floor, joined.generation, owned);
             }
             Ok(Reply::Synced(Err(GroupError::RebalanceInProgress))) | Err(_) => {}
-            Ok(_) => self.begin_anew(),
+            Ok(_) => self.reset_membership(),
         }
     }
 
-    async fn beat_consumer(&self) {
+    async fn heartbeat_consumer(&self) {
         let member = self.has();
         let joins = member.epoch == 0;
         let id = format!("member-{}-{}", self.client.index, member.lives);
@@ -222,7 +237,12 @@ impl Turn<'_> {
             vec![(self.topic.id, owned)]
         };
         let floor = match joins {
-            true => self.client.world().told.borrow().epoch(self.protocol),
+            true => self
+                .client
+                .world()
+                .group_model
+                .borrow()
+                .epoch(self.protocol),
             false => member.epoch,
         };
         let beat = Request::ConsumerHeartbeat(ConsumerHeartbeat {
@@ -237,7 +257,7 @@ impl Turn<'_> {
             topic_regex: None,
             assignor: None,
             owned: Some(owned),
-            may_lack_member: false,
+            allows_empty_member_id: false,
             access_scope: None,
             regex_matches: None,
         });
@@ -250,7 +270,7 @@ impl Turn<'_> {
                 };
                 self.take(floor, reply.member_epoch, owned);
             }
-            Some(Reply::ConsumerHeartbeat(Err(_))) => self.begin_anew(),
+            Some(Reply::ConsumerHeartbeat(Err(_))) => self.reset_membership(),
             _ => {}
         }
     }
@@ -268,14 +288,17 @@ impl Turn<'_> {
         }
         self.set(|member| member.commits += 1);
         let world = self.client.world();
-        let offset = world.told.borrow_mut().begin(self.protocol, partition);
+        let offset = world
+            .group_model
+            .borrow_mut()
+            .begin(self.protocol, partition);
         let commit = Request::Commit(CommitOffsets {
             group: self.protocol.group(),
             generation_or_epoch: epoch,
             member: Arc::from(&*member.id),
             instance: None,
             retention_ms: None,
-            knows_epochs: true,
+            supports_member_epochs: true,
             transaction: None,
             offsets: vec![OffsetToCommit {
                 topic: TopicRef::Name(Arc::from(name(TOPIC))),
@@ -292,10 +315,10 @@ impl Turn<'_> {
             return;
         }
         world
-            .told
+            .group_model
             .borrow_mut()
             .commit(self.protocol, partition, offset);
-        world.tell(Event::GroupCommitted {
+        world.report(Event::GroupCommitted {
             protocol: self.protocol,
             epoch,
             late: late > 0,
@@ -304,7 +327,7 @@ impl Turn<'_> {
 
     async fn leave(&self) {
         let member = self.has();
-        self.begin_anew();
+        self.reset_membership();
         let leave = match self.protocol {
             _ if member.id.is_empty() => return,
             Protocol::Classic => Request::Leave(LeaveGroup {
@@ -327,7 +350,7 @@ impl Turn<'_> {
                 topic_regex: None,
                 assignor: None,
                 owned: None,
-                may_lack_member: false,
+                allows_empty_member_id: false,
                 access_scope: None,
                 regex_matches: None,
             }),

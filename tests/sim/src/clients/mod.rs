@@ -19,7 +19,7 @@ use tailwater_shards::sync::Notify;
 
 use crate::event::{Event, Tp};
 use crate::history::{ADMIN, Command, PRODUCERS};
-use crate::world::Shared;
+use crate::world::World;
 pub(crate) use consumer::{parse, request};
 pub(crate) use keyed::scan;
 use producer::Stream;
@@ -27,13 +27,13 @@ use session::Session;
 
 /// A sequencer that delivers a connection's responses in request order.
 #[derive(Debug, Default)]
-struct Answers {
+struct ResponseOrder {
     asked: Cell<u64>,
     taken: Cell<u64>,
-    bell: Notify,
+    wakeup: Notify,
 }
 
-impl Answers {
+impl ResponseOrder {
     /// Resets the sequence for a new connection.
     fn begin(&self) {
         self.asked.set(0);
@@ -48,31 +48,31 @@ impl Answers {
     /// Waits until all requests before `turn` have been answered. Returns false if the connection has closed.
     async fn turn(&self, turn: u64, is_over: impl Fn() -> bool) -> bool {
         loop {
-            let rung = self.bell.notified();
+            let woken_up = self.wakeup.notified();
             if is_over() {
                 return false;
             }
             if self.taken.get() == turn {
                 return true;
             }
-            rung.await;
+            woken_up.await;
         }
     }
 
     fn take(&self) {
         self.taken.set(self.taken.get() + 1);
-        self.bell.notify_all();
+        self.wakeup.notify_all();
     }
 }
 
 /// A simulated client.
 pub(crate) struct Client {
     pub(crate) index: u8,
-    world: RefCell<Weak<Shared>>,
+    world: RefCell<Weak<World>>,
     queue: RefCell<VecDeque<Command>>,
     /// Partitions whose unacknowledged batches must be resent.
     retries: RefCell<VecDeque<Tp>>,
-    pub(crate) bell: Notify,
+    pub(crate) wakeup: Notify,
     /// The current connection's number. Responses on older connections are not delivered.
     connection: Cell<u64>,
     /// Whether the connection broke and has not been replaced yet.
@@ -81,7 +81,7 @@ pub(crate) struct Client {
     hops: Cell<u16>,
     busy: Cell<bool>,
     sent: Cell<u64>,
-    answers: Answers,
+    answers: ResponseOrder,
     /// The number of responses that the client has not finished reading.
     unread: Cell<u32>,
     streams: RefCell<BTreeMap<Tp, Stream>>,
@@ -102,13 +102,13 @@ impl Client {
                 world: RefCell::default(),
                 queue: RefCell::default(),
                 retries: RefCell::default(),
-                bell: Notify::new(),
+                wakeup: Notify::new(),
                 connection: Cell::new(0),
                 wants_connection: Cell::new(false),
                 hops: Cell::new(0),
                 busy: Cell::new(false),
                 sent: Cell::new(0),
-                answers: Answers::default(),
+                answers: ResponseOrder::default(),
                 unread: Cell::new(0),
                 streams: RefCell::default(),
                 positions: RefCell::default(),
@@ -121,11 +121,11 @@ impl Client {
         (0..crate::history::CLIENTS).map(client).collect()
     }
 
-    pub(crate) fn join(&self, world: &Rc<Shared>) {
+    pub(crate) fn join(&self, world: &Rc<World>) {
         *self.world.borrow_mut() = Rc::downgrade(world);
     }
 
-    fn world(&self) -> Rc<Shared> {
+    fn world(&self) -> Rc<World> {
         self.world
             .borrow()
             .upgrade()
@@ -145,7 +145,7 @@ impl Client {
         // Drop commands once the queue is full, so that a slow broker does not build up a backlog.
         if self.queue.borrow().len() < 8 {
             self.queue.borrow_mut().push_back(command);
-            self.bell.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
@@ -154,9 +154,9 @@ impl Client {
         self.connection.set(self.connection.get() + 1);
         self.hops.set(self.hops.get() + 1);
         for stream in self.streams.borrow_mut().values_mut() {
-            stream.lose_sight();
+            stream.abandon_in_flight();
         }
-        self.answers.bell.notify_all();
+        self.answers.wakeup.notify_all();
         self.wants_connection.set(true);
     }
 
@@ -168,7 +168,7 @@ impl Client {
     pub(crate) fn restarted(&self) {
         self.connection.set(self.connection.get() + 1);
         for stream in self.streams.borrow_mut().values_mut() {
-            stream.nothing_strays();
+            stream.clear_in_flight();
         }
         self.reconnected();
     }
@@ -179,7 +179,7 @@ impl Client {
         self.busy.set(false);
         self.answers.begin();
         self.unread.set(0);
-        transactional::lose_sight(&mut self.transactional.borrow_mut());
+        transactional::abandon_in_flight(&mut self.transactional.borrow_mut());
         let mut retries = self.retries.borrow_mut();
         retries.clear();
         for (tp, stream) in self.streams.borrow_mut().iter_mut() {
@@ -211,11 +211,11 @@ impl Client {
     /// Looks up the topic for `slot` in this shard's metadata image and reports it to the model.
     fn topic(&self, broker: &Broker, slot: u8) -> Option<Arc<Topic>> {
         let topic = broker.image().topic(&name(slot)).cloned()?;
-        self.world().tell(Event::Met(topic.clone()));
+        self.world().report(Event::TopicSeen(topic.clone()));
         self.world()
-            .facts
+            .model
             .borrow_mut()
-            .apply(&Event::Met(topic.clone()));
+            .apply(&Event::TopicSeen(topic.clone()));
         Some(topic)
     }
 }
@@ -230,7 +230,7 @@ fn tp_of(topic: &Topic, partition: u8) -> Tp {
 }
 
 /// Returns whether the command results in a request, which it does not if its topic is missing.
-fn asks_broker(broker: &Broker, command: &Command) -> bool {
+fn sends_request(broker: &Broker, command: &Command) -> bool {
     let slot = match command {
         Command::Produce(produce) => produce.topic,
         Command::Fetch(fetch) => fetch.topic,
@@ -239,7 +239,7 @@ fn asks_broker(broker: &Broker, command: &Command) -> bool {
         | Command::Grow { topic }
         | Command::Configure { topic, .. }
         | Command::DeleteRecords { topic, .. }
-        | Command::AskOffsets { topic, .. } => *topic,
+        | Command::ListOffsets { topic, .. } => *topic,
         _ => return true,
     };
     broker.image().topic(&name(slot)).is_some()
@@ -250,10 +250,10 @@ fn asks_broker(broker: &Broker, command: &Command) -> bool {
 pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
     let connection = client.connection.get();
     loop {
-        let rung = client.bell.notified();
+        let woken_up = client.wakeup.notified();
         if client.connection.get() != connection {
             // Pass the wakeup on to the task that serves the new connection.
-            client.bell.notify_one();
+            client.wakeup.notify_one();
             return;
         }
         let retry = client.retries.borrow_mut().pop_front();
@@ -263,28 +263,33 @@ pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
         }
         let command = client.queue.borrow_mut().pop_front();
         let Some(command) = command else {
-            rung.await;
+            woken_up.await;
             continue;
         };
         client.busy.set(true);
         let world = client.world();
-        let asks = u64::from(asks_broker(&broker, &command));
+        let asks = u64::from(sends_request(&broker, &command));
         world.operations.set(world.operations.get() + asks);
         match &command {
             Command::Produce(produce) => producer::produce(&broker, &client, produce).await,
             Command::SendAgain => producer::send_again(&broker, &client).await,
-            Command::AskProducerId => drop(producer::ask_producer_id(&broker, &client).await),
+            Command::RequestProducerId => {
+                drop(producer::request_producer_id(&broker, &client).await)
+            }
             Command::LeaveGap { topic, partition } => {
                 producer::leave_gap(&broker, &client, *topic, *partition).await;
             }
             Command::Fetch(fetch) => consumer::fetch(&broker, &client, fetch).await,
             Command::ProduceKeyed(produce) => keyed::produce(&broker, &client, produce).await,
             Command::ReadKeyed(read) => keyed::read(&broker, &client, read).await,
-            Command::Transact(step) => transactional::carry_out(&broker, &client, *step).await,
-            Command::Group(step) => member::carry_out(&broker, &client, *step).await,
+            Command::Transact(step) => transactional::execute(&broker, &client, *step).await,
+            Command::Group(step) => member::execute(&broker, &client, *step).await,
             other => {
-                assert_eq!(client.index, ADMIN, "only the admin client runs admin commands");
-                admin::carry_out(&broker, &client, other).await;
+                assert_eq!(
+                    client.index, ADMIN,
+                    "only the admin client runs admin commands"
+                );
+                admin::execute(&broker, &client, other).await;
             }
         }
         if client.connection.get() == connection {

@@ -10,14 +10,14 @@ use bytes::Bytes;
 use tailwater_broker::Broker;
 use tailwater_broker::error_code as code;
 use tailwater_broker::metadata::TopicTarget;
-use tailwater_broker::produce::ProduceTerms;
+use tailwater_broker::produce::ProduceParams;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::{sleep, spawn, wall_clock_ms};
 
 use super::{Client, tp_of};
 use crate::event::{BatchId, Event, Tp};
-use crate::facts::Batch;
 use crate::history::Produce;
+use crate::model::Batch;
 
 const IN_FLIGHT_MAX: usize = 5;
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ pub(super) struct Stream {
     acknowledged: VecDeque<(BatchId, i32, i64)>,
     in_flight: usize,
     /// The number of batches sent on broken connections that the broker is still processing.
-    strays: usize,
+    orphaned: usize,
     failed: bool,
     /// Whether to bump the epoch and restart sequences. This waits until no pending batch can be in the log, because a
     /// batch resent with a new sequence would be duplicated.
@@ -61,7 +61,7 @@ impl Stream {
             pending: VecDeque::new(),
             acknowledged: VecDeque::new(),
             in_flight: 0,
-            strays: 0,
+            orphaned: 0,
             failed: false,
             raise_epoch: false,
         }
@@ -73,25 +73,25 @@ impl Stream {
 
     /// Handles a lost connection. Returns whether there are batches to resend.
     pub(super) fn connection_lost(&mut self) -> bool {
-        self.lose_sight();
+        self.abandon_in_flight();
         self.failed = true;
-        self.settle()
+        self.needs_retry()
     }
 
     /// Marks the in-flight batches as orphaned: the broker still processes them, but their responses are lost.
-    pub(super) fn lose_sight(&mut self) {
-        self.strays += self.in_flight;
+    pub(super) fn abandon_in_flight(&mut self) {
+        self.orphaned += self.in_flight;
         self.in_flight = 0;
     }
 
     /// Clears the in-flight and orphaned counts after the broker process has exited.
-    pub(super) fn nothing_strays(&mut self) {
+    pub(super) fn clear_in_flight(&mut self) {
         self.in_flight = 0;
-        self.strays = 0;
+        self.orphaned = 0;
     }
 
     /// Clears the failure flag if the partition is idle. Returns whether batches need resending and none are in flight.
-    fn settle(&mut self) -> bool {
+    fn needs_retry(&mut self) -> bool {
         if self.is_idle() {
             self.failed = false;
         }
@@ -100,8 +100,8 @@ impl Stream {
 
     /// Bumps the epoch and renumbers the pending batches, if requested and no pending batch can be in the log.
     fn renew(&mut self, records: impl Fn(BatchId) -> usize) {
-        let on_its_way = self.in_flight + self.strays > 0;
-        let unsure = on_its_way || self.pending.iter().any(|pending| pending.unsure);
+        let any_in_flight = self.in_flight + self.orphaned > 0;
+        let unsure = any_in_flight || self.pending.iter().any(|pending| pending.unsure);
         if !self.raise_epoch || unsure {
             return;
         }
@@ -160,9 +160,12 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
     send(broker, client, connection, acks, parts).await;
 }
 
-pub(super) async fn ask_producer_id(broker: &Broker, client: &Rc<Client>) -> Option<(i64, i16)> {
-    let (id, epoch) = (broker.fresh_producer_id().await.ok()?, 0);
-    client.world().tell(Event::ProducerId { id });
+pub(super) async fn request_producer_id(
+    broker: &Broker,
+    client: &Rc<Client>,
+) -> Option<(i64, i16)> {
+    let (id, epoch) = (broker.allocate_producer_id().await.ok()?, 0);
+    client.world().report(Event::ProducerId { id });
     Some((id, epoch))
 }
 
@@ -171,7 +174,7 @@ async fn ensure_stream(broker: &Broker, client: &Rc<Client>, tp: Tp) -> bool {
         return true;
     }
     let connection = client.connection.get();
-    let Some((id, epoch)) = ask_producer_id(broker, client).await else {
+    let Some((id, epoch)) = request_producer_id(broker, client).await else {
         return false;
     };
     if client.connection.get() != connection {
@@ -225,10 +228,10 @@ async fn next_part(
 
 fn new_batch(client: &Client, tp: Tp, acks: i16, produce: &Produce, forbidden: bool) -> BatchId {
     let world = client.world();
-    let mut facts = world.facts.borrow_mut();
+    let mut model = world.model.borrow_mut();
     let base = wall_clock_ms() + i64::from(produce.time_s) * 1000;
     client.sent.set(client.sent.get() + 1);
-    facts.batches.push(Batch {
+    model.batches.push(Batch {
         client: client.index,
         tp,
         acks,
@@ -242,7 +245,7 @@ fn new_batch(client: &Client, tp: Tp, acks: i16, produce: &Produce, forbidden: b
         body: Bytes::new(),
         acked: None,
     });
-    facts.batches.len() - 1
+    model.batches.len() - 1
 }
 
 /// Encodes a batch. Each record's value starts with the batch ID and the record index.
@@ -269,26 +272,26 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         return;
     }
     if client.connection.get() != connection {
-        return stray(client, &parts);
+        return complete_orphaned(client, &parts);
     }
     let world = client.world();
     let mut batches = Vec::new();
     for part in &parts {
-        let mut facts = world.facts.borrow_mut();
-        let body = build(&facts.batches[part.batch], part.batch, part.sequence);
+        let mut model = world.model.borrow_mut();
+        let body = build(&model.batches[part.batch], part.batch, part.sequence);
         let header = BatchHeader::parse(&body).expect("just built");
-        facts.register(header.crc, part.batch, body.clone());
-        facts.batches[part.batch].body = body.clone();
+        model.register(header.crc, part.batch, body.clone());
+        model.batches[part.batch].body = body.clone();
         let event = Event::Sent { batch: part.batch };
-        facts.apply(&event);
-        let tp = facts.batches[part.batch].tp;
-        drop(facts);
-        world.tell(event);
+        model.apply(&event);
+        let tp = model.batches[part.batch].tp;
+        drop(model);
+        world.report(event);
         batches.push((TopicTarget::Known(tp.0), tp.1, body));
     }
     let turn = client.answers.ask();
     let reply = broker
-        .submit_produce(ProduceTerms::new(acks, TIMEOUT), batches)
+        .submit_produce(ProduceParams::new(acks, TIMEOUT), batches)
         .await;
     let client = client.clone();
     spawn("reply", async move {
@@ -300,10 +303,10 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         let results: Vec<Result<i64, i16>> = results.collect();
         let is_over = || client.connection.get() != connection;
         for (part, result) in parts.iter().zip(&results) {
-            tell(&client, part, *result, is_over());
+            report(&client, part, *result, is_over());
         }
         if !client.answers.turn(turn, is_over).await {
-            return stray(&client, &parts);
+            return complete_orphaned(&client, &parts);
         }
         let mut again = Vec::new();
         for (part, result) in parts.iter().zip(results) {
@@ -317,51 +320,51 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         if !again.is_empty() {
             sleep(BACKOFF).await;
             client.retries.borrow_mut().extend(again);
-            client.bell.notify_one();
+            client.wakeup.notify_one();
         }
     })
     .detach();
 }
 
 /// Accounts for batches that completed after their connection closed.
-fn stray(client: &Client, parts: &[Part]) {
+fn complete_orphaned(client: &Client, parts: &[Part]) {
     let world = client.world();
-    let facts = world.facts.borrow();
+    let model = world.model.borrow();
     let mut streams = client.streams.borrow_mut();
     for part in parts.iter().filter(|part| part.counted) {
-        let tp = facts.batches[part.batch].tp;
+        let tp = model.batches[part.batch].tp;
         let Some(stream) = streams.get_mut(&tp) else {
             continue;
         };
-        stream.strays = stream.strays.saturating_sub(1);
+        stream.orphaned = stream.orphaned.saturating_sub(1);
         // An epoch bump may have been waiting for this batch.
-        if stream.strays == 0 && stream.settle() {
+        if stream.orphaned == 0 && stream.needs_retry() {
             client.retries.borrow_mut().push_back(tp);
-            client.bell.notify_one();
+            client.wakeup.notify_one();
         }
     }
 }
 
 /// Reports a produce result to the model as soon as the broker has it, regardless of response order. A duplicate from a
 /// closed connection is not checked, because it may arrive after it has left the deduplication window.
-fn tell(client: &Client, part: &Part, result: Result<i64, i16>, strays: bool) {
+fn report(client: &Client, part: &Part, result: Result<i64, i16>, orphaned: bool) {
     let batch = part.batch;
-    client.world().tell(Event::Answered { batch, result });
-    if let Some(base) = part.remembered_at.filter(|_| !strays) {
+    client.world().report(Event::Answered { batch, result });
+    if let Some(base) = part.remembered_at.filter(|_| !orphaned) {
         let told = Event::Repeated {
             batch,
             base,
             result,
         };
-        client.world().tell(told);
+        client.world().report(told);
     }
 }
 
 /// Handles a produce result. Returns the partition if it has batches to resend and none in flight.
 fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp> {
     let world = client.world();
-    let facts = world.facts.borrow();
-    let tp = facts.batches[part.batch].tp;
+    let model = world.model.borrow();
+    let tp = model.batches[part.batch].tp;
     let mut streams = client.streams.borrow_mut();
     let stream = streams.get_mut(&tp)?;
     stream.in_flight = stream.in_flight.saturating_sub(1);
@@ -393,7 +396,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
             stream.failed = true;
         }
         // The partition may be permanently offline, so the producer gives up.
-        (Err(code::KAFKA_STORAGE_ERROR), _) if facts.is_hurt(tp) => {
+        (Err(code::KAFKA_STORAGE_ERROR), _) if model.may_be_offline(tp) => {
             stream.pending.clear();
             stream.acknowledged.clear();
             stream.raise_epoch = true;
@@ -418,7 +421,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
         }
         (_, None) => {}
     }
-    stream.settle().then_some(tp)
+    stream.needs_retry().then_some(tp)
 }
 
 /// Resends all unacknowledged batches of a partition, in order.
@@ -426,7 +429,7 @@ pub(super) async fn retry(broker: &Broker, client: &Rc<Client>, tp: Tp) {
     let connection = client.connection.get();
     let parts: Vec<Part> = {
         let world = client.world();
-        let facts = world.facts.borrow();
+        let model = world.model.borrow();
         let mut streams = client.streams.borrow_mut();
         let Some(stream) = streams.get_mut(&tp) else {
             return;
@@ -434,7 +437,7 @@ pub(super) async fn retry(broker: &Broker, client: &Rc<Client>, tp: Tp) {
         if stream.in_flight > 0 {
             return;
         }
-        stream.renew(|batch| facts.batches[batch].timestamps.len());
+        stream.renew(|batch| model.batches[batch].timestamps.len());
         stream.failed = false;
         stream.in_flight = stream.pending.len();
         let (id, epoch) = (stream.id, stream.epoch);
@@ -460,12 +463,12 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
     let parts: Vec<Part> = {
         let mut streams = client.streams.borrow_mut();
         let world = client.world();
-        let facts = world.facts.borrow();
+        let model = world.model.borrow();
         let mut parts = Vec::new();
         for (tp, stream) in streams.iter_mut() {
             // Skip partitions that may have lost a write-cached tail. A lost batch would be appended again, possibly
             // between the rejection of its successor and the duplicate of that successor sent here.
-            if stream.raise_epoch || facts.may_lack(*tp) {
+            if stream.raise_epoch || model.may_have_lost_data(*tp) {
                 continue;
             }
             let done = stream.acknowledged.iter();
@@ -503,9 +506,9 @@ pub(super) async fn leave_gap(broker: &Broker, client: &Rc<Client>, topic: u8, p
     let sequence = {
         let streams = client.streams.borrow();
         // If write-cached data was lost, the broker may not know the producer and would accept any sequence.
-        let lossy = client.world().facts.borrow().may_lack(tp);
+        let lossy = client.world().model.borrow().may_have_lost_data(tp);
         let ready = |s: &&Stream| {
-            s.is_idle() && s.strays == 0 && !s.raise_epoch && !s.acknowledged.is_empty() && !lossy
+            s.is_idle() && s.orphaned == 0 && !s.raise_epoch && !s.acknowledged.is_empty() && !lossy
         };
         let Some(stream) = streams.get(&tp).filter(ready) else {
             return;

@@ -20,13 +20,13 @@ pub(super) struct Session {
     /// The generation of the broker process that created the session.
     generation: u64,
     /// The fetch offset and last fetched epoch most recently sent for each partition.
-    told: BTreeMap<Tp, (i64, i32)>,
+    sent_positions: BTreeMap<Tp, (i64, i32)>,
     /// Partitions to remove from the session in the next request.
     gone: Vec<Tp>,
 }
 
 /// A session fetch request and all partitions that it covers, including those that it does not list.
-pub(super) struct Asked {
+pub(super) struct SessionRequest {
     pub(super) request: FetchRequest,
     pub(super) wants: Vec<(Tp, i64, i32)>,
 }
@@ -40,44 +40,48 @@ impl Session {
         wants: &[(Tp, i64, i32)],
         positions: &BTreeMap<Tp, (i64, i32)>,
         forgets: bool,
-    ) -> Asked {
+    ) -> SessionRequest {
         request.session_id = self.id;
         if self.id == 0 {
             request.session_epoch = INITIAL_EPOCH;
             self.gone.clear();
-            self.told = wants
+            self.sent_positions = wants
                 .iter()
                 .map(|(tp, from, epoch)| (*tp, (*from, *epoch)))
                 .collect();
-            return Asked {
+            return SessionRequest {
                 request,
                 wants: wants.to_vec(),
             };
         }
         request.session_epoch = self.epoch;
         let is_wanted = |tp: &Tp| wants.iter().any(|(wanted, _, _)| wanted == tp);
-        let other = self.told.keys().find(|tp| !is_wanted(tp)).copied();
+        let other = self
+            .sent_positions
+            .keys()
+            .find(|tp| !is_wanted(tp))
+            .copied();
         self.gone.extend(other.filter(|_| forgets));
         for tp in self.gone.drain(..) {
-            if !is_wanted(&tp) && self.told.remove(&tp).is_some() {
+            if !is_wanted(&tp) && self.sent_positions.remove(&tp).is_some() {
                 request.forgotten.push((TopicKey::Id(tp.0), tp.1));
             }
         }
         let mut changed = Vec::new();
-        let all: Vec<Tp> = self.told.keys().copied().collect();
+        let all: Vec<Tp> = self.sent_positions.keys().copied().collect();
         for tp in all.into_iter().chain(wants.iter().map(|(tp, _, _)| *tp)) {
             let position = positions.get(&tp).copied().unwrap_or((0, -1));
-            if self.told.insert(tp, position) != Some(position) {
+            if self.sent_positions.insert(tp, position) != Some(position) {
                 changed.push((tp, position.0, position.1));
             }
         }
-        let as_asked = super::request(&changed, 0, 0, request.isolation);
-        request.partitions = as_asked.partitions;
+        let from_key = super::request(&changed, 0, 0, request.isolation);
+        request.partitions = from_key.partitions;
         for partition in &mut request.partitions {
             partition.max_bytes = request.max_bytes;
         }
-        let wants = self.told.iter();
-        Asked {
+        let wants = self.sent_positions.iter();
+        SessionRequest {
             request,
             wants: wants
                 .map(|(tp, (from, epoch))| (*tp, *from, *epoch))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_broker::metadata::TopicTarget;
-use tailwater_broker::produce::ProduceTerms;
+use tailwater_broker::produce::ProduceParams;
 use tailwater_broker::transaction::{
     AddPartitions, EndRequest, Partitions, ProducerTransaction, TransactionError,
 };
@@ -17,13 +17,13 @@ use tailwater_shards::{now, sleep, spawn, wall_clock_ms};
 
 use super::{Client, name};
 use crate::event::{Event, Tp};
-use crate::transactions::{Act, TIMEOUT_MS, TOPIC, Transact, group_of, id_of, read_all};
+use crate::transactions::{TIMEOUT_MS, TOPIC, Transact, TxnAction, group_of, id_of, read_all};
 
 const PRODUCE_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKOFF: Duration = Duration::from_millis(2);
 /// The time limit for retrying EndTxn. The coordinator stays unavailable forever if a partition of the previous
 /// transaction is offline due to corruption.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A producer's state for one transactional ID.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(super) struct Producer {
     /// Partitions added to the transaction. Not needed with `transaction.version` 2.
     added: BTreeSet<i32>,
     /// Whether a request failed, so that the transaction can only be aborted.
-    is_doomed: bool,
+    must_abort: bool,
     /// The number of produce and offset commit requests awaiting a response.
     unanswered: u32,
     /// Whether EndTxn has been sent.
@@ -46,27 +46,27 @@ pub(super) struct Producer {
 pub(super) type Producers = BTreeMap<u8, Producer>;
 
 /// Handles a closed connection, whose pending requests never get a response.
-pub(super) fn lose_sight(producers: &mut Producers) {
+pub(super) fn abandon_in_flight(producers: &mut Producers) {
     producers.retain(|_, producer| !producer.is_ending);
     for producer in producers.values_mut() {
-        producer.is_doomed |= producer.unanswered > 0;
+        producer.must_abort |= producer.unanswered > 0;
         producer.unanswered = 0;
     }
 }
 
 /// The context for executing one transactional producer step.
-struct Turn<'a> {
+struct StepRunner<'a> {
     broker: &'a Broker,
     client: &'a Rc<Client>,
     topic: uuid::Uuid,
     id: u8,
 }
 
-pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, step: Transact) {
+pub(super) async fn execute(broker: &Broker, client: &Rc<Client>, step: Transact) {
     let Some(topic) = client.topic(broker, TOPIC) else {
         return;
     };
-    if step.act == Act::Read {
+    if step.act == TxnAction::Read {
         return read_all(broker, &client.world(), false).await;
     }
     let ready = broker.ensure_transaction_coordinators().await.is_ok()
@@ -74,25 +74,25 @@ pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, step: Transa
     if !ready {
         return;
     }
-    let turn = Turn {
+    let turn = StepRunner {
         broker,
         client,
         topic: topic.id,
         id: step.id,
     };
     match step.act {
-        Act::Take => turn.take().await,
-        Act::Write(partition) => turn.write(partition.into(), true).await,
-        Act::WriteOn(partition) => turn.write(partition.into(), false).await,
-        Act::Offset => turn.commit_offset().await,
-        Act::End { commits } => turn.end(commits).await,
-        Act::Read => unreachable!("readers have no transaction"),
+        TxnAction::InitProducerId => turn.take().await,
+        TxnAction::Write(partition) => turn.write(partition.into(), true).await,
+        TxnAction::WriteAsync(partition) => turn.write(partition.into(), false).await,
+        TxnAction::Offset => turn.commit_offset().await,
+        TxnAction::End { commits } => turn.end(commits).await,
+        TxnAction::Read => unreachable!("readers have no transaction"),
     }
 }
 
-impl Turn<'_> {
+impl StepRunner<'_> {
     /// Returns whether this producer uses `transaction.version` 2.
-    fn is_new_kind(&self) -> bool {
+    fn uses_txn_v2(&self) -> bool {
         self.id == 0
     }
 
@@ -106,8 +106,8 @@ impl Turn<'_> {
         self.client.transactional.borrow_mut().remove(&self.id);
     }
 
-    fn doom(&self) {
-        self.with(|producer| producer.is_doomed = true);
+    fn require_abort(&self) {
+        self.with(|producer| producer.must_abort = true);
     }
 
     async fn take(&self) {
@@ -121,7 +121,7 @@ impl Turn<'_> {
             open: None,
             sequences: BTreeMap::new(),
             added: BTreeSet::new(),
-            is_doomed: false,
+            must_abort: false,
             unanswered: 0,
             is_ending: false,
         };
@@ -131,7 +131,7 @@ impl Turn<'_> {
             .insert(self.id, producer);
         self.client
             .world()
-            .tell(Event::TransactionalIdTaken { id: self.id, given });
+            .report(Event::TransactionalIdInitialized { id: self.id, given });
     }
 
     /// Returns the number of the open transaction, beginning one if needed.
@@ -146,7 +146,7 @@ impl Turn<'_> {
         let world = self.client.world();
         let transaction = world.transactions.replace(world.transactions.get() + 1);
         self.with(|producer| producer.open = Some(transaction));
-        world.tell(Event::TransactionBegan {
+        world.report(Event::TransactionBegan {
             id: self.id,
             transaction,
             given,
@@ -172,8 +172,8 @@ impl Turn<'_> {
     fn transaction(&self) -> ProducerTransaction {
         ProducerTransaction {
             id: id_of(self.id),
-            adds: self.is_new_kind(),
-            can_abort: self.is_new_kind(),
+            adds: self.uses_txn_v2(),
+            can_abort: self.uses_txn_v2(),
         }
     }
 
@@ -182,10 +182,10 @@ impl Turn<'_> {
             return;
         };
         let is_added = self.with(|producer| producer.added.contains(&partition));
-        if !self.is_new_kind() && is_added == Some(false) {
+        if !self.uses_txn_v2() && is_added == Some(false) {
             let own = Partitions::from([(name(TOPIC).into(), BTreeSet::from([partition]))]);
             if !self.add(own).await {
-                return self.doom();
+                return self.require_abort();
             }
             self.with(|producer| producer.added.insert(partition));
         }
@@ -218,7 +218,7 @@ impl Turn<'_> {
     }
 
     async fn send(&self, tp: Tp, batch: BatchBuilder, transaction: u64, record: u64) {
-        let mut terms = ProduceTerms::new(-1, PRODUCE_TIMEOUT);
+        let mut terms = ProduceParams::new(-1, PRODUCE_TIMEOUT);
         terms.transaction = Some(self.transaction());
         let batch = (TopicTarget::Known(tp.0), tp.1, batch.build());
         let reply = self.broker.submit_produce(terms, [batch]).await;
@@ -231,9 +231,9 @@ impl Turn<'_> {
             let own = producer.filter(|producer| producer.open == Some(transaction));
             let Some(producer) = own else { return };
             producer.unanswered = producer.unanswered.saturating_sub(1);
-            producer.is_doomed |= !is_written;
+            producer.must_abort |= !is_written;
             if is_written {
-                client.world().tell(Event::TransactionWrote {
+                client.world().report(Event::TransactionWrote {
                     transaction,
                     partition: tp.1,
                     record,
@@ -257,14 +257,14 @@ impl Turn<'_> {
             return;
         };
         let group = group_of(self.id);
-        if !self.is_new_kind() {
+        if !self.uses_txn_v2() {
             let own = self.broker.partition_of_group(&group);
             let is_added = match own {
                 Some(own) => self.add(own).await,
                 None => false,
             };
             if !is_added {
-                return self.doom();
+                return self.require_abort();
             }
         }
         let Some(given) = self.with(|producer| producer.given) else {
@@ -277,7 +277,7 @@ impl Turn<'_> {
             member: "".into(),
             instance: None,
             retention_ms: None,
-            knows_epochs: false,
+            supports_member_epochs: false,
             transaction: None,
             offsets: vec![OffsetToCommit {
                 topic: TopicRef::Name(name(TOPIC).into()),
@@ -297,9 +297,9 @@ impl Turn<'_> {
         match committed {
             Ok(results) if results.iter().all(Result::is_ok) => {
                 let world = self.client.world();
-                world.tell(Event::TransactionOffset { transaction });
+                world.report(Event::TransactionOffset { transaction });
             }
-            _ => self.doom(),
+            _ => self.require_abort(),
         }
     }
 
@@ -312,28 +312,28 @@ impl Turn<'_> {
         }
         let state = self.with(|producer| {
             producer.is_ending = true;
-            (producer.given, producer.is_doomed)
+            (producer.given, producer.must_abort)
         });
-        let Some(((producer_id, epoch), is_doomed)) = state else {
+        let Some(((producer_id, epoch), must_abort)) = state else {
             return;
         };
-        let commits = commits && !is_doomed;
+        let commits = commits && !must_abort;
         let world = self.client.world();
         if commits {
-            world.tell(Event::TransactionAsked { transaction });
+            world.report(Event::CommitRequested { transaction });
         }
         let ending = EndRequest {
             id: id_of(self.id),
             producer_id,
             epoch,
-            version: if self.is_new_kind() { 2 } else { 0 },
+            version: if self.uses_txn_v2() { 2 } else { 0 },
             commits,
-            fresh: -1,
+            new_producer_id: -1,
         };
-        match self.ask_end(ending).await {
+        match self.end_with_retries(ending).await {
             Some(given) => {
                 if commits {
-                    world.tell(Event::TransactionCommitted { transaction });
+                    world.report(Event::TransactionCommitted { transaction });
                 }
                 self.ended(given);
             }
@@ -343,8 +343,8 @@ impl Turn<'_> {
 
     /// Sends EndTxn, retrying on retriable errors. Returns the producer ID and epoch, or `None` if the producer cannot
     /// continue.
-    async fn ask_end(&self, ending: EndRequest) -> Option<(i64, i16)> {
-        let until = now() + PATIENCE;
+    async fn end_with_retries(&self, ending: EndRequest) -> Option<(i64, i16)> {
+        let until = now() + WAIT_MAX;
         while now() < until {
             match self.broker.end_transaction(ending.clone()).await {
                 Ok(given) => return Some(given),
@@ -363,14 +363,14 @@ impl Turn<'_> {
     fn ended(&self, given: (i64, i16)) {
         let is_lost = self.with(|producer| {
             // Without an epoch bump, the producer can only continue if it knows each partition's next sequence.
-            let is_lost = !self.is_new_kind() && (producer.is_doomed || producer.unanswered > 0);
-            if self.is_new_kind() {
+            let is_lost = !self.uses_txn_v2() && (producer.must_abort || producer.unanswered > 0);
+            if self.uses_txn_v2() {
                 producer.given = given;
                 producer.sequences.clear();
             }
             producer.open = None;
             producer.added.clear();
-            producer.is_doomed = false;
+            producer.must_abort = false;
             producer.unanswered = 0;
             producer.is_ending = false;
             is_lost

@@ -4,27 +4,27 @@
 
 use super::Property;
 use crate::event::{BatchId, Event, Tp};
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Acknowledged;
 
-fn answered(facts: &Facts, batch: BatchId, base: i64) -> Result<(), String> {
-    let sent = &facts.batches[batch];
+fn answered(model: &Model, batch: BatchId, base: i64) -> Result<(), String> {
+    let sent = &model.batches[batch];
     match sent.acks {
         0 => Ok(()),
-        _ => still_there(facts, sent.tp, base, batch),
+        _ => still_there(model, sent.tp, base, batch),
     }
 }
 
 /// Checks that no other batch is known at offset `base`.
-fn still_there(facts: &Facts, tp: Tp, base: i64, batch: BatchId) -> Result<(), String> {
-    let partition = facts.partitions.get(&tp);
+fn still_there(model: &Model, tp: Tp, base: i64, batch: BatchId) -> Result<(), String> {
+    let partition = model.partitions.get(&tp);
     match partition.and_then(|partition| partition.places.get(&base)) {
         Some(place) if place.batch != batch => Err(format!(
             "offset {base} was assigned to {} and then to {}",
-            facts.name_of(place.batch),
-            facts.name_of(batch)
+            model.name_of(place.batch),
+            model.name_of(batch)
         )),
         _ => Ok(()),
     }
@@ -35,29 +35,29 @@ impl Property for Acknowledged {
         "acknowledged"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         let read = match event {
             Event::Answered {
                 batch,
                 result: Ok(base),
-            } => return answered(facts, *batch, *base),
+            } => return answered(model, *batch, *base),
             Event::Fetched(fetched) if fetched.error.is_none() => {
                 let mut found = fetched.batches.iter();
                 return found
-                    .try_for_each(|found| still_there(facts, fetched.tp, found.base, found.batch));
+                    .try_for_each(|found| still_there(model, fetched.tp, found.base, found.batch));
             }
             Event::FullRead(read) => read,
             _ => return Ok(()),
         };
-        let Some(partition) = facts.partitions.get(&read.tp) else {
+        let Some(partition) = model.partitions.get(&read.tp) else {
             return Ok(());
         };
-        if !facts.lives(read.tp) {
+        if !model.lives(read.tp) {
             return Ok(());
         }
         if let Some(code) = read.error {
             // Unknown data loss can resurrect a deleted topic whose files no longer exist.
-            let excused = facts.failing || partition.hurt || facts.unknown_losses;
+            let excused = model.failing || partition.maybe_offline || model.unknown_losses;
             return if excused {
                 Ok(())
             } else {
@@ -69,12 +69,13 @@ impl Property for Acknowledged {
             let mut lost = partition.places.range(read.high_watermark..promised);
             let lost = lost
                 .next()
-                .map(|(base, place)| format!("{} at {base}", facts.name_of(place.batch)));
+                .map(|(base, place)| format!("{} at {base}", model.name_of(place.batch)));
             return Err(format!(
                 "{:?} ends at {} but must reach {promised}; lost: {}",
                 read.tp,
                 read.high_watermark,
-                lost.as_deref().unwrap_or("records that a consumer had fetched"),
+                lost.as_deref()
+                    .unwrap_or("records that a consumer had fetched"),
             ));
         }
         let found = |base: i64| read.batches.binary_search_by_key(&base, |found| found.base);
@@ -85,11 +86,16 @@ impl Property for Acknowledged {
                 Ok(other) => {
                     return Err(format!(
                         "offset {base} held {} but now holds {}",
-                        facts.name_of(place.batch),
-                        facts.name_of(other)
+                        model.name_of(place.batch),
+                        model.name_of(other)
                     ));
                 }
-                Err(_) => return Err(format!("{} is missing at offset {base}", facts.name_of(place.batch))),
+                Err(_) => {
+                    return Err(format!(
+                        "{} is missing at offset {base}",
+                        model.name_of(place.batch)
+                    ));
+                }
             }
         }
         Ok(())
@@ -103,13 +109,13 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::facts::Batch;
+    use crate::model::Batch;
 
     #[test]
-    fn an_offset_that_is_given_to_two_batches_is_seen_at_the_second_answer() {
+    fn detects_offset_assigned_to_two_batches() {
         let tp = (Uuid::from_u128(1), 0);
-        let mut facts = Facts::new(Simulation::new(1).sure_disk(), 0);
-        facts.batches = [0, 1]
+        let mut model = Model::new(Simulation::new(1).durable_view(), 0);
+        model.batches = [0, 1]
             .map(|order| Batch {
                 client: 0,
                 tp,
@@ -127,9 +133,9 @@ mod tests {
             batch,
             result: Ok(base),
         };
-        facts.apply(&answered(0, 10));
-        assert!(Acknowledged.observe(&facts, &answered(0, 10)).is_ok());
-        assert!(Acknowledged.observe(&facts, &answered(1, 11)).is_ok());
-        assert!(Acknowledged.observe(&facts, &answered(1, 10)).is_err());
+        model.apply(&answered(0, 10));
+        assert!(Acknowledged.observe(&model, &answered(0, 10)).is_ok());
+        assert!(Acknowledged.observe(&model, &answered(1, 11)).is_ok());
+        assert!(Acknowledged.observe(&model, &answered(1, 10)).is_err());
     }
 }

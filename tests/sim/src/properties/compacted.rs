@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::Property;
 use crate::event::{Ended, Event, KeyedRead, KeyedRecord, Tp};
-use crate::facts::{Facts, Since};
+use crate::model::{CrashSinceRead, Model};
 
 /// A record as it was sent.
 struct Sent {
@@ -25,15 +25,15 @@ struct Partition {
     /// Records below `kill_end` must survive a kill, and records below `power_end` a power loss.
     kill_end: i64,
     power_end: i64,
-    since: Since,
+    since: CrashSinceRead,
 }
 
 impl Partition {
     /// Returns the offset that the log must reach, given the crashes since the last full read.
     fn promised(&self) -> i64 {
         match self.since {
-            Since::PowerCut => self.power_end,
-            Since::Nothing | Since::Kill => self.kill_end,
+            CrashSinceRead::PowerCut => self.power_end,
+            CrashSinceRead::Nothing | CrashSinceRead::Kill => self.kill_end,
         }
     }
 }
@@ -49,7 +49,9 @@ pub(crate) struct Compacted {
 impl Compacted {
     fn place(&mut self, tp: Tp, id: u64, offset: i64) -> Result<(), String> {
         let Some(sent) = self.sent.get_mut(&id).filter(|sent| sent.tp == tp) else {
-            return Err(format!("{tp:?}: record {id} at offset {offset} was never produced"));
+            return Err(format!(
+                "{tp:?}: record {id} at offset {offset} was never produced"
+            ));
         };
         let before = *sent.offset.get_or_insert(offset);
         if before != offset {
@@ -80,14 +82,14 @@ impl Compacted {
         Ok(())
     }
 
-    fn read(&mut self, facts: &Facts, read: &KeyedRead) -> Result<(), String> {
+    fn read(&mut self, model: &Model, read: &KeyedRead) -> Result<(), String> {
         let tp = read.tp;
         if read.error.is_some() {
             if read.is_full {
-                self.may_lack_the_end(tp);
+                self.forget_non_durable_tail(tp);
             }
-            let excused = facts.failing || facts.is_hurt(tp) || facts.unknown_losses;
-            return match read.is_full && facts.lives(tp) && !excused {
+            let excused = model.failing || model.may_be_offline(tp) || model.unknown_losses;
+            return match read.is_full && model.lives(tp) && !excused {
                 true => Err(format!("{tp:?} cannot be read: error {:?}", read.error)),
                 false => Ok(()),
             };
@@ -108,13 +110,13 @@ impl Compacted {
         let partition = self.partitions.entry(tp).or_default();
         partition.kill_end = partition.kill_end.max(read.high_watermark);
         partition.power_end = partition.power_end.max(read.high_watermark);
-        self.newest_are_there(facts, read)
+        self.newest_are_there(model, read)
     }
 
     /// Forgets the non-durable tail of a partition that is unreadable after startup because of a read error or
     /// corruption. A crash may have discarded that tail, so its offsets may be reused. Durable records are still
     /// checked.
-    fn may_lack_the_end(&mut self, tp: Tp) {
+    fn forget_non_durable_tail(&mut self, tp: Tp) {
         let partition = self.partitions.entry(tp).or_default();
         let promised = partition.promised();
         partition.placed.split_off(&promised);
@@ -124,14 +126,17 @@ impl Compacted {
     fn read_after_start(&mut self, read: &KeyedRead) -> Result<(), String> {
         let (tp, high) = (read.tp, read.high_watermark);
         if read.upto < high {
-            return Err(format!("{tp:?}: no records from offset {} to {high}", read.upto));
+            return Err(format!(
+                "{tp:?}: no records from offset {} to {high}",
+                read.upto
+            ));
         }
         let partition = self.partitions.entry(tp).or_default();
         let promised = partition.promised();
         if high < promised {
             return Err(format!("{tp:?} ends at {high} but must reach {promised}"));
         }
-        partition.since = Since::Nothing;
+        partition.since = CrashSinceRead::Nothing;
         partition.kill_end = high;
         for id in partition.placed.split_off(&high).into_values() {
             self.sent.remove(&id);
@@ -159,7 +164,7 @@ impl Compacted {
         })
     }
 
-    fn newest_are_there(&self, facts: &Facts, read: &KeyedRead) -> Result<(), String> {
+    fn newest_are_there(&self, model: &Model, read: &KeyedRead) -> Result<(), String> {
         let Some(partition) = self.partitions.get(&read.tp) else {
             return Ok(());
         };
@@ -177,7 +182,7 @@ impl Compacted {
                 newest.remove(&found.record.key);
             }
         }
-        let topic = facts.topic(read.tp);
+        let topic = model.topic(read.tp);
         let stays_ms = topic.map_or(i64::MAX, |topic| topic.delete_retention_ms);
         for (key, (offset, id)) in newest {
             let key = String::from_utf8_lossy(key);
@@ -217,7 +222,7 @@ impl Property for Compacted {
         "compacted"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::Clock { wall_ms } => self.clocks.push(*wall_ms),
             Event::KeyedSent { tp, records } => {
@@ -237,11 +242,11 @@ impl Property for Compacted {
                 acks,
                 base,
             } => return self.answered(*tp, ids, *acks, *base),
-            Event::KeyedRead(read) => return self.read(facts, read),
+            Event::KeyedRead(read) => return self.read(model, read),
             Event::Ended { how } => {
                 let since = match how {
-                    Ended::PowerCut => Since::PowerCut,
-                    Ended::Stopped | Ended::Killed | Ended::Fatal(_) => Since::Kill,
+                    Ended::PowerCut => CrashSinceRead::PowerCut,
+                    Ended::Stopped | Ended::Killed | Ended::Fatal(_) => CrashSinceRead::Kill,
                 };
                 for partition in self.partitions.values_mut() {
                     partition.since = partition.since.max(since);
@@ -254,7 +259,7 @@ impl Property for Compacted {
             Event::Started(_) => {
                 for partition in self.partitions.values_mut() {
                     // Recovery makes everything it finds durable before the broker serves requests.
-                    if partition.since == Since::Kill {
+                    if partition.since == CrashSinceRead::Kill {
                         partition.power_end = partition.power_end.max(partition.kill_end);
                     }
                 }

@@ -5,7 +5,7 @@ use tailwater_broker::error_code as code;
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 /// Kafka's default `producer.id.expiration.ms`: a producer's state expires after one idle day.
 const EXPIRATION_MS: i64 = 24 * 3600 * 1000;
@@ -18,7 +18,7 @@ impl Property for Duplicates {
         "duplicates"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         let Event::Repeated {
             batch,
             base,
@@ -27,13 +27,13 @@ impl Property for Duplicates {
         else {
             return Ok(());
         };
-        let tp = facts.batches[*batch].tp;
+        let tp = model.batches[*batch].tp;
         // Skip batches that may have been lost, to a power loss with write caching or to data loss of unknown extent.
-        let expires = facts.wall_ms_max - facts.wall_ms_min >= EXPIRATION_MS;
-        if facts.may_lack(tp) || !facts.lives(tp) || expires {
+        let expires = model.wall_ms_max - model.wall_ms_min >= EXPIRATION_MS;
+        if model.may_have_lost_data(tp) || !model.lives(tp) || expires {
             return Ok(());
         }
-        let name = || facts.name_of(*batch);
+        let name = || model.name_of(*batch);
         match result {
             Ok(again) if again != base => Err(format!(
                 "{} was acknowledged at {base}, but its duplicate at {again}",

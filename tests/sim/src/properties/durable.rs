@@ -5,7 +5,7 @@ use memchr::memmem;
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 /// One in this many batches is searched for on the disk.
 const ONE_IN: u64 = 3;
@@ -22,7 +22,7 @@ impl Durable {
     }
 }
 
-fn is_sure(facts: &Facts, batch: &[u8]) -> bool {
+fn is_durable(model: &Model, batch: &[u8]) -> bool {
     // The broker assigns the offset and leader epoch; the bytes from the checksum on are unchanged.
     let sent = batch.get(17..).unwrap_or_default();
     // Ignore trailing zeros: a record without headers ends in a zero, and the disk search skips all-zero blocks.
@@ -31,7 +31,7 @@ fn is_sure(facts: &Facts, batch: &[u8]) -> bool {
         .rposition(|byte| *byte != 0)
         .map_or(0, |at| at + 1);
     let finder = memmem::Finder::new(sent.get(..upto).unwrap_or_default());
-    facts.disk.any_run(|run| finder.find(run).is_some())
+    model.disk.any_run(|run| finder.find(run).is_some())
 }
 
 impl Property for Durable {
@@ -39,52 +39,52 @@ impl Property for Durable {
         "durable"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::Answered {
                 batch: id,
                 result: Ok(base),
             } => {
-                let batch = &facts.batches[*id];
-                let rewritten = facts
+                let batch = &model.batches[*id];
+                let rewritten = model
                     .topic(batch.tp)
                     .is_none_or(|topic| topic.is_rewritten());
                 // Records deleted in the meantime may no longer be on the disk.
                 let gone = *base
-                    < facts
+                    < model
                         .known_span(batch.tp)
                         .0
-                        .max(facts.log_start_asked(batch.tp));
-                let judged = facts.is_power_safe(batch) && facts.lives(batch.tp) && !rewritten;
+                        .max(model.log_start_requested(batch.tp));
+                let judged = model.is_power_safe(batch) && model.lives(batch.tp) && !rewritten;
                 if judged
                     && !gone
-                    && facts.keeps_all(batch.tp)
-                    && !facts.is_hurt(batch.tp)
+                    && model.keeps_all(batch.tp)
+                    && !model.may_be_offline(batch.tp)
                     && self.is_chosen()
-                    && !is_sure(facts, &batch.body)
+                    && !is_durable(model, &batch.body)
                 {
                     return Err(format!(
                         "{} was acknowledged at {base} but is not durable on disk",
-                        facts.name_of(*id)
+                        model.name_of(*id)
                     ));
                 }
             }
             Event::Fetched(fetched)
-                if !facts.ever_cached(fetched.tp) && facts.lives(fetched.tp) =>
+                if !model.ever_cached(fetched.tp) && model.lives(fetched.tp) =>
             {
                 let Some(last) = fetched.batches.last() else {
                     return Ok(());
                 };
-                let gone = last.base < facts.log_start_asked(fetched.tp);
+                let gone = last.base < model.log_start_requested(fetched.tp);
                 if !gone
-                    && facts.keeps_all(fetched.tp)
-                    && !facts.is_hurt(fetched.tp)
+                    && model.keeps_all(fetched.tp)
+                    && !model.may_be_offline(fetched.tp)
                     && self.is_chosen()
-                    && !is_sure(facts, &last.bytes)
+                    && !is_durable(model, &last.bytes)
                 {
                     return Err(format!(
                         "{} was seen at {} but is not durable on disk",
-                        facts.name_of(last.batch),
+                        model.name_of(last.batch),
                         last.base
                     ));
                 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Property;
 use crate::event::{Event, Tp};
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Epochs {
@@ -18,7 +18,7 @@ impl Property for Epochs {
         "epochs"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         let Event::FullRead(read) = event else {
             return Ok(());
         };
@@ -27,9 +27,9 @@ impl Property for Epochs {
         }
         let (before, generation) = self
             .current
-            .insert(read.tp, (read.leader_epoch, facts.generation))
+            .insert(read.tp, (read.leader_epoch, model.generation))
             .unwrap_or((-1, 0));
-        let rises = generation == facts.generation || read.leader_epoch > before;
+        let rises = generation == model.generation || read.leader_epoch > before;
         if !rises || read.leader_epoch < before {
             return Err(format!(
                 "{:?}: the leader epoch did not increase: {before}, then {}",

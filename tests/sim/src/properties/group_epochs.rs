@@ -4,7 +4,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct GroupEpochs;
@@ -14,7 +14,7 @@ impl Property for GroupEpochs {
         "group_epochs"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::GroupAssigned {
                 protocol,

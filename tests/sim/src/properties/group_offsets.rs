@@ -3,7 +3,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct GroupOffsets;
@@ -13,7 +13,7 @@ impl Property for GroupOffsets {
         "group_offsets"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::OffsetsRead(read) => {
                 for (partition, floor) in &read.floor {

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
 use crate::groups::Protocol;
+use crate::model::Model;
 
 /// A safe lower bound for the KIP-848 session timeout of 45 s.
 const SESSION_NS: u64 = 40_000_000_000;
@@ -25,7 +25,7 @@ impl Property for GroupOwners {
         "group_owners"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::GroupReleased {
                 protocol: Protocol::Consumer,
@@ -56,9 +56,9 @@ impl Property for GroupOwners {
             } => {
                 self.consumer.retain(|_, (owner, _)| owner != client);
                 for partition in partitions {
-                    let now = (*client, facts.now_ns);
+                    let now = (*client, model.now_ns);
                     let owner = self.consumer.insert(*partition, now);
-                    let lives = |(_, heard): &(u8, u64)| facts.now_ns < heard + SESSION_NS;
+                    let lives = |(_, heard): &(u8, u64)| model.now_ns < heard + SESSION_NS;
                     if let Some((owner, _)) = owner.filter(lives) {
                         return Err(format!(
                             "client {client} was assigned partition {partition} at epoch {epoch} while client {owner} still owns it"

@@ -2,7 +2,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Indexes;
@@ -12,7 +12,7 @@ impl Property for Indexes {
         "indexes"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::Fetched(fetched) => {
                 let mut at = fetched.from;

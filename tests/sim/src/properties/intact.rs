@@ -3,7 +3,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Intact;
@@ -13,9 +13,9 @@ impl Property for Intact {
         "intact"
     }
 
-    fn observe(&mut self, _facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _facts: &Model, event: &Event) -> Result<(), String> {
         match event {
-            Event::Garbled { message } => Err(message.clone()),
+            Event::InvalidData { message } => Err(message.clone()),
             _ => Ok(()),
         }
     }

@@ -3,27 +3,29 @@
 
 use super::Property;
 use crate::event::{Event, Tp};
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct LogStart;
 
-fn passes_nothing(facts: &Facts, tp: Tp, log_start: i64) -> Result<(), String> {
-    let (Some(partition), Some(topic)) = (facts.partitions.get(&tp), facts.topic(tp)) else {
+fn passes_nothing(model: &Model, tp: Tp, log_start: i64) -> Result<(), String> {
+    let (Some(partition), Some(topic)) = (model.partitions.get(&tp), model.topic(tp)) else {
         return Ok(());
     };
-    if log_start <= partition.log_start_asked || topic.retention_bytes_min >= 0 {
+    if log_start <= partition.log_start_requested || topic.retention_bytes_min >= 0 {
         return Ok(());
     }
-    let oldest = facts.wall_ms_max - topic.retention_ms_min;
-    let given_up = partition.places.range(partition.log_start_asked..log_start);
+    let oldest = model.wall_ms_max - topic.retention_ms_min;
+    let given_up = partition
+        .places
+        .range(partition.log_start_requested..log_start);
     for (base, place) in given_up {
-        let times = &facts.batches[place.batch].timestamps;
+        let times = &model.batches[place.batch].timestamps;
         let newest = times.iter().max().copied().unwrap_or(-1);
         if newest > oldest && !topic.is_rewritten() && place.end <= log_start {
             return Err(format!(
                 "log start offset {log_start} is past {} at {base}, which was neither deleted nor expired",
-                facts.name_of(place.batch)
+                model.name_of(place.batch)
             ));
         }
     }
@@ -35,23 +37,23 @@ impl Property for LogStart {
         "log_start"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
-            Event::FullRead(read) if read.error.is_none() && facts.lives(read.tp) => {
-                let told = facts
+            Event::FullRead(read) if read.error.is_none() && model.lives(read.tp) => {
+                let acknowledged_start = model
                     .partitions
                     .get(&read.tp)
                     .map_or(0, |p| p.answered_start);
-                if read.log_start < told {
+                if read.log_start < acknowledged_start {
                     return Err(format!(
-                        "{:?}: log start offset {told} was acknowledged but is now {}",
+                        "{:?}: log start offset {acknowledged_start} was acknowledged but is now {}",
                         read.tp, read.log_start
                     ));
                 }
-                passes_nothing(facts, read.tp, read.log_start)
+                passes_nothing(model, read.tp, read.log_start)
             }
             Event::Fetched(fetched) if fetched.error.is_none() => {
-                passes_nothing(facts, fetched.tp, fetched.log_start)
+                passes_nothing(model, fetched.tp, fetched.log_start)
             }
             _ => Ok(()),
         }

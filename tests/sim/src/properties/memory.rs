@@ -4,7 +4,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 use tailwater_broker::fetch::FETCH_BYTES_FREE;
 
 #[derive(Default)]
@@ -15,7 +15,7 @@ impl Property for Memory {
         "memory"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::Memory {
                 shard,

@@ -3,7 +3,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Metadata;
@@ -13,33 +13,33 @@ impl Property for Metadata {
         "metadata"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::Created { id, name, .. } => {
-                let again = facts
+                let again = model
                     .topics
                     .get(id)
-                    .filter(|topic| topic.is_sure || topic.deleted);
+                    .filter(|topic| topic.is_confirmed || topic.deleted);
                 match again {
                     Some(_) => Err(format!("new topic {name} reuses a topic id")),
                     None => Ok(()),
                 }
             }
             Event::Started(started) if !started.unknown_losses => {
-                for (id, topic) in &facts.topics {
+                for (id, topic) in &model.topics {
                     let found = started.topics.iter().find(|found| found.id == *id);
                     let name = &topic.name;
                     match found {
                         Some(_) if topic.deleted => {
                             return Err(format!("topic {name} ({id}) was deleted but reappeared"));
                         }
-                        None if topic.is_sure && !topic.maybe_deleted && !topic.deleted => {
+                        None if topic.is_confirmed && !topic.maybe_deleted && !topic.deleted => {
                             return Err(format!("topic {name} ({id}) was lost"));
                         }
                         Some(found) if found.partitions < topic.partitions => {
                             return Err(format!("topic {name} has lost partitions"));
                         }
-                        Some(found) if topic.is_sure => {
+                        Some(found) if topic.is_confirmed => {
                             for (key, value) in &topic.configs {
                                 if found.overrides.get(key) != Some(value) {
                                     return Err(format!("topic {name} has lost {key}={value}"));

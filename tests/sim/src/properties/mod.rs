@@ -1,16 +1,19 @@
 //! The checked properties, one per file. Each property sees an event before the model applies it.
 
 mod acknowledged;
-mod answered;
 mod compacted;
+mod corruption;
+mod divergence;
 mod duplicates;
 mod durable;
 mod epochs;
+mod fetch_wakeup;
 mod group_epochs;
 mod group_offsets;
 mod group_owners;
 mod indexes;
 mod intact;
+mod liveness;
 mod log_start;
 mod memory;
 mod metadata;
@@ -18,18 +21,15 @@ mod nothing_missed;
 mod once_in_order;
 mod one_value;
 mod producer_ids;
-mod rot;
-mod seen_stays;
 mod sessions;
-mod starts;
+mod startup;
 mod timestamps;
 mod transactions;
 mod verified;
 mod watermarks;
-mod woken;
 
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 /// A condition that must hold in every history.
 pub(crate) trait Property {
@@ -37,14 +37,14 @@ pub(crate) trait Property {
     fn name(&self) -> &'static str;
 
     /// Checks one event. The error describes the violation.
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String>;
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String>;
 }
 
 /// Returns all properties.
 pub(crate) fn all() -> Vec<Box<dyn Property>> {
     vec![
         Box::<acknowledged::Acknowledged>::default(),
-        Box::<answered::Answered>::default(),
+        Box::<liveness::Liveness>::default(),
         Box::<compacted::Compacted>::default(),
         Box::<duplicates::Duplicates>::default(),
         Box::<durable::Durable>::default(),
@@ -61,14 +61,14 @@ pub(crate) fn all() -> Vec<Box<dyn Property>> {
         Box::<once_in_order::OnceInOrder>::default(),
         Box::<one_value::OneValue>::default(),
         Box::<producer_ids::ProducerIds>::default(),
-        Box::<rot::Rot>::default(),
-        Box::<seen_stays::SeenStays>::default(),
+        Box::<corruption::Corruption>::default(),
+        Box::<divergence::Divergence>::default(),
         Box::<sessions::Sessions>::default(),
-        Box::<starts::Starts>::default(),
+        Box::<startup::Startup>::default(),
         Box::<timestamps::Timestamps>::default(),
         Box::<transactions::Transactions>::default(),
         Box::<verified::Verified>::default(),
         Box::<watermarks::Watermarks>::default(),
-        Box::<woken::Woken>::default(),
+        Box::<fetch_wakeup::FetchWakeup>::default(),
     ]
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Property;
 use crate::event::{Event, Tp};
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct NothingMissed {
@@ -17,10 +17,10 @@ impl Property for NothingMissed {
         "nothing_missed"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::FetchBegan { fetch, wants, .. } => {
-                let visible = |tp: &Tp| facts.partitions.get(tp).map_or(0, |p| p.visible);
+                let visible = |tp: &Tp| model.partitions.get(tp).map_or(0, |p| p.visible);
                 let spans = wants.iter().map(|(tp, from)| (*tp, (*from, visible(tp))));
                 let there = spans.filter(|(_, (from, end))| from < end).collect();
                 self.missed.insert(*fetch, there);
@@ -37,7 +37,7 @@ impl Property for NothingMissed {
             }
             Event::FetchEnded { fetch, refused } => {
                 let missed = self.missed.remove(fetch).unwrap_or_default();
-                let missed = missed.iter().find(|(tp, _)| facts.lives(**tp));
+                let missed = missed.iter().find(|(tp, _)| model.lives(**tp));
                 if let Some((tp, (from, end))) = missed.filter(|_| !refused) {
                     return Err(format!(
                         "{tp:?}: offsets {from}..{end} were visible, but fetch {fetch} returned no records"

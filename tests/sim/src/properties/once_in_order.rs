@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct OnceInOrder;
@@ -15,24 +15,24 @@ impl Property for OnceInOrder {
         "once_in_order"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         if let Event::Answered {
             batch,
             result: Ok(base),
         } = event
         {
-            let sent = &facts.batches[*batch];
+            let sent = &model.batches[*batch];
             if sent.forbidden {
                 return Err(format!(
                     "{} skipped a sequence number but was accepted",
-                    facts.name_of(*batch)
+                    model.name_of(*batch)
                 ));
             }
             let before = sent.acked.filter(|before| before != base && sent.acks != 0);
-            if before.is_some() && !facts.may_lack(sent.tp) {
+            if before.is_some() && !model.may_have_lost_data(sent.tp) {
                 return Err(format!(
                     "{} was acknowledged at {before:?} and at {base}",
-                    facts.name_of(*batch)
+                    model.name_of(*batch)
                 ));
             }
         }
@@ -42,17 +42,16 @@ impl Property for OnceInOrder {
         let mut there = BTreeSet::new();
         let mut last: BTreeMap<u8, u64> = BTreeMap::new();
         for found in &read.batches {
-            let name = || facts.name_of(found.batch);
+            let name = || model.name_of(found.batch);
             if !there.insert(found.batch) {
-                return Err(format!(
-                    "{} is duplicated at offset {}",
-                    name(),
-                    found.base
-                ));
+                return Err(format!("{} is duplicated at offset {}", name(), found.base));
             }
-            let sent = &facts.batches[found.batch];
+            let sent = &model.batches[found.batch];
             if sent.forbidden {
-                return Err(format!("{} skipped a sequence number but is in the log", name()));
+                return Err(format!(
+                    "{} skipped a sequence number but is in the log",
+                    name()
+                ));
             }
             let before = last.insert(sent.client, sent.order);
             if before.is_some_and(|before| before > sent.order) {

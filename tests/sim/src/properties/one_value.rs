@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::Property;
-use crate::event::{BatchId, Event, Found, Tp};
-use crate::facts::Facts;
+use crate::event::{BatchId, Event, FetchedBatch, Tp};
+use crate::model::Model;
 
 /// A leader epoch, a batch and the batch's end offset.
 type Shown = (i32, BatchId, i64);
@@ -17,8 +17,8 @@ pub(crate) struct OneValue {
 }
 
 impl OneValue {
-    fn show(&mut self, facts: &Facts, tp: Tp, found: &Found) -> Result<(), String> {
-        let cached = facts.ever_cached(tp);
+    fn show(&mut self, model: &Model, tp: Tp, found: &FetchedBatch) -> Result<(), String> {
+        let cached = model.ever_cached(tp);
         let before = self.shown.entry((tp, found.base)).or_default();
         for (epoch, batch, end) in before.iter() {
             let same = (*batch, *end) == (found.batch, found.end);
@@ -26,13 +26,16 @@ impl OneValue {
                 return Err(format!(
                     "{tp:?}: offset {} returned {} and then {}, in epochs {epoch} and {}",
                     found.base,
-                    facts.name_of(*batch),
-                    facts.name_of(found.batch),
+                    model.name_of(*batch),
+                    model.name_of(found.batch),
                     found.epoch
                 ));
             }
             if same && *epoch != found.epoch && !cached {
-                return Err(format!("{tp:?}: the batch at offset {} changed its leader epoch", found.base));
+                return Err(format!(
+                    "{tp:?}: the batch at offset {} changed its leader epoch",
+                    found.base
+                ));
             }
         }
         let now = (found.epoch, found.batch, found.end);
@@ -48,7 +51,7 @@ impl Property for OneValue {
         "one_value"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         let (tp, found) = match event {
             Event::Fetched(fetched) => (fetched.tp, &fetched.batches),
             Event::FullRead(read) => (read.tp, &read.batches),
@@ -60,6 +63,6 @@ impl Property for OneValue {
         };
         found
             .iter()
-            .try_for_each(|found| self.show(facts, tp, found))
+            .try_for_each(|found| self.show(model, tp, found))
     }
 }

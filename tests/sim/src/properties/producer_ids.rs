@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct ProducerIds {
@@ -16,7 +16,7 @@ impl Property for ProducerIds {
         "producer_ids"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::ProducerId { id } if !self.given.insert(*id) => {
                 Err(format!("producer id {id} was allocated twice"))

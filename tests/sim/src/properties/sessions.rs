@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Property;
 use crate::event::{Event, Tp};
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Sessions {
@@ -18,7 +18,7 @@ impl Property for Sessions {
         "sessions"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::FetchBegan { fetch, wants, .. } => {
                 let wanted = wants.iter().map(|(tp, _)| *tp).collect();
@@ -27,14 +27,19 @@ impl Property for Sessions {
             Event::Fetched(fetched) => {
                 let wanted = self.wanted.get(&fetched.fetch);
                 if wanted.is_some_and(|wanted| !wanted.contains(&fetched.tp)) {
-                    return Err(format!("the response contains unrequested partition {:?}", fetched.tp));
+                    return Err(format!(
+                        "the response contains unrequested partition {:?}",
+                        fetched.tp
+                    ));
                 }
             }
             Event::FetchEnded { fetch, .. } => {
                 self.wanted.remove(fetch);
             }
             Event::SessionLost { code } => {
-                return Err(format!("a fetch session was lost without a restart: error {code}"));
+                return Err(format!(
+                    "a fetch session was lost without a restart: error {code}"
+                ));
             }
             Event::Ended { .. } => self.wanted.clear(),
             _ => {}

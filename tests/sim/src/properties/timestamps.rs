@@ -2,7 +2,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Timestamps;
@@ -12,7 +12,7 @@ impl Property for Timestamps {
         "timestamps"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::FullRead(read) if read.error.is_none() => {
                 for (asked, (offset, timestamp, _)) in &read.times {
@@ -20,7 +20,7 @@ impl Property for Timestamps {
                         (found.base..found.end)
                             .zip(0..)
                             .filter_map(|(offset, record)| {
-                                let time = facts.time_of(found, record);
+                                let time = model.time_of(found, record);
                                 (time >= *asked && offset >= read.log_start)
                                     .then_some((offset, time))
                             })
@@ -43,7 +43,9 @@ impl Property for Timestamps {
                 timestamp,
             } if *offset >= 0 => {
                 if timestamp < asked {
-                    return Err(format!("{tp:?}: ListOffsets returned {timestamp}, before the target {asked}"));
+                    return Err(format!(
+                        "{tp:?}: ListOffsets returned {timestamp}, before the target {asked}"
+                    ));
                 }
                 Ok(())
             }

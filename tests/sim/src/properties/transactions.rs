@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Property;
 use crate::event::{Event, TransactionsRead};
-use crate::facts::Facts;
+use crate::model::Model;
 
 /// The model's state for one transaction.
 #[derive(Debug, Default)]
-struct Known {
+struct TxnModel {
     id: u8,
     /// The producer ID and epoch at the start of the transaction.
     given: (i64, i16),
@@ -26,9 +26,9 @@ struct Known {
 
 #[derive(Default)]
 pub(crate) struct Transactions {
-    known: BTreeMap<u64, Known>,
+    known: BTreeMap<u64, TxnModel>,
     /// Whether checks are disabled because corruption may have destroyed any data.
-    is_blind: bool,
+    checks_disabled: bool,
 }
 
 impl Property for Transactions {
@@ -36,10 +36,10 @@ impl Property for Transactions {
         "transactions"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
-            Event::Rotted(_) => self.is_blind = true,
-            Event::Started(started) if started.unknown_losses => self.is_blind = true,
+            Event::Corrupted(_) => self.checks_disabled = true,
+            Event::Started(started) if started.unknown_losses => self.checks_disabled = true,
             Event::TransactionBegan {
                 id,
                 transaction,
@@ -59,21 +59,21 @@ impl Property for Transactions {
             Event::TransactionOffset { transaction } => {
                 self.known.entry(*transaction).or_default().has_offset = true;
             }
-            Event::TransactionAsked { transaction } => {
+            Event::CommitRequested { transaction } => {
                 let known = self.known.entry(*transaction).or_default();
                 known.may_commit = !known.is_fenced;
             }
             Event::TransactionCommitted { transaction } => {
                 self.known.entry(*transaction).or_default().is_committed = true;
             }
-            Event::TransactionalIdTaken { id, given } => {
+            Event::TransactionalIdInitialized { id, given } => {
                 // Responses can be reordered, so use the producer ID and epoch to decide which producer is newer.
                 let own = self.known.values_mut().filter(|known| known.id == *id);
                 for known in own.filter(|known| known.given < *given) {
                     known.is_fenced = true;
                 }
             }
-            Event::TransactionsRead(read) if !self.is_blind => self.check(facts, read)?,
+            Event::TransactionsRead(read) if !self.checks_disabled => self.check(model, read)?,
             _ => {}
         }
         Ok(())
@@ -81,7 +81,7 @@ impl Property for Transactions {
 }
 
 impl Transactions {
-    fn check(&self, facts: &Facts, read: &TransactionsRead) -> Result<(), String> {
+    fn check(&self, model: &Model, read: &TransactionsRead) -> Result<(), String> {
         let all = read.partitions.iter().flatten();
         let visible: BTreeSet<u64> = all.map(|(transaction, _)| *transaction).collect();
         for transaction in &visible {
@@ -99,9 +99,8 @@ impl Transactions {
             return Ok(());
         }
         if !read.is_settled {
-            let is_disturbed = facts.full || facts.failing || facts.slow_until_ns.is_some();
-            let message =
-                "a hanging transaction blocks the last stable offset".to_owned();
+            let is_disturbed = model.full || model.failing || model.slow_until_ns.is_some();
+            let message = "a hanging transaction blocks the last stable offset".to_owned();
             return if is_disturbed { Ok(()) } else { Err(message) };
         }
         for (transaction, known) in &self.known {
@@ -124,7 +123,8 @@ impl Transactions {
             let own = own.filter(|(_, known)| known.id == id && known.has_offset);
             let counts = own
                 .filter(|(transaction, known)| known.is_committed || visible.contains(transaction));
-            let last = counts.map(|(transaction, _)| i64::try_from(*transaction).expect("value fits"));
+            let last =
+                counts.map(|(transaction, _)| i64::try_from(*transaction).expect("value fits"));
             let last = last.max().unwrap_or(-1);
             let found = u64::try_from(*offset)
                 .ok()
@@ -142,7 +142,7 @@ impl Transactions {
 }
 
 /// Checks that all acknowledged records of a transaction are visible, exactly once and in order.
-fn is_whole(transaction: u64, known: &Known, read: &TransactionsRead) -> Result<(), String> {
+fn is_whole(transaction: u64, known: &TxnModel, read: &TransactionsRead) -> Result<(), String> {
     for (partition, records) in (0..).zip(&read.partitions) {
         let found = records.iter().filter(|(of, _)| *of == transaction);
         let found: Vec<u64> = found.map(|(_, record)| *record).collect();

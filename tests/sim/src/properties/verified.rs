@@ -3,7 +3,7 @@
 
 use super::Property;
 use crate::event::Event;
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Verified;
@@ -13,9 +13,9 @@ impl Property for Verified {
         "verified"
     }
 
-    fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
-            Event::Verified { problems } if !problems.is_empty() && !facts.may_be_damaged() => {
+            Event::Verified { problems } if !problems.is_empty() && !model.may_be_damaged() => {
                 Err(format!("{problems:?}"))
             }
             _ => Ok(()),

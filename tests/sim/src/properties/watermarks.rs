@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Property;
 use crate::event::{Event, Tp};
-use crate::facts::Facts;
+use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Watermarks {
@@ -14,7 +14,7 @@ pub(crate) struct Watermarks {
 }
 
 impl Watermarks {
-    fn tell(&mut self, tp: Tp, high: i64, stable: i64, start: i64) -> Result<(), String> {
+    fn report(&mut self, tp: Tp, high: i64, stable: i64, start: i64) -> Result<(), String> {
         if stable > high || start > high {
             return Err(format!(
                 "{tp:?}: log start offset {start} or last stable offset {stable} exceeds high watermark {high}"
@@ -31,7 +31,7 @@ impl Property for Watermarks {
         "watermarks"
     }
 
-    fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, _: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::Ended { .. } => self.highest.clear(),
             Event::Fetched(fetched) if fetched.error.is_none() => {
@@ -43,7 +43,7 @@ impl Property for Watermarks {
                         fetched.tp, last.base
                     ));
                 }
-                self.tell(
+                self.report(
                     fetched.tp,
                     fetched.high_watermark,
                     fetched.last_stable,
@@ -58,7 +58,7 @@ impl Property for Watermarks {
                         read.tp
                     ));
                 }
-                self.tell(
+                self.report(
                     read.tp,
                     read.high_watermark,
                     read.last_stable,

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::random_uuid;
 use tailwater_shards::sim::{CutKind, CutMoment};
 use uuid::Uuid;
 
-use crate::lab::Lab;
+use crate::fixture::Fixture;
 use crate::model::{Partition, below};
 use crate::source::Source;
 
@@ -40,7 +40,7 @@ fn step(source: &mut Source) {
 }
 
 fn history(seed: u64) -> Result<(), String> {
-    let mut lab = Lab::new(seed);
+    let mut lab = Fixture::new(seed);
     lab.source.borrow_mut().is_old = seed % 4 == 3;
     for _ in 0..4 {
         let [nth, moment, kind, shards] = lab.sim.run(async { [500, 2, 2, 3].map(below) });
@@ -58,7 +58,7 @@ fn history(seed: u64) -> Result<(), String> {
             lab.change(step);
             lab.sim.run_for(Duration::from_millis(60));
         }
-        lab.sim.cut_no_more();
+        lab.sim.cancel_cut();
         if !lab.is_running() {
             lab.restart();
         }
@@ -71,7 +71,7 @@ fn history(seed: u64) -> Result<(), String> {
 
 /// Set `SHADOW_SEEDS=FROM..TO` to run other seeds.
 #[test]
-fn a_shadow_comes_to_be_what_its_source_is() {
+fn shadow_converges_to_source() {
     let seeds = std::env::var("SHADOW_SEEDS").unwrap_or_else(|_| "0..40".to_owned());
     let (from, to) = seeds.split_once("..").unwrap();
     (from.parse().unwrap()..to.parse().unwrap())
@@ -82,14 +82,14 @@ fn a_shadow_comes_to_be_what_its_source_is() {
 #[test]
 fn each_planted_bug_is_caught() {
     for bug in [
-        Planted::ProducersNotCutBack,
-        Planted::DivergenceIgnored,
-        Planted::DamagedBatchCopied,
+        Mutant::ProducerStateNotTruncated,
+        Mutant::DivergenceIgnored,
+        Mutant::CorruptBatchCopied,
     ] {
-        planted::set(Some(bug));
+        mutant::set(Some(bug));
         let fails = |seed: &u64| !matches!(std::panic::catch_unwind(|| history(*seed)), Ok(Ok(())));
         let seed = (0..100).find(fails);
-        planted::set(None);
+        mutant::set(None);
         history(seed.unwrap_or_else(|| panic!("{bug:?} is not caught"))).unwrap();
     }
 }

@@ -7,8 +7,8 @@
     reason = "tests"
 )]
 
-mod bad_days;
+mod failures;
+mod fixture;
 mod histories;
-mod lab;
 mod model;
 mod source;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tailwater_record::{
-    BatchBuilder, BatchHeader, EndMarker, NewRecord, set_base_offset, set_leader_epoch,
+    BatchBuilder, BatchHeader, EndTxnMarker, NewRecord, set_base_offset, set_leader_epoch,
 };
 use tailwater_shards::{random_u64, wall_clock_ms};
 
@@ -57,7 +57,7 @@ impl Partition {
 
     pub fn end_transaction(&mut self, producer: i64, commits: bool) {
         self.push(
-            &EndMarker {
+            &EndTxnMarker {
                 commits,
                 coordinator_epoch: 1,
             }
@@ -123,7 +123,7 @@ impl Partition {
             .from(batch.base_offset)
             .iter()
             .filter(|(header, _)| header.producer_id == batch.producer_id);
-        own.find_map(|(header, bytes)| Some(EndMarker::of_batch(header, bytes)?.commits))
+        own.find_map(|(header, bytes)| Some(EndTxnMarker::of_batch(header, bytes)?.commits))
     }
 
     pub fn last_stable_offset(&self) -> i64 {

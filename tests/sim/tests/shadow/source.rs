@@ -150,7 +150,10 @@ fn configs() -> DescribeConfigsResponse {
 }
 
 async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchResponse {
-    assert_eq!(request.replica_id.0, -1, "the shadow must fetch as a consumer");
+    assert_eq!(
+        request.replica_id.0, -1,
+        "the shadow must fetch as a consumer"
+    );
     source.borrow_mut().fetches += 1;
     let topics = request.topics.iter().map(|topic| {
         let answer = |wanted| {

@@ -1,6 +1,6 @@
 //! A simulated file's contents: the bytes that reads see, the durable bytes, and the unsynced changes between them.
 
-use super::Mood;
+use super::SurvivalOdds;
 use crate::rng::Rng;
 
 /// The unit of atomic writes.
@@ -16,7 +16,7 @@ enum Change {
 
 /// Counts of the unsynced changes that a power cut kept, lost or tore.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Toll {
+pub(crate) struct PowerCutStats {
     pub(crate) blocks_kept: u64,
     pub(crate) blocks_lost: u64,
     pub(crate) blocks_torn: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Toll {
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     pub(crate) now: Vec<u8>,
-    safe: Vec<u8>,
+    durable: Vec<u8>,
     /// Changes since the last sync, oldest first, with their sequence numbers.
     unsynced: Vec<(u64, Change)>,
 }
@@ -57,56 +57,63 @@ impl Content {
         let covered = self.unsynced.partition_point(|(n, _)| *n < number);
         for (_, change) in self.unsynced.drain(..covered) {
             match change {
-                Change::Write { at, bytes } => write(&mut self.safe, at, &bytes),
-                Change::Length(length) => self.safe.resize(length, 0),
+                Change::Write { at, bytes } => write(&mut self.durable, at, &bytes),
+                Change::Length(length) => self.durable.resize(length, 0),
             }
         }
     }
 
     /// Simulates a power cut: any subset of the unsynced changes may survive, regardless of their order.
-    pub(crate) fn cut(&mut self, rng: &mut Rng, mood: &Mood, toll: &mut Toll) {
+    pub(crate) fn cut(&mut self, rng: &mut Rng, odds: &SurvivalOdds, stats: &mut PowerCutStats) {
         for (_, change) in std::mem::take(&mut self.unsynced) {
             match change {
                 Change::Length(length) => {
-                    if rng.chance(mood.sizes) {
-                        self.safe.resize(length, 0);
+                    if rng.chance(odds.sizes) {
+                        self.durable.resize(length, 0);
                     } else {
-                        toll.sizes_lost += 1;
+                        stats.sizes_lost += 1;
                     }
                 }
                 Change::Write { at, bytes } => {
                     let end = at + bytes.len();
-                    if self.safe.len() < end {
-                        if rng.chance(mood.sizes) {
-                            self.safe.resize(end, 0);
+                    if self.durable.len() < end {
+                        if rng.chance(odds.sizes) {
+                            self.durable.resize(end, 0);
                         } else {
-                            toll.sizes_lost += 1;
+                            stats.sizes_lost += 1;
                         }
                     }
                     for (index, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
-                        self.settle(rng, mood, at + index * BLOCK_BYTES, block, toll);
+                        self.apply_block(rng, odds, at + index * BLOCK_BYTES, block, stats);
                     }
                 }
             }
         }
-        self.now.clone_from(&self.safe);
+        self.now.clone_from(&self.durable);
     }
 
     /// Keeps, loses or tears one unsynced block.
-    fn settle(&mut self, rng: &mut Rng, mood: &Mood, at: usize, block: &[u8], toll: &mut Toll) {
-        let torn = rng.chance(mood.torn);
-        let kept = rng.chance(mood.data);
+    fn apply_block(
+        &mut self,
+        rng: &mut Rng,
+        odds: &SurvivalOdds,
+        at: usize,
+        block: &[u8],
+        stats: &mut PowerCutStats,
+    ) {
+        let torn = rng.chance(odds.torn);
+        let kept = rng.chance(odds.data);
         for (index, sector) in block.chunks(SECTOR_BYTES).enumerate() {
             let at = at + index * SECTOR_BYTES;
             let there = if torn { rng.chance(50) } else { kept };
-            if there && at + sector.len() <= self.safe.len() {
-                self.safe[at..at + sector.len()].copy_from_slice(sector);
+            if there && at + sector.len() <= self.durable.len() {
+                self.durable[at..at + sector.len()].copy_from_slice(sector);
             }
         }
         match (torn, kept) {
-            (true, _) => toll.blocks_torn += 1,
-            (false, true) => toll.blocks_kept += 1,
-            (false, false) => toll.blocks_lost += 1,
+            (true, _) => stats.blocks_torn += 1,
+            (false, true) => stats.blocks_kept += 1,
+            (false, false) => stats.blocks_lost += 1,
         }
     }
 }
@@ -115,26 +122,26 @@ impl Content {
 mod tests {
     use super::*;
 
-    const NOTHING: Mood = Mood::all(0);
+    const NOTHING: SurvivalOdds = SurvivalOdds::all(0);
 
     #[test]
-    fn a_cut_takes_what_came_after_the_sync_and_nothing_before() {
+    fn power_cut_loses_only_unsynced_writes() {
         let mut file = Content::default();
         file.write(1, 0, &[1; 8192]);
         file.write(2, 4096, &[2; 4096]);
         file.sync(2);
         file.write(3, 8192, &[3; 4096]);
-        let mut toll = Toll::default();
-        file.cut(&mut Rng::new(1), &NOTHING, &mut toll);
+        let mut stats = PowerCutStats::default();
+        file.cut(&mut Rng::new(1), &NOTHING, &mut stats);
         assert_eq!(
             file.now, [1; 8192],
             "the sync at 2 covers only earlier writes"
         );
-        assert_eq!((toll.blocks_lost, toll.sizes_lost), (2, 1));
+        assert_eq!((stats.blocks_lost, stats.sizes_lost), (2, 1));
     }
 
     #[test]
-    fn any_part_of_what_was_not_synced_may_stay() {
+    fn any_subset_of_unsynced_writes_can_survive() {
         let (mut older_only, mut newer_only, mut torn) = (0, 0, 0);
         for seed in 0..400 {
             let mut file = Content::default();
@@ -143,8 +150,8 @@ mod tests {
             file.write(3, 0, &[2; 4096]);
             file.write(4, 4096, &[3; 4096]);
             let mut rng = Rng::new(seed);
-            let mood = Mood::drawn(&mut rng);
-            file.cut(&mut rng, &mood, &mut Toll::default());
+            let odds = SurvivalOdds::random(&mut rng);
+            file.cut(&mut rng, &odds, &mut PowerCutStats::default());
             let (first, second) = file.now.split_at(4096);
             assert!(first.iter().all(|byte| [1, 2].contains(byte)));
             assert!(second.iter().all(|byte| [1, 3].contains(byte)));

@@ -5,31 +5,31 @@
 //! directory is synced. A sync covers the changes that arrived before it was requested.
 
 mod content;
+mod entries;
 mod mount;
-mod names;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 
-pub(crate) use content::Toll;
+pub(crate) use content::PowerCutStats;
 pub(crate) use mount::Mount;
 
 use crate::rng::Rng;
 use content::Content;
-use names::{Names, Slot};
+use entries::{DirEntries, EntryKey};
 
 /// The probabilities, in percent, that each kind of unsynced change survives or is torn. Chosen randomly for each power
 /// cut.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Mood {
+pub(crate) struct SurvivalOdds {
     data: u64,
     torn: u64,
     sizes: u64,
     names: u64,
 }
 
-impl Mood {
-    pub(crate) fn drawn(rng: &mut Rng) -> Self {
+impl SurvivalOdds {
+    pub(crate) fn random(rng: &mut Rng) -> Self {
         let chances = [0, 20, 50, 80, 100];
         Self {
             data: *rng.pick(&chances),
@@ -53,7 +53,7 @@ impl Mood {
 /// The kind of sync that the disk acknowledges but skips. This injected bug has the same effect on the data as a
 /// missing fsync in the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Planted {
+pub(crate) enum InjectedBug {
     /// Skip syncs of WAL files.
     Wal,
     /// Skip syncs of directories.
@@ -64,7 +64,7 @@ pub(crate) enum Planted {
     Checkpoint,
 }
 
-impl Planted {
+impl InjectedBug {
     fn hits(self, path: &str, directory: bool) -> bool {
         match self {
             Self::Directory => directory,
@@ -94,23 +94,23 @@ struct Inode {
 #[derive(Debug)]
 pub(crate) struct Disk {
     inodes: BTreeMap<u64, Inode>,
-    names: Names,
+    names: DirEntries,
     next_inode: u64,
     /// Sequence counter for changes and syncs, in arrival order.
     arrivals: u64,
-    planted: Option<Planted>,
+    injected_bug: Option<InjectedBug>,
     /// Number of power cuts so far.
     cuts: u64,
     /// Maximum total size of all files.
     pub(crate) capacity_bytes: u64,
     /// Number of writes rejected because the disk was full.
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     pub(crate) syncs: u64,
     pub(crate) syncs_skipped: u64,
 }
 
 impl Disk {
-    pub(crate) fn new(planted: Option<Planted>) -> Self {
+    pub(crate) fn new(injected_bug: Option<InjectedBug>) -> Self {
         let root = Inode {
             content: None,
             mode: 0o755,
@@ -118,13 +118,13 @@ impl Disk {
         };
         Self {
             inodes: BTreeMap::from([(ROOT, root)]),
-            names: Names::default(),
+            names: DirEntries::default(),
             next_inode: ROOT + 1,
             arrivals: 0,
-            planted,
+            injected_bug,
             cuts: 0,
             capacity_bytes: CAPACITY_BYTES,
-            refused: 0,
+            rejected: 0,
             syncs: 0,
             syncs_skipped: 0,
         }
@@ -150,7 +150,7 @@ impl Disk {
         let length = self.content(inode)?.now.len();
         let grows = (at + bytes.len()).saturating_sub(length) as u64;
         if grows > 0 && self.capacity_bytes < CAPACITY_BYTES && grows > self.free_bytes() {
-            self.refused += 1;
+            self.rejected += 1;
             return Some(false);
         }
         self.content(inode)?.write(number, at, bytes);
@@ -162,16 +162,16 @@ impl Disk {
         self.arrivals
     }
 
-    fn find(&self, slot: &Slot) -> Option<u64> {
+    fn find(&self, slot: &EntryKey) -> Option<u64> {
         self.names.now.get(slot).copied()
     }
 
-    fn path(&self, slot: &Slot) -> String {
+    fn path(&self, slot: &EntryKey) -> String {
         let parent = self.inodes.get(&slot.0).map_or("", |inode| &inode.path);
         format!("{parent}/{}", slot.1.to_string_lossy())
     }
 
-    fn make(&mut self, slot: Slot, mode: u32, directory: bool) -> u64 {
+    fn make(&mut self, slot: EntryKey, mode: u32, directory: bool) -> u64 {
         let (inode, number) = (self.next_inode, self.arrive());
         self.next_inode += 1;
         let made = Inode {
@@ -184,7 +184,7 @@ impl Disk {
         inode
     }
 
-    fn rename(&mut self, from: Slot, to: Slot) -> Option<u64> {
+    fn rename(&mut self, from: EntryKey, to: EntryKey) -> Option<u64> {
         let (inode, number) = (self.find(&from)?, self.arrive());
         let path = self.path(&to);
         self.inodes.get_mut(&inode)?.path = path;
@@ -192,7 +192,7 @@ impl Disk {
         Some(inode)
     }
 
-    fn unlink(&mut self, slot: Slot) -> Option<u64> {
+    fn unlink(&mut self, slot: EntryKey) -> Option<u64> {
         let (inode, number) = (self.find(&slot)?, self.arrive());
         self.names.unlink(number, slot, inode);
         Some(inode)
@@ -209,10 +209,12 @@ impl Disk {
     }
 
     /// Starts a sync and returns the sequence number that it covers up to: 0 if the injected bug skips it.
-    fn ask_sync(&mut self, inode: u64) -> Option<u64> {
+    fn begin_sync(&mut self, inode: u64) -> Option<u64> {
         let asked = self.inodes.get(&inode)?;
         let directory = asked.content.is_none();
-        let skipped = self.planted.is_some_and(|p| p.hits(&asked.path, directory));
+        let skipped = self
+            .injected_bug
+            .is_some_and(|p| p.hits(&asked.path, directory));
         self.syncs += 1;
         self.syncs_skipped += u64::from(skipped);
         let number = self.arrive();
@@ -227,18 +229,18 @@ impl Disk {
     }
 
     /// Simulates a power cut.
-    pub(crate) fn cut(&mut self, rng: &mut Rng) -> Toll {
+    pub(crate) fn cut(&mut self, rng: &mut Rng) -> PowerCutStats {
         self.cuts += 1;
-        let (mood, mut toll) = (Mood::drawn(rng), Toll::default());
-        self.names.cut(rng, &mood, &mut toll);
+        let (odds, mut stats) = (SurvivalOdds::random(rng), PowerCutStats::default());
+        self.names.cut(rng, &odds, &mut stats);
         let held: std::collections::BTreeSet<u64> = self.names.now.values().copied().collect();
         self.inodes
             .retain(|inode, _| *inode == ROOT || held.contains(inode));
         for inode in self.inodes.values_mut() {
             if let Some(content) = &mut inode.content {
-                content.cut(rng, &mood, &mut toll);
+                content.cut(rng, &odds, &mut stats);
             }
         }
-        toll
+        stats
     }
 }

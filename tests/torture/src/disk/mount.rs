@@ -14,7 +14,7 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use super::names::Slot;
+use super::entries::EntryKey;
 use super::{Disk, ROOT};
 use crate::failure::{Failure, fail};
 
@@ -27,7 +27,7 @@ type Shared = Arc<Mutex<Disk>>;
 /// Queue of in-flight syncs, processed in order. Each has an inode, a sequence number and a reply handle.
 type Syncs = Sender<(u64, u64, ReplyEmpty)>;
 
-struct Served {
+struct FuseDisk {
     disk: Shared,
     /// The disk's power cut count at mount time.
     cuts: u64,
@@ -56,7 +56,7 @@ impl Mount {
                 reply.ok();
             }
         });
-        let served = Served {
+        let served = FuseDisk {
             disk: Arc::clone(disk),
             cuts,
             syncs,
@@ -92,7 +92,7 @@ fn lock(disk: &Shared) -> MutexGuard<'_, Disk> {
     disk.lock().expect("the lock is not poisoned")
 }
 
-fn slot(parent: INodeNo, name: &OsStr) -> Slot {
+fn slot(parent: INodeNo, name: &OsStr) -> EntryKey {
     (parent.0, name.to_owned())
 }
 
@@ -121,7 +121,7 @@ fn attr(disk: &Disk, inode: u64) -> Option<FileAttr> {
     })
 }
 
-impl Served {
+impl FuseDisk {
     fn disk(&self) -> MutexGuard<'_, Disk> {
         lock(&self.disk)
     }
@@ -140,7 +140,7 @@ impl Served {
     }
 
     fn synced(&self, inode: INodeNo, reply: ReplyEmpty) {
-        let asked = self.powered().and_then(|mut disk| disk.ask_sync(inode.0));
+        let asked = self.powered().and_then(|mut disk| disk.begin_sync(inode.0));
         let Some(number) = asked else {
             return reply.error(Errno::EIO);
         };
@@ -157,7 +157,7 @@ fn done(found: Option<u64>, reply: ReplyEmpty) {
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for FuseDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let disk = self.disk();
         Self::entry(&disk, disk.find(&slot(parent, name)), reply);
@@ -404,7 +404,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_is_impossible_says_what_it_takes() {
+    fn mount_failure_explains_requirements() {
         let disk = Arc::new(Mutex::new(Disk::new(None)));
         let Err(Failure(message)) = Mount::new(&disk, Path::new("/nowhere/to/be/found")) else {
             panic!("the mount unexpectedly succeeded");

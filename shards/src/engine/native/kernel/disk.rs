@@ -17,8 +17,8 @@ use std::time::Duration;
 use rustix::thread::CpuSet;
 
 use super::Completion;
-use crate::engine::native::queue::Queue;
-use crate::engine::native::work::Work;
+use crate::engine::native::op::Op;
+use crate::engine::native::queue::RunQueue;
 use crate::engine::{FILE_MODE, host};
 
 /// Enough threads for all operations that the I/O classes admit on one shard, plus its WAL writes, so that none has to
@@ -36,7 +36,7 @@ struct Job {
     call: Call,
 }
 
-/// A system call and its arguments. All pointers refer to memory owned by the operation's [`Work`].
+/// A system call and its arguments. All pointers refer to memory owned by the operation's [`Op`].
 enum Call {
     Read {
         fd: i32,
@@ -71,9 +71,9 @@ enum Call {
 unsafe impl Send for Call {}
 
 impl Call {
-    fn of(work: &mut Work) -> Call {
-        match work {
-            Work::Read {
+    fn of(op: &mut Op) -> Call {
+        match op {
+            Op::Read {
                 file,
                 at,
                 buffer,
@@ -84,7 +84,7 @@ impl Call {
                 to: buffer.as_mut_ptr(),
                 bytes: *bytes as usize,
             },
-            Work::Write {
+            Op::Write {
                 file,
                 at,
                 buf,
@@ -95,7 +95,7 @@ impl Call {
                 from: buf.as_ptr(),
                 bytes: *bytes as usize,
             },
-            Work::WriteAndSync {
+            Op::WriteAndSync {
                 file,
                 at,
                 buf,
@@ -108,12 +108,12 @@ impl Call {
                 bytes: *bytes as usize,
                 written_nanos: &raw const **written_nanos,
             },
-            Work::Sync { file } => Call::Sync { fd: file.number() },
-            Work::Open { path, flags } => Call::Open {
+            Op::Sync { file } => Call::Sync { fd: file.number() },
+            Op::Open { path, flags } => Call::Open {
                 path: path.as_ptr(),
                 flags: *flags,
             },
-            Work::Wait { .. } | Work::Watch { .. } | Work::Bell(_) => {
+            Op::Wait { .. } | Op::Watch { .. } | Op::WakeShard(_) => {
                 unreachable!("socket operations go to epoll")
             }
         }
@@ -198,7 +198,7 @@ struct Shared {
     /// Whether `completed` is non-empty. Can be checked without the lock.
     has_completed: AtomicBool,
     /// The shard's run queue, used to wake the shard.
-    queue: Arc<Queue>,
+    queue: Arc<RunQueue>,
 }
 
 /// Locks `mutex`, ignoring poisoning: no critical section here leaves its data inconsistent.
@@ -208,16 +208,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Shared {
     /// Runs jobs until the thread should exit.
-    fn work(&self) {
+    fn worker_loop(&self) {
         while let Some(Job { number, call }) = self.next() {
             let result = call.run();
             lock(&self.completed).push(Completion {
                 number,
                 result,
-                goes_on: false,
+                has_more: false,
             });
             self.has_completed.store(true, Ordering::Release);
-            self.queue.ring();
+            self.queue.wake();
         }
     }
 
@@ -251,7 +251,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new(queue: Arc<Queue>, cpus: CpuSet) -> io::Result<Disk> {
+    pub(super) fn new(queue: Arc<RunQueue>, cpus: CpuSet) -> io::Result<Disk> {
         let jobs = Jobs {
             waiting: VecDeque::new(),
             threads: 0,
@@ -283,14 +283,14 @@ impl Disk {
             .spawn(move || {
                 // The thread inherited the shard's CPU affinity. Failing to change it is harmless.
                 let _moved = rustix::thread::sched_setaffinity(None, &cpus);
-                shared.work();
+                shared.worker_loop();
             })?;
         lock(&self.shared.jobs).threads += 1;
         Ok(())
     }
 
-    pub(super) fn begin(&self, number: u64, work: &mut Work) {
-        let call = Call::of(work);
+    pub(super) fn begin(&self, number: u64, op: &mut Op) {
+        let call = Call::of(op);
         let (idle, is_one_missing) = {
             let mut jobs = lock(&self.shared.jobs);
             jobs.waiting.push_back(Job { number, call });

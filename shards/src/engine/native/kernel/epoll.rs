@@ -23,14 +23,14 @@ use super::Completion;
 use super::disk::Disk;
 use crate::counters::{Counter, count};
 use crate::engine::host;
-use crate::engine::native::queue::Queue;
-use crate::engine::native::work::Work;
+use crate::engine::native::op::Op;
+use crate::engine::native::queue::RunQueue;
 
 /// The maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 512;
 
 /// The epoll token of the wakeup eventfd. A socket's token is its descriptor.
-const BELL: u64 = u64::MAX;
+const WAKE_TOKEN: u64 = u64::MAX;
 
 /// Events that are always reported, even if not requested. epoll uses the same bits as poll(2).
 const ALWAYS: u32 = EventFlags::ERR.union(EventFlags::HUP).bits();
@@ -40,7 +40,7 @@ struct Interest {
     number: u64,
     events: u32,
     /// Whether the operation is multishot and stays registered after an event.
-    goes_on: bool,
+    has_more: bool,
 }
 
 /// A shard's epoll backend.
@@ -57,10 +57,15 @@ pub(in crate::engine::native) struct Epoll {
 
 impl Epoll {
     /// Creates the backend for the shard of `queue`, whose eventfd interrupts waits. The disk threads run on `cpus`.
-    pub(in crate::engine::native) fn new(queue: Arc<Queue>, cpus: CpuSet) -> io::Result<Epoll> {
+    pub(in crate::engine::native) fn new(queue: Arc<RunQueue>, cpus: CpuSet) -> io::Result<Epoll> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let flags = EventFlags::IN | EventFlags::ET;
-        epoll::add(&epoll, queue.bell(), EventData::new_u64(BELL), flags)?;
+        epoll::add(
+            &epoll,
+            queue.wake_fd(),
+            EventData::new_u64(WAKE_TOKEN),
+            flags,
+        )?;
         Ok(Epoll {
             epoll,
             sockets: RefCell::default(),
@@ -70,16 +75,16 @@ impl Epoll {
         })
     }
 
-    pub(super) fn begin(&self, number: u64, work: &mut Work) {
-        let (socket, events, goes_on) = match work {
-            Work::Wait { socket, events } => (&*socket, *events, false),
-            Work::Watch { socket, events } => (&*socket, *events, true),
-            _ => return self.disk.begin(number, work),
+    pub(super) fn begin(&self, number: u64, op: &mut Op) {
+        let (socket, events, has_more) = match op {
+            Op::Wait { socket, events } => (&*socket, *events, false),
+            Op::Watch { socket, events } => (&*socket, *events, true),
+            _ => return self.disk.begin(number, op),
         };
         let interest = Interest {
             number,
             events,
-            goes_on,
+            has_more,
         };
         if let Err(errno) = self.add(socket, interest) {
             self.complete(number, errno.raw_os_error().wrapping_neg());
@@ -117,13 +122,13 @@ impl Epoll {
         self.completed.borrow_mut().push(Completion {
             number,
             result,
-            goes_on: false,
+            has_more: false,
         });
     }
 
     /// Removes the operation's interest and completes it with ECANCELED, if it is still waiting.
-    pub(super) fn cancel(&self, number: u64, work: &Work) {
-        let (Work::Wait { socket, .. } | Work::Watch { socket, .. }) = work else {
+    pub(super) fn cancel(&self, number: u64, op: &Op) {
+        let (Op::Wait { socket, .. } | Op::Watch { socket, .. }) = op else {
             unreachable!("file operations are never cancelled");
         };
         let mut sockets = self.sockets.borrow_mut();
@@ -157,7 +162,7 @@ impl Epoll {
         match (timeout, millis) {
             (Some(timeout), Some(0)) => {
                 let mut asked = [PollFd::from_borrowed_fd(self.epoll.as_fd(), PollFlags::IN)];
-                count(Counter::KernelEnters);
+                count(Counter::ReactorSyscalls);
                 let timeout = Timespec::try_from(timeout).expect("less than a millisecond");
                 // Treat a signal or a temporary memory shortage as a spurious wakeup.
                 let _waited = rustix::event::poll(&mut asked, Some(&timeout));
@@ -176,15 +181,15 @@ impl Epoll {
             Timespec::try_from(timeout).expect("the loop sleeps for an hour at most")
         });
         let mut events = self.events.take();
-        count(Counter::KernelEnters);
+        count(Counter::ReactorSyscalls);
         match epoll::wait(&self.epoll, spare_capacity(&mut events), timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(errno) => host::fatal(&format!("epoll_wait failed: {errno}")),
         }
         for event in events.drain(..) {
             let (flags, data) = (event.flags, event.data);
-            if data.u64() != BELL {
-                self.tell(data.u64() as usize, flags.bits());
+            if data.u64() != WAKE_TOKEN {
+                self.deliver_events(data.u64() as usize, flags.bits());
             }
         }
         self.events.set(events);
@@ -192,20 +197,20 @@ impl Epoll {
 
     /// Completes the socket's operations that are interested in `events`. The events may be stale, so waiters must
     /// recheck.
-    fn tell(&self, index: usize, events: u32) {
+    fn deliver_events(&self, index: usize, events: u32) {
         let mut sockets = self.sockets.borrow_mut();
         let mut completed = self.completed.borrow_mut();
         sockets[index].retain(|interest| {
-            let told = events & (interest.events | ALWAYS);
-            if told == 0 {
+            let reported = events & (interest.events | ALWAYS);
+            if reported == 0 {
                 return true;
             }
             completed.push(Completion {
                 number: interest.number,
-                result: told.cast_signed(),
-                goes_on: interest.goes_on,
+                result: reported.cast_signed(),
+                has_more: interest.has_more,
             });
-            interest.goes_on
+            interest.has_more
         });
     }
 }

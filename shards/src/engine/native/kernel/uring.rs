@@ -18,17 +18,17 @@ use io_uring::{IoUring, cqueue, opcode, squeue};
 use super::Completion;
 use super::provided::{GROUP, Provided};
 use crate::counters::{Counter, count};
-use crate::engine::native::net::InRing;
-use crate::engine::native::queue::Queue;
-use crate::engine::native::work::Work;
+use crate::engine::native::net::RingSocket;
+use crate::engine::native::op::Op;
+use crate::engine::native::queue::RunQueue;
 use crate::engine::{FILE_MODE, host};
 use crate::net::SMALL_BYTES_MAX;
 
 /// The `user_data` of the poll on the eventfd that other threads use to wake the shard.
-const BELL: u64 = u64::MAX;
+const WAKE_TOKEN: u64 = u64::MAX;
 
 /// The `user_data` of cancellations, whose completions are ignored.
-const NOBODY: u64 = u64::MAX - 1;
+const IGNORED_TOKEN: u64 = u64::MAX - 1;
 
 /// Tags in the top two bits of a socket operation's `user_data`. The remaining bits hold the socket's memory address,
 /// shifted right by two.
@@ -57,12 +57,12 @@ pub(in crate::engine::native) struct Ring {
     sockets: Cell<usize>,
     backlog: RefCell<VecDeque<squeue::Entry>>,
     /// The shard's run queue, which owns the wakeup eventfd.
-    queue: Arc<Queue>,
+    queue: Arc<RunQueue>,
 }
 
 impl Ring {
     /// Creates the backend. Only the calling shard thread may use it. The eventfd of `queue` interrupts its waits.
-    pub(in crate::engine::native) fn new(uring: IoUring, queue: Arc<Queue>) -> Ring {
+    pub(in crate::engine::native) fn new(uring: IoUring, queue: Arc<RunQueue>) -> Ring {
         // SAFETY: the ring is dropped only after all its operations have completed.
         let provided = unsafe { Provided::register(&uring) };
         let provided =
@@ -75,14 +75,14 @@ impl Ring {
             backlog: RefCell::default(),
             queue,
         };
-        ring.hear_the_bell();
+        ring.arm_wake_poll();
         ring
     }
 
-    fn hear_the_bell(&self) {
-        let eventfd = Fd(self.queue.bell().as_raw_fd());
+    fn arm_wake_poll(&self) {
+        let eventfd = Fd(self.queue.wake_fd().as_raw_fd());
         let poll = opcode::PollAdd::new(eventfd, libc::POLLIN as u32).multi(true);
-        self.push(poll.build().user_data(BELL));
+        self.push(poll.build().user_data(WAKE_TOKEN));
     }
 
     pub(super) fn has_buffers(&self) -> bool {
@@ -93,18 +93,18 @@ impl Ring {
         self.sends.get()
     }
 
-    pub(super) fn begin(&self, number: u64, work: &mut Work) {
+    pub(super) fn begin(&self, number: u64, op: &mut Op) {
         self.sends
-            .set(self.sends.get() + usize::from(matches!(work, Work::Bell(_))));
-        self.push(entry_of(work).user_data(number));
+            .set(self.sends.get() + usize::from(matches!(op, Op::WakeShard(_))));
+        self.push(entry_of(op).user_data(number));
     }
 
     pub(in crate::engine::native) fn holds_sockets(&self) -> bool {
         self.sockets.get() > 0
     }
 
-    /// Submits a receive, whose data is passed to [`InRing::received`].
-    pub(in crate::engine::native) fn receive(&self, socket: Rc<InRing>) {
+    /// Submits a receive, whose data is passed to [`RingSocket::received`].
+    pub(in crate::engine::native) fn receive(&self, socket: Rc<RingSocket>) {
         let receive = opcode::Recv::new(
             Fd(socket.fd()),
             std::ptr::null_mut(),
@@ -114,11 +114,11 @@ impl Ring {
         self.push_for(socket, RECEIVE, entry.flags(squeue::Flags::BUFFER_SELECT));
     }
 
-    /// Submits a non-blocking send of as many bytes as fit. The result is passed to [`InRing::sent`].
+    /// Submits a non-blocking send of as many bytes as fit. The result is passed to [`RingSocket::sent`].
     ///
     /// # Safety
     /// `bytes` must stay valid and unchanged until then.
-    pub(in crate::engine::native) unsafe fn send(&self, socket: Rc<InRing>, bytes: &[u8]) {
+    pub(in crate::engine::native) unsafe fn send(&self, socket: Rc<RingSocket>, bytes: &[u8]) {
         let send = opcode::Send::new(Fd(socket.fd()), bytes.as_ptr(), bytes.len() as u32);
         self.sends.update(|sends| sends + 1);
         self.push_for(
@@ -129,7 +129,7 @@ impl Ring {
     }
 
     #[inline]
-    fn push_for(&self, socket: Rc<InRing>, kind: u64, entry: squeue::Entry) {
+    fn push_for(&self, socket: Rc<RingSocket>, kind: u64, entry: squeue::Entry) {
         self.sockets.update(|sockets| sockets + 1);
         self.push(entry.user_data(kind | Rc::into_raw(socket) as u64 >> 2));
     }
@@ -168,7 +168,7 @@ impl Ring {
     }
 
     /// Returns whether there are entries to submit, or deferred kernel work that runs only in `io_uring_enter`.
-    pub(super) fn needs_the_kernel(&self) -> bool {
+    pub(super) fn needs_syscall(&self) -> bool {
         let mut uring = self.uring.borrow_mut();
         let queue = uring.submission();
         !queue.is_empty() || queue.taskrun() || queue.cq_overflow()
@@ -213,7 +213,7 @@ impl Ring {
 
     fn enter(&self, call: impl FnOnce(&IoUring) -> io::Result<usize>) {
         self.sends.set(0);
-        count(Counter::KernelEnters);
+        count(Counter::ReactorSyscalls);
         let entered = call(&self.uring.borrow());
         match entered.map_err(|error| error.raw_os_error()) {
             Ok(_) => {}
@@ -231,20 +231,20 @@ impl Ring {
     pub(super) fn take_completions(&self, batch: &mut Vec<Completion>) {
         let next = || self.uring.borrow_mut().completion().next();
         while let Some(entry) = next() {
-            let (result, goes_on) = (entry.result(), cqueue::more(entry.flags()));
+            let (result, has_more) = (entry.result(), cqueue::more(entry.flags()));
             match entry.user_data() {
                 number @ ..RECEIVE => batch.push(Completion {
                     number,
                     result,
-                    goes_on,
+                    has_more,
                 }),
-                BELL if !goes_on => self.hear_the_bell(),
-                BELL | NOBODY => {}
+                WAKE_TOKEN if !has_more => self.arm_wake_poll(),
+                WAKE_TOKEN | IGNORED_TOKEN => {}
                 number => {
                     self.sockets.update(|sockets| sockets - 1);
                     // SAFETY: `push_for` encoded an `Rc` into this `user_data`, and each such operation completes
                     // exactly once.
-                    let socket = unsafe { Rc::from_raw((number << 2) as *const InRing) };
+                    let socket = unsafe { Rc::from_raw((number << 2) as *const RingSocket) };
                     match number {
                         SEND.. => socket.sent(result),
                         _ => socket.received(result, self.received(entry).unwrap_or_default()),
@@ -263,25 +263,25 @@ impl Ring {
     }
 
     /// Submits a cancellation of the operation.
-    pub(super) fn cancel(&self, number: u64, _work: &Work) {
+    pub(super) fn cancel(&self, number: u64, _op: &Op) {
         let cancel = opcode::AsyncCancel::new(number).build();
-        self.push(cancel.user_data(NOBODY));
+        self.push(cancel.user_data(IGNORED_TOKEN));
     }
 }
 
 /// Builds the submission queue entry for an operation. The entry points into memory that the operation owns.
-fn entry_of(work: &mut Work) -> squeue::Entry {
+fn entry_of(op: &mut Op) -> squeue::Entry {
     let socket_fd = |socket: &Rc<OwnedFd>| Fd(socket.as_raw_fd());
-    match work {
-        Work::Wait { socket, events } => opcode::PollAdd::new(socket_fd(socket), *events).build(),
-        Work::Watch { socket, events } => {
+    match op {
+        Op::Wait { socket, events } => opcode::PollAdd::new(socket_fd(socket), *events).build(),
+        Op::Watch { socket, events } => {
             let poll = opcode::PollAdd::new(socket_fd(socket), *events);
             poll.multi(true).build()
         }
-        Work::Bell(queue) => {
-            opcode::Write::new(Fd(queue.bell().as_raw_fd()), ONE.as_ptr(), 8).build()
+        Op::WakeShard(queue) => {
+            opcode::Write::new(Fd(queue.wake_fd().as_raw_fd()), ONE.as_ptr(), 8).build()
         }
-        Work::Read {
+        Op::Read {
             file,
             at,
             buffer,
@@ -290,7 +290,7 @@ fn entry_of(work: &mut Work) -> squeue::Entry {
             let read = opcode::Read::new(Fd(file.number()), buffer.as_mut_ptr(), *bytes);
             read.offset(*at).build()
         }
-        Work::Write {
+        Op::Write {
             file,
             at,
             buf,
@@ -299,12 +299,12 @@ fn entry_of(work: &mut Work) -> squeue::Entry {
             let write = opcode::Write::new(Fd(file.number()), buf.as_ptr(), *bytes);
             write.offset(*at).build()
         }
-        Work::Sync { file } => {
+        Op::Sync { file } => {
             let sync = opcode::Fsync::new(Fd(file.number()));
             sync.flags(FsyncFlags::DATASYNC).build()
         }
-        Work::WriteAndSync { .. } => unreachable!("io_uring uses separate write and sync operations"),
-        Work::Open { path, flags } => {
+        Op::WriteAndSync { .. } => unreachable!("io_uring uses separate write and sync operations"),
+        Op::Open { path, flags } => {
             let open = opcode::OpenAt::new(Fd(libc::AT_FDCWD), path.as_ptr());
             open.flags(*flags).mode(FILE_MODE).build()
         }

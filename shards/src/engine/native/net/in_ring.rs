@@ -23,7 +23,7 @@ use crate::engine::native::kernel::uring::Ring;
 const KEPT_BYTES_MAX: usize = 128;
 
 /// The io_uring send and receive state of one socket.
-pub(in crate::engine::native) struct InRing {
+pub(in crate::engine::native) struct RingSocket {
     socket: Socket,
     receive: Direction,
     /// The bytes of the last receive, until the reader takes them.
@@ -44,7 +44,7 @@ enum Step {
     /// No operation is in flight in this direction.
     #[default]
     Idle,
-    InRing,
+    Submitted,
     /// A send found the socket full, and a task is sending the rest.
     Stalled,
     /// The direction has failed permanently with this errno.
@@ -68,7 +68,7 @@ impl Direction {
     }
 }
 
-impl InRing {
+impl RingSocket {
     /// Creates the state for `socket`, or returns `None` if socket I/O does not go through io_uring.
     pub(super) fn of(socket: &Socket) -> Option<Rc<Self>> {
         socket.operations.kernel().ring_for_sockets()?;
@@ -103,10 +103,10 @@ impl InRing {
                 if let Some(bytes) = self.arrived.take() {
                     return Poll::Ready(Ok(bytes));
                 }
-                self.receive.step.set(Step::InRing);
+                self.receive.step.set(Step::Submitted);
                 self.ring().receive(Rc::clone(self));
             }
-            Step::InRing | Step::Stalled => {}
+            Step::Submitted | Step::Stalled => {}
         }
         self.receive.wait(cx)
     }
@@ -122,7 +122,7 @@ impl InRing {
     /// Queues a copy of `bufs` to be sent by the next `io_uring_enter`. The previous send must have been flushed.
     pub(super) fn send(self: &Rc<Self>, bufs: &[impl Deref<Target = [u8]>], count: usize) {
         assert!(
-            self.send.step.replace(Step::InRing) == Step::Idle,
+            self.send.step.replace(Step::Submitted) == Step::Idle,
             "one send at a time"
         );
         let mut bytes = self.sending.borrow_mut();
@@ -166,15 +166,15 @@ impl InRing {
     }
 
     /// Submits a queued send now instead of at the next `io_uring_enter`.
-    pub(super) fn hurry(&self) {
-        if self.send.step.get() == Step::InRing {
+    pub(super) fn submit_now(&self) {
+        if self.send.step.get() == Step::Submitted {
             self.socket.operations.kernel().enter_without_waiting();
             self.socket.operations.reap();
         }
     }
 
     pub(super) fn poll_flush(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        self.hurry();
+        self.submit_now();
         match self.send.step.get() {
             Step::Idle => Poll::Ready(Ok(())),
             Step::Failed(errno) => Poll::Ready(Err(io::Error::from_raw_os_error(errno))),

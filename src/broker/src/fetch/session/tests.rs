@@ -4,7 +4,7 @@ use crate::metadata::TopicKey;
 
 const SHARD: ShardId = ShardId(1);
 
-fn interest(partitions: i32) -> Interest {
+fn interest(partitions: i32) -> FetchPartitions {
     let partition = |partition| FetchPartition {
         topic: TopicKey::Name("t".into()),
         partition,
@@ -13,7 +13,7 @@ fn interest(partitions: i32) -> Interest {
         last_fetched_epoch: -1,
         max_bytes: 1,
     };
-    Interest::new(1, (0..partitions).map(partition).collect())
+    FetchPartitions::new(1, (0..partitions).map(partition).collect())
 }
 
 fn at(seconds: u64) -> Instant {
@@ -57,7 +57,7 @@ fn use_once(
 }
 
 #[test]
-fn epochs_go_up_one_by_one_and_any_other_is_refused() {
+fn rejects_unexpected_session_epoch() {
     let mut cache = cache(10);
     let id = create(&mut cache, 1, 0).unwrap();
     use_once(&mut cache, id, 1, 0).unwrap();
@@ -75,13 +75,13 @@ fn epochs_go_up_one_by_one_and_any_other_is_refused() {
 }
 
 #[test]
-fn after_the_largest_epoch_comes_one() {
+fn session_epoch_wraps_to_one() {
     assert_eq!(next_epoch(INITIAL_EPOCH), 1);
     assert_eq!(next_epoch(i32::MAX), 1);
 }
 
 #[test]
-fn an_unknown_or_ended_session_is_not_found() {
+fn unknown_or_closed_session_is_not_found() {
     let mut cache = cache(10);
     let id = create(&mut cache, 1, 0).unwrap();
     assert!(cache.remove(id).is_some());
@@ -92,7 +92,7 @@ fn an_unknown_or_ended_session_is_not_found() {
 }
 
 #[test]
-fn names_and_ids_do_not_mix_in_a_session() {
+fn rejects_mixing_topic_names_and_ids() {
     let mut cache = cache(10);
     let id = create(&mut cache, 1, 0).unwrap();
     assert_eq!(
@@ -102,7 +102,7 @@ fn names_and_ids_do_not_mix_in_a_session() {
 }
 
 #[test]
-fn a_session_whose_fetch_waits_or_was_given_up_takes_no_other() {
+fn busy_or_cancelled_session_rejects_fetches() {
     let mut cache = cache(10);
     let id = create(&mut cache, 1, 0).unwrap();
     let waiting = cache.resume(id, 1, false, at(0)).unwrap();
@@ -116,7 +116,7 @@ fn a_session_whose_fetch_waits_or_was_given_up_takes_no_other() {
 }
 
 #[test]
-fn an_id_tells_its_shard_and_is_positive() {
+fn session_id_is_positive_and_maps_to_its_shard() {
     let mut cache = cache(1000);
     for _ in 0..100 {
         let id = create(&mut cache, 1, 0).unwrap();
@@ -126,7 +126,7 @@ fn an_id_tells_its_shard_and_is_positive() {
 }
 
 #[test]
-fn a_full_cache_gives_way_to_stale_and_to_smaller_sessions_only() {
+fn full_cache_evicts_only_idle_or_smaller_sessions() {
     let mut cache = cache(4);
     let small = create(&mut cache, 1, 0).unwrap();
     let large = create(&mut cache, 9, 0).unwrap();
@@ -158,19 +158,23 @@ fn a_full_cache_gives_way_to_stale_and_to_smaller_sessions_only() {
 }
 
 #[test]
-fn without_slots_there_are_no_sessions() {
+fn zero_slots_disables_sessions() {
     assert_eq!(create(&mut cache(0), 1, 0), None);
 }
 
 #[test]
-fn sessions_hold_no_more_partitions_than_memory_is_there_for() {
+fn session_partitions_are_limited_by_memory() {
     let mut cache = cache(1_000);
-    cache.bound(10 * PARTITION_BYTES);
+    cache.set_limit(10 * PARTITION_BYTES);
     let first = create(&mut cache, 6, 0).unwrap();
-    assert_eq!(create(&mut cache, 5, 1), None, "no session is created above the limit");
+    assert_eq!(
+        create(&mut cache, 5, 1),
+        None,
+        "no session is created above the limit"
+    );
     assert!(create(&mut cache, 4, 1).is_some());
     // An idle session is evicted.
-    let idle = EVICTION.as_secs() + 1;
+    let idle = EVICTION_AGE.as_secs() + 1;
     assert!(create(&mut cache, 5, idle).is_some());
     assert!(cache.remove(first).is_none());
     assert_eq!(

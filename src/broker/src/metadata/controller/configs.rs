@@ -1,11 +1,11 @@
 //! AlterConfigs and IncrementalAlterConfigs.
 
-use super::{Controller, Decision, refuse_all, sort_out};
+use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::BrokerError;
 use crate::config::{BrokerScope, ConfigChange, ConfigOutcome, ResourceKind};
-use crate::metadata::change::Change;
 use crate::metadata::image::Topic;
 use crate::metadata::limits::{BROKER_CONFIGS, config_usage};
+use crate::metadata::record::MetadataRecord;
 use crate::metadata::topic_name::check_topic_name;
 use crate::nodes::Nodes;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ impl Controller {
         asked: &[ConfigChange],
         validate_only: bool,
     ) -> Decision<Vec<ConfigOutcome>> {
-        let (unique, doubled) = sort_out(asked, |one| &one.resource);
-        let mut outcomes = refuse_all(doubled, "Each resource must appear at most once.");
+        let (unique, duplicates) = split_duplicates(asked, |one| &one.resource);
+        let mut outcomes = reject_duplicates(duplicates, "Each resource must appear at most once.");
         let mut changes = Vec::new();
         for one in unique {
             let outcome = self.decide_alteration(one).map(|change| {
@@ -33,16 +33,19 @@ impl Controller {
     }
 
     /// Validates a change and returns its metadata record, or `None` if nothing would change.
-    fn decide_alteration(&self, asked: &ConfigChange) -> Result<Option<Change>, BrokerError> {
+    fn decide_alteration(
+        &self,
+        asked: &ConfigChange,
+    ) -> Result<Option<MetadataRecord>, BrokerError> {
         let (resource, settings) = (&asked.resource, self.state.image().settings());
         match resource.kind {
             ResourceKind::Topic => {
                 let topic = self.topic_to_alter(&resource.name)?;
-                topic.check_own()?;
+                topic.check_writable()?;
                 let overrides = asked.alteration.of_topic(&topic.overrides, settings)?;
                 self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
-                Ok(changed.then_some(Change::SetTopicOverrides {
+                Ok(changed.then_some(MetadataRecord::SetTopicOverrides {
                     id: topic.id,
                     overrides,
                 }))
@@ -53,7 +56,7 @@ impl Controller {
                 let values = asked.alteration.of_broker(current)?;
                 BROKER_CONFIGS.check(config_usage(current), config_usage(&values))?;
                 let changed = values != *current;
-                Ok(changed.then_some(Change::SetBrokerValues { scope, values }))
+                Ok(changed.then_some(MetadataRecord::SetBrokerValues { scope, values }))
             }
             ResourceKind::Other(number) => Err(unknown_resource(number)),
         }

@@ -1,16 +1,16 @@
 //! CreateTopics.
 
 use super::{
-    Controller, Decision, FreshIds, REQUEST_PARTITIONS_MAX, refuse_all, sort_out,
-    too_many_partitions,
+    Controller, Decision, REQUEST_PARTITIONS_MAX, TopicIdSource, reject_duplicates,
+    split_duplicates, too_many_partitions,
 };
 use crate::BrokerError;
 use crate::config::{Overrides, topic_overrides};
-use crate::metadata::change::Change;
+use crate::metadata::record::MetadataRecord;
 use crate::metadata::topic_name::{can_collide, check_topic_name, collision_key};
 use crate::metadata::{CreateTopic, CreateTopicOutcome, CreatedTopic};
 use std::collections::{BTreeMap, BTreeSet};
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use uuid::Uuid;
 
 impl Controller {
@@ -19,10 +19,10 @@ impl Controller {
         &mut self,
         topics: &[CreateTopic],
         validate_only: bool,
-        fresh_id: FreshIds<'_>,
+        fresh_id: TopicIdSource<'_>,
     ) -> Decision<Vec<CreateTopicOutcome>> {
-        let (unique, doubled) = sort_out(topics, |topic| &topic.name);
-        let mut outcomes = refuse_all(doubled, "Duplicate topic name.");
+        let (unique, duplicates) = split_duplicates(topics, |topic| &topic.name);
+        let mut outcomes = reject_duplicates(duplicates, "Duplicate topic name.");
         let mut changes = Vec::new();
         let partitions: usize = unique
             .iter()
@@ -50,12 +50,12 @@ impl Controller {
         topic: &CreateTopic,
         taken: &BTreeMap<String, String>,
         validate_only: bool,
-        fresh_id: FreshIds<'_>,
-    ) -> Result<(CreatedTopic, Option<Change>), BrokerError> {
+        fresh_id: TopicIdSource<'_>,
+    ) -> Result<(CreatedTopic, Option<MetadataRecord>), BrokerError> {
         self.check_name(&topic.name, taken)?;
         let overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         let partitions = self.check_layout(topic)?;
-        self.check_room(partitions, partitions)?;
+        self.check_partition_limits(partitions, partitions)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;
         let partitions = i32::try_from(partitions).expect("partition count is limited per request");
         let created = |id| CreatedTopic {
@@ -68,12 +68,12 @@ impl Controller {
             return Ok((created(Uuid::nil()), None));
         }
         let mut id = fresh_id();
-        if planted::is(Planted::TopicIdReused) {
+        if mutant::is(Mutant::TopicIdReused) {
             let bytes = topic.name.bytes().cycle().take(16).collect::<Vec<_>>();
             id = Uuid::from_slice(&bytes).unwrap_or(id);
         }
         let created = created(id);
-        let change = Change::CreateTopic {
+        let change = MetadataRecord::CreateTopic {
             id,
             name: topic.name.as_str().into(),
             partitions,

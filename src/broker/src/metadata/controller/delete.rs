@@ -1,18 +1,18 @@
 //! DeleteTopics.
 
-use super::{Controller, Decision, sort_out};
+use super::{Controller, Decision, split_duplicates};
 use crate::BrokerError;
-use crate::coordinator::Hosted;
-use crate::metadata::change::Change;
+use crate::coordinator::CoordinatorKind;
+use crate::metadata::record::MetadataRecord;
 use crate::metadata::{DeletedTopic, TopicKey};
 use std::collections::BTreeSet;
-use tailwater_transaction::Transactions;
+use tailwater_transaction::TransactionCoordinatorShard;
 
 impl Controller {
     /// Deletes topics. As in Kafka, a name or ID that is repeated in the request gets one result.
     pub(crate) fn delete_topics(&mut self, keys: &[TopicKey]) -> Decision<Vec<DeletedTopic>> {
-        let (unique, doubled) = sort_out(keys, |key| key);
-        let mut outcomes: Vec<DeletedTopic> = doubled.into_iter().map(refused_double).collect();
+        let (unique, duplicates) = split_duplicates(keys, |key| key);
+        let mut outcomes: Vec<DeletedTopic> = duplicates.into_iter().map(duplicate_error).collect();
         // Process IDs first, so that a name that refers to the same topic is the one reported as a duplicate.
         let (by_id, by_name): (Vec<_>, Vec<_>) = unique
             .into_iter()
@@ -22,9 +22,9 @@ impl Controller {
             if let Some(topic) = self.state.image().topic_by_key(key)
                 && !ids.insert(topic.id)
             {
-                let sentence = "The provided topic name maps to an ID that was already supplied.";
-                let error = BrokerError::InvalidRequest(sentence.to_owned());
-                outcomes.push(DeletedTopic::as_asked(key.clone(), Err(error)));
+                let message = "The provided topic name maps to an ID that was already supplied.";
+                let error = BrokerError::InvalidRequest(message.to_owned());
+                outcomes.push(DeletedTopic::from_key(key.clone(), Err(error)));
             }
         }
         let (mut deleted, mut changes) = (BTreeSet::new(), Vec::new());
@@ -41,7 +41,7 @@ impl Controller {
         &mut self,
         key: &TopicKey,
         deleted: &mut BTreeSet<uuid::Uuid>,
-        changes: &mut Vec<Change>,
+        changes: &mut Vec<MetadataRecord>,
     ) -> DeletedTopic {
         let image = self.state.image();
         let Some(topic) = image.topic_by_key(key).cloned() else {
@@ -49,17 +49,20 @@ impl Controller {
                 TopicKey::Name(_) => BrokerError::UnknownTopicOrPartition,
                 TopicKey::Id(_) => BrokerError::UnknownTopicId,
             };
-            return DeletedTopic::as_asked(key.clone(), Err(error));
+            return DeletedTopic::from_key(key.clone(), Err(error));
         };
         let result = if !image.settings().delete_topics {
             Err(BrokerError::TopicDeletionDisabled)
-        } else if &*topic.name == Transactions::TOPIC.name {
+        } else if &*topic.name == TransactionCoordinatorShard::TOPIC.name {
             // Kafka allows this, but open transactions would then block `read_committed` consumers forever.
-            let sentence = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
-            Err(BrokerError::InvalidTopic(sentence))
+            let message = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
+            Err(BrokerError::InvalidTopic(message))
         } else {
-            assert!(deleted.insert(topic.id), "topic is deleted twice in one request");
-            let change = Change::DeleteTopic { id: topic.id };
+            assert!(
+                deleted.insert(topic.id),
+                "topic is deleted twice in one request"
+            );
+            let change = MetadataRecord::DeleteTopic { id: topic.id };
             self.take(&change);
             changes.push(change);
             Ok(())
@@ -73,11 +76,11 @@ impl Controller {
     }
 }
 
-fn refused_double(key: &TopicKey) -> DeletedTopic {
-    let sentence = match key {
+fn duplicate_error(key: &TopicKey) -> DeletedTopic {
+    let message = match key {
         TopicKey::Name(_) => "Duplicate topic name.",
         TopicKey::Id(_) => "Duplicate topic id.",
     };
-    let error = BrokerError::InvalidRequest(sentence.to_owned());
-    DeletedTopic::as_asked(key.clone(), Err(error))
+    let error = BrokerError::InvalidRequest(message.to_owned());
+    DeletedTopic::from_key(key.clone(), Err(error))
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tailwater_security::{
-    Acl, AclFilter, Entity, EntityName, Is, NamePattern, Operation, Permission, ResourceType,
-    Token, Wanted,
+    Acl, AclFilter, Entity, EntityName, Filter, NamePattern, Operation, PatternFilter, Permission,
+    ResourceType, Token,
 };
 
 use super::*;
@@ -12,18 +12,21 @@ use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code::{INVALID_REQUEST, NONE, POLICY_VIOLATION, UNACCEPTABLE_CREDENTIAL};
 use crate::metadata::CreateTopic;
 use crate::metadata::limits::{self, NAME_BYTES_MAX};
-use crate::metadata::security::SecurityChange;
+use crate::metadata::security::SecurityRecord;
 
 fn controller() -> Controller {
     Controller::new(MetadataState::new(Arc::default()), 1, Nodes::one(1))
 }
 
-fn apply(controller: &mut Controller, changes: impl IntoIterator<Item = SecurityChange>) {
-    controller.take_all((), changes.into_iter().map(Change::Secure).collect());
+fn apply(controller: &mut Controller, changes: impl IntoIterator<Item = SecurityRecord>) {
+    controller.take_all(
+        (),
+        changes.into_iter().map(MetadataRecord::Secure).collect(),
+    );
 }
 
-fn code(outcome: &Refusable<()>) -> i16 {
-    outcome.as_ref().err().map_or(NONE, SecurityRefusal::code)
+fn code(outcome: &SecurityResult<()>) -> i16 {
+    outcome.as_ref().err().map_or(NONE, SecurityError::code)
 }
 
 /// Returns a name of exactly `bytes` that is unique to `index`.
@@ -97,7 +100,7 @@ fn one_user_cannot_exhaust_the_tokens_of_others() {
         let mut controller = controller();
         apply(
             &mut controller,
-            (1..existing).map(nth).map(SecurityChange::SetToken),
+            (1..existing).map(nth).map(SecurityRecord::SetToken),
         );
         assert_eq!(create_token(&mut controller, nth(0)), NONE);
         assert_eq!(
@@ -115,7 +118,7 @@ fn expired_tokens_are_evicted_at_the_total_limit() {
     let (mut controller, full) = (controller(), limits::TOKENS.max.count);
     apply(
         &mut controller,
-        (0..full).map(nth).map(SecurityChange::SetToken),
+        (0..full).map(nth).map(SecurityRecord::SetToken),
     );
     assert_eq!(create_token(&mut controller, nth(full)), POLICY_VIOLATION);
     let later = Token {
@@ -155,8 +158,8 @@ fn stored_metadata_above_the_limits_is_replayed_and_can_be_deleted() {
     let acls = (0..2_200).map(|index| acl(name(index, 32_000)));
     let token = token(0, "a", "a", &vec![name(0, 32_000); 100]);
     let changes = [
-        SecurityChange::AddAcls(acls.collect()),
-        SecurityChange::SetToken(token),
+        SecurityRecord::AddAcls(acls.collect()),
+        SecurityRecord::SetToken(token),
     ];
     apply(&mut controller, changes);
     let snapshot = controller.state().snapshot();
@@ -165,18 +168,18 @@ fn stored_metadata_above_the_limits_is_replayed_and_can_be_deleted() {
     let one_more = controller.create_acls(vec![acl(name(0, 1))], &mut Vec::new());
     assert_eq!(code(&one_more), POLICY_VIOLATION);
     let all = AclFilter {
-        resource: Is::from_code(1).unwrap(),
-        pattern: Wanted::from_code(1).unwrap(),
+        resource: Filter::from_code(1).unwrap(),
+        pattern: PatternFilter::from_code(1).unwrap(),
         name: None,
         principal: None,
         host: None,
-        operation: Is::from_code(1).unwrap(),
-        permission: Is::from_code(1).unwrap(),
+        operation: Filter::from_code(1).unwrap(),
+        permission: Filter::from_code(1).unwrap(),
     };
     let mut changes = Vec::new();
     controller.delete_acls(&[all], &mut changes).unwrap();
     for change in &changes {
-        assert!(Change::Secure(change.clone()).encode().len() < 1 << 20);
+        assert!(MetadataRecord::Secure(change.clone()).encode().len() < 1 << 20);
     }
     apply(&mut controller, changes);
     assert_eq!(controller.security().acl_usage, limits::Usage::default());

@@ -16,17 +16,17 @@ mod shadow;
 #[cfg(test)]
 mod tests;
 
-use super::change::Change;
 use super::limits::{TOPIC_CONFIG_BYTES_MAX, config_usage};
+use super::record::MetadataRecord;
 use super::state::MetadataState;
 use crate::BrokerError;
 use crate::config::Overrides;
 use crate::nodes::Nodes;
 pub(crate) use configs::{broker_scope, unexpected_broker_id, unknown_resource};
-pub use security::{AlteredCredentials, Refusable, SecurityRefusal, Upsertion};
+pub use security::{AlteredCredentials, SecurityError, SecurityResult, Upsertion};
 pub use shadow::SourceTopic;
 use std::collections::BTreeSet;
-use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::mutant::{self, Mutant};
 use uuid::Uuid;
 
 /// The most partitions that one request may ask for, as in Kafka.
@@ -38,7 +38,7 @@ pub(crate) const ALL_PARTITIONS_MAX: usize = 200_000;
 /// The number of producer IDs allocated per block.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
 /// The size of the producer ID range reserved for each generation (process run).
-pub(crate) const PRODUCER_IDS_OF_GENERATION: i64 = 1 << 40;
+pub(crate) const PRODUCER_IDS_PER_GENERATION: i64 = 1 << 40;
 
 /// A request's results, with the records that must be durable before the results are sent.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct Decision<T> {
     /// The results for the response.
     pub(crate) outcomes: T,
     /// The records to log, in order; empty if nothing changed.
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<MetadataRecord>,
 }
 
 impl<T> Decision<T> {
@@ -86,11 +86,11 @@ impl Controller {
     /// lost earlier allocation records. A batch with a reused ID could be mistaken for a duplicate, and be acknowledged
     /// without being stored.
     fn first_producer_id(&self) -> i64 {
-        if planted::is(Planted::ProducerIdsReused) {
+        if mutant::is(Mutant::ProducerIdsReused) {
             return 0;
         }
         let generation = i64::try_from(self.generation).unwrap_or(i64::MAX);
-        generation.saturating_mul(PRODUCER_IDS_OF_GENERATION)
+        generation.saturating_mul(PRODUCER_IDS_PER_GENERATION)
     }
 
     /// Allocates a block of producer IDs and returns the first.
@@ -100,17 +100,17 @@ impl Controller {
             let detail = "producer IDs are exhausted".to_owned();
             return self.take_all(Err(BrokerError::Unexpected { detail }), Vec::new());
         };
-        self.take_all(Ok(first), vec![Change::GrantProducerIds { end }])
+        self.take_all(Ok(first), vec![MetadataRecord::GrantProducerIds { end }])
     }
 
     /// Applies `changes` to the state and returns them as a decision.
-    pub(crate) fn take_all<T>(&mut self, outcomes: T, changes: Vec<Change>) -> Decision<T> {
+    pub(crate) fn take_all<T>(&mut self, outcomes: T, changes: Vec<MetadataRecord>) -> Decision<T> {
         changes.iter().for_each(|change| self.take(change));
         Decision { outcomes, changes }
     }
 
     /// Applies a record to the state.
-    fn take(&mut self, change: &Change) {
+    fn take(&mut self, change: &MetadataRecord) {
         self.state
             .apply(change)
             .expect("controller produced a record that cannot be applied");
@@ -122,9 +122,9 @@ impl Controller {
         brokers: &[i32],
         replicas: Option<usize>,
     ) -> Result<(), BrokerError> {
-        let refuse = |sentence: String| Err(BrokerError::InvalidReplicaAssignment(sentence));
+        let reject = |message: String| Err(BrokerError::InvalidReplicaAssignment(message));
         if brokers.is_empty() {
-            return refuse(
+            return reject(
                 "The manual partition assignment includes an empty replica list.".to_owned(),
             );
         }
@@ -133,24 +133,24 @@ impl Controller {
         let mut previous = None;
         for broker in sorted {
             if !self.nodes.has(broker) {
-                return refuse(format!(
+                return reject(format!(
                     "The manual partition assignment includes broker {broker}, but no such broker is registered."
                 ));
             }
             if previous == Some(broker) {
-                return refuse(format!(
+                return reject(format!(
                     "The manual partition assignment includes the broker {broker} more than once."
                 ));
             }
             previous = Some(broker);
         }
         match replicas {
-            Some(replicas) if replicas != brokers.len() => refuse(format!(
+            Some(replicas) if replicas != brokers.len() => reject(format!(
                 "The manual partition assignment includes a partition with {} replica(s), but this is not consistent with previous partitions, which have {replicas} replica(s).",
                 brokers.len()
             )),
             // A partition's shard is derived from its topic ID and cannot be chosen.
-            _ if self.nodes.count() > 1 => refuse(
+            _ if self.nodes.count() > 1 => reject(
                 "A manual partition assignment cannot be followed: the brokers are shards of one process, which places partitions itself.".to_owned(),
             ),
             _ => Ok(()),
@@ -171,7 +171,11 @@ impl Controller {
     }
 
     /// Checks the per-topic and broker-wide partition limits.
-    fn check_room(&self, topic_partitions: usize, added: usize) -> Result<(), BrokerError> {
+    fn check_partition_limits(
+        &self,
+        topic_partitions: usize,
+        added: usize,
+    ) -> Result<(), BrokerError> {
         if topic_partitions > TOPIC_PARTITIONS_MAX {
             return Err(BrokerError::PolicyViolation(format!(
                 "A topic may have at most {TOPIC_PARTITIONS_MAX} partitions."
@@ -187,20 +191,20 @@ impl Controller {
 }
 
 /// Splits a request into the entries whose key occurs once, and the keys that are repeated.
-fn sort_out<T, K: Ord>(parts: &[T], key: fn(&T) -> &K) -> (Vec<&T>, BTreeSet<&K>) {
+fn split_duplicates<T, K: Ord>(parts: &[T], key: fn(&T) -> &K) -> (Vec<&T>, BTreeSet<&K>) {
     let mut seen = BTreeSet::new();
-    let doubled: BTreeSet<&K> = parts.iter().map(key).filter(|k| !seen.insert(*k)).collect();
-    let unique = parts.iter().filter(|part| !doubled.contains(key(part)));
-    (unique.collect(), doubled)
+    let duplicates: BTreeSet<&K> = parts.iter().map(key).filter(|k| !seen.insert(*k)).collect();
+    let unique = parts.iter().filter(|part| !duplicates.contains(key(part)));
+    (unique.collect(), duplicates)
 }
 
 /// Returns one INVALID_REQUEST result for each repeated key.
-fn refuse_all<K: Clone, T>(
-    doubled: BTreeSet<&K>,
-    sentence: &str,
+fn reject_duplicates<K: Clone, T>(
+    duplicates: BTreeSet<&K>,
+    message: &str,
 ) -> Vec<(K, Result<T, BrokerError>)> {
-    let refusal = || Err(BrokerError::InvalidRequest(sentence.to_owned()));
-    doubled
+    let refusal = || Err(BrokerError::InvalidRequest(message.to_owned()));
+    duplicates
         .iter()
         .map(|&key| (key.clone(), refusal()))
         .collect()
@@ -212,4 +216,4 @@ fn too_many_partitions() -> BrokerError {
 }
 
 /// A source of new topic IDs.
-pub(crate) type FreshIds<'a> = &'a mut dyn FnMut() -> Uuid;
+pub(crate) type TopicIdSource<'a> = &'a mut dyn FnMut() -> Uuid;

@@ -1,11 +1,12 @@
 //! CreatePartitions.
 
 use super::{
-    Controller, Decision, REQUEST_PARTITIONS_MAX, refuse_all, sort_out, too_many_partitions,
+    Controller, Decision, REQUEST_PARTITIONS_MAX, reject_duplicates, split_duplicates,
+    too_many_partitions,
 };
 use crate::BrokerError;
 use crate::metadata::CreatePartitions;
-use crate::metadata::change::Change;
+use crate::metadata::record::MetadataRecord;
 
 /// The result for each topic, by name.
 type Outcomes = Vec<(String, Result<(), BrokerError>)>;
@@ -17,8 +18,8 @@ impl Controller {
         topics: &[CreatePartitions],
         validate_only: bool,
     ) -> Decision<Outcomes> {
-        let (unique, doubled) = sort_out(topics, |topic| &topic.name);
-        let mut outcomes = refuse_all(doubled, "Duplicate topic name.");
+        let (unique, duplicates) = split_duplicates(topics, |topic| &topic.name);
+        let mut outcomes = reject_duplicates(duplicates, "Duplicate topic name.");
         let mut changes = Vec::new();
         let mut added_in_all = 0;
         for topic in unique {
@@ -37,7 +38,7 @@ impl Controller {
         &self,
         wanted: &CreatePartitions,
         added_in_all: &mut usize,
-    ) -> Result<Change, BrokerError> {
+    ) -> Result<MetadataRecord, BrokerError> {
         let Some(topic) = self.state.image().topic(&wanted.name) else {
             return Err(BrokerError::UnknownTopicOrPartition);
         };
@@ -49,7 +50,7 @@ impl Controller {
                 wanted.name
             )));
         }
-        topic.check_own()?;
+        topic.check_writable()?;
         let has = topic.partitions;
         if wanted.count == has {
             return Err(BrokerError::InvalidPartitions(format!(
@@ -77,9 +78,9 @@ impl Controller {
         if *added_in_all + added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
-        self.check_room(usize::try_from(wanted.count).expect("positive"), added)?;
+        self.check_partition_limits(usize::try_from(wanted.count).expect("positive"), added)?;
         *added_in_all += added;
-        Ok(Change::SetPartitions {
+        Ok(MetadataRecord::SetPartitions {
             id: topic.id,
             partitions: wanted.count,
         })

@@ -10,9 +10,9 @@ use tailwater_security::{
 
 use super::Controller;
 use crate::error_code as code;
-use crate::metadata::change::Change;
 use crate::metadata::limits::{self, Usage, check_name};
-use crate::metadata::security::{Quotas, Security, SecurityChange};
+use crate::metadata::record::MetadataRecord;
+use crate::metadata::security::{Quotas, Security, SecurityRecord};
 use crate::{Broker, BrokerError};
 
 /// The maximum size of a salt and of a salted password, in bytes.
@@ -50,7 +50,7 @@ pub(crate) type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
 /// The reason why a change to ACLs, credentials, quotas or delegation tokens was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
-pub enum SecurityRefusal {
+pub enum SecurityError {
     #[error("Attempt to delete a user credential that does not exist")]
     NoSuchCredential,
     #[error("A user credential cannot be altered twice in the same request")]
@@ -68,10 +68,10 @@ pub enum SecurityRefusal {
     #[error("The delegation token has expired.")]
     TokenExpired,
     #[error("The principal is not an owner or renewer of the delegation token.")]
-    TokenOfOthers,
+    TokenOwnerMismatch,
 }
 
-impl SecurityRefusal {
+impl SecurityError {
     /// Returns the Kafka error code.
     pub fn code(&self) -> i16 {
         match self {
@@ -83,19 +83,19 @@ impl SecurityRefusal {
             Self::TooMany(_) => code::POLICY_VIOLATION,
             Self::NoSuchToken => code::DELEGATION_TOKEN_NOT_FOUND,
             Self::TokenExpired => code::DELEGATION_TOKEN_EXPIRED,
-            Self::TokenOfOthers => code::DELEGATION_TOKEN_OWNER_MISMATCH,
+            Self::TokenOwnerMismatch => code::DELEGATION_TOKEN_OWNER_MISMATCH,
         }
     }
 }
 
 /// The result of one security change.
-pub type Refusable<T> = Result<T, SecurityRefusal>;
+pub type SecurityResult<T> = Result<T, SecurityError>;
 
 /// The result of AlterUserScramCredentials for each user.
-pub type AlteredCredentials = Vec<(Arc<str>, Refusable<()>)>;
+pub type AlteredCredentials = Vec<(Arc<str>, SecurityResult<()>)>;
 
 /// The security records that a request produces.
-type Changes = Vec<SecurityChange>;
+type Changes = Vec<SecurityRecord>;
 
 /// Security changes. Each method returns once its change is durable and applied on every shard.
 impl Broker {
@@ -133,7 +133,7 @@ impl Broker {
         &self,
         alterations: Vec<QuotaAlteration>,
         validate_only: bool,
-    ) -> Result<Vec<Refusable<()>>, BrokerError> {
+    ) -> Result<Vec<SecurityResult<()>>, BrokerError> {
         let items = alterations.iter().map(|(_, quotas)| 1 + quotas.len()).sum();
         let decide = move |it: &Controller, changes: &mut Changes| {
             let mut usage = it.security().quota_usage;
@@ -156,7 +156,7 @@ impl Broker {
 
     /// Sets a token's expiry to `period_ms` after `now_ms`, if `principal` is allowed to. A negative period expires the
     /// token immediately. Returns the new expiry as Unix time in ms.
-    pub async fn move_token(
+    pub async fn set_token_expiry(
         &self,
         id: Arc<str>,
         principal: Arc<str>,
@@ -164,7 +164,7 @@ impl Broker {
         now_ms: i64,
     ) -> Result<i64, BrokerError> {
         self.secure(move |it, changes| {
-            let (change, ends_ms) = it.move_token(&id, &principal, period_ms, now_ms)?;
+            let (change, ends_ms) = it.set_token_expiry(&id, &principal, period_ms, now_ms)?;
             changes.push(change);
             Ok(ends_ms)
         })
@@ -176,7 +176,7 @@ impl Broker {
         self.secure(move |it, changes| {
             let tokens = it.security().tokens.values();
             let over = tokens.filter(|token| token.has_expired(now_ms));
-            changes.extend(over.map(|token| SecurityChange::RemoveToken(Arc::clone(&token.id))));
+            changes.extend(over.map(|token| SecurityRecord::RemoveToken(Arc::clone(&token.id))));
         })
         .await
     }
@@ -197,7 +197,10 @@ impl Broker {
         let decide = |it: &mut Controller| {
             let mut changes = Vec::new();
             let outcomes = decide(it, &mut changes);
-            it.take_all(outcomes, changes.into_iter().map(Change::Secure).collect())
+            it.take_all(
+                outcomes,
+                changes.into_iter().map(MetadataRecord::Secure).collect(),
+            )
         };
         self.inner.control_batch(items, decide).await
     }
@@ -212,7 +215,7 @@ impl Controller {
         &self,
         filters: &[AclFilter],
         changes: &mut Changes,
-    ) -> Refusable<Vec<Vec<Acl>>> {
+    ) -> SecurityResult<Vec<Vec<Acl>>> {
         /// Comparisons of a filter with an ACL in one request: about a second, during which other changes wait.
         const COMPARISONS_MAX: usize = 20_000_000;
         /// Matches beyond one per ACL. The response lists an ACL once for each filter that matches it.
@@ -220,7 +223,7 @@ impl Controller {
         let acls = &self.security().acls;
         let too_many = || {
             let message = "The filters match too many ACLs for one request. Send fewer filters.";
-            SecurityRefusal::Invalid(message.to_owned())
+            SecurityError::Invalid(message.to_owned())
         };
         if filters.len() * acls.len() > COMPARISONS_MAX {
             return Err(too_many());
@@ -236,11 +239,15 @@ impl Controller {
         }
         let gone: BTreeSet<&Acl> = picked.iter().flatten().collect();
         let batches = acl_batches(gone.into_iter().cloned());
-        changes.extend(batches.into_iter().map(SecurityChange::RemoveAcls));
+        changes.extend(batches.into_iter().map(SecurityRecord::RemoveAcls));
         Ok(picked)
     }
 
-    pub(super) fn create_acls(&self, mut acls: Vec<Acl>, changes: &mut Changes) -> Refusable<()> {
+    pub(super) fn create_acls(
+        &self,
+        mut acls: Vec<Acl>,
+        changes: &mut Changes,
+    ) -> SecurityResult<()> {
         let known = &self.security().acls;
         acls.retain(|acl| !known.contains(acl));
         acls.sort();
@@ -254,7 +261,7 @@ impl Controller {
             after = after.replacing(None, Some(limits::acl_bytes(acl)));
         }
         limits::ACLS.check(before, after)?;
-        changes.extend(acl_batches(acls).into_iter().map(SecurityChange::AddAcls));
+        changes.extend(acl_batches(acls).into_iter().map(SecurityRecord::AddAcls));
         Ok(())
     }
 
@@ -265,13 +272,13 @@ impl Controller {
         changes: &mut Changes,
     ) -> AlteredCredentials {
         let security = self.security();
-        let mut decided: BTreeMap<Arc<str>, Refusable<SecurityChange>> = BTreeMap::new();
+        let mut decided: BTreeMap<Arc<str>, SecurityResult<SecurityRecord>> = BTreeMap::new();
         // Each user gets one result and at most one change.
-        let mut decide = |user: Arc<str>, change: Refusable<SecurityChange>| {
+        let mut decide = |user: Arc<str>, change: SecurityResult<SecurityRecord>| {
             let change = match decided.get(&user) {
                 None => change,
                 Some(Err(error)) => Err(error.clone()),
-                Some(Ok(_)) => Err(SecurityRefusal::AlteredTwice),
+                Some(Ok(_)) => Err(SecurityError::AlteredTwice),
             };
             decided.insert(user, change);
         };
@@ -279,8 +286,8 @@ impl Controller {
             let change = check_user(&user, mechanism).and_then(|mechanism| {
                 let key = (Arc::clone(&user), mechanism);
                 match security.credentials.contains_key(&key) {
-                    true => Ok(SecurityChange::SetCredential(key.0, mechanism, None)),
-                    false => Err(SecurityRefusal::NoSuchCredential),
+                    true => Ok(SecurityRecord::SetCredential(key.0, mechanism, None)),
+                    false => Err(SecurityError::NoSuchCredential),
                 }
             });
             decide(user, change);
@@ -290,12 +297,12 @@ impl Controller {
             decide(upsertion.user, change);
         }
         if security.lacks_secret() && decided.values().any(Result::is_ok) {
-            changes.push(SecurityChange::SetSecret(random_bytes()));
+            changes.push(SecurityRecord::SetSecret(random_bytes()));
         }
         let mut usage = security.credential_usage;
-        let outcome = |(user, change): (_, Refusable<_>)| {
+        let outcome = |(user, change): (_, SecurityResult<_>)| {
             let outcome = change.and_then(|change| {
-                if let SecurityChange::SetCredential(user, mechanism, new) = &change {
+                if let SecurityRecord::SetCredential(user, mechanism, new) = &change {
                     let after = security.with_credential(usage, user, *mechanism, new.as_ref());
                     limits::CREDENTIALS.check(usage, after)?;
                     usage = after;
@@ -308,21 +315,21 @@ impl Controller {
         decided.into_iter().map(outcome).collect()
     }
 
-    fn upsertion(&self, wanted: &Upsertion) -> Refusable<SecurityChange> {
+    fn upsertion(&self, wanted: &Upsertion) -> SecurityResult<SecurityRecord> {
         let mechanism = check_user(&wanted.user, wanted.mechanism)?;
-        let refuse = |sentence| Err(SecurityRefusal::UnacceptableCredential(sentence));
+        let reject = |message| Err(SecurityError::UnacceptableCredential(message));
         match wanted.iterations {
-            ..ITERATIONS_MIN => return refuse("Too few iterations"),
+            ..ITERATIONS_MIN => return reject("Too few iterations"),
             ITERATIONS_MIN..=ITERATIONS_MAX => {}
-            _ => return refuse("Too many iterations"),
+            _ => return reject("Too many iterations"),
         }
         if wanted.salt.len().max(wanted.salted.len()) > SALTED_BYTES_MAX {
-            return refuse("Salt or salted password is too long");
+            return reject("Salt or salted password is too long");
         }
         let key = (Arc::clone(&wanted.user), mechanism);
         let is_new = !self.security().credentials.contains_key(&key);
         if is_new && wanted.user.len() > limits::NAME_BYTES_MAX {
-            return refuse("Username is too long");
+            return reject("Username is too long");
         }
         let Upsertion {
             salt,
@@ -331,7 +338,7 @@ impl Controller {
             ..
         } = wanted;
         let credential = Credential::from_salted(mechanism, salt, salted, *iterations);
-        Ok(SecurityChange::SetCredential(
+        Ok(SecurityRecord::SetCredential(
             key.0,
             mechanism,
             Some(credential),
@@ -344,7 +351,7 @@ impl Controller {
         entity: &Entity,
         alterations: Vec<(String, Option<f64>)>,
         usage: &mut Usage,
-    ) -> Refusable<Option<SecurityChange>> {
+    ) -> SecurityResult<Option<SecurityRecord>> {
         let known = &self.security().quotas;
         let before = known.of(entity).cloned().unwrap_or_default();
         let mut quotas: Quotas = before.clone();
@@ -361,8 +368,8 @@ impl Controller {
                     quotas.remove(&key);
                 }
                 (None, Some(_)) => {
-                    let sentence = format!("Invalid configuration key {name}");
-                    return Err(SecurityRefusal::Invalid(sentence));
+                    let message = format!("Invalid configuration key {name}");
+                    return Err(SecurityError::Invalid(message));
                 }
                 (None, None) => {}
             }
@@ -373,11 +380,11 @@ impl Controller {
         let after = self.security().with_quotas(*usage, entity, &quotas);
         limits::QUOTAS.check(*usage, after)?;
         *usage = after;
-        let change = || SecurityChange::SetQuotas(entity.clone(), quotas.clone());
+        let change = || SecurityRecord::SetQuotas(entity.clone(), quotas.clone());
         Ok((quotas != before).then(change))
     }
 
-    pub(super) fn create_token(&self, token: Token, changes: &mut Changes) -> Refusable<()> {
+    pub(super) fn create_token(&self, token: Token, changes: &mut Changes) -> SecurityResult<()> {
         check_token_size(&token)?;
         let tokens = || self.security().tokens.values().map(|token| &**token);
         if check_token_totals(&token, tokens()).is_err() {
@@ -386,33 +393,33 @@ impl Controller {
                 tokens().partition(|other| other.has_expired(token.issued_ms));
             check_token_totals(&token, live)?;
             let ids = expired.into_iter().map(|other| Arc::clone(&other.id));
-            changes.extend(ids.map(SecurityChange::RemoveToken));
+            changes.extend(ids.map(SecurityRecord::RemoveToken));
         }
-        changes.push(SecurityChange::SetToken(token));
+        changes.push(SecurityRecord::SetToken(token));
         Ok(())
     }
 
-    fn move_token(
+    fn set_token_expiry(
         &self,
         id: &Arc<str>,
         principal: &Arc<str>,
         period_ms: i64,
         now_ms: i64,
-    ) -> Refusable<(SecurityChange, i64)> {
+    ) -> SecurityResult<(SecurityRecord, i64)> {
         let token = self.security().tokens.get(id);
-        let mut token = Token::clone(token.ok_or(SecurityRefusal::NoSuchToken)?);
+        let mut token = Token::clone(token.ok_or(SecurityError::NoSuchToken)?);
         if !token.is_of(principal) {
-            return Err(SecurityRefusal::TokenOfOthers);
+            return Err(SecurityError::TokenOwnerMismatch);
         }
         if period_ms < 0 {
-            return Ok((SecurityChange::RemoveToken(Arc::clone(id)), now_ms));
+            return Ok((SecurityRecord::RemoveToken(Arc::clone(id)), now_ms));
         }
         if token.has_expired(now_ms) {
-            return Err(SecurityRefusal::TokenExpired);
+            return Err(SecurityError::TokenExpired);
         }
         token.expires_ms = token.max_ms.min(now_ms.saturating_add(period_ms));
         let ends = token.expires_ms;
-        Ok((SecurityChange::SetToken(token), ends))
+        Ok((SecurityRecord::SetToken(token), ends))
     }
 }
 
@@ -431,15 +438,15 @@ fn acl_batches(acls: impl IntoIterator<Item = Acl>) -> Vec<Vec<Acl>> {
     batches
 }
 
-fn check_token_size(token: &Token) -> Refusable<()> {
+fn check_token_size(token: &Token) -> SecurityResult<()> {
     if token.renewers.len() > limits::RENEWERS_MAX {
         let limit = format!("{} renewers of a token", limits::RENEWERS_MAX);
-        return Err(SecurityRefusal::TooMany(limit));
+        return Err(SecurityError::TooMany(limit));
     }
     limits::token_principals(token).try_for_each(|name| check_name("principal", name))?;
     if limits::token_bytes(token) > limits::TOKEN_BYTES_MAX {
         let limit = format!("{} bytes of principals per token", limits::TOKEN_BYTES_MAX);
-        return Err(SecurityRefusal::TooMany(limit));
+        return Err(SecurityError::TooMany(limit));
     }
     Ok(())
 }
@@ -448,7 +455,7 @@ fn check_token_size(token: &Token) -> Refusable<()> {
 fn check_token_totals<'a>(
     new: &Token,
     existing: impl IntoIterator<Item = &'a Token>,
-) -> Refusable<()> {
+) -> SecurityResult<()> {
     let mut totals = [
         limits::TOKENS_PER_OWNER,
         limits::TOKENS_PER_REQUESTER,
@@ -472,19 +479,19 @@ fn check_token_totals<'a>(
         .try_for_each(|(limit, usage)| limit.check(*usage, usage.replacing(None, bytes)))
 }
 
-fn check_user(user: &str, mechanism: i8) -> Refusable<Scram> {
+fn check_user(user: &str, mechanism: i8) -> SecurityResult<Scram> {
     if user.is_empty() {
-        let sentence = "Username must not be empty";
-        return Err(SecurityRefusal::UnacceptableCredential(sentence));
+        let message = "Username must not be empty";
+        return Err(SecurityError::UnacceptableCredential(message));
     }
-    Scram::from_code(mechanism).ok_or(SecurityRefusal::UnknownMechanism)
+    Scram::from_code(mechanism).ok_or(SecurityError::UnknownMechanism)
 }
 
-fn check_quota(key: QuotaKey, value: f64) -> Refusable<()> {
-    let refuse = |sentence: String| Err(SecurityRefusal::Invalid(sentence));
+fn check_quota(key: QuotaKey, value: f64) -> SecurityResult<()> {
+    let reject = |message: String| Err(SecurityError::Invalid(message));
     let name = key.name();
     if value.is_nan() || value <= 0.0 {
-        return refuse(format!("Quota {name} must be greater than 0"));
+        return reject(format!("Quota {name} must be greater than 0"));
     }
     let (most, kind) = match key {
         QuotaKey::Produce | QuotaKey::Fetch => (i64::MAX as f64, "a LONG"),
@@ -492,12 +499,12 @@ fn check_quota(key: QuotaKey, value: f64) -> Refusable<()> {
         QuotaKey::Request | QuotaKey::Mutation => return Ok(()),
     };
     if value > most {
-        return refuse(format!(
+        return reject(format!(
             "Proposed value for {name} is too large for {kind}."
         ));
     }
     match value.fract() > 1e-6 {
-        true => refuse(format!("{name} cannot be a fractional value.")),
+        true => reject(format!("{name} cannot be a fractional value.")),
         false => Ok(()),
     }
 }

@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use super::Controller;
 use crate::BrokerError;
-use crate::metadata::change::Change;
 use crate::metadata::limits::check_name;
+use crate::metadata::record::MetadataRecord;
 use crate::metadata::{
     Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name,
 };
@@ -31,11 +31,14 @@ pub struct SourceTopic {
 /// Each method returns the records to apply; none if the topic has been deleted or has left the expected phase.
 impl Controller {
     /// Deletes a shadow topic whose source topic was deleted.
-    pub(crate) fn delete_shadow(&self, id: Uuid) -> Vec<Change> {
-        Vec::from_iter(self.followed(id).map(|_| Change::DeleteTopic { id }))
+    pub(crate) fn delete_shadow(&self, id: Uuid) -> Vec<MetadataRecord> {
+        Vec::from_iter(
+            self.followed(id)
+                .map(|_| MetadataRecord::DeleteTopic { id }),
+        )
     }
 
-    pub(crate) fn begin_promotion(&self, id: Uuid) -> Vec<Change> {
+    pub(crate) fn begin_promotion(&self, id: Uuid) -> Vec<MetadataRecord> {
         let generation = self.generation;
         let promoting = |origin| in_phase(id, origin, Phase::Promoting { generation });
         Vec::from_iter(self.followed(id).map(promoting))
@@ -50,7 +53,7 @@ impl Controller {
         &self,
         wanted: SourceTopic,
         fresh_id: fn() -> Uuid,
-    ) -> Result<Vec<Change>, BrokerError> {
+    ) -> Result<Vec<MetadataRecord>, BrokerError> {
         let SourceTopic {
             name,
             mut origin,
@@ -63,10 +66,10 @@ impl Controller {
         }
         let partitions = origin.epochs.len();
         let Some(topic) = self.state.image().topic(&name) else {
-            self.check_room(partitions, partitions)?;
+            self.check_partition_limits(partitions, partitions)?;
             self.check_topic_config_size(&BTreeMap::new(), &overrides)?;
             check_name("source cluster ID", &origin.cluster_id)?;
-            return Ok(vec![Change::CreateShadow {
+            return Ok(vec![MetadataRecord::CreateShadow {
                 id: fresh_id(),
                 name,
                 overrides,
@@ -77,7 +80,7 @@ impl Controller {
             |had: &&Origin| had.cluster_id == origin.cluster_id && had.is_topic(origin.topic_id);
         let had = topic.followed().filter(is_same).ok_or_else(taken)?;
         let added = origin.epochs.get(had.epochs.len()..).unwrap_or_default();
-        self.check_room(partitions, added.len())?;
+        self.check_partition_limits(partitions, added.len())?;
         self.check_topic_config_size(&topic.overrides, &overrides)?;
         origin.epochs = [&had.epochs, added].concat();
         if origin.topic_id.is_nil() {
@@ -85,18 +88,18 @@ impl Controller {
         }
         let (id, mut changes) = (topic.id, Vec::new());
         if origin != *had {
-            changes.push(Change::SetOrigin {
+            changes.push(MetadataRecord::SetOrigin {
                 id,
                 origin: Arc::new(origin),
             });
         }
         if overrides != topic.overrides {
-            changes.push(Change::SetTopicOverrides { id, overrides });
+            changes.push(MetadataRecord::SetTopicOverrides { id, overrides });
         }
         Ok(changes)
     }
 
-    pub(crate) fn raise_epochs(&self, epochs: &[(TopicPartition, i32)]) -> Vec<Change> {
+    pub(crate) fn raise_epochs(&self, epochs: &[(TopicPartition, i32)]) -> Vec<MetadataRecord> {
         let mut origins = BTreeMap::new();
         for (tp, epoch) in epochs {
             let Some(had) = self.followed(tp.topic) else {
@@ -109,14 +112,18 @@ impl Controller {
         }
         origins
             .into_iter()
-            .map(|(id, origin)| Change::SetOrigin {
+            .map(|(id, origin)| MetadataRecord::SetOrigin {
                 id,
                 origin: Arc::new(origin),
             })
             .collect()
     }
 
-    pub(crate) fn end_promotion(&self, id: Uuid, handovers: Vec<Handover>) -> Option<Change> {
+    pub(crate) fn end_promotion(
+        &self,
+        id: Uuid,
+        handovers: Vec<Handover>,
+    ) -> Option<MetadataRecord> {
         let origin = self.state.image().topic_by_id(id)?.shadow()?;
         let Phase::Promoting { generation } = origin.phase else {
             return None;
@@ -129,8 +136,8 @@ impl Controller {
     }
 }
 
-fn in_phase(id: Uuid, origin: &Origin, phase: Phase) -> Change {
-    Change::SetOrigin {
+fn in_phase(id: Uuid, origin: &Origin, phase: Phase) -> MetadataRecord {
+    MetadataRecord::SetOrigin {
         id,
         origin: Arc::new(Origin {
             phase,

@@ -10,7 +10,7 @@ const NODE: i32 = 1;
 
 struct World {
     controller: Controller,
-    logged: Vec<Change>,
+    logged: Vec<MetadataRecord>,
     next_id: u128,
 }
 
@@ -141,13 +141,13 @@ fn assigned(name: &str, assignments: Assignments<'_>) -> CreateTopic {
     }
 }
 
-fn told(outcome: Result<i32, BrokerError>) -> (i16, String) {
+fn code_and_message(outcome: Result<i32, BrokerError>) -> (i16, String) {
     let error = outcome.unwrap_err();
     (error.code(), error.to_string())
 }
 
 #[test]
-fn a_topic_gets_the_brokers_number_of_partitions_unless_it_asks_for_its_own() {
+fn partition_count_defaults_to_num_partitions() {
     let mut world = World::with(&[("num.partitions", "3")]);
     assert_eq!(world.create_one(topic("a")), Ok(3));
     assert_eq!(
@@ -168,7 +168,7 @@ fn a_topic_gets_the_brokers_number_of_partitions_unless_it_asks_for_its_own() {
 }
 
 #[test]
-fn layouts_are_refused_in_kafkas_words() {
+fn invalid_layouts_get_kafka_error_messages() {
     let mut world = World::new();
     let of = |num_partitions, replication_factor| CreateTopic {
         num_partitions,
@@ -177,23 +177,23 @@ fn layouts_are_refused_in_kafkas_words() {
     };
     let positive = "Number of partitions was set to an invalid non-positive value.";
     assert_eq!(
-        told(world.create_one(of(0, 1))),
+        code_and_message(world.create_one(of(0, 1))),
         (code::INVALID_PARTITIONS, positive.to_owned())
     );
     assert_eq!(
-        told(world.create_one(of(-2, 1))).0,
+        code_and_message(world.create_one(of(-2, 1))).0,
         code::INVALID_PARTITIONS
     );
     assert_eq!(
-        told(world.create_one(of(1, 0))).0,
+        code_and_message(world.create_one(of(1, 0))).0,
         code::INVALID_REPLICATION_FACTOR
     );
     assert_eq!(
-        told(world.create_one(of(1, 3))).0,
+        code_and_message(world.create_one(of(1, 3))).0,
         code::INVALID_REPLICATION_FACTOR
     );
     assert_eq!(
-        told(world.create_one(of(10_001, 1))).0,
+        code_and_message(world.create_one(of(10_001, 1))).0,
         code::POLICY_VIOLATION
     );
     let by_hand: [(Assignments<'_>, &str); 5] = [
@@ -218,44 +218,53 @@ fn layouts_are_refused_in_kafkas_words() {
             "Found multiple manual partition assignments for partition 0",
         ),
     ];
-    for (assignments, sentence) in by_hand {
-        let expected = (code::INVALID_REPLICA_ASSIGNMENT, sentence.to_owned());
-        assert_eq!(told(world.create_one(assigned("t", assignments))), expected);
+    for (assignments, message) in by_hand {
+        let expected = (code::INVALID_REPLICA_ASSIGNMENT, message.to_owned());
+        assert_eq!(
+            code_and_message(world.create_one(assigned("t", assignments))),
+            expected
+        );
     }
     let both = CreateTopic {
         num_partitions: 1,
         ..assigned("t", &[(0, &[NODE])])
     };
-    assert_eq!(told(world.create_one(both)).0, code::INVALID_REQUEST);
-    assert!(world.logged.is_empty(), "rejected requests write no records");
+    assert_eq!(
+        code_and_message(world.create_one(both)).0,
+        code::INVALID_REQUEST
+    );
+    assert!(
+        world.logged.is_empty(),
+        "rejected requests write no records"
+    );
 }
 
 #[test]
-fn names_that_are_taken_or_collide_or_come_twice_are_refused() {
+fn rejects_existing_colliding_and_duplicate_names() {
     let mut world = World::new();
     world.create_one(topic("a.b")).unwrap();
     let taken = (
         code::TOPIC_ALREADY_EXISTS,
         "Topic 'a.b' already exists.".to_owned(),
     );
-    assert_eq!(told(world.create_one(topic("a.b"))), taken);
+    assert_eq!(code_and_message(world.create_one(topic("a.b"))), taken);
     let collides = "Topic 'a_b' collides with existing topic: a.b".to_owned();
     assert_eq!(
-        told(world.create_one(topic("a_b"))),
+        code_and_message(world.create_one(topic("a_b"))),
         (code::INVALID_TOPIC_EXCEPTION, collides)
     );
     let outcomes = world.create(&[topic("x"), topic("y"), topic("x")]);
     assert_eq!(outcomes.len(), 2);
     assert_eq!(outcomes[0].0, "x");
     assert_eq!(
-        told(outcomes[0].1.clone()),
+        code_and_message(outcomes[0].1.clone()),
         (code::INVALID_REQUEST, "Duplicate topic name.".to_owned())
     );
     assert_eq!(outcomes[1], ("y".to_owned(), Ok(1)));
 }
 
 #[test]
-fn configurations_of_a_new_topic_are_checked() {
+fn validates_configs_of_new_topic() {
     let mut world = World::new();
     let of = |name: &str, value: Option<&str>| CreateTopic {
         configs: vec![(name.to_owned(), value.map(str::to_owned))],
@@ -298,10 +307,10 @@ fn configurations_of_a_new_topic_are_checked() {
             "Invalid value 44 for configuration compression.gzip.level: Value must be between 1 and 9 or equal to -1",
         ),
     ];
-    for (topic, sentence) in cases {
+    for (topic, message) in cases {
         assert_eq!(
-            told(world.create_one(topic)),
-            (code::INVALID_CONFIG, sentence.to_owned())
+            code_and_message(world.create_one(topic)),
+            (code::INVALID_CONFIG, message.to_owned())
         );
     }
     world.create_one(of("retention.ms", Some(" 5 "))).unwrap();
@@ -323,7 +332,7 @@ fn configurations_of_a_new_topic_are_checked() {
 }
 
 #[test]
-fn validating_changes_nothing() {
+fn validate_only_changes_nothing() {
     let mut world = World::new();
     let decision = world
         .controller
@@ -337,7 +346,7 @@ fn validating_changes_nothing() {
 }
 
 #[test]
-fn partitions_are_only_added() {
+fn partition_count_can_only_increase() {
     let mut world = World::new();
     world
         .create_one(CreateTopic {
@@ -345,23 +354,20 @@ fn partitions_are_only_added() {
             ..topic("t")
         })
         .unwrap();
-    let sentence = |outcome: Result<(), BrokerError>| outcome.unwrap_err().to_string();
+    let message = |outcome: Result<(), BrokerError>| outcome.unwrap_err().to_string();
     assert_eq!(
-        sentence(world.increase("t", 2, None)),
+        message(world.increase("t", 2, None)),
         "Topic already has 2 partition(s)."
     );
     let fewer = "The topic t currently has 2 partition(s); 1 would not be an increase.";
-    assert_eq!(sentence(world.increase("t", 1, None)), fewer);
+    assert_eq!(message(world.increase("t", 1, None)), fewer);
     assert_eq!(
         world.increase("nope", 3, None),
         Err(BrokerError::UnknownTopicOrPartition)
     );
     let few =
         "Attempted to add 2 additional partition(s), but only 1 assignment(s) were specified.";
-    assert_eq!(
-        sentence(world.increase("t", 4, Some(vec![vec![NODE]]))),
-        few
-    );
+    assert_eq!(message(world.increase("t", 4, Some(vec![vec![NODE]]))), few);
     assert_eq!(
         world.increase("t", 100_000, None).unwrap_err().code(),
         code::POLICY_VIOLATION
@@ -380,7 +386,7 @@ fn partitions_are_only_added() {
 }
 
 #[test]
-fn a_deleted_name_is_free_and_its_id_is_gone() {
+fn deleted_topic_name_is_reusable_with_new_id() {
     let mut world = World::new();
     world.create_one(topic("t")).unwrap();
     let id = world.controller.state().image().topic("t").unwrap().id;
@@ -466,16 +472,16 @@ fn overrides_are_set_deleted_and_replaced() {
 }
 
 #[test]
-fn operations_are_refused_in_kafkas_words() {
+fn invalid_config_operations_get_kafka_error_messages() {
     let mut world = World::new();
     world.create_one(topic("t")).unwrap();
     let append = world
         .alter(of_topic("t"), &[("retention.ms", 2, Some("3"))])
         .unwrap_err();
-    let sentence = "Can't APPEND to key retention.ms because its type is not LIST.".to_owned();
+    let message = "Can't APPEND to key retention.ms because its type is not LIST.".to_owned();
     assert_eq!(
         (append.code(), append.to_string()),
-        (code::INVALID_CONFIG, sentence)
+        (code::INVALID_CONFIG, message)
     );
     // Appending a value that is already in the list changes nothing.
     world
@@ -499,10 +505,10 @@ fn operations_are_refused_in_kafkas_words() {
     let missing = world
         .alter(of_topic("nope"), &[("retention.ms", 0, Some("3"))])
         .unwrap_err();
-    let sentence = "The topic 'nope' does not exist.".to_owned();
+    let message = "The topic 'nope' does not exist.".to_owned();
     assert_eq!(
         (missing.code(), missing.to_string()),
-        (code::UNKNOWN_TOPIC_OR_PARTITION, sentence)
+        (code::UNKNOWN_TOPIC_OR_PARTITION, message)
     );
     let bad_name = world.alter(of_topic("a b"), &[]).unwrap_err();
     assert_eq!(bad_name.code(), code::INVALID_TOPIC_EXCEPTION);
@@ -517,7 +523,7 @@ fn operations_are_refused_in_kafkas_words() {
 }
 
 #[test]
-fn the_brokers_own_values_change_what_topics_live_by() {
+fn dynamic_broker_config_changes_topic_defaults() {
     let mut world = World::with(&[("log.retention.hours", "2")]);
     world.create_one(topic("t")).unwrap();
     world
@@ -553,10 +559,10 @@ fn the_brokers_own_values_change_what_topics_live_by() {
     let error = world
         .alter(of_broker("1"), &[("num.partitions", 0, Some("3"))])
         .unwrap_err();
-    let sentence = "Cannot update these configs dynamically: [num.partitions]".to_owned();
+    let message = "Cannot update these configs dynamically: [num.partitions]".to_owned();
     assert_eq!(
         (error.code(), error.to_string()),
-        (code::INVALID_REQUEST, sentence)
+        (code::INVALID_REQUEST, message)
     );
     assert_eq!(
         world.alter(of_broker("9"), &[]).unwrap_err().code(),

@@ -45,7 +45,7 @@ pub(super) struct Filter {
 }
 
 impl Filters {
-    pub(super) fn prepared(&self) -> anyhow::Result<Filter> {
+    pub(super) fn compile(&self) -> anyhow::Result<Filter> {
         let regex = |text: &Option<String>| -> anyhow::Result<Option<Regex>> {
             let Some(text) = text else { return Ok(None) };
             let built = RegexBuilder::new(text)
@@ -58,21 +58,21 @@ impl Filters {
             key: regex(&self.grep_key)?,
             inverts: self.invert,
             jq: self.jq.as_deref().map(program).transpose()?,
-            sample: self.sample.as_deref().map(share).transpose()?,
+            sample: self.sample.as_deref().map(threshold).transpose()?,
         })
     }
 }
 
-fn share(text: &str) -> Result<u64, Usage> {
+fn threshold(text: &str) -> Result<u64, Usage> {
     let percent = text.trim_end_matches('%').parse::<f64>().ok();
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
-    let percent =
-        percent.ok_or_else(|| Usage(format!("invalid percentage `{text}`: expected 0% to 100%")))?;
+    let percent = percent
+        .ok_or_else(|| Usage(format!("invalid percentage `{text}`: expected 0% to 100%")))?;
     Ok((percent / 100.0 * 2_f64.powi(32)) as u64)
 }
 
 fn program(code: &str) -> Result<Program, Usage> {
-    let wrong = || Usage(format!("invalid jq expression `{code}`"));
+    let invalid = || Usage(format!("invalid jq expression `{code}`"));
     let defs = jaq_core::defs()
         .chain(jaq_std::defs())
         .chain(jaq_json::defs());
@@ -81,9 +81,9 @@ fn program(code: &str) -> Result<Program, Usage> {
         .chain(jaq_json::funs());
     let arena = Arena::default();
     let modules = Loader::new(defs).load(&arena, File { code, path: () });
-    let modules = modules.map_err(|_| wrong())?;
+    let modules = modules.map_err(|_| invalid())?;
     let compiled = Compiler::default().with_funs(funs).compile(modules);
-    compiled.map_err(|_| wrong())
+    compiled.map_err(|_| invalid())
 }
 
 impl Filter {
@@ -111,14 +111,14 @@ impl Filter {
         }
         if self
             .sample
-            .is_some_and(|share| number(partition, record.offset) >= share)
+            .is_some_and(|threshold| sample_hash(partition, record.offset) >= threshold)
         {
             return Ok(None);
         }
         match &self.jq {
             None => Ok(Some(None)),
             Some(program) => {
-                let lines = evaluated(program, topic, partition, record)?;
+                let lines = evaluate(program, topic, partition, record)?;
                 Ok((!lines.is_empty()).then_some(Some(lines)))
             }
         }
@@ -126,7 +126,7 @@ impl Filter {
 }
 
 /// Hashes a record's position to a uniformly distributed number below 2^32 (splitmix64).
-fn number(partition: i32, offset: i64) -> u64 {
+fn sample_hash(partition: i32, offset: i64) -> u64 {
     let mut mixed = (offset as u64).wrapping_add((partition as u64) << 40);
     mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -135,13 +135,13 @@ fn number(partition: i32, offset: i64) -> u64 {
 }
 
 /// Evaluates the jq expression and returns one line per result.
-fn evaluated(
+fn evaluate(
     program: &Program,
     topic: &str,
     partition: i32,
     record: &Record,
 ) -> anyhow::Result<Vec<u8>> {
-    let text = json::looked_into(topic, partition, record);
+    let text = json::with_parsed_json(topic, partition, record);
     let input =
         read::parse_single(text.as_bytes()).map_err(|error| anyhow::anyhow!("{error:?}"))?;
     let context = Ctx::<data::JustLut<Val>>::new(&program.lut, Vars::new([]));
@@ -180,12 +180,12 @@ mod tests {
     }
 
     fn passes(filters: &Filters, value: &'static str) -> bool {
-        let filter = filters.prepared().unwrap();
+        let filter = filters.compile().unwrap();
         filter.pass("t", 0, &record(0, value)).unwrap().is_some()
     }
 
     #[test]
-    fn records_are_found_by_their_text() {
+    fn grep_filters_by_value() {
         let mut by = filters();
         by.grep = Some("Err".to_owned());
         assert!(passes(&by, "an Error") && !passes(&by, "an error"));
@@ -194,27 +194,27 @@ mod tests {
         by.invert = true;
         assert!(!passes(&by, "an error") && passes(&by, "fine"));
         by.grep = Some("(".to_owned());
-        assert!(by.prepared().is_err());
+        assert!(by.compile().is_err());
     }
 
     #[test]
-    fn jq_looks_into_values_that_are_json() {
+    fn jq_parses_json_values() {
         let mut by = filters();
         by.jq = Some(r#"select(.value.n > 1) | "\(.offset) \(.value.n)""#.to_owned());
-        let filter = by.prepared().unwrap();
+        let filter = by.compile().unwrap();
         let pass = |value| filter.pass("t", 0, &record(7, value)).unwrap();
         assert_eq!(pass(r#"{"n": 2}"#), Some(Some(b"\"7 2\"\n".to_vec())));
         assert_eq!(pass(r#"{"n": 1}"#), None);
         by.jq = Some("{".to_owned());
-        assert!(by.prepared().is_err());
+        assert!(by.compile().is_err());
     }
 
     #[test]
-    fn a_sample_has_about_its_share_and_is_the_same_each_time() {
+    fn sample_is_proportional_and_deterministic() {
         let mut by = filters();
         by.sample = Some("10%".to_owned());
         let taken = || {
-            let filter = by.prepared().unwrap();
+            let filter = by.compile().unwrap();
             let all =
                 (0..10_000).filter(|at| filter.pass("t", 1, &record(*at, "")).unwrap().is_some());
             all.collect::<Vec<_>>()
@@ -222,6 +222,6 @@ mod tests {
         assert!((900..1_100).contains(&taken().len()));
         assert_eq!(taken(), taken());
         by.sample = Some("101%".to_owned());
-        assert!(by.prepared().is_err());
+        assert!(by.compile().is_err());
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tailwater_client::Record;
 
 use crate::commands::Usage;
-use crate::commands::escapes::unescaped;
+use crate::commands::escapes::unescape;
 use crate::commands::terminal::TerminalSafe;
 
 /// A literal or placeholder in a format string.
@@ -33,7 +33,7 @@ impl Template {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((literal, after)) = rest.split_once('%') {
-            parts.push(Part::Literal(unescaped(literal)?));
+            parts.push(Part::Literal(unescape(literal)?));
             let mut letters = after.chars();
             parts.push(match letters.next() {
                 Some('s' | 'v') => Part::Value,
@@ -55,7 +55,7 @@ impl Template {
             });
             rest = letters.as_str();
         }
-        parts.push(Part::Literal(unescaped(rest)?));
+        parts.push(Part::Literal(unescape(rest)?));
         parts.retain(|part| *part != Part::Literal(Vec::new()));
         Ok(Self(parts))
     }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_of_a_record_can_be_printed() {
+    fn formats_every_record_field() {
         let record = Record {
             offset: 7,
             timestamp: 99,
@@ -123,8 +123,8 @@ mod tests {
         let mut pipe = TerminalSafe::new(&mut out, false);
         template.write(&mut pipe, "t", 3, &record).unwrap();
         assert_eq!(out, b"t[3]@7 99 -1: 2:v\xff a=NULL,b=1 100%!\n");
-        for wrong in ["%", "%z", r"\q", r"\xg0"] {
-            assert!(Template::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["%", "%z", r"\q", r"\xg0"] {
+            assert!(Template::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

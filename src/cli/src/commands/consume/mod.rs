@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use jiff::Zoned;
 use signal_hook::consts::SIGINT;
-use tailwater_client::{Fetched, Member, Record, Thread, When, block_on};
+use tailwater_client::{Fetched, Member, OffsetQuery, Record, Thread, block_on};
 
+use super::offset_range::{RangeReader, WAIT};
 use super::offsets::{OffsetSpec, Range};
 use super::output::Column;
-use super::reading::{Reading, WAIT};
 use super::target::Target;
 use super::terminal::TerminalSafe;
 use super::{INTERRUPTED, Usage, completions, json, times};
@@ -102,7 +102,7 @@ struct Printer {
     left: Option<u64>,
     printed: u64,
     /// Number of records on which the jq expression failed.
-    odd: u64,
+    failed: u64,
 }
 
 impl Printer {
@@ -117,7 +117,7 @@ impl Printer {
             // Keep going, so that one bad record does not hide the rest.
             Err(error) => {
                 notice!("{topic}-{partition} at offset {}: {error}", record.offset);
-                self.odd += 1;
+                self.failed += 1;
                 return Ok(true);
             }
         };
@@ -160,16 +160,19 @@ impl Consume {
             return Ok(std::io::stdout().write_all(lines.concat().as_bytes())?);
         }
         if self.format == Format::Json && self.follow {
-            return Err(Usage("--format json cannot be used with --follow: use --format jsonl".to_owned()).into());
+            return Err(Usage(
+                "--format json cannot be used with --follow: use --format jsonl".to_owned(),
+            )
+            .into());
         }
         let mut printer = Printer {
             out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
-            filter: self.filters.prepared()?,
+            filter: self.filters.compile()?,
             template: self.template.as_deref().map(Template::parse).transpose()?,
             format: self.format,
             left: self.count,
             printed: 0,
-            odd: 0,
+            failed: 0,
         };
         let range = self.range()?;
         if self.follow && range.to.is_some() {
@@ -179,7 +182,7 @@ impl Consume {
             _ if self.count == Some(0) => {}
             (Some(group), _) => self.read_as_member(group, range, &mut printer)?,
             (None, Some(tail)) => self.read_tail(tail, &mut printer)?,
-            (None, None) => self.read(self.reading(range)?, &mut printer)?,
+            (None, None) => self.read(self.reader(range)?, &mut printer)?,
         }
         if self.format == Format::Json {
             let end: &[u8] = if printer.printed == 0 {
@@ -197,9 +200,9 @@ impl Consume {
                 printer.printed
             );
         }
-        match printer.odd {
+        match printer.failed {
             0 => Ok(()),
-            odd => anyhow::bail!("the jq expression failed on {odd} records"),
+            failed => anyhow::bail!("the jq expression failed on {failed} records"),
         }
     }
 
@@ -210,37 +213,39 @@ impl Consume {
             to: None,
         };
         if let Some(last) = &self.last {
-            let ms = times::past(last, &now);
+            let ms = times::time_before(last, &now);
             return Ok(at(ms.ok_or_else(|| {
-                Usage(format!("invalid duration `{last}`: expected a value such as 5m or 2 days"))
+                Usage(format!(
+                    "invalid duration `{last}`: expected a value such as 5m or 2 days"
+                ))
             })?));
         }
         if let Some(moment) = &self.at {
-            return Ok(at(times::moment(moment, &now)?));
+            return Ok(at(times::parse_time(moment, &now)?));
         }
         // By default `--follow` starts at the end; without it, start at the beginning.
-        let unsaid = if self.follow { "end" } else { "start" };
+        let default_offset = if self.follow { "end" } else { "start" };
         Ok(Range::parse(
-            self.offsets.as_deref().unwrap_or(unsaid),
+            self.offsets.as_deref().unwrap_or(default_offset),
             &now,
         )?)
     }
 
-    fn reading(&self, range: Range) -> anyhow::Result<Reading> {
+    fn reader(&self, range: Range) -> anyhow::Result<RangeReader> {
         let client = self.target.connect()?;
-        let mut reading = Reading::begin(client, &self.topic, &self.partition, self.follow)?;
-        reading.limit_to(range)?;
-        Ok(reading)
+        let mut reader = RangeReader::begin(client, &self.topic, &self.partition, self.follow)?;
+        reader.limit_to(range)?;
+        Ok(reader)
     }
 
-    fn read(&self, mut reading: Reading, printer: &mut Printer) -> anyhow::Result<()> {
-        while self.follow || !reading.is_done() {
-            for fetched in reading.poll()? {
+    fn read(&self, mut reader: RangeReader, printer: &mut Printer) -> anyhow::Result<()> {
+        while self.follow || !reader.is_done() {
+            for fetched in reader.poll()? {
                 let below = match self.follow {
                     true => i64::MAX,
-                    false => reading.stop_of(fetched.partition),
+                    false => reader.stop_offset(fetched.partition),
                 };
-                let skipped = reading.skip(fetched);
+                let skipped = reader.skip(fetched);
                 if printer.print_all(&skipped, below)?.is_some() {
                     return Ok(());
                 }
@@ -254,11 +259,11 @@ impl Consume {
 
     fn read_tail(&self, tail: usize, printer: &mut Printer) -> anyhow::Result<()> {
         let from = OffsetSpec::BeforeEnd(u64::try_from(tail).unwrap_or(u64::MAX));
-        let mut reading = self.reading(Range { from, to: None })?;
+        let mut reader = self.reader(Range { from, to: None })?;
         let mut records: Vec<(i32, Record)> = Vec::new();
-        while !reading.is_done() {
-            for fetched in reading.poll()? {
-                let below = reading.stop_of(fetched.partition);
+        while !reader.is_done() {
+            for fetched in reader.poll()? {
+                let below = reader.stop_offset(fetched.partition);
                 let found = fetched
                     .records
                     .into_iter()
@@ -274,8 +279,8 @@ impl Consume {
             }
         }
         if self.follow {
-            reading.go_on();
-            return self.read(reading, printer);
+            reader.resume_at_end();
+            return self.read(reader, printer);
         }
         Ok(())
     }
@@ -288,9 +293,9 @@ impl Consume {
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
         let start = match (range.from, range.to) {
-            (OffsetSpec::Start, None) => When::Earliest,
-            (OffsetSpec::End, None) => When::Latest,
-            (OffsetSpec::At(ms), None) => When::At(ms),
+            (OffsetSpec::Start, None) => OffsetQuery::Earliest,
+            (OffsetSpec::End, None) => OffsetQuery::Latest,
+            (OffsetSpec::At(ms), None) => OffsetQuery::At(ms),
             _ => {
                 let text = "with --group, -o only sets where a group without committed offsets starts, and must be start, end or @TIME";
                 return Err(Usage(text.to_owned()).into());
@@ -301,12 +306,12 @@ impl Consume {
         let ends_at_once = Arc::clone(&interrupted);
         signal_hook::flag::register_conditional_shutdown(SIGINT, INTERRUPTED, ends_at_once)?;
         signal_hook::flag::register(SIGINT, Arc::clone(&interrupted))?;
-        let reading = Reading::begin(self.target.connect()?, &self.topic, &[], true)?;
+        let reader = RangeReader::begin(self.target.connect()?, &self.topic, &[], true)?;
         let topics = [Arc::from(self.topic.as_str())];
         let client = self.target.connect()?;
         let mut member = block_on(Member::join(client, group, &topics, start))?;
         interrupted.store(false, Ordering::Relaxed);
-        let read = self.read_on(&mut member, &reading, &interrupted, printer);
+        let read = self.poll_as_member(&mut member, &reader, &interrupted, printer);
         if let Err(error) = read {
             // The last output may have been lost, so leave without committing; those records are consumed again.
             let _ = block_on(member.abandon());
@@ -319,24 +324,24 @@ impl Consume {
         Ok(())
     }
 
-    fn read_on(
+    fn poll_as_member(
         &self,
         member: &mut Member<Thread>,
-        reading: &Reading,
+        reader: &RangeReader,
         interrupted: &AtomicBool,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
-        let (mut goes_on, mut committed) = (true, Instant::now());
-        while goes_on && !interrupted.load(Ordering::Relaxed) {
+        let (mut keep_going, mut committed) = (true, Instant::now());
+        while keep_going && !interrupted.load(Ordering::Relaxed) {
             for fetched in block_on(member.poll(WAIT))? {
                 // Seek back over records that were not printed, so that they are not committed.
-                let unread = match goes_on {
+                let unread = match keep_going {
                     true => printer.print_all(&fetched, i64::MAX)?,
                     false => fetched.records.first().map(|record| record.offset),
                 };
                 if let Some(offset) = unread {
                     member.seek(&fetched.topic, fetched.partition, offset);
-                    goes_on = false;
+                    keep_going = false;
                 }
             }
             printer.out.flush()?;
@@ -345,8 +350,9 @@ impl Consume {
                 committed = Instant::now();
             }
             let mut positions = member.positions().iter();
-            let at_end = positions.all(|((_, index), offset)| *offset >= reading.stop_of(*index));
-            goes_on &= self.follow || !at_end;
+            let at_end =
+                positions.all(|((_, index), offset)| *offset >= reader.stop_offset(*index));
+            keep_going &= self.follow || !at_end;
         }
         Ok(())
     }

@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, poll};
 use tailwater_client::Record;
 
-use super::Of;
-use super::made_up::MadeUp;
-use crate::commands::escapes::unescaped;
+use super::InputFormat;
+use super::template::ValueTemplate;
+use crate::commands::escapes::unescape;
 use crate::commands::{Usage, json};
 
 /// Maximum line length: 16 times a broker's default message size limit.
@@ -27,8 +27,8 @@ pub(super) enum Input {
         left: u64,
     },
     /// Values generated from a template.
-    MadeUp {
-        template: MadeUp,
+    ValueTemplate {
+        template: ValueTemplate,
         left: u64,
     },
     Lines(Lines),
@@ -38,7 +38,7 @@ impl Input {
     /// Returns whether reading the next record may block.
     pub(super) fn may_block(&mut self) -> anyhow::Result<bool> {
         match self {
-            Input::Same { .. } | Input::MadeUp { .. } => Ok(false),
+            Input::Same { .. } | Input::ValueTemplate { .. } => Ok(false),
             Input::Lines(lines) => lines.may_block(),
         }
     }
@@ -54,12 +54,12 @@ impl Input {
             ..common.clone()
         };
         match self {
-            Input::Same { left: 0, .. } | Input::MadeUp { left: 0, .. } => Ok(None),
+            Input::Same { left: 0, .. } | Input::ValueTemplate { left: 0, .. } => Ok(None),
             Input::Same { value, left } => {
                 *left -= 1;
                 Ok(Some((None, with(value.clone()))))
             }
-            Input::MadeUp { template, left } => {
+            Input::ValueTemplate { template, left } => {
                 *left -= 1;
                 Ok(Some((None, with(Some(template.next())))))
             }
@@ -80,8 +80,8 @@ impl<T: Read + AsFd> Source for T {}
 /// Records read from a stream, one per line.
 pub(super) struct Lines {
     from: Box<dyn Source>,
-    of: Of,
-    format: Option<Divided>,
+    of: InputFormat,
+    format: Option<LineFormat>,
     left: u64,
     /// The 1-based number of the last line read.
     number: u64,
@@ -89,13 +89,13 @@ pub(super) struct Lines {
     buffer: Vec<u8>,
     at: usize,
     seen: usize,
-    is_over: bool,
+    at_eof: bool,
 }
 
 impl Lines {
     pub(super) fn open(
         file: Option<&Path>,
-        of: Of,
+        of: InputFormat,
         format: Option<&str>,
         count: Option<u64>,
     ) -> anyhow::Result<Self> {
@@ -106,19 +106,19 @@ impl Lines {
         Ok(Self {
             from,
             of,
-            format: format.map(Divided::parse).transpose()?,
+            format: format.map(LineFormat::parse).transpose()?,
             left: count.unwrap_or(u64::MAX),
             number: 0,
             buffer: Vec::new(),
             at: 0,
             seen: 0,
-            is_over: false,
+            at_eof: false,
         })
     }
 
     /// Returns whether reading the rest of the next line would block.
     fn may_block(&mut self) -> anyhow::Result<bool> {
-        while !self.is_over && self.end().is_none() {
+        while !self.at_eof && self.end().is_none() {
             let mut fds = [PollFd::from_borrowed_fd(self.from.as_fd(), PollFlags::IN)];
             let now = rustix::event::Timespec {
                 tv_sec: 0,
@@ -153,7 +153,7 @@ impl Lines {
         self.buffer.resize(there + STEP_BYTES, 0);
         let read = self.from.read(&mut self.buffer[there..]);
         self.buffer.truncate(there + *read.as_ref().unwrap_or(&0));
-        self.is_over = read? == 0;
+        self.at_eof = read? == 0;
         Ok(())
     }
 
@@ -161,11 +161,11 @@ impl Lines {
         let end = loop {
             match self.end() {
                 Some(end) => break end,
-                None if self.is_over => break self.buffer.len(),
+                None if self.at_eof => break self.buffer.len(),
                 None => self.read()?,
             }
         };
-        if self.is_over && self.at == self.buffer.len() {
+        if self.at_eof && self.at == self.buffer.len() {
             return Ok(None);
         }
         let line = self.buffer[self.at..end].to_vec();
@@ -184,7 +184,7 @@ impl Lines {
         };
         self.left -= 1;
         let number = self.number;
-        if self.of == Of::Jsonl {
+        if self.of == InputFormat::Jsonl {
             let line = String::from_utf8(line).with_context(|| format!("line {number}"))?;
             let (partition, mut record) =
                 json::to_record(&line).with_context(|| format!("line {number}"))?;
@@ -209,30 +209,30 @@ impl Lines {
 }
 
 /// A parsed `-f` format: an optional prefix, optionally `%k` and a separator, then `%v`.
-struct Divided {
+struct LineFormat {
     before: Vec<u8>,
     between: Option<Vec<u8>>,
 }
 
-impl Divided {
+impl LineFormat {
     fn parse(text: &str) -> Result<Self, Usage> {
         let text = text.strip_suffix(r"\n").unwrap_or(text);
-        let wrong = || {
+        let invalid = || {
             Usage(format!(
                 "invalid format `{text}`: expected `%v`, or `%k` and `%v` with a separator, such as `%k %v`"
             ))
         };
         let value = text.strip_suffix("%v").or_else(|| text.strip_suffix("%s"));
-        let value = value.ok_or_else(wrong)?;
+        let value = value.ok_or_else(invalid)?;
         let (before, between) = match value.split_once("%k") {
-            Some((_, "")) => return Err(wrong()),
-            Some((before, between)) => (before, Some(unescaped(between)?)),
+            Some((_, "")) => return Err(invalid()),
+            Some((before, between)) => (before, Some(unescape(between)?)),
             None => (value, None),
         };
         match before.contains('%') {
-            true => Err(wrong()),
+            true => Err(invalid()),
             false => Ok(Self {
-                before: unescaped(before)?,
+                before: unescape(before)?,
                 between,
             }),
         }
@@ -259,9 +259,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_divided_where_the_format_says() {
+    fn format_splits_lines_into_key_and_value() {
         let of = |format: &str, line: &str| {
-            let (key, value) = Divided::parse(format).unwrap().of(line.as_bytes())?;
+            let (key, value) = LineFormat::parse(format).unwrap().of(line.as_bytes())?;
             let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
             Some((key.map(text), text(value)))
         };
@@ -270,8 +270,8 @@ mod tests {
         assert_eq!(of(r"%k\t%s", "a b\tc"), pair("a b", "c"));
         assert_eq!(of("%v", "a"), Some((None, "a".to_owned())));
         assert_eq!(of("%k:%v", "none"), None);
-        for wrong in ["", "%k%v", "%v %k", "%p %v"] {
-            assert!(Divided::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "%k%v", "%v %k", "%p %v"] {
+            assert!(LineFormat::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `produce`: sends a single value, lines of text, JSON records or generated values.
 
 mod input;
-mod made_up;
+mod template;
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use tailwater_client::{
     block_on,
 };
 
+use super::admin_api::AdminApiClient;
 use super::latency::print_waterfall;
-use super::operators::Operators;
 use super::output::Output;
 use super::target::Target;
 use super::{Usage, completions};
 use crate::escape::notice;
 use input::{Input, Lines};
-pub(super) use made_up::MadeUp;
+pub(super) use template::ValueTemplate;
 
 /// The broker records the stage times of every request whose client ID has this prefix.
 const EXPLAINED_CLIENT: &str = "tailwater-explain";
@@ -30,7 +30,7 @@ const EXPLAINED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The format of input lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Of {
+pub(super) enum InputFormat {
     /// Each line is a value
     Text,
     /// Each line is a JSON record, as printed by `consume --format jsonl`
@@ -50,7 +50,7 @@ pub(crate) struct Produce {
     file: Option<std::path::PathBuf>,
     /// Input format
     #[arg(long, value_enum, default_value = "text", conflicts_with = "value")]
-    input: Of,
+    input: InputFormat,
     /// Split each line into key and value, e.g. `%k %v` or `%k\t%v`
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with_all = ["input", "value"])]
     line_format: Option<String>,
@@ -85,7 +85,7 @@ pub(crate) struct Produce {
     #[arg(long)]
     explain: bool,
     #[command(flatten)]
-    operators: Operators,
+    admin_api: AdminApiClient,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -93,13 +93,13 @@ pub(crate) struct Produce {
 }
 
 /// The rate limiter for `--rate`.
-struct Pace {
+struct RateLimiter {
     began: Instant,
     sent: u64,
     rate: Option<f64>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Returns how long to wait before sending the next record.
     fn left(&self) -> Duration {
         let due = self.rate.map_or(0.0, |rate| self.sent as f64 / rate);
@@ -131,7 +131,9 @@ impl Produce {
             "1" => Acks::Leader,
             "0" => Acks::None,
             other => {
-                return Err(Usage(format!("invalid --acks `{other}`: expected all, 1 or 0")).into());
+                return Err(
+                    Usage(format!("invalid --acks `{other}`: expected all, 1 or 0")).into(),
+                );
             }
         };
         Ok(ProducerConfig {
@@ -146,8 +148,8 @@ impl Produce {
     fn common(&self) -> anyhow::Result<Record> {
         let headers = self.header.iter().map(|header| {
             let divided = header.split_once('=');
-            let (key, value) =
-                divided.ok_or_else(|| Usage(format!("invalid header `{header}`: expected NAME=VALUE")))?;
+            let (key, value) = divided
+                .ok_or_else(|| Usage(format!("invalid header `{header}`: expected NAME=VALUE")))?;
             Ok(Header {
                 key: Bytes::from(key.to_owned()),
                 value: Some(Bytes::from(value.to_owned())),
@@ -169,8 +171,8 @@ impl Produce {
         Ok(match (&self.template, &self.value, self.null) {
             (_, _, true) => once(None),
             (_, Some(value), _) => once(Some(Bytes::from(value.clone()))),
-            (Some(template), ..) => Input::MadeUp {
-                template: MadeUp::parse(template)?,
+            (Some(template), ..) => Input::ValueTemplate {
+                template: ValueTemplate::parse(template)?,
                 left: self.count.unwrap_or(1),
             },
             _ => {
@@ -186,8 +188,9 @@ impl Produce {
     }
 
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        if !self.explain && self.output.is_chosen() {
-            let text = "--format only applies to --explain; to produce JSON records, use --input jsonl";
+        if !self.explain && self.output.is_non_default() {
+            let text =
+                "--format only applies to --explain; to produce JSON records, use --input jsonl";
             return Err(Usage(text.to_owned()).into());
         }
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
@@ -196,41 +199,41 @@ impl Produce {
         let (config, common, mut input) = (self.config()?, self.common()?, self.input()?);
         let mut client = self.target.config()?;
         if self.explain {
-            client.client_id = format!("{EXPLAINED_CLIENT}-{}", made_up::random_uuid());
+            client.client_id = format!("{EXPLAINED_CLIENT}-{}", template::random_uuid());
         }
         let name = client.client_id.clone();
         let client = block_on(Client::connect(Thread::default(), client))?;
         let mut producer = Producer::new(client, config);
         let topic: Arc<str> = Arc::from(self.topic.as_str());
-        let mut told = Told::default();
-        let mut pace = Pace {
+        let mut summary = DeliverySummary::default();
+        let mut limiter = RateLimiter {
             began: Instant::now(),
             sent: 0,
             rate: self.rate,
         };
         loop {
-            let wait = pace.left();
+            let wait = limiter.left();
             // Flush before waiting, so that earlier records are not held back.
             if !wait.is_zero() || input.may_block()? {
-                told.add(block_on(producer.flush())?);
+                summary.add(block_on(producer.flush())?);
                 std::thread::sleep(wait);
             }
             let next = match input.next(&common) {
                 Ok(next) => next,
                 Err(error) => {
-                    told.add(block_on(producer.flush())?);
-                    return Err(error.context(told.before_a_fault()));
+                    summary.add(block_on(producer.flush())?);
+                    return Err(error.context(summary.error_context()));
                 }
             };
             let Some((partition, record)) = next else {
                 break;
             };
             let partition = partition.or(self.partition);
-            told.add(block_on(producer.send(&topic, partition, &record))?);
-            pace.sent += 1;
+            summary.add(block_on(producer.send(&topic, partition, &record))?);
+            limiter.sent += 1;
         }
-        told.add(block_on(producer.flush())?);
-        told.say(&topic);
+        summary.add(block_on(producer.flush())?);
+        summary.print(&topic);
         match self.explain {
             true => self.explained(&name),
             false => Ok(()),
@@ -241,8 +244,8 @@ impl Produce {
     fn explained(&self, client: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            let answer = self.operators.json("/v1/slow")?;
-            let explained = answer["explained"].as_array().into_iter().flatten();
+            let response = self.admin_api.json("/v1/slow")?;
+            let explained = response["explained"].as_array().into_iter().flatten();
             let mut own = explained.filter(|of| of["client"] == client && of["api"] == "Produce");
             if let Some(own) = own.next() {
                 return print_waterfall(&self.output, &own["stages"]);
@@ -259,12 +262,12 @@ impl Produce {
 
 /// A summary of the delivered records.
 #[derive(Default)]
-struct Told {
+struct DeliverySummary {
     records: u64,
     last: Option<Delivered>,
 }
 
-impl Told {
+impl DeliverySummary {
     fn add(&mut self, delivered: Vec<Delivered>) {
         self.records += delivered
             .iter()
@@ -274,11 +277,11 @@ impl Told {
     }
 
     /// Returns error context that tells the user where to resume.
-    fn before_a_fault(&self) -> String {
+    fn error_context(&self) -> String {
         format!("input error after {} records were produced", self.records)
     }
 
-    fn say(&self, topic: &str) {
+    fn print(&self, topic: &str) {
         if !std::io::stderr().is_terminal() {
             return;
         }

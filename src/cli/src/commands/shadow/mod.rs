@@ -13,8 +13,8 @@ use serde_json::json;
 use tailwater_client::block_on;
 use tailwater_shadow::{Pattern, STATUS_CONFIG, ShadowConfig, Status, TopicState, TopicStatus};
 
-use super::output::{Column, Question, Row};
-use super::target::{Blocking, Target};
+use super::output::{ClusterArgs, Column, Row};
+use super::target::{BlockingClient, Target};
 use crate::escape::notice;
 use crate::settings::{duration, size};
 
@@ -73,7 +73,7 @@ pub(crate) enum Shadow {
     /// Show each shadow topic's state, lag and errors
     Status {
         #[command(flatten)]
-        question: Question,
+        cluster_args: ClusterArgs,
     },
     /// Permanently stop copying topics and make them writable
     Promote(promote::Promote),
@@ -83,30 +83,41 @@ pub(crate) enum Shadow {
 
 const COLUMNS: [Column; 6] = [
     Column("topic", "topic name"),
-    Column("state", "following, paused, promoting, promoted or rejected"),
+    Column(
+        "state",
+        "following, paused, promoting, promoted or rejected",
+    ),
     Column("partitions", "local partition count"),
     Column("lag", "number of offsets not yet copied from the source"),
-    Column("lag_ms", "age of the newest copied record while lagging, or time since the source last responded"),
-    Column("message", "error that prevents copying, or source configurations that were not applied"),
+    Column(
+        "lag_ms",
+        "age of the newest copied record while lagging, or time since the source last responded",
+    ),
+    Column(
+        "message",
+        "error that prevents copying, or source configurations that were not applied",
+    ),
 ];
 
 impl Shadow {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Shadow::Status { question } => question.show(&COLUMNS, status_rows),
+            Shadow::Status { cluster_args } => cluster_args.show(&COLUMNS, status_rows),
             Shadow::Promote(promote) => promote.run(),
             Shadow::Verify(verify) => verify.run(),
         }
     }
 }
 
-fn status_rows(client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
+fn status_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
     let status = status(client)?;
     match (&status.source, status.groups) {
         (Some(source), Some(groups)) => notice!("source {source}; groups synchronized: {groups}"),
         (Some(source), None) => notice!("source {source}"),
         (None, _) => {
-            notice!("no response from a source cluster; the source is set with `tailwater shadow --from`")
+            notice!(
+                "no response from a source cluster; the source is set with `tailwater shadow --from`"
+            )
         }
     }
     for problem in status.problem.iter().chain(&status.groups_problem) {
@@ -117,21 +128,21 @@ fn status_rows(client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
             json!(of.topic),
             json!(of.state),
             json!(of.partitions),
-            json!(of.behind_records),
-            json!(of.behind_ms),
+            json!(of.lag_records),
+            json!(of.lag_ms),
             json!(of.problem.or(of.note)),
         ]
     };
     Ok(status.topics.into_iter().map(row).collect())
 }
 
-fn status(client: &mut Blocking) -> anyhow::Result<Status> {
+fn status(client: &mut BlockingClient) -> anyhow::Result<Status> {
     let entries = block_on(client.cluster_configs(STATUS_CONFIG))?;
-    let told = entries
+    let status_json = entries
         .into_iter()
         .find(|entry| entry.name == STATUS_CONFIG)
         .and_then(|entry| entry.value);
-    Ok(serde_json::from_str(&told.context(
+    Ok(serde_json::from_str(&status_json.context(
         "this broker has no shadow topics: -b must name the shadow broker, not its source",
     )?)?)
 }
@@ -141,8 +152,6 @@ fn copy_of<'a>(status: &'a Status, topic: &str) -> anyhow::Result<&'a TopicStatu
     let found = status
         .topics
         .iter()
-        .find(|of| of.topic == topic && of.state != TopicState::Refused);
-    found.with_context(|| {
-        format!("{topic} is not a shadow topic: see `tailwater shadow status`")
-    })
+        .find(|of| of.topic == topic && of.state != TopicState::Rejected);
+    found.with_context(|| format!("{topic} is not a shadow topic: see `tailwater shadow status`"))
 }

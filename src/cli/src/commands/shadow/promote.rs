@@ -11,12 +11,12 @@ use tailwater_client::{ConfigChange, block_on};
 use tailwater_shadow::{Status, TopicState, TopicStatus};
 
 use super::{copy_of, status, time};
-use crate::commands::Silence;
-use crate::commands::output::{Column, Question, Row};
-use crate::commands::target::Blocking;
+use crate::commands::NoResponse;
+use crate::commands::output::{ClusterArgs, Column, Row};
+use crate::commands::target::BlockingClient;
 use crate::escape::notice;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout for the final sync of committed offsets; the source may be unreachable.
 const OFFSETS_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -36,7 +36,7 @@ pub(crate) struct Promote {
     #[arg(long, value_name = "TIME", default_value = "600s", value_parser = time, requires = "until_caught_up")]
     timeout: Duration,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const COLUMNS: [Column; 5] = [
@@ -44,15 +44,19 @@ const COLUMNS: [Column; 5] = [
     Column("partition", "partition number"),
     Column("offset", "first offset that was not copied from the source"),
     Column("leader_epoch", "leader epoch after the promotion"),
-    Column("aborted", "number of open transactions that the promotion aborted"),
+    Column(
+        "aborted",
+        "number of open transactions that the promotion aborted",
+    ),
 ];
 
 impl Promote {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        self.question.show(&COLUMNS, |client| self.promote(client))
+        self.cluster_args
+            .show(&COLUMNS, |client| self.promote(client))
     }
 
-    fn promote(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
+    fn promote(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         if self.until_caught_up {
             self.wait_until_caught_up(client)?;
         }
@@ -104,7 +108,7 @@ impl Promote {
     }
 
     /// Waits until all topics have caught up and the source's end offsets are still unchanged `quiet` later.
-    fn wait_until_caught_up(&self, client: &mut Blocking) -> anyhow::Result<()> {
+    fn wait_until_caught_up(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
         notice!(
             "waiting until there is no lag and the source has received no writes for {:?}",
             self.quiet
@@ -138,15 +142,15 @@ impl Promote {
                 let why = why_not.unwrap_or_else(|| {
                     "the source is still receiving writes, or is not responding".to_owned()
                 });
-                return Err(Silence(format!("timed out, nothing was promoted: {why}")).into());
+                return Err(NoResponse(format!("timed out, nothing was promoted: {why}")).into());
             }
-            sleep(LOOK_EVERY);
+            sleep(POLL_INTERVAL);
         }
     }
 }
 
 fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
-    let why = match (&of.problem, of.behind_records) {
+    let why = match (&of.problem, of.lag_records) {
         (Some(problem), _) => format!("is not being copied ({problem})"),
         (None, None) => "has had no response from its source".to_owned(),
         (None, Some(0)) if of.in_transaction => "has an open transaction".to_owned(),
@@ -157,7 +161,7 @@ fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
 }
 
 /// Waits until committed offsets have been synchronized from the source at least once since the promotion.
-fn wait_for_offsets(client: &mut Blocking, promoted: &[&TopicStatus]) -> anyhow::Result<()> {
+fn wait_for_offsets(client: &mut BlockingClient, promoted: &[&TopicStatus]) -> anyhow::Result<()> {
     let due = Instant::now() + OFFSETS_WAIT_MAX;
     loop {
         let status = status(client)?;
@@ -172,9 +176,11 @@ fn wait_for_offsets(client: &mut Blocking, promoted: &[&TopicStatus]) -> anyhow:
                 .groups_problem
                 .or(status.problem)
                 .unwrap_or_else(|| "no response from the source".to_owned());
-            notice!("the final committed offsets were not synchronized, so groups may consume records again: {why}");
+            notice!(
+                "the final committed offsets were not synchronized, so groups may consume records again: {why}"
+            );
             return Ok(());
         }
-        sleep(LOOK_EVERY);
+        sleep(POLL_INTERVAL);
     }
 }

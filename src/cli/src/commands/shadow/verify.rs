@@ -14,12 +14,12 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{Client, Config, Consumer, Record, Thread, When, block_on};
+use tailwater_client::{Client, Config, Consumer, OffsetQuery, Record, Thread, block_on};
 use tailwater_record::{BatchHeader, batches, computed_crc};
 
 use super::{copy_of, status};
-use crate::commands::output::{Column, Question, Row};
-use crate::commands::target::{Blocking, Target};
+use crate::commands::output::{ClusterArgs, Column, Row};
+use crate::commands::target::{BlockingClient, Target};
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
@@ -35,7 +35,7 @@ pub(crate) struct Verify {
     #[arg(long, value_name = "KEY=VALUE")]
     from_setting: Vec<String>,
     #[command(flatten)]
-    question: Question,
+    cluster_args: ClusterArgs,
 }
 
 const COLUMNS: [Column; 6] = [
@@ -44,14 +44,17 @@ const COLUMNS: [Column; 6] = [
     Column("to", "end of the compared range (exclusive)"),
     Column("batches", "number of leading batches that are equal"),
     Column("lag", "offsets at the source beyond the compared range"),
-    Column("status", "equal, equal by key (compacted topics), or the first offset that differs"),
+    Column(
+        "status",
+        "equal, equal by key (compacted topics), or the first offset that differs",
+    ),
 ];
 
 /// A connection to either the shadow broker or the source.
 struct Side {
     topic: Arc<str>,
     config: Config,
-    client: Blocking,
+    client: BlockingClient,
 }
 
 /// For each key, the offset of its last record and that record's hash, or `None` for a tombstone.
@@ -60,8 +63,8 @@ type Keys = BTreeMap<Vec<u8>, (i64, Option<u64>)>;
 impl Verify {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut differing = 0;
-        self.question
-            .answer(&COLUMNS, |client| self.compare(client, &mut differing))?;
+        self.cluster_args
+            .query(&COLUMNS, |client| self.compare(client, &mut differing))?;
         ensure!(
             differing == 0,
             "{} differs from its source in {differing} of its partitions",
@@ -70,7 +73,11 @@ impl Verify {
         Ok(())
     }
 
-    fn compare(&self, client: &mut Blocking, differing: &mut usize) -> anyhow::Result<Vec<Row>> {
+    fn compare(
+        &self,
+        client: &mut BlockingClient,
+        differing: &mut usize,
+    ) -> anyhow::Result<Vec<Row>> {
         let status = status(client)?;
         let copy = copy_of(&status, &self.topic)?;
         let configs = block_on(client.configs(&self.topic))?;
@@ -86,9 +93,10 @@ impl Verify {
             self.from_config.as_deref(),
             &self.from_setting,
         );
-        let mut here = Side::open(&self.question.target, &self.topic)?;
-        let mut there = Side::open(&source, &self.topic)
-            .context("cannot connect to the source (set its client properties with --from-config)")?;
+        let mut here = Side::open(&self.cluster_args.target, &self.topic)?;
+        let mut there = Side::open(&source, &self.topic).context(
+            "cannot connect to the source (set its client properties with --from-config)",
+        )?;
         let at_source = block_on(there.client.topic(&self.topic))?.partitions.len() as i32;
         let copied = if copy.promoted_at.is_empty() {
             copy.partitions
@@ -211,10 +219,10 @@ impl Side {
         let mut at = |when| {
             block_on(
                 self.client
-                    .places(&[(Arc::clone(&self.topic), index, when)]),
+                    .offsets_or_end(&[(Arc::clone(&self.topic), index, when)]),
             )
         };
-        Ok(at(When::Earliest)?[0]..at(When::Latest)?[0])
+        Ok(at(OffsetQuery::Earliest)?[0]..at(OffsetQuery::Latest)?[0])
     }
 
     /// Fetches batch headers starting at `offset`, each with its recomputed checksum.
@@ -239,10 +247,10 @@ impl Side {
             ..self.config.clone()
         };
         let mut consumer = Consumer::new(block_on(Client::connect(Thread::default(), config))?);
-        let end = block_on(consumer.client().places(&[(
+        let end = block_on(consumer.client().offsets_or_end(&[(
             Arc::clone(&self.topic),
             index,
-            When::Latest,
+            OffsetQuery::Latest,
         )]))?[0];
         consumer.assign(&self.topic, index, from);
         let mut keys = Keys::new();

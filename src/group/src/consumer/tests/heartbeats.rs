@@ -3,18 +3,18 @@
 use super::*;
 
 /// Creates a stable group of `members` members with one partition each.
-fn stable(members: u64) -> (Rig, crate::Coordinator, i32) {
-    let mut rig = Rig::eager();
+fn stable(members: u64) -> (Harness, crate::GroupCoordinatorShard, i32) {
+    let mut harness = Harness::without_initial_delay();
     let wide = TopicInfo {
         id: Uuid::from_u128(9),
         partitions: members as i32,
     };
-    rig.topics.0.insert("wide".into(), wide);
-    let mut machine = crate::Coordinator::new(Arc::new(GroupConfig::default()));
+    harness.topics.0.insert("wide".into(), wide);
+    let mut machine = crate::GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
     let mut beat = |request| {
-        let moment = rig.moment();
+        let inputs = harness.inputs();
         let request = Request::ConsumerHeartbeat(request);
-        let outcome = machine.handle(&moment, &rig.topics, ReplyTo(0), request);
+        let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(0), request);
         match outcome.replies.into_iter().next() {
             Some((_, Reply::ConsumerHeartbeat(Ok(reply)))) => reply,
             other => panic!("unexpected reply to a heartbeat: {other:?}"),
@@ -37,21 +37,21 @@ fn stable(members: u64) -> (Rig, crate::Coordinator, i32) {
     }
     let epoch = replies[0].member_epoch;
     assert!(replies.iter().all(|reply| reply.member_epoch == epoch));
-    (rig, machine, epoch)
+    (harness, machine, epoch)
 }
 
 fn allocated(members: u64) -> allocation_counter::AllocationInfo {
-    let (mut rig, mut machine, epoch) = stable(members);
+    let (mut harness, mut machine, epoch) = stable(members);
     let beat = Request::ConsumerHeartbeat(request("m1", epoch));
-    let moment = rig.moment();
+    let inputs = harness.inputs();
     allocation_counter::measure(|| {
-        let outcome = machine.handle(&moment, &rig.topics, ReplyTo(1), beat);
+        let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1), beat);
         assert!(outcome.records.is_empty());
     })
 }
 
 #[test]
-fn a_heartbeat_allocates_as_little_in_a_large_group_as_in_a_small_one() {
+fn heartbeat_allocations_do_not_grow_with_group_size() {
     let (small, large) = (allocated(10), allocated(200));
     assert!(
         large.count_total <= small.count_total + 4,

@@ -21,38 +21,40 @@ fn scoped(
     }
 }
 
-fn is_unresolved(rig: &mut Rig, scope: &str) -> bool {
-    let to = rig.send(Request::ConsumerHeartbeat(ConsumerHeartbeat {
+fn is_unresolved(harness: &mut Harness, scope: &str) -> bool {
+    let to = harness.send(Request::ConsumerHeartbeat(ConsumerHeartbeat {
         regex_matches: None,
         ..scoped(joining("b", &[]), scope, &[], 0)
     }));
     matches!(
-        rig.replies[&to],
+        harness.replies[&to],
         Reply::ConsumerHeartbeat(Err(GroupError::UnresolvedRegex(_)))
     )
 }
 
 #[test]
 fn matches_are_shared_only_within_a_scope_and_until_the_coordinator_reloads() {
-    let mut rig = Rig::eager();
-    rig.heartbeat(scoped(joining("a", &[]), "x", &["alpha"], 2))
+    let mut harness = Harness::without_initial_delay();
+    harness
+        .heartbeat(scoped(joining("a", &[]), "x", &["alpha"], 2))
         .unwrap();
-    assert!(is_unresolved(&mut rig, "y"));
-    assert!(!is_unresolved(&mut rig, "x"));
+    assert!(is_unresolved(&mut harness, "y"));
+    assert!(!is_unresolved(&mut harness, "x"));
     assert_eq!(
-        rig.description().members[0].topic_regex.as_deref(),
+        harness.description().members[0].topic_regex.as_deref(),
         Some(".*")
     );
-    rig.restart(rig.log.len());
-    assert!(is_unresolved(&mut rig, "x"));
+    harness.restart(harness.log.len());
+    assert!(is_unresolved(&mut harness, "x"));
 }
 
 #[test]
 fn older_matches_do_not_replace_newer_ones() {
-    let mut rig = Rig::eager();
-    rig.heartbeat(scoped(joining("a", &[]), "x", &[], 2))
+    let mut harness = Harness::without_initial_delay();
+    harness
+        .heartbeat(scoped(joining("a", &[]), "x", &[], 2))
         .unwrap();
-    let late = rig
+    let late = harness
         .heartbeat(scoped(request("a", 1), "x", &["alpha"], 1))
         .unwrap();
     assert_eq!((late.member_epoch, late.assignment), (1, None));
@@ -60,32 +62,36 @@ fn older_matches_do_not_replace_newer_ones() {
 
 #[test]
 fn new_scope_with_the_same_matches_does_not_rebalance() {
-    let mut rig = Rig::eager();
-    rig.heartbeat(scoped(joining("a", &[]), "x", &["alpha"], 2))
+    let mut harness = Harness::without_initial_delay();
+    harness
+        .heartbeat(scoped(joining("a", &[]), "x", &["alpha"], 2))
         .unwrap();
-    let moved = rig
+    let moved = harness
         .heartbeat(scoped(request("a", 1), "y", &["alpha"], 2))
         .unwrap();
     assert_eq!((moved.member_epoch, moved.assignment), (1, None));
-    let denied = rig.heartbeat(scoped(request("a", 1), "z", &[], 2)).unwrap();
+    let denied = harness
+        .heartbeat(scoped(request("a", 1), "z", &[], 2))
+        .unwrap();
     assert_eq!(denied.assignment, Some(vec![]));
 }
 
 #[test]
 fn denied_topic_is_revoked_even_without_memory_for_new_matches() {
-    let mut rig = Rig::eager();
-    rig.heartbeat(scoped(joining("a", &[]), "x", &["alpha"], 2))
+    let mut harness = Harness::without_initial_delay();
+    harness
+        .heartbeat(scoped(joining("a", &[]), "x", &["alpha"], 2))
         .unwrap();
     let id = Uuid::from_u128(9);
-    rig.topics.0.insert(
+    harness.topics.0.insert(
         "wide".into(),
         TopicInfo {
             id,
             partitions: 10_000,
         },
     );
-    rig.budget = rig.machine.bytes() + 20_000;
-    let reply = rig
+    harness.budget = harness.machine.bytes() + 20_000;
+    let reply = harness
         .heartbeat(scoped(request("a", 1), "x", &["wide"], 3))
         .unwrap();
     assert_eq!(reply.assignment, Some(vec![]));

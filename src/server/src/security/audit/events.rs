@@ -149,7 +149,7 @@ impl EventTable {
         }
         if !self.reserve(&event) {
             self.dropped += 1;
-            return count(Counter::AuditDropped);
+            return count(Counter::AuditEventsDropped);
         }
         let entry = Entry {
             hash,

@@ -232,7 +232,7 @@ async fn flush_events(
         let (chunk, later) = rest.split_at(rest.len().min(LINES_PER_WRITE));
         if let Err(error) = write(chunk.iter().map(ocsf::event).collect()).await {
             let lost = rest.iter().map(|entry| entry.count).sum();
-            count_many(Counter::AuditDropped, lost);
+            count_many(Counter::AuditEventsDropped, lost);
             tracing::error!(lost, %error, "failed to write events to the audit log");
             return;
         }

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tailwater_broker::metadata::{CreateTopic, TopicTarget};
-use tailwater_broker::produce::ProduceTerms;
+use tailwater_broker::produce::ProduceParams;
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_record::{BatchBuilder, NewRecord};
-use tailwater_shards::{apart, shard, wall_clock_ms};
+use tailwater_shards::{shard, spawn_blocking_io, wall_clock_ms};
 
 use super::ocsf::api_of_change;
 
@@ -59,7 +59,7 @@ pub(super) async fn write(
         AuditSink::File(..) => {
             let sink = Arc::clone(sink);
             // Not on the threads that hash passwords: a stalled file would block authentication.
-            apart(move || {
+            spawn_blocking_io(move || {
                 let AuditSink::File(path, file) = &*sink else {
                     unreachable!("the sink is a file")
                 };
@@ -181,7 +181,7 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
     }
     let partition = i32::from(shard().0) % found.partitions.max(1);
     let batch = (TopicTarget::Known(found.id), partition, batch.build());
-    let submitted = broker.submit_produce(ProduceTerms::new(-1, PRODUCE_MAX), [batch]);
+    let submitted = broker.submit_produce(ProduceParams::new(-1, PRODUCE_MAX), [batch]);
     let outcome = submitted.await.answered().await;
     let refused = outcome.into_iter().find_map(Result::err);
     refused.map_or(Ok(()), |refused| {

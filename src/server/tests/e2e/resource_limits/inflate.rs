@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::state::BIG;
 
-const SCHEMAS: &str = include_str!("../../../../wire/src/skim/messages.txt");
+const SCHEMAS: &str = include_str!("../../../../wire/src/prevalidate/messages.txt");
 
 /// A field's type.
 enum Type {

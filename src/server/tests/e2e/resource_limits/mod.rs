@@ -15,7 +15,7 @@ use kafka_protocol::protocol::StrBytes;
 use tailwater_client::Frame;
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::StepKind;
-use tailwater_wire::{ApiKey, skim};
+use tailwater_wire::{ApiKey, prevalidate};
 use uuid::Uuid;
 
 use self::inflate::{Fill, Inflated, Schema};
@@ -128,7 +128,7 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
                 records: &records,
             };
             let cost = |count| {
-                skim::working_bytes(api, version, &schema.body(&request(count)), usize::MAX)
+                prevalidate::working_bytes(api, version, &schema.body(&request(count)), usize::MAX)
                     .unwrap()
             };
             // Later elements have longer names, so the estimate leaves some room.

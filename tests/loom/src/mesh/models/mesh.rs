@@ -4,12 +4,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::check;
-use crate::mesh::endpoint::Answer;
-use crate::mesh::ends::{MeshEnds, mesh};
+use crate::mesh::builder::{UnattachedMesh, mesh};
+use crate::mesh::endpoint::MeshReply;
 use crate::mesh::reply::MeshClosed;
 use crate::{ShardId, run_shard};
 
-type Ends = MeshEnds<u32, u32>;
+type Ends = UnattachedMesh<u32, u32>;
 
 fn two_shards(capacity: usize) -> (Ends, Ends) {
     let mut ends = mesh(2, capacity);
@@ -26,9 +26,9 @@ fn serve(ends: Ends, requests: usize) -> Vec<u32> {
         let handled = Rc::new(RefCell::new(Vec::new()));
         let mesh = ends.attach();
         let log = Rc::clone(&handled);
-        mesh.serve_answers(move |_, q| {
+        mesh.serve_replies(move |_, q| {
             log.borrow_mut().push(q);
-            Answer::Now(q + 100)
+            MeshReply::Now(q + 100)
         });
         let done = Rc::clone(&handled);
         std::future::poll_fn(move |_| match done.borrow().len() == requests {
@@ -41,7 +41,7 @@ fn serve(ends: Ends, requests: usize) -> Vec<u32> {
 }
 
 #[test]
-fn a_call_is_answered_though_both_sides_sleep_in_between() {
+fn call_completes_when_both_sides_sleep() {
     check(2, || {
         let (ends, other) = two_shards(1);
         let serving = loom::thread::spawn(move || serve(other, 1));
@@ -52,7 +52,7 @@ fn a_call_is_answered_though_both_sides_sleep_in_between() {
 }
 
 #[test]
-fn sends_wait_for_their_credit_and_are_handled_in_order() {
+fn sends_wait_for_credit_and_stay_ordered() {
     check(1, || {
         let (ends, other) = two_shards(1);
         let serving = loom::thread::spawn(move || serve(other, 2));
@@ -67,13 +67,13 @@ fn sends_wait_for_their_credit_and_are_handled_in_order() {
 }
 
 #[test]
-fn two_shards_that_ask_each_other_with_one_credit_both_go_on() {
+fn mutual_calls_with_one_credit_do_not_deadlock() {
     check(1, || {
         let (zero, one) = two_shards(1);
         let ask = |ends: Ends, to: ShardId| {
             run_shard(ends.shard(), async move {
                 let mesh = ends.attach();
-                mesh.serve_answers(|_, q| Answer::Now(q + 100));
+                mesh.serve_replies(|_, q| MeshReply::Now(q + 100));
                 mesh.call(to, 1).await
             })
         };
@@ -90,7 +90,7 @@ fn two_shards_that_ask_each_other_with_one_credit_both_go_on() {
 }
 
 #[test]
-fn who_awaits_a_shard_that_leaves_is_told() {
+fn calls_fail_when_peer_leaves() {
     check(2, || {
         let (ends, other) = two_shards(1);
         let leaving = loom::thread::spawn(move || drop(other));

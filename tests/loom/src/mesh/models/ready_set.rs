@@ -34,7 +34,7 @@ fn every_mark_is_taken_and_its_data_is_visible() {
 }
 
 #[test]
-fn the_sum_of_marks_of_two_shards_wakes_once_it_is_enough() {
+fn marks_from_two_shards_wake_at_threshold() {
     check(3, || {
         let set = ReadySet::new(2);
         set.set_needed(10);
@@ -59,7 +59,7 @@ fn the_sum_of_marks_of_two_shards_wakes_once_it_is_enough() {
 }
 
 #[test]
-fn bytes_marked_between_take_and_reset_stay_in_the_sum() {
+fn bytes_marked_between_take_and_reset_stay_in_total() {
     check(4, || {
         const MARKS: u64 = 4;
         let set = ReadySet::new(1);
@@ -82,7 +82,7 @@ fn bytes_marked_between_take_and_reset_stay_in_the_sum() {
 }
 
 #[test]
-fn a_lowered_need_meets_a_mark_in_flight() {
+fn lowering_threshold_races_safely_with_mark() {
     check(4, || {
         let set = ReadySet::new(1);
         set.set_needed(100);
@@ -96,7 +96,7 @@ fn a_lowered_need_meets_a_mark_in_flight() {
 }
 
 #[test]
-fn an_urgent_mark_wakes_whatever_is_needed() {
+fn urgent_mark_ignores_threshold() {
     check(4, || {
         let set = ReadySet::new(1);
         set.set_needed(u64::MAX);
@@ -111,7 +111,7 @@ fn an_urgent_mark_wakes_whatever_is_needed() {
 }
 
 #[test]
-fn an_urgent_mark_that_meets_a_take_is_taken_now_or_wakes() {
+fn urgent_mark_racing_with_take_is_not_lost() {
     check(4, || {
         let set = ReadySet::new(1);
         let marker = set.marker(0);
@@ -128,7 +128,7 @@ fn an_urgent_mark_that_meets_a_take_is_taken_now_or_wakes() {
 }
 
 #[test]
-fn a_set_may_be_dropped_while_it_is_marked() {
+fn set_can_be_dropped_during_mark() {
     check(4, || {
         let set = ReadySet::new(1);
         let marker = set.marker(0);

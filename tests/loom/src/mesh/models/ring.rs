@@ -7,7 +7,7 @@ use super::check;
 use crate::mesh::ring::ring;
 
 #[test]
-fn items_arrive_once_and_in_order_over_a_ring_that_wraps() {
+fn items_arrive_once_and_in_order_across_wraparound() {
     check(3, || {
         let (producer, consumer) = ring::<Box<u32>>(2);
         let pushing = loom::thread::spawn(move || {
@@ -32,7 +32,7 @@ fn items_arrive_once_and_in_order_over_a_ring_that_wraps() {
 }
 
 #[test]
-fn a_full_ring_gives_the_item_back_and_takes_it_once_there_is_room() {
+fn full_ring_rejects_push_until_pop() {
     check(3, || {
         let (producer, consumer) = ring::<u32>(1);
         producer.push(1).unwrap();
@@ -61,7 +61,7 @@ impl Drop for Counted {
 }
 
 #[test]
-fn every_item_is_dropped_once_whichever_half_goes_first() {
+fn items_are_dropped_once_whichever_half_drops_first() {
     check(3, || {
         let drops = Arc::new(AtomicUsize::new(0));
         let (producer, consumer) = ring(4);
@@ -79,7 +79,7 @@ fn every_item_is_dropped_once_whichever_half_goes_first() {
 }
 
 #[test]
-fn the_end_is_seen_after_the_last_item() {
+fn close_is_seen_after_last_item() {
     check(3, || {
         let (producer, consumer) = ring(2);
         let pushing = loom::thread::spawn(move || producer.push(7).unwrap());

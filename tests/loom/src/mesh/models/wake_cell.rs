@@ -11,12 +11,12 @@ use crate::mesh::sync::{Arc, AtomicUsize, Ordering};
 use crate::mesh::wake_cell::WakeCell;
 
 /// Pops `items` items, sleeping while the rings are empty, as the mesh's drain task does.
-async fn pop_all(consumers: &[Consumer<u32>], bell: &WakeCell, items: usize) -> Vec<u32> {
+async fn pop_all(consumers: &[Consumer<u32>], wake_cell: &WakeCell, items: usize) -> Vec<u32> {
     let mut popped = Vec::new();
     poll_fn(move |cx| {
         loop {
             // SAFETY: this is the only sleeper.
-            unsafe { bell.rise() };
+            unsafe { wake_cell.cancel_sleep() };
             let before = popped.len();
             for consumer in consumers {
                 popped.extend(consumer.pop());
@@ -26,7 +26,7 @@ async fn pop_all(consumers: &[Consumer<u32>], bell: &WakeCell, items: usize) -> 
             }
             if popped.len() == before {
                 // SAFETY: this is the only sleeper.
-                unsafe { bell.announce(cx.waker()) };
+                unsafe { wake_cell.prepare_sleep(cx.waker()) };
                 if consumers.iter().all(Consumer::is_empty) {
                     return Poll::Pending;
                 }
@@ -37,62 +37,62 @@ async fn pop_all(consumers: &[Consumer<u32>], bell: &WakeCell, items: usize) -> 
 }
 
 #[test]
-fn a_sleeper_is_woken_for_each_item_of_one_producer() {
+fn sleeper_is_woken_for_each_item() {
     check(3, || {
-        let bell = Arc::new(WakeCell::new());
+        let wake_cell = Arc::new(WakeCell::new());
         let (producer, consumer) = ring(4);
-        let ringing = Arc::clone(&bell);
+        let ringing = Arc::clone(&wake_cell);
         let pushing = loom::thread::spawn(move || {
             for item in 0..3 {
                 producer.push(item).unwrap();
-                ringing.ring();
+                ringing.notify();
             }
         });
-        let popped = block_on(pop_all(&[consumer], &bell, 3));
+        let popped = block_on(pop_all(&[consumer], &wake_cell, 3));
         assert_eq!(popped, [0, 1, 2]);
         pushing.join().unwrap();
         // SAFETY: this is the only sleeper.
-        drop(unsafe { bell.retire() });
+        drop(unsafe { wake_cell.take_waker() });
     });
 }
 
 #[test]
-fn a_sleeper_is_woken_though_two_ring_at_once() {
+fn sleeper_is_woken_by_concurrent_notifiers() {
     check(2, || {
-        let bell = Arc::new(WakeCell::new());
+        let wake_cell = Arc::new(WakeCell::new());
         let mut consumers = Vec::new();
         let mut threads = Vec::new();
         for item in [0, 1] {
             let (producer, consumer) = ring(1);
             consumers.push(consumer);
-            let ringing = Arc::clone(&bell);
+            let ringing = Arc::clone(&wake_cell);
             threads.push(loom::thread::spawn(move || {
                 producer.push(item).unwrap();
-                ringing.ring();
+                ringing.notify();
             }));
         }
-        let mut popped = block_on(pop_all(&consumers, &bell, 2));
+        let mut popped = block_on(pop_all(&consumers, &wake_cell, 2));
         popped.sort_unstable();
         assert_eq!(popped, [0, 1]);
         threads
             .into_iter()
             .for_each(|thread| thread.join().unwrap());
         // SAFETY: this is the only sleeper.
-        drop(unsafe { bell.retire() });
+        drop(unsafe { wake_cell.take_waker() });
     });
 }
 
 #[test]
-fn an_announcement_is_rung_by_one_ringer_alone() {
+fn only_one_notifier_wakes_sleeper() {
     check(3, || {
-        let bell = Arc::new(WakeCell::new());
+        let wake_cell = Arc::new(WakeCell::new());
         // SAFETY: this thread is the only sleeper.
-        unsafe { bell.announce(std::task::Waker::noop()) };
+        unsafe { wake_cell.prepare_sleep(std::task::Waker::noop()) };
         let rings = Arc::new(AtomicUsize::new(0));
         let threads = [(); 2].map(|()| {
-            let (bell, rings) = (Arc::clone(&bell), Arc::clone(&rings));
+            let (wake_cell, rings) = (Arc::clone(&wake_cell), Arc::clone(&rings));
             loom::thread::spawn(move || {
-                if bell.ring() {
+                if wake_cell.notify() {
                     rings.fetch_add(1, Ordering::Relaxed);
                 }
             })
@@ -101,28 +101,28 @@ fn an_announcement_is_rung_by_one_ringer_alone() {
             thread.join().unwrap();
         }
         assert_eq!(rings.load(Ordering::Relaxed), 1);
-        assert!(!bell.ring(), "the sleeper is already awake");
+        assert!(!wake_cell.notify(), "the sleeper is already awake");
     });
 }
 
 #[test]
-fn a_changed_waker_is_the_one_that_is_woken() {
+fn wakes_most_recent_waker() {
     check(3, || {
-        let bell = Arc::new(WakeCell::new());
+        let wake_cell = Arc::new(WakeCell::new());
         let flag = Arc::new(AtomicUsize::new(0));
         // SAFETY: this thread is the only sleeper.
-        unsafe { bell.announce(std::task::Waker::noop()) };
-        let (ringing, raised) = (Arc::clone(&bell), Arc::clone(&flag));
+        unsafe { wake_cell.prepare_sleep(std::task::Waker::noop()) };
+        let (ringing, raised) = (Arc::clone(&wake_cell), Arc::clone(&flag));
         let thread = loom::thread::spawn(move || {
             raised.store(1, Ordering::Relaxed);
-            ringing.ring();
+            ringing.notify();
         });
         block_on(poll_fn(|cx| {
             if flag.load(Ordering::Relaxed) == 1 {
                 return Poll::Ready(());
             }
             // SAFETY: this thread is the only sleeper.
-            unsafe { bell.announce(cx.waker()) };
+            unsafe { wake_cell.prepare_sleep(cx.waker()) };
             match flag.load(Ordering::Relaxed) {
                 1 => Poll::Ready(()),
                 _ => Poll::Pending,
@@ -130,23 +130,23 @@ fn a_changed_waker_is_the_one_that_is_woken() {
         }));
         thread.join().unwrap();
         // SAFETY: this thread is the only sleeper.
-        drop(unsafe { bell.retire() });
+        drop(unsafe { wake_cell.take_waker() });
     });
 }
 
 #[test]
-fn a_sleeper_may_retire_while_it_is_being_woken() {
+fn take_waker_is_safe_during_wakeup() {
     check(3, || {
-        let bell = Arc::new(WakeCell::new());
-        let ringing = Arc::clone(&bell);
+        let wake_cell = Arc::new(WakeCell::new());
+        let ringing = Arc::clone(&wake_cell);
         block_on(poll_fn(|cx| {
             // SAFETY: this thread is the only sleeper.
-            unsafe { bell.announce(cx.waker()) };
+            unsafe { wake_cell.prepare_sleep(cx.waker()) };
             Poll::Ready(())
         }));
-        let thread = loom::thread::spawn(move || ringing.ring());
+        let thread = loom::thread::spawn(move || ringing.notify());
         // SAFETY: this thread is the only sleeper.
-        let waker = unsafe { bell.retire() };
+        let waker = unsafe { wake_cell.take_waker() };
         assert!(waker.is_some());
         drop(waker);
         thread.join().unwrap();

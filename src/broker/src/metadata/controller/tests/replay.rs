@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn producer_ids_come_in_blocks_that_never_overlap() {
+fn producer_id_blocks_do_not_overlap() {
     let mut world = World::new();
     let decision = world.controller.grant_producer_ids();
     let first = world.take(decision).unwrap();
@@ -12,7 +12,7 @@ fn producer_ids_come_in_blocks_that_never_overlap() {
 }
 
 #[test]
-fn producer_ids_whose_grant_is_lost_are_not_given_again() {
+fn producer_ids_are_not_reused_after_lost_allocation() {
     let granted = |generation| {
         let settings = Arc::new(BrokerSettings::default());
         let state = MetadataState::new(settings);
@@ -23,7 +23,7 @@ fn producer_ids_whose_grant_is_lost_are_not_given_again() {
 }
 
 #[test]
-fn replay_gives_the_same_state_from_changes_from_a_snapshot_and_from_both() {
+fn replay_from_log_snapshot_or_both_gives_same_state() {
     let mut world = World::new();
     world.create(&[topic("a"), topic("b"), topic("c")]);
     world.delete(&[TopicKey::Name("b".into())]);
@@ -39,7 +39,7 @@ fn replay_gives_the_same_state_from_changes_from_a_snapshot_and_from_both() {
     world.create_one(topic("b")).unwrap();
     let decision = world.controller.grant_producer_ids();
     world.take(decision).unwrap();
-    let entries: Vec<_> = world.logged.iter().map(Change::encode).collect();
+    let entries: Vec<_> = world.logged.iter().map(MetadataRecord::encode).collect();
     let whole = world.controller.state().snapshot();
     let settings = Arc::new(BrokerSettings::default());
     let replayed = [
@@ -61,7 +61,7 @@ fn replay_gives_the_same_state_from_changes_from_a_snapshot_and_from_both() {
 }
 
 #[test]
-fn a_replacement_without_a_value_is_an_invalid_request_as_in_kafka() {
+fn alter_configs_with_null_value_is_invalid_request() {
     let mut world = World::new();
     world.create_one(topic("t")).unwrap();
     let replacement = ConfigChange {

@@ -1,0 +1,105 @@
+//! Minimal parsers for Produce and Fetch responses. A truncated response or an error code fails the benchmark with a
+//! message.
+
+use anyhow::{Context, bail, ensure};
+
+/// A cursor over the bytes of a response.
+pub(crate) struct ResponseReader<'a>(&'a [u8]);
+
+impl<'a> ResponseReader<'a> {
+    fn take(&mut self, count: usize) -> anyhow::Result<&'a [u8]> {
+        let (taken, rest) = self
+            .0
+            .split_at_checked(count)
+            .context("truncated response")?;
+        self.0 = rest;
+        Ok(taken)
+    }
+
+    fn i16(&mut self) -> anyhow::Result<i16> {
+        Ok(i16::from_be_bytes(self.take(2)?.try_into()?))
+    }
+
+    fn i32(&mut self) -> anyhow::Result<i32> {
+        Ok(i32::from_be_bytes(self.take(4)?.try_into()?))
+    }
+
+    fn i64(&mut self) -> anyhow::Result<i64> {
+        Ok(i64::from_be_bytes(self.take(8)?.try_into()?))
+    }
+
+    /// Reads an array or byte length. Null (-1) reads as 0.
+    fn count(&mut self) -> anyhow::Result<usize> {
+        Ok(usize::try_from(self.i32()?).unwrap_or(0))
+    }
+
+    fn text(&mut self) -> anyhow::Result<&'a [u8]> {
+        let length = usize::try_from(self.i16()?).unwrap_or(0);
+        self.take(length)
+    }
+}
+
+/// Returns the correlation id of a response.
+pub(crate) fn correlation(frame: &[u8]) -> anyhow::Result<i32> {
+    ResponseReader(frame).i32()
+}
+
+/// Checks that a Produce v7 response reports no error for any partition.
+pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
+    let mut response = ResponseReader(frame);
+    response.i32()?;
+    for _ in 0..response.count()? {
+        response.text()?;
+        for _ in 0..response.count()? {
+            let (index, error) = (response.i32()?, response.i16()?);
+            ensure!(
+                error == 0,
+                "produce to partition {index} failed with error code {error}"
+            );
+            response.take(24)?;
+        }
+    }
+    Ok(())
+}
+
+/// One partition of a Fetch v11 response.
+pub(crate) struct Fetched<'a> {
+    pub(crate) partition: usize,
+    pub(crate) high_watermark: i64,
+    pub(crate) records: &'a [u8],
+}
+
+/// Parses a Fetch v11 response and calls `each` for every partition.
+pub(crate) fn fetched<'a>(
+    frame: &'a [u8],
+    mut each: impl FnMut(Fetched<'a>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut response = ResponseReader(frame);
+    response.take(8)?;
+    let error = response.i16()?;
+    ensure!(error == 0, "fetch failed with error code {error}");
+    response.i32()?;
+    for _ in 0..response.count()? {
+        response.text()?;
+        for _ in 0..response.count()? {
+            let (index, error) = (response.i32()?, response.i16()?);
+            if error != 0 {
+                bail!("fetch from partition {index} failed with error code {error}");
+            }
+            let high_watermark = response.i64()?;
+            response.take(16)?;
+            let aborted = response.count()?;
+            response.take(16 * aborted + 4)?;
+            let length = response.count()?;
+            let records = response.take(length)?;
+            let partition =
+                usize::try_from(index).context("negative partition index in fetch response")?;
+            each(Fetched {
+                partition,
+                high_watermark,
+                records,
+            })?;
+        }
+    }
+    Ok(())
+}

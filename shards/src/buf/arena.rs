@@ -1,0 +1,154 @@
+//! An arena that stores many small copies in shared chunks.
+//!
+//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. A [`Arena`] instead
+//! copies the useful bytes back to back into chunks that have no such overhead.
+//!
+//! Invariants: a chunk never grows, so its bytes never move. A chunk is freed, on any shard, once all its slices are
+//! dropped and the arena has moved on to another chunk. Until then, [`allocation_of`](super::allocation_of) returns the
+//! chunk for each of its slices.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::remote_free::BufferOwner;
+
+/// One entry may use at most 1/`PART_DIVISOR` of a chunk, which also limits the space wasted at the chunk's end.
+const PART_DIVISOR: usize = 4;
+
+/// Up to this length the C library copies with vector instructions, and beyond it with `rep movsb`. The latter is
+/// slower on recently written memory, and valgrind counts it per byte: see docs/decisions/small-requests.md.
+const COPY_STEP_BYTES: usize = 2048;
+
+/// An arena of small byte strings, stored in fixed-size chunks.
+pub struct Arena {
+    chunk_bytes: usize,
+    open: Option<Chunk>,
+}
+
+/// The chunk being filled. As in [`Part`], the registration must be dropped before the bytes.
+struct Chunk {
+    registration: Arc<ChunkRegistration>,
+    /// The unused remainder of the chunk.
+    rest: BytesMut,
+}
+
+/// The result of copying bytes into a [`Arena`].
+pub struct ArenaSlice {
+    /// The copied bytes.
+    pub bytes: Bytes,
+    /// Whether this copy started a new chunk.
+    pub is_first: bool,
+}
+
+/// Keeps a chunk registered with its owning shard until all its slices are dropped.
+struct ChunkRegistration {
+    address: usize,
+    owner: BufferOwner,
+}
+
+/// A slice of a chunk. The registration is dropped before the bytes, so an address is never reused while it is still
+/// registered.
+struct Part {
+    _registration: Arc<ChunkRegistration>,
+    bytes: Bytes,
+}
+
+impl Arena {
+    /// Creates an arena with chunks of `chunk_bytes` bytes.
+    ///
+    /// # Panics
+    /// If `chunk_bytes` is 0.
+    #[must_use]
+    pub fn new(chunk_bytes: usize) -> Self {
+        assert!(chunk_bytes > 0, "a chunk has at least one byte");
+        Self {
+            chunk_bytes,
+            open: None,
+        }
+    }
+
+    /// Returns the chunk size in bytes.
+    #[must_use]
+    pub fn chunk_bytes(&self) -> usize {
+        self.chunk_bytes
+    }
+
+    /// Returns the maximum size of one entry.
+    #[must_use]
+    pub fn part_bytes_max(&self) -> usize {
+        self.chunk_bytes / PART_DIVISOR
+    }
+
+    /// Appends a copy of `bytes` to the current chunk, or to a new chunk if it does not fit.
+    ///
+    /// # Panics
+    /// If `bytes` is empty or longer than [`Self::part_bytes_max`].
+    pub fn put(&mut self, bytes: &[u8]) -> ArenaSlice {
+        assert!(
+            (1..=self.part_bytes_max()).contains(&bytes.len()),
+            "invalid entry size {} for a chunk of {} bytes",
+            bytes.len(),
+            self.chunk_bytes
+        );
+        let has_room = |chunk: &Chunk| chunk.rest.capacity() - chunk.rest.len() >= bytes.len();
+        let open = self.open.take().filter(has_room);
+        let is_first = open.is_none();
+        let mut chunk = open.unwrap_or_else(|| Chunk::new(self.chunk_bytes));
+        for step in bytes.chunks(COPY_STEP_BYTES) {
+            chunk.rest.extend_from_slice(step);
+        }
+        let part = Part {
+            _registration: Arc::clone(&chunk.registration),
+            bytes: chunk.rest.split().freeze(),
+        };
+        self.open = Some(chunk);
+        ArenaSlice {
+            bytes: Bytes::from_owner(part),
+            is_first,
+        }
+    }
+}
+
+impl Chunk {
+    fn new(bytes: usize) -> Self {
+        let rest = BytesMut::with_capacity(bytes);
+        let owner = BufferOwner::current();
+        let address = rest.as_ptr().addr();
+        owner.register_range(address, bytes);
+        let registration = Arc::new(ChunkRegistration { address, owner });
+        Self { registration, rest }
+    }
+}
+
+impl Drop for ChunkRegistration {
+    fn drop(&mut self) {
+        self.owner.unregister_range(self.address);
+    }
+}
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl fmt::Debug for Arena {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let free = self.open.as_ref().map(|chunk| chunk.rest.capacity());
+        f.debug_struct("Pack")
+            .field("chunk_bytes", &self.chunk_bytes)
+            .field("free", &free)
+            .finish()
+    }
+}
+
+impl fmt::Debug for ArenaSlice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Packed")
+            .field("len", &self.bytes.len())
+            .field("is_first", &self.is_first)
+            .finish()
+    }
+}

@@ -1,0 +1,61 @@
+//! A pool of small write buffers that are reused once their last write has completed.
+//!
+//! Invariant: a pooled buffer is all zeros after its last contents, so reuse has little to clear.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::{DmaBuf, SharedBuf};
+
+/// Limits on the number and size of pooled buffers. When the pool is full, the oldest buffer is dropped.
+const COUNT_MAX: usize = 16;
+const BYTES_MAX: usize = 32 << 10;
+
+/// A pool of reusable write buffers, local to one shard.
+#[derive(Debug, Default)]
+pub struct BufferPool {
+    /// Each buffer, with the position from which it is all zeros.
+    kept: Vec<(SharedBuf, usize)>,
+    _shard: std::marker::PhantomData<Rc<()>>,
+}
+
+impl BufferPool {
+    /// Like [`DmaBuf::gathered`], but reuses a buffer if possible. Calls `finish` on the head and the pieces, then
+    /// freezes the buffer.
+    pub fn gathered<'a, T>(
+        &mut self,
+        len: usize,
+        head: usize,
+        pieces: impl Iterator<Item = &'a [u8]>,
+        finish: impl FnOnce(&mut [u8]) -> T,
+    ) -> (SharedBuf, T) {
+        let mut filled = head;
+        for (buf, zeros_from) in self.kept.iter_mut().filter(|(buf, _)| buf.len() == len) {
+            let Some(frozen) = Arc::get_mut(&mut buf.inner) else {
+                continue;
+            };
+            let Some(buffer) = frozen.buffer.as_mut().and_then(Rc::get_mut) else {
+                continue;
+            };
+            let bytes = buffer.as_bytes_mut();
+            bytes[..head].fill(0);
+            for piece in pieces {
+                bytes[filled..][..piece.len()].copy_from_slice(piece);
+                filled += piece.len();
+            }
+            bytes[filled..filled.max(*zeros_from)].fill(0);
+            *zeros_from = filled;
+            let finished = finish(&mut bytes[..filled]);
+            frozen.data = bytes.into();
+            return (buf.clone(), finished);
+        }
+        let mut buf = DmaBuf::gathered(len, head, pieces.inspect(|piece| filled += piece.len()));
+        let finished = finish(&mut buf[..filled]);
+        let buf = buf.freeze();
+        if len <= BYTES_MAX {
+            self.kept.truncate(COUNT_MAX - 1);
+            self.kept.insert(0, (buf.clone(), filled));
+        }
+        (buf, finished)
+    }
+}

@@ -1,0 +1,379 @@
+//! The event loop: runs ready tasks, polls for I/O and timers, and idles when there is nothing to do.
+//!
+//! Each iteration has three steps:
+//! 1. Poll each internal task that was ready at the start, plus some that became ready meanwhile, so that a task woken
+//!    by another need not also wait for an I/O poll.
+//! 2. Poll for I/O.
+//! 3. Poll client tasks for up to [`CLIENT_SLICE_NANOS`]. I/O therefore waits at most that long plus one task poll. An
+//!    internal task woken in this step, such as the WAL writer, gets all requests from the step as one batch.
+//!
+//! With io_uring, an I/O poll costs only a few loads if there is nothing to submit or complete; a system call is made
+//! only otherwise, or to sleep. With epoll, every I/O poll is a system call.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::Shard;
+use super::op::Op;
+use super::queue::{RunQueue, Runnable};
+use crate::boot::PollMode;
+use crate::context;
+use crate::counters::{Counter, count_many};
+use crate::engine::EngineHandle;
+use crate::engine::host;
+
+/// The longest single sleep. A deadline may be further away than the kernel's timeout can represent.
+const SLEEP_MAX: Duration = Duration::from_secs(3_600);
+
+/// The maximum time that shard shutdown waits for in-flight operations.
+const DRAIN_MAX: Duration = Duration::from_secs(2);
+
+/// The minimum number of internal task polls per iteration, as long as such tasks are ready.
+const POLLS_MIN: usize = 64;
+
+/// The same minimum while client tasks are waiting. It is lower because busy-polling internal tasks are always ready.
+const POLLS_BEFORE_CLIENTS_MIN: usize = 8;
+
+/// The time slice for client tasks between two I/O polls.
+const CLIENT_SLICE_NANOS: u64 = 250_000;
+
+/// The shard polls for I/O once this many sends are queued. Sending them takes about [`CLIENT_SLICE_NANOS`].
+const SENDS_MAX: usize = 32;
+
+/// A parking shard usually sleeps again within this time of waking. For this long, plus the rest of the current task
+/// poll, sends and cross-shard wakeups are deferred to the system call for that sleep.
+const DEFER_NANOS_MAX: u64 = 50_000;
+
+/// The time budget for one poll of a client task: without contention, and while other clients are waiting.
+const POLL_MAX: Duration = Duration::from_micros(200);
+const CONTENDED_POLL_MAX: Duration = Duration::from_micros(25);
+
+/// Number of busy-poll iterations between two clock reads.
+const POLLS_PER_CLOCK_READ: u32 = 16;
+
+/// The traffic statistics that drive adaptive busy-polling.
+#[derive(Default)]
+pub(super) struct AdaptiveSpin {
+    /// The moving average of recent idle gaps, in nanoseconds. The latest gap has weight 1/8.
+    usual_gap_nanos: Cell<u64>,
+}
+
+impl AdaptiveSpin {
+    /// Returns how long to busy-poll before sleeping, in nanoseconds: `spin`, or 0 if the average gap is longer and
+    /// polling would be wasted.
+    pub(super) fn budget(&self, spin: Duration) -> u64 {
+        let spin = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX);
+        if self.usual_gap_nanos.get() > spin {
+            0
+        } else {
+            spin
+        }
+    }
+
+    /// Records an idle gap that has just ended.
+    pub(super) fn record_gap(&self, gap_nanos: u64, spin: Duration) {
+        // Cap the gap. One long pause predicts little, and a few short gaps should outweigh it.
+        let most = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX / 16);
+        let gap = gap_nanos.min(most.saturating_mul(4));
+        let mean = self.usual_gap_nanos.get();
+        self.usual_gap_nanos.set(mean - mean / 8 + gap / 8);
+    }
+}
+
+impl Shard {
+    /// Runs the event loop until `is_over` returns true.
+    pub(super) fn run_until(&self, is_over: impl Fn() -> bool) {
+        self.inner.watch.begin_polling();
+        loop {
+            self.run_internal_tasks();
+            // Check before idling, because no further event may arrive to end the sleep.
+            if is_over() {
+                self.inner.defers_until_nanos.set(None);
+                return;
+            }
+            self.inner.queue.drain_inbox();
+            if self.inner.queue.is_empty() && self.inner.after_io_poll.borrow().is_empty() {
+                self.idle();
+            } else {
+                self.poll_io();
+            }
+            self.run_client_tasks();
+        }
+    }
+
+    /// Queues a wakeup of another shard for this thread's next `io_uring_enter`. Returns false if none is imminent, in
+    /// which case the caller must wake the shard itself.
+    pub(super) fn try_defer_wake(other: &Arc<RunQueue>) -> bool {
+        let Some(context) = context::try_current() else {
+            return false;
+        };
+        match &context.engine {
+            EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
+                // Leave the target's sleep flag set, so that a third shard's wakeup does not have to wait for this task
+                // poll to end.
+                if other.is_sleeping() {
+                    drop(inner.operations.begin(Op::WakeShard(Arc::clone(other))));
+                }
+                true
+            }
+            _ => false,
+        }
+    }
+
+    fn run_internal_tasks(&self) {
+        let queue = &self.inner.queue;
+        let polls_min = match queue.with_local(|local| local.scheduler.is_empty()) {
+            true => POLLS_MIN,
+            false => POLLS_BEFORE_CLIENTS_MIN,
+        };
+        for _ in 0..queue.len().max(polls_min) {
+            let Some(runnable) = queue.pop() else { break };
+            self.poll_task(runnable);
+        }
+    }
+
+    fn run_client_tasks(&self) {
+        let queue = &self.inner.queue;
+        let (mut left, mut late) = (CLIENT_SLICE_NANOS, 0);
+        let mut next = queue.with_local(|local| local.scheduler.pop());
+        while let Some(runnable) = next {
+            let ready = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
+            let delay = self.inner.watch.last_poll_end_nanos().saturating_sub(ready);
+            self.inner.scheduling_delay_nanos.set(delay);
+            late += u64::from(delay > CLIENT_SLICE_NANOS);
+            let took = self.poll_task(runnable);
+            self.inner.scheduling_delay_nanos.set(0);
+            let now = self.inner.watch.last_poll_end_nanos();
+            left = left.saturating_sub(took);
+            let has_more = left > 0 && self.inner.operations.kernel().sends() < SENDS_MAX;
+            next = queue.with_local(|local| {
+                local.now_nanos = now;
+                if has_more {
+                    return local.scheduler.pop_after(took);
+                }
+                local.scheduler.charge(took);
+                None
+            });
+        }
+        count_many(Counter::SchedulerDelays, late);
+    }
+
+    /// See [`crate::poll_max`].
+    pub(crate) fn poll_max(&self) -> Duration {
+        match self
+            .inner
+            .queue
+            .with_local(|local| local.scheduler.is_empty())
+        {
+            true => POLL_MAX,
+            false => CONTENDED_POLL_MAX,
+        }
+    }
+
+    /// Polls a task once and returns the CPU time used, in nanoseconds.
+    fn poll_task(&self, runnable: Runnable) -> u64 {
+        let name = runnable.metadata().name;
+        let inner = &self.inner;
+        let took = inner.watch.watch(name, || _ = runnable.run());
+        if inner
+            .defers_until_nanos
+            .get()
+            .is_some_and(|until| inner.watch.last_poll_end_nanos() > until)
+        {
+            inner.defers_until_nanos.set(None);
+            if inner.operations.kernel().sends() > 0 {
+                inner.operations.kernel().enter_without_waiting();
+                inner.watch.begin_polling();
+            }
+        }
+        took
+    }
+
+    /// Submits pending operations and processes completions, without blocking.
+    fn poll_io(&self) {
+        let inner = &self.inner;
+        let kernel = inner.operations.kernel();
+        let (sends, began) = (kernel.sends(), inner.watch.last_poll_end_nanos());
+        let may_wait = inner.defers_until_nanos.get().is_some()
+            && kernel
+                .ring_for_sockets()
+                .is_some_and(|ring| ring.has_only_sends());
+        if !may_wait && kernel.needs_syscall() {
+            kernel.enter_without_waiting();
+        }
+        self.process_completions();
+        if sends > 0 {
+            inner
+                .watch
+                .add_busy_time(inner.watch.last_poll_end_nanos() - began);
+        }
+    }
+
+    /// Processes completions and expired timers, and wakes the tasks that yielded.
+    fn process_completions(&self) {
+        let inner = &self.inner;
+        inner.operations.reap();
+        let now = inner.watch.begin_polling();
+        inner.queue.with_local(|local| local.now_nanos = now);
+        inner.timers.fire(now);
+        if inner.after_io_poll.borrow().is_empty() {
+            return;
+        }
+        let mut woken = inner.after_io_poll.take();
+        let had_more = |had_more| inner.queue.with_local(|local| local.had_more = had_more);
+        had_more(true);
+        for waker in woken.drain(..) {
+            waker.wake();
+        }
+        had_more(false);
+        if inner.after_io_poll.borrow().is_empty() {
+            // Reuse the allocation.
+            inner.after_io_poll.replace(woken);
+        }
+    }
+
+    fn has_ready_tasks(&self) -> bool {
+        !self.inner.queue.is_empty() || self.inner.queue.has_remote_wakes()
+    }
+
+    /// Busy-polls or sleeps until there is work. Called when no task is ready.
+    fn idle(&self) {
+        match self.inner.poll {
+            PollMode::Park => self.sleep(),
+            // Submit sends separately: sending counts as busy time, and busy-polling does not.
+            _ if self.inner.operations.kernel().sends() > 0 => self.poll_io(),
+            PollMode::Spin => {
+                if !self.busy_poll(None) {
+                    self.sleep();
+                }
+            }
+            PollMode::Adaptive { spin } => {
+                let began = host::now_nanos();
+                let budget = self.inner.spinning.budget(spin);
+                if budget == 0 || !self.busy_poll(Some(began.saturating_add(budget))) {
+                    self.sleep();
+                }
+                let gap = host::now_nanos().saturating_sub(began);
+                self.inner.spinning.record_gap(gap, spin);
+            }
+        }
+    }
+
+    /// Returns false while an I/O worker bound to this CPU may need to run. It would wait milliseconds behind a
+    /// spinning thread, even one that yields.
+    pub(super) fn may_busy_poll_at(&self, now_nanos: u64) -> bool {
+        !(self.inner.shares_with_workers && self.inner.operations.need_a_worker(now_nanos))
+    }
+
+    /// Busy-polls until a task is ready. Returns false if the shard should sleep instead, because `until` has passed or
+    /// an I/O worker needs the CPU.
+    fn busy_poll(&self, until: Option<u64>) -> bool {
+        let inner = &self.inner;
+        let kernel = inner.operations.kernel();
+        let mut polls = 0;
+        loop {
+            if kernel.needs_syscall() {
+                kernel.enter_without_waiting();
+            }
+            inner.operations.reap();
+            if polls % POLLS_PER_CLOCK_READ == 0 {
+                let now = host::now_nanos();
+                inner.timers.fire(now);
+                let is_over = until.is_some_and(|until| now >= until);
+                if !self.has_ready_tasks() && (is_over || !self.may_busy_poll_at(now)) {
+                    return false;
+                }
+            }
+            if self.has_ready_tasks() {
+                inner.watch.begin_polling();
+                return true;
+            }
+            polls += 1;
+            std::hint::spin_loop();
+        }
+    }
+
+    /// Sleeps in the kernel until an event arrives or a timer is due.
+    fn sleep(&self) {
+        let inner = &self.inner;
+        let until = inner.timers.next_nanos();
+        // A deadline may be further away than the kernel's timeout can represent.
+        let timeout = until.map(|at| Duration::from_nanos(at.saturating_sub(host::now_nanos())));
+        let timeout = timeout.map(|left| left.min(SLEEP_MAX));
+        if timeout == Some(Duration::ZERO) {
+            return self.poll_io();
+        }
+        let kernel = inner.operations.kernel();
+        // From here on, other threads wake the shard. Recheck for work that arrived earlier.
+        if !inner.queue.prepare_sleep() || kernel.has_completions() {
+            inner.queue.cancel_sleep();
+            return self.poll_io();
+        }
+        kernel.enter_and_wait(timeout);
+        inner.queue.cancel_sleep();
+        self.process_completions();
+        if inner.poll == PollMode::Park && kernel.ring_for_sockets().is_some() {
+            inner
+                .defers_until_nanos
+                .set(Some(inner.watch.last_poll_end_nanos() + DEFER_NANOS_MAX));
+        }
+    }
+
+    /// Cancels all tasks and waits briefly for their in-flight operations. Returns false if some remain, in which case
+    /// the caller must leak the memory that the kernel may write to.
+    pub(super) fn end(&self) -> bool {
+        let inner = &self.inner;
+        // Dropping a future may spawn another task. Give up after 64 rounds.
+        for _ in 0..64 {
+            let wakers: Vec<_> = {
+                let alive = inner.alive.borrow();
+                alive.iter().map(|(_, waker)| waker.clone()).collect()
+            };
+            if wakers.is_empty() {
+                break;
+            }
+            wakers.iter().for_each(std::task::Waker::wake_by_ref);
+            drop(wakers);
+            inner.queue.drain_inbox();
+            // Dropping a runnable drops its future and everything that the future holds.
+            while let Some(runnable) = inner.queue.pop() {
+                drop(runnable);
+            }
+            drop(inner.queue.with_local(|local| local.scheduler.drain()));
+        }
+        let is_done = self.drain();
+        inner.blocking.end();
+        for runnable in inner.queue.close() {
+            drop(runnable);
+        }
+        inner.free_list.free();
+        inner.free_list.close();
+        is_done
+    }
+
+    /// Waits up to [`DRAIN_MAX`] until only the wakeup poll is in flight. Returns false on timeout.
+    fn drain(&self) -> bool {
+        let inner = &self.inner;
+        let kernel = inner.operations.kernel();
+        let began = host::now_nanos();
+        loop {
+            inner.operations.reap();
+            if inner.operations.is_idle() {
+                return true;
+            }
+            let past = Duration::from_nanos(host::now_nanos().saturating_sub(began));
+            let left = DRAIN_MAX.saturating_sub(past);
+            if left.is_zero() {
+                return false;
+            }
+            // Woken tasks no longer keep the shard awake.
+            let _has_no_mail = inner.queue.prepare_sleep();
+            if !kernel.has_completions() {
+                kernel.enter_and_wait(Some(left));
+            }
+            inner.queue.cancel_sleep();
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! A cheap identifier of the current thread.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The id of a thread that runs or has run a shard. Unlike thread-local addresses, ids are never reused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ShardThreadId(u64);
+
+thread_local! {
+    static MARK: Cell<u64> = const { Cell::new(0) };
+}
+
+impl ShardThreadId {
+    /// Returns this thread's id, which is assigned on first use.
+    pub(crate) fn current() -> ShardThreadId {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        MARK.with(|mark| {
+            if mark.get() == 0 {
+                mark.set(NEXT.fetch_add(1, Ordering::Relaxed));
+            }
+            ShardThreadId(mark.get())
+        })
+    }
+
+    /// Returns whether the caller runs on the thread with this id.
+    pub(crate) fn is_current(self) -> bool {
+        MARK.try_with(|mark| mark.get() == self.0).unwrap_or(false)
+    }
+}

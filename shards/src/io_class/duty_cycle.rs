@@ -1,0 +1,107 @@
+//! A duty-cycle limiter that throttles an I/O class by pausing after each operation.
+//!
+//! With a share of a quarter, the class is active a quarter of the time: a 1 ms operation is followed by a 3 ms pause
+//! in which no operation of the class starts. Concurrent operations each add their fraction of the pause. Unlike a
+//! concurrency limit, this throttles sequential and parallel readers equally.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use super::FULL_SHARE;
+use crate::time::{Instant, now, sleep};
+
+/// The maximum pause that one operation adds.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// The maximum accumulated pause.
+const TOTAL_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The interval at which a paused operation rechecks its share, which may have been raised.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The duty-cycle state of one I/O class.
+#[derive(Default)]
+pub(super) struct DutyCycle {
+    /// Number of the class's operations in flight.
+    running: Cell<u32>,
+    paused_until: Cell<Option<Instant>>,
+}
+
+/// A guard for a throttled operation. Dropping it starts the pause.
+pub(crate) struct DutyCycleGuard<'a> {
+    duty_cycle: &'a DutyCycle,
+    share: u32,
+    began: Instant,
+    concurrency: u32,
+}
+
+impl DutyCycle {
+    /// Waits for the current pause to end and starts an operation. Calls `share` on every recheck, and returns `None`
+    /// as soon as the class is unthrottled.
+    pub(super) async fn begin(&self, share: impl Fn() -> u32) -> Option<DutyCycleGuard<'_>> {
+        loop {
+            let has = share();
+            if has >= FULL_SHARE {
+                return None;
+            }
+            let left = self.paused_until.get().map(|until| until - now());
+            match left.filter(|left| !left.is_zero()) {
+                Some(left) => sleep(left.min(RECHECK_INTERVAL)).await,
+                None => {
+                    self.running.set(self.running.get() + 1);
+                    return Some(DutyCycleGuard {
+                        duty_cycle: self,
+                        share: has,
+                        began: now(),
+                        concurrency: self.running.get(),
+                    });
+                }
+            }
+        }
+    }
+}
+
+impl Drop for DutyCycleGuard<'_> {
+    fn drop(&mut self) {
+        let duty_cycle = self.duty_cycle;
+        // Concurrency may have changed during the operation, so use the larger value.
+        let concurrency = self.concurrency.max(duty_cycle.running.get());
+        duty_cycle.running.set(duty_cycle.running.get() - 1);
+        if !crate::in_shard() {
+            // The shard has exited and its tasks are being dropped, so there is no clock.
+            return;
+        }
+        let ended = now();
+        let rest = pause_after(ended - self.began, self.share, concurrency);
+        let from = duty_cycle
+            .paused_until
+            .get()
+            .map_or(ended, |until| until.max(ended));
+        duty_cycle
+            .paused_until
+            .set(Some((from + rest).min(ended + TOTAL_PAUSE_MAX)));
+    }
+}
+
+/// Returns the pause after an operation that took `took`.
+fn pause_after(took: Duration, share: u32, concurrency: u32) -> Duration {
+    let share = share.clamp(1, FULL_SHARE);
+    let rest = took * (FULL_SHARE - share) / share / concurrency.max(1);
+    rest.min(PAUSE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_matches_duty_cycle() {
+        let ms = Duration::from_millis;
+        assert_eq!(pause_after(ms(1), 1000, 1), ms(0));
+        assert_eq!(pause_after(ms(1), 500, 1), ms(1));
+        assert_eq!(pause_after(ms(1), 250, 1), ms(3));
+        assert_eq!(pause_after(ms(1), 250, 3), ms(1));
+        assert_eq!(pause_after(ms(50), 10, 1), PAUSE_MAX);
+        assert_eq!(pause_after(ms(1), 0, 0), PAUSE_MAX);
+    }
+}

@@ -1,0 +1,76 @@
+//! Busy-polling for the drain task of a spinning shard.
+//!
+//! Instead of sleeping, the task stays ready, and every other ready task runs between two of its polls. This is many
+//! times cheaper for both sides: no wakeup is needed, and the engine does not poll for I/O in between. To delay I/O by
+//! no more than a few microseconds, the task allows an I/O poll after every [`POLLS_PER_IO_POLL`] polls, which together take about
+//! as long as one I/O poll.
+
+use std::task::Context;
+use std::time::Duration;
+
+use crate::{Instant, PollMode, now, task};
+
+/// Number of consecutive ring polls between two I/O polls of the engine.
+const POLLS_PER_IO_POLL: u32 = 64;
+
+/// The busy-polling state of the drain task.
+pub(super) struct BusyPoll {
+    poll: PollMode,
+    /// Ring polls since the last known I/O poll.
+    polls: u32,
+    /// Whether a message has arrived since the last empty poll.
+    had_activity: bool,
+    /// With `PollMode::Adaptive`, the time at which to stop polling and sleep. `None` if no message has arrived since the
+    /// last sleep.
+    until: Option<Instant>,
+}
+
+impl BusyPoll {
+    /// Creates the state for the current shard's poll mode.
+    pub(super) fn for_current_thread() -> BusyPoll {
+        BusyPoll {
+            poll: task::poll_mode(),
+            polls: 0,
+            had_activity: false,
+            until: None,
+        }
+    }
+
+    /// Records that messages arrived.
+    pub(super) fn record_activity(&mut self) {
+        self.had_activity = true;
+    }
+
+    /// Handles an empty poll. Returns true if the task has been rescheduled to poll again, and false if it should
+    /// sleep.
+    pub(super) fn poll_again(&mut self, cx: &mut Context<'_>) -> bool {
+        let poll = self.poll;
+        match poll {
+            PollMode::Park => return false,
+            PollMode::Adaptive { spin } if !self.is_time_left(spin) => return false,
+            PollMode::Adaptive { .. } | PollMode::Spin => {}
+        }
+        self.polls += 1;
+        if self.polls < POLLS_PER_IO_POLL {
+            cx.waker().wake_by_ref();
+        } else {
+            self.polls = 0;
+            if !task::may_busy_poll() {
+                return false;
+            }
+            task::wake_after_io(cx);
+        }
+        true
+    }
+
+    fn is_time_left(&mut self, spin: Duration) -> bool {
+        if std::mem::take(&mut self.had_activity) {
+            self.until = Some(now() + spin);
+        }
+        // Read the clock only once per I/O poll.
+        if self.polls == 0 && self.until.is_some_and(|until| now() >= until) {
+            self.until = None;
+        }
+        self.until.is_some()
+    }
+}

@@ -1,0 +1,45 @@
+//! The metrics that the shards of a process record: counters, latencies and busy time.
+//!
+//! Each shard receives this bundle at startup. Every cell is written only by its shard, and any thread may read it,
+//! even after the shards exit.
+
+use crate::acknowledgements::AckLatencyStats;
+use crate::boot::PollMode;
+use crate::busy_time::BusyTime;
+use crate::context;
+use crate::counters::Counters;
+use crate::latency::Latencies;
+use crate::slow_requests::SlowRequestLog;
+
+/// All metrics of a process's shards. Clones share the underlying values.
+#[derive(Clone, Debug)]
+pub struct ShardMetrics {
+    /// Named event counters.
+    pub counters: Counters,
+    /// Request latency histograms.
+    pub latencies: Latencies,
+    /// The slowest recent requests.
+    pub slowest: SlowRequestLog,
+    /// Each shard's busy time.
+    pub busy_time: BusyTime,
+    /// Durable acknowledgements counted against the latency target, if one is set.
+    pub acknowledgements: AckLatencyStats,
+}
+
+impl ShardMetrics {
+    /// Creates zeroed metrics for `shards` shards.
+    pub(crate) fn new(shards: u16, poll: PollMode) -> ShardMetrics {
+        ShardMetrics {
+            counters: Counters::new(shards),
+            latencies: Latencies::new(shards),
+            slowest: SlowRequestLog::new(shards),
+            busy_time: BusyTime::new(shards, poll),
+            acknowledgements: AckLatencyStats::new(shards),
+        }
+    }
+}
+
+/// Returns the metrics of the current shard's process. Panics outside a shard.
+pub fn metrics() -> ShardMetrics {
+    context::with(|context| context.metrics.clone())
+}

@@ -1,0 +1,147 @@
+//! One endpoint of a simulated connection: its segments in flight and its unread bytes.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::task::Waker;
+
+use bytes::{Buf, Bytes};
+
+use crate::sim::rng::Rng;
+use crate::sim::world::ProcessId;
+
+#[derive(Clone, Debug)]
+pub(super) enum Segment {
+    Data(Bytes),
+    Fin,
+    Reset,
+}
+
+impl Segment {
+    fn bytes(&self) -> usize {
+        match self {
+            Segment::Data(bytes) => bytes.len(),
+            Segment::Fin | Segment::Reset => 0,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SocketEnd {
+    pub(super) process: ProcessId,
+    pub(super) addr: SocketAddr,
+    out: VecDeque<Segment>,
+    pub(super) out_bytes: usize,
+    /// The arrival time of the last segment sent. Later segments never arrive earlier.
+    last_arrival: u64,
+    /// Number of deliveries that came due while this direction was partitioned.
+    pub(super) held: u32,
+    inbox: VecDeque<Bytes>,
+    pub(super) inbox_bytes: usize,
+    pub(super) fin_received: bool,
+    pub(super) reset: bool,
+    /// Whether the program has shut down both directions but still holds the socket.
+    pub(super) shut: bool,
+    /// Whether the program has closed the socket.
+    pub(super) closed: bool,
+    /// Whether the machine has lost power, so that this endpoint no longer responds.
+    pub(super) without_power: bool,
+    pub(super) read_waker: Option<Waker>,
+    pub(super) write_waker: Option<Waker>,
+}
+
+impl SocketEnd {
+    pub(super) fn new(process: ProcessId, addr: SocketAddr) -> SocketEnd {
+        SocketEnd {
+            process,
+            addr,
+            out: VecDeque::new(),
+            out_bytes: 0,
+            last_arrival: 0,
+            held: 0,
+            inbox: VecDeque::new(),
+            inbox_bytes: 0,
+            fin_received: false,
+            reset: false,
+            shut: false,
+            closed: false,
+            without_power: false,
+            read_waker: None,
+            write_waker: None,
+        }
+    }
+
+    /// Queues a segment to arrive no earlier than `at`. Returns its arrival time.
+    pub(super) fn push_out(&mut self, segment: Segment, at: u64) -> u64 {
+        self.out_bytes += segment.bytes();
+        self.out.push_back(segment);
+        self.last_arrival = self.last_arrival.max(at);
+        self.last_arrival
+    }
+
+    pub(super) fn pop_out(&mut self) -> Option<Segment> {
+        let segment = self.out.pop_front()?;
+        self.out_bytes -= segment.bytes();
+        Some(segment)
+    }
+
+    /// Drops a random suffix of the outgoing segments: those that had not left the machine when it lost power.
+    pub(super) fn lose_some_out(&mut self, rng: &mut Rng) {
+        let kept = rng.index(self.out.len() + 1);
+        self.out.truncate(kept);
+        self.out_bytes = self.out.iter().map(Segment::bytes).sum();
+    }
+
+    /// Receives a segment. Returns true if the sender must be reset because this endpoint is closed.
+    pub(super) fn receive(&mut self, segment: Segment, keeps_unread: bool) -> bool {
+        match segment {
+            Segment::Data(_) if self.without_power || self.reset => false,
+            Segment::Data(_) if self.closed => true,
+            Segment::Data(_) if self.shut => false,
+            Segment::Data(bytes) => {
+                self.inbox_bytes += bytes.len();
+                self.inbox.push_back(bytes);
+                false
+            }
+            Segment::Fin => {
+                self.fin_received = true;
+                false
+            }
+            Segment::Reset => {
+                self.reset = true;
+                // A reset overrides an earlier FIN.
+                self.fin_received = false;
+                if !keeps_unread {
+                    self.inbox.clear();
+                    self.inbox_bytes = 0;
+                }
+                false
+            }
+        }
+    }
+
+    /// Fills `buf` from the inbox, which must hold enough bytes.
+    pub(super) fn read(&mut self, buf: &mut [u8]) {
+        self.inbox_bytes -= buf.len();
+        let mut at = 0;
+        while at < buf.len() {
+            let first = self
+                .inbox
+                .front_mut()
+                .expect("inbox_bytes counts what is there");
+            let part = first.len().min(buf.len() - at);
+            first.copy_to_slice(&mut buf[at..at + part]);
+            at += part;
+            if first.is_empty() {
+                self.inbox.pop_front();
+            }
+        }
+    }
+
+    pub(super) fn take_wakers(&mut self) -> Vec<Waker> {
+        self.read_waker
+            .take()
+            .into_iter()
+            .chain(self.write_waker.take())
+            .collect()
+    }
+}

@@ -1,0 +1,118 @@
+//! Low-priority worker threads for jobs that would stall a shard, such as TLS signatures or password hashing.
+//!
+//! The job queues are unbounded, so callers must limit how much they submit. A job is skipped if its future has been
+//! dropped by the time it would start.
+
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::task::{Poll, Waker};
+use std::thread;
+
+use crate::context;
+use crate::engine::EngineHandle;
+
+/// Threads per pool. More threads would take CPU time away from the shards.
+const THREADS_MAX: usize = 2;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+struct Slot<T> {
+    done: Option<thread::Result<T>>,
+    waker: Option<Waker>,
+}
+
+/// Runs `work` on a worker thread and returns its result. A panic in `work` resumes in the caller. In a
+/// simulation, `work` runs in a task named `worker thread`.
+pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    static POOL: OnceLock<Sender<Job>> = OnceLock::new();
+    run_job(work, |job| submit(&POOL, "worker", job)).await
+}
+
+/// Like [`spawn_blocking`], for work that a client can make last for seconds, such as decompressing a record batch. It has
+/// its own threads, so that it never delays TLS handshakes or authentication.
+pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    static POOL: OnceLock<Sender<Job>> = OnceLock::new();
+    run_job(work, |job| submit(&POOL, "offload", job)).await
+}
+
+/// Like [`spawn_blocking`], for work that blocks on the network or a disk. Runs on a new thread, so that it delays no other job.
+pub async fn spawn_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    run_job(work, |job| {
+        let spawned = thread::Builder::new()
+            .name("blocking-io".to_owned())
+            .spawn(job);
+        spawned.expect("failed to spawn a worker thread");
+    })
+    .await
+}
+
+async fn run_job<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+    begin: impl FnOnce(Job),
+) -> T {
+    let is_simulated = matches!(context::current().engine, EngineHandle::Sim(_));
+    if is_simulated {
+        let task = crate::spawn("worker thread", async move { work() });
+        return task.await.unwrap_or_else(|panicked| panic!("{panicked}"));
+    }
+    let slot = Arc::new(Mutex::new(Slot {
+        done: None,
+        waker: None,
+    }));
+    let filled = Arc::clone(&slot);
+    let job = move || {
+        if Arc::strong_count(&filled) == 1 {
+            return;
+        }
+        let done = catch_unwind(AssertUnwindSafe(work));
+        let mut slot = filled.lock().unwrap_or_else(PoisonError::into_inner);
+        slot.done = Some(done);
+        if let Some(waker) = slot.waker.take() {
+            waker.wake();
+        }
+    };
+    begin(Box::new(job));
+    let done = poll_fn(|cx| {
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        match slot.done.take() {
+            Some(done) => Poll::Ready(done),
+            None => {
+                slot.waker = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    });
+    done.await.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// Queues `job` in `pool`, whose threads start on first use.
+fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
+    let sender = pool.get_or_init(|| {
+        let (sender, jobs) = channel();
+        let jobs: Arc<Mutex<Receiver<Job>>> = Arc::new(Mutex::new(jobs));
+        let threads =
+            thread::available_parallelism().map_or(1, |count| count.get().min(THREADS_MAX));
+        for index in 0..threads {
+            let jobs = Arc::clone(&jobs);
+            let work = move || {
+                let _ = crate::nice::lower_thread_priority();
+                loop {
+                    let job = jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                    match job {
+                        Ok(job) => job(),
+                        Err(_) => return,
+                    }
+                }
+            };
+            let spawned = thread::Builder::new()
+                .name(format!("{name}-{index}"))
+                .spawn(work);
+            spawned.expect("failed to spawn a worker thread");
+        }
+        sender
+    });
+    let sent = sender.send(job);
+    sent.unwrap_or_else(|_| unreachable!("worker threads never exit"));
+}

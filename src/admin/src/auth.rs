@@ -1,0 +1,100 @@
+//! Authentication for the admin API. Local clients need none; remote clients need a token or a client certificate. The
+//! liveness and readiness endpoints are open to everyone.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use tailwater_security::same_secret;
+use tailwater_security::tls::Secret;
+
+/// Authentication and TLS settings for remote clients of the admin API.
+#[derive(Debug, Clone, Default)]
+pub struct AdminAuth {
+    /// The token that remote clients must present.
+    pub token: Option<Secret>,
+    /// The TLS configuration, if the admin API uses TLS.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// Whether TLS requires a client certificate, so that every connection is already authenticated.
+    pub is_mutual: bool,
+}
+
+const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+
+const UNAUTHORIZED_MESSAGE: &str = "authentication required: remote clients must present a token (--admin-token) or a client certificate (--admin-client-ca); /healthz and /readyz need no authentication\n";
+
+impl AdminAuth {
+    /// Returns a 401 response if the request is not authorized.
+    pub(crate) fn rejection(&self, path: &str, headers: &HeaderMap) -> Option<Response> {
+        if self.is_mutual || PUBLIC_PATHS.contains(&path) || self.has_valid_token(headers) {
+            return None;
+        }
+        // This header makes browsers prompt for a password; the token is accepted as that password.
+        let asks = [(header::WWW_AUTHENTICATE, "Basic realm=\"tailwater\"")];
+        Some((StatusCode::UNAUTHORIZED, asks, UNAUTHORIZED_MESSAGE).into_response())
+    }
+
+    fn has_valid_token(&self, headers: &HeaderMap) -> bool {
+        let Some(Secret(token)) = &self.token else {
+            return false;
+        };
+        let presented = headers
+            .get(header::AUTHORIZATION)
+            .and_then(|presented| presented.to_str().ok());
+        let Some((scheme, presented)) = presented.and_then(|presented| presented.split_once(' '))
+        else {
+            return false;
+        };
+        if scheme.eq_ignore_ascii_case("bearer") {
+            return same_secret(presented.trim().as_bytes(), token.as_bytes());
+        }
+        let pair = tailwater_security::from_base64(presented.trim()).unwrap_or_default();
+        let colon = pair.iter().position(|byte| *byte == b':');
+        let password = colon
+            .and_then(|colon| pair.get(colon + 1..))
+            .unwrap_or_default();
+        scheme.eq_ignore_ascii_case("basic") && same_secret(password, token.as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(guard: &AdminAuth, path: &str, presented: &str) -> Option<StatusCode> {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, presented.parse().unwrap());
+        guard
+            .rejection(path, &headers)
+            .map(|refused| refused.status())
+    }
+
+    #[test]
+    fn remote_client_must_present_token() {
+        let guard = AdminAuth {
+            token: Some(Secret("open sesame".to_owned())),
+            ..AdminAuth::default()
+        };
+        let basic = format!("Basic {}", tailwater_security::base64(b"me:open sesame"));
+        for presented in ["Bearer open sesame", &basic] {
+            assert_eq!(status(&guard, "/metrics", presented), None, "{presented}");
+        }
+        for presented in [
+            "",
+            "Bearer open",
+            "Bearer ",
+            "Basic b3Blbg==",
+            "Basic !",
+            "open sesame",
+        ] {
+            assert_eq!(
+                status(&guard, "/metrics", presented),
+                Some(StatusCode::UNAUTHORIZED),
+                "{presented}"
+            );
+            assert_eq!(status(&guard, "/readyz", presented), None);
+        }
+        // If no token is configured, none is accepted.
+        assert!(status(&AdminAuth::default(), "/", "Bearer ").is_some());
+    }
+}

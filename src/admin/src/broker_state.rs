@@ -1,0 +1,315 @@
+//! The broker's state as last reported to, or sampled by, the admin server.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::body::Bytes;
+use serde_json::Value;
+
+use tailwater_shards::{ShardId, ShardMetrics};
+
+use crate::budget::ErrorBudget;
+#[cfg(feature = "console")]
+use crate::cluster::Cluster;
+use crate::history::History;
+use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
+use crate::metrics;
+
+/// State shared between the admin thread and the broker's startup and shutdown code.
+#[derive(Debug)]
+pub(crate) struct BrokerState {
+    pub(crate) version: &'static str,
+    serving: OnceLock<ServingState>,
+    #[cfg(feature = "console")]
+    cluster: OnceLock<Cluster>,
+    views: OnceLock<BrokerViews>,
+    is_stopping: AtomicBool,
+    /// The cached metrics text and the time it was rendered.
+    cached_metrics: Mutex<Option<(Instant, Bytes)>>,
+}
+
+/// Callbacks that list the broker's connections, partitions and shadow topics as JSON objects. They are called on a
+/// thread that may block.
+pub struct BrokerViews {
+    /// Lists connections, with at least `peer`, `client`, `requests`, `bytes_received` and `bytes_sent`.
+    pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
+    pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Lists shadow topics, with `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
+    pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+}
+
+impl std::fmt::Debug for BrokerViews {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lists").finish_non_exhaustive()
+    }
+}
+
+/// State that exists once the broker is serving clients.
+#[derive(Debug)]
+pub(crate) struct ServingState {
+    pub(crate) figures: ShardMetrics,
+    /// Request latency history.
+    pub(crate) history: History,
+    /// Per shard, the busy fraction of the last second, in millionths.
+    utilisation: Box<[AtomicU64]>,
+    /// Per shard, the number of samples since it last polled a task.
+    stalled_samples: Box<[AtomicU32]>,
+    /// The remaining error budget, as the bits of an `f64`.
+    budget: AtomicU64,
+}
+
+/// The state that `/readyz` reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Starting,
+    Ready,
+    /// This shard has not run a task for a few seconds.
+    Stalled(ShardId),
+    Stopping,
+}
+
+impl BrokerState {
+    pub(crate) fn new(version: &'static str) -> Self {
+        Self {
+            version,
+            serving: OnceLock::new(),
+            #[cfg(feature = "console")]
+            cluster: OnceLock::new(),
+            views: OnceLock::new(),
+            is_stopping: AtomicBool::new(false),
+            cached_metrics: Mutex::default(),
+        }
+    }
+
+    /// Returns the metrics text, from the cache if it is fresh. All callers share one buffer, so slow readers do not
+    /// multiply its memory.
+    pub(crate) fn metrics(&self, now: Instant) -> Bytes {
+        // A poisoned lock still holds a valid cached text.
+        let mut cached_metrics = self
+            .cached_metrics
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let fresh = cached_metrics
+            .as_ref()
+            .filter(|(at, _)| now < *at + METRICS_AGE_MAX);
+        if let Some((_, text)) = fresh {
+            return text.clone();
+        }
+        let text = Bytes::from(metrics::text(self));
+        *cached_metrics = Some((now, text.clone()));
+        text
+    }
+
+    /// Returns the console's view of the broker, or `None` during startup.
+    #[cfg(feature = "console")]
+    pub(crate) fn cluster(&self) -> Option<&Cluster> {
+        self.cluster.get()
+    }
+
+    /// Sets the client configuration with which the console queries the broker.
+    #[cfg(feature = "console")]
+    pub(crate) fn set_console_client(
+        &self,
+        client: tailwater_client::Config,
+        shows_messages: bool,
+    ) {
+        let _first = self.cluster.set(Cluster::new(client, shows_messages));
+    }
+
+    /// Returns the listing callbacks, or `None` during startup.
+    pub(crate) fn views(&self) -> Option<&BrokerViews> {
+        self.views.get()
+    }
+
+    /// Sets the listing callbacks.
+    pub(crate) fn set_views(&self, views: BrokerViews) {
+        let _first = self.views.set(views);
+    }
+
+    /// Discards the cached metrics text.
+    fn invalidate_metrics(&self) {
+        let mut cached_metrics = self
+            .cached_metrics
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *cached_metrics = None;
+    }
+
+    /// Returns a shard that has been stalled long enough for the broker to be unhealthy.
+    pub(crate) fn stalled_shard(&self) -> Option<ShardId> {
+        self.stalled_for(STALLED_SAMPLES_UNHEALTHY)
+    }
+
+    /// Returns a shard that has run no task in the last `samples` sampling intervals.
+    fn stalled_for(&self, samples: u32) -> Option<ShardId> {
+        let serving = self.serving.get()?;
+        let mut shards = serving.shards().zip(&serving.stalled_samples);
+        let stalled = shards.find(|(_, idle)| idle.load(Ordering::Relaxed) >= samples);
+        stalled.map(|(shard, _)| shard)
+    }
+
+    pub(crate) fn set_serving(&self, figures: ShardMetrics) {
+        let shards = figures.latencies.shards();
+        let utilisation = (0..shards).map(|_| AtomicU64::new(0)).collect();
+        // Only the first call has an effect.
+        let _first = self.serving.set(ServingState {
+            figures,
+            history: History::default(),
+            utilisation,
+            stalled_samples: (0..shards).map(|_| AtomicU32::new(0)).collect(),
+            budget: AtomicU64::new(1.0_f64.to_bits()),
+        });
+        self.invalidate_metrics();
+    }
+
+    pub(crate) fn set_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Release);
+        self.invalidate_metrics();
+    }
+
+    pub(crate) fn readiness(&self) -> Readiness {
+        match (self.is_stopping.load(Ordering::Acquire), self.serving.get()) {
+            (true, _) => Readiness::Stopping,
+            (false, None) => Readiness::Starting,
+            (false, Some(_)) => self
+                .stalled_for(STALLED_SAMPLES_NOT_READY)
+                .map_or(Readiness::Ready, Readiness::Stalled),
+        }
+    }
+
+    /// Returns the shards' metrics and derived state, or `None` during startup.
+    pub(crate) fn serving(&self) -> Option<&ServingState> {
+        self.serving.get()
+    }
+}
+
+impl ServingState {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        (0..self.figures.latencies.shards()).map(ShardId)
+    }
+
+    /// Returns the fraction of the last second that the shard was busy, from 0 to 1.
+    pub(crate) fn utilisation(&self, shard: ShardId) -> f64 {
+        let cell = self.utilisation.get(usize::from(shard.0));
+        cell.map_or(0.0, |cell| cell.load(Ordering::Relaxed) as f64 / 1e6)
+    }
+
+    /// Returns the unspent fraction of the error budget: at most 1, and negative if overspent.
+    pub(crate) fn budget_remaining(&self) -> f64 {
+        f64::from_bits(self.budget.load(Ordering::Relaxed))
+    }
+}
+
+/// Periodic sampler of shard utilisation, stalls and the latency error budget.
+#[derive(Debug, Default)]
+pub(crate) struct ShardSampler {
+    last: Option<(Instant, Vec<Duration>)>,
+    began: Option<Instant>,
+    beats: Vec<u64>,
+    budget: ErrorBudget,
+}
+
+impl ShardSampler {
+    pub(crate) fn sample(&mut self, state: &BrokerState) {
+        let Some(serving) = state.serving() else {
+            return;
+        };
+        let at = Instant::now();
+        serving.history.sample(serving, at);
+        let shards = serving.shards();
+        let worked: Vec<_> = shards
+            .map(|s| serving.figures.busy_time.of_shard(s))
+            .collect();
+        if let Some((before, worked_before)) = &self.last {
+            let wall = at.duration_since(*before).as_secs_f64().max(1e-6);
+            let cells = serving.utilisation.iter();
+            for (cell, (now, then)) in cells.zip(worked.iter().zip(worked_before)) {
+                let share = now.saturating_sub(*then).as_secs_f64() / wall;
+                cell.store((share.clamp(0.0, 1.0) * 1e6) as u64, Ordering::Relaxed);
+            }
+        }
+        self.last = Some((at, worked));
+        let began = *self.began.get_or_insert(at);
+        let acknowledged = serving.figures.acknowledgements.total();
+        let left = self
+            .budget
+            .remaining(at.duration_since(began), acknowledged);
+        serving.budget.store(left.to_bits(), Ordering::Relaxed);
+        let shards = serving.shards();
+        let beats: Vec<_> = shards.map(|s| serving.figures.busy_time.beats(s)).collect();
+        for ((now, then), looks) in beats.iter().zip(&self.beats).zip(&serving.stalled_samples) {
+            let still = looks.load(Ordering::Relaxed);
+            looks.store(stalled_samples(*now, *then, still), Ordering::Relaxed);
+        }
+        self.beats = beats;
+    }
+}
+
+/// Updates the count of consecutive samples without progress, given the shard's current and previous heartbeat.
+fn stalled_samples(now: u64, then: u64, before: u32) -> u32 {
+    match now == then {
+        true => before.saturating_add(1),
+        false => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_shards::sim::Simulation;
+
+    use super::*;
+
+    fn state() -> BrokerState {
+        let state = BrokerState::new("1");
+        let mut simulation = Simulation::new(1);
+        let (cached_metrics, given) = std::sync::mpsc::channel();
+        simulation.boot(1, move |_| {
+            let cached_metrics = cached_metrics.clone();
+            async move {
+                // The receiver outlives the simulation.
+                let _sent = cached_metrics.send(tailwater_shards::metrics());
+            }
+        });
+        simulation.run(tailwater_shards::sleep(Duration::from_secs(1)));
+        state.set_serving(given.recv().expect("the shard has started"));
+        state
+    }
+
+    #[test]
+    fn metrics_are_cached_until_stale_or_state_changes() {
+        let state = state();
+        let now = Instant::now();
+        let first = state.metrics(now);
+        let again = state.metrics(now + METRICS_AGE_MAX / 2);
+        assert_eq!(first.as_ptr(), again.as_ptr());
+        let later = state.metrics(now + METRICS_AGE_MAX);
+        assert_ne!(first.as_ptr(), later.as_ptr());
+        state.set_stopping();
+        let stopping = state.metrics(now + METRICS_AGE_MAX);
+        assert!(stopping.windows(17).any(|it| it == b"tailwater_ready 0"));
+    }
+
+    #[test]
+    fn stalled_shard_is_not_ready() {
+        let state = state();
+        let mut sampler = ShardSampler::default();
+        (0..STALLED_SAMPLES_NOT_READY).for_each(|_| sampler.sample(&state));
+        assert_eq!(state.readiness(), Readiness::Ready);
+        sampler.sample(&state);
+        assert_eq!(state.readiness(), Readiness::Stalled(ShardId(0)));
+    }
+
+    #[test]
+    fn shard_without_heartbeat_is_reported_unhealthy() {
+        let state = state();
+        let mut sampler = ShardSampler::default();
+        // The first sample has no predecessor to compare with.
+        (0..STALLED_SAMPLES_UNHEALTHY).for_each(|_| sampler.sample(&state));
+        assert_eq!(state.stalled_shard(), None);
+        sampler.sample(&state);
+        assert_eq!(state.stalled_shard(), Some(ShardId(0)));
+        assert_eq!(stalled_samples(8, 7, 12), 0, "progress resets the count");
+    }
+}

@@ -1,0 +1,139 @@
+//! Applies metadata updates on a shard: opens, reconfigures and closes the partitions that it owns.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_group::GroupCoordinatorShard;
+use tailwater_shards::{YieldBudget, wall_clock_ms};
+use tailwater_storage::{LogConfig, TopicPartition, owner};
+use tailwater_transaction::TransactionCoordinatorShard;
+
+use crate::broker::BrokerShard;
+use crate::metadata::{MetadataDelta, MetadataRecord, Topic};
+use crate::partition::{Partition, log_config};
+use crate::{BrokerError, coordinator};
+
+impl BrokerShard {
+    /// Applies new metadata. The image and everything that depends on it change without an await in between; only
+    /// opening new partitions comes before that, and deleting the files of deleted topics after it.
+    pub(crate) async fn apply_metadata(self: &Rc<Self>, delta: Arc<MetadataDelta>) {
+        self.open_new_partitions(&delta).await;
+        let before = self.image.replace(delta.image.clone());
+        let mut dropped = Vec::new();
+        for change in &delta.changes {
+            match change {
+                MetadataRecord::CreateTopic { id, .. }
+                | MetadataRecord::CreateShadow { id, .. }
+                | MetadataRecord::SetPartitions { id, .. }
+                | MetadataRecord::SetOrigin { id, .. }
+                | MetadataRecord::SetTopicOverrides { id, .. } => {
+                    let Some(topic) = delta.image.topic_by_id(*id) else {
+                        continue;
+                    };
+                    self.configure(topic);
+                    if let Err(error) = self.open_partitions(topic) {
+                        tracing::error!(topic = %topic.name, %error, "failed to open partition");
+                    }
+                }
+                MetadataRecord::DeleteTopic { id } => {
+                    dropped.extend(
+                        before
+                            .topic_by_id(*id)
+                            .map(|topic| self.stop_partitions(topic)),
+                    );
+                }
+                MetadataRecord::SetBrokerValues { .. } => {
+                    delta.image.topics().for_each(|topic| self.configure(topic))
+                }
+                MetadataRecord::GrantProducerIds { .. } | MetadataRecord::Secure(_) => {}
+            }
+        }
+        coordinator::apply_metadata::<GroupCoordinatorShard>(self, &delta, &before);
+        coordinator::apply_metadata::<TransactionCoordinatorShard>(self, &delta, &before);
+        for tp in dropped.into_iter().flatten() {
+            self.storage.drop_log(tp).await;
+        }
+    }
+
+    /// Opens the partitions that `delta` adds, yielding between slices: one request can add thousands.
+    async fn open_new_partitions(&self, delta: &MetadataDelta) {
+        let mut work = YieldBudget::default();
+        for change in &delta.changes {
+            let (MetadataRecord::CreateTopic { id, .. } | MetadataRecord::SetPartitions { id, .. }) =
+                change
+            else {
+                continue;
+            };
+            let Some(topic) = delta.image.topic_by_id(*id) else {
+                continue;
+            };
+            let config = Rc::new(log_config(topic));
+            for tp in self.own_partitions(topic) {
+                // The caller tries a failed partition again, and logs the error.
+                if self.is_stopping() || self.open_partition(topic, tp, &config).is_err() {
+                    return;
+                }
+                work.spend(1).await;
+            }
+        }
+    }
+
+    /// Returns the partitions of `topic` that this shard owns.
+    pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
+        let (id, shard, shards) = (topic.id, self.shard, self.shards);
+        let all = (0..topic.partitions).map(move |partition| TopicPartition::new(id, partition));
+        all.filter(move |tp| owner(*tp, shards) == shard)
+    }
+
+    pub(crate) fn open_partitions(&self, topic: &Arc<Topic>) -> Result<(), BrokerError> {
+        let config = Rc::new(log_config(topic));
+        self.own_partitions(topic)
+            .try_for_each(|tp| self.open_partition(topic, tp, &config))
+    }
+
+    /// Opens a partition unless it is open already.
+    fn open_partition(
+        &self,
+        topic: &Arc<Topic>,
+        tp: TopicPartition,
+        config: &Rc<LogConfig>,
+    ) -> Result<(), BrokerError> {
+        if self.partitions.borrow().contains(tp) {
+            return Ok(());
+        }
+        // A shadow partition does not start a leader epoch of its own.
+        let epoch = match topic.followed() {
+            Some(_) => -1,
+            None => self.leader_epoch(topic, tp.partition),
+        };
+        let opened = self.storage.open_log(tp, Rc::clone(config), epoch);
+        let log = opened.map_err(|error| BrokerError::Storage {
+            detail: error.to_string(),
+        })?;
+        let partition = Partition::open(log, topic.clone(), wall_clock_ms())?;
+        self.partitions.borrow_mut().insert(partition);
+        Ok(())
+    }
+
+    fn stop_partitions(&self, topic: &Topic) -> Vec<TopicPartition> {
+        let mut stopped = Vec::new();
+        for tp in self.own_partitions(topic) {
+            let partition = self.partitions.borrow_mut().remove(tp);
+            if let Some(partition) = partition {
+                partition.delete();
+                stopped.push(tp);
+            }
+        }
+        stopped
+    }
+
+    fn configure(&self, topic: &Arc<Topic>) {
+        let config = Rc::new(log_config(topic));
+        for tp in self.own_partitions(topic) {
+            let partition = self.partitions.borrow().find(tp);
+            if let Ok(partition) = partition {
+                partition.configure(topic.clone(), Rc::clone(&config));
+            }
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The partitions of a fetch: those of one request, or those cached in a fetch session.
+//!
+//! Tracks which partitions are ready to be read, and owns the ready set through which their owning shards signal new
+//! data. Invariant: a partition that is not ready has a watch on its owner that was registered before the last read, so
+//! any later append marks it ready.
+
+use super::{FetchPartition, TailSnapshotCell};
+use crate::Parts;
+use crate::metadata::TopicKey;
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use tailwater_shards::{ReadyMarker, ReadySet};
+use tailwater_storage::TopicPartition;
+
+/// The fetch state of one partition.
+#[derive(Debug)]
+pub(super) struct Slot {
+    /// The most recent request for the partition.
+    pub(super) wanted: FetchPartition,
+    /// The offsets in the last response (-1 if none). An incremental response includes only changes.
+    pub(super) sent_high_watermark: i64,
+    pub(super) sent_log_start: i64,
+    /// The partition that a watch is registered for.
+    pub(super) watched: Option<TopicPartition>,
+    /// The watched partition's tail snapshot, if another shard owns it.
+    pub(super) tail_snapshot: Option<Arc<TailSnapshotCell>>,
+    /// The topic's name, saved when its ID is first resolved, because a session can outlive the topic.
+    pub(super) topic_name: Option<Arc<str>>,
+    ready: bool,
+}
+
+/// The partitions of a fetch and their readiness.
+pub(super) struct FetchPartitions {
+    /// The watch set ID, which identifies this fetch's watches on the owning shards.
+    pub(super) id: u64,
+    /// Allocated on the first watch, because most fetches find enough data immediately.
+    set: Option<Rc<ReadySet>>,
+    set_slots: usize,
+    /// The partitions. While anything is watched, there are no more of them than the ready set has slots.
+    slots: Parts<Option<Slot>>,
+    free: Vec<usize>,
+    /// The slot index of each partition; maintained only above [`LINEAR_SEARCH_MAX`] slots.
+    slot_indexes: BTreeMap<(TopicKey, i32), usize>,
+    /// The slots to read, in serving order. May include slots that are no longer ready.
+    ready: SlotIndexes,
+}
+
+/// An ordered list of slot indexes.
+pub(super) type SlotIndexes = SmallVec<[usize; 4]>;
+
+/// Up to this many slots, partitions are looked up by linear search.
+const LINEAR_SEARCH_MAX: usize = 8;
+
+impl FetchPartitions {
+    /// Creates the set with all partitions ready. As in Kafka, the last entry of a repeated partition wins.
+    pub(super) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
+        let mut interest = Self {
+            id,
+            set: None,
+            set_slots: partitions.len().max(1),
+            slots: Parts::with_capacity(partitions.len()),
+            free: Vec::new(),
+            slot_indexes: BTreeMap::new(),
+            ready: SlotIndexes::with_capacity(partitions.len()),
+        };
+        for partition in partitions {
+            interest.put(partition);
+        }
+        interest
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len() - self.free.len()
+    }
+
+    /// Returns the ready set through which owning shards signal new data.
+    pub(super) fn set(&mut self) -> Rc<ReadySet> {
+        let slots = self.set_slots;
+        let set = self
+            .set
+            .get_or_insert_with(|| Rc::new(ReadySet::new(slots)));
+        Rc::clone(set)
+    }
+
+    fn index_of(&self, topic: &TopicKey, partition: i32) -> Option<usize> {
+        if self.slots.len() > LINEAR_SEARCH_MAX {
+            return self.slot_indexes.get(&(topic.clone(), partition)).copied();
+        }
+        let is_it = |(_, slot): &(usize, &Slot)| {
+            slot.wanted.partition == partition && slot.wanted.topic == *topic
+        };
+        self.slots().find(is_it).map(|(slot_index, _)| slot_index)
+    }
+
+    pub(super) fn slot(&self, slot_index: usize) -> Option<&Slot> {
+        self.slots.get(slot_index).and_then(Option::as_ref)
+    }
+
+    pub(super) fn slot_mut(&mut self, slot_index: usize) -> Option<&mut Slot> {
+        self.slots.get_mut(slot_index).and_then(Option::as_mut)
+    }
+
+    /// Returns all partitions with their slot indexes, in slot order.
+    pub(super) fn slots(&self) -> impl Iterator<Item = (usize, &Slot)> {
+        self.slots
+            .iter()
+            .enumerate()
+            .filter_map(|(slot_index, slot)| slot.as_ref().map(|slot| (slot_index, slot)))
+    }
+
+    /// Returns the partitions that have a registered watch.
+    pub(super) fn watched(&self) -> Vec<TopicPartition> {
+        self.slots().filter_map(|(_, slot)| slot.watched).collect()
+    }
+
+    /// Adds a partition or updates its request, and marks it ready.
+    pub(super) fn put(&mut self, wanted: FetchPartition) {
+        let slot_index = match self.index_of(&wanted.topic, wanted.partition) {
+            Some(slot_index) => {
+                let slot = self.slots[slot_index].as_mut();
+                slot.expect("indexed slot is occupied").wanted = wanted;
+                slot_index
+            }
+            None => self.insert_slot(wanted),
+        };
+        self.make_ready(slot_index);
+    }
+
+    fn insert_slot(&mut self, wanted: FetchPartition) -> usize {
+        let slot_index = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        let key = |slot: &Slot| (slot.wanted.topic.clone(), slot.wanted.partition);
+        let slot = Slot {
+            wanted,
+            sent_high_watermark: -1,
+            sent_log_start: -1,
+            watched: None,
+            tail_snapshot: None,
+            topic_name: None,
+            ready: false,
+        };
+        if self.slots.len() == LINEAR_SEARCH_MAX + 1 && self.slot_indexes.is_empty() {
+            let others = self
+                .slots()
+                .map(|(slot_index, slot)| (key(slot), slot_index));
+            self.slot_indexes = others.collect();
+        }
+        if self.slots.len() > LINEAR_SEARCH_MAX {
+            self.slot_indexes.insert(key(&slot), slot_index);
+        }
+        self.slots[slot_index] = Some(slot);
+        slot_index
+    }
+
+    /// Removes a partition. Returns it if it has a watch, which the caller must unregister.
+    pub(super) fn forget(&mut self, topic: &TopicKey, partition: i32) -> Option<TopicPartition> {
+        let slot_index = self.index_of(topic, partition)?;
+        self.slot_indexes.remove(&(topic.clone(), partition));
+        let slot = self.slots[slot_index].take();
+        let slot = slot.expect("indexed slot is occupied");
+        self.free.push(slot_index);
+        slot.watched
+    }
+
+    pub(super) fn make_ready(&mut self, slot_index: usize) {
+        let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) else {
+            return;
+        };
+        if !slot.ready {
+            slot.ready = true;
+            self.ready.push(slot_index);
+        }
+    }
+
+    /// Marks a partition as having nothing to return until its owner signals it.
+    pub(super) fn make_idle(&mut self, slot_index: usize) {
+        if let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) {
+            slot.ready = false;
+        }
+    }
+
+    fn false_for_each_slot(&self) -> SmallVec<[bool; 64]> {
+        SmallVec::from_elem(false, self.slots.len())
+    }
+
+    /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for fairness.
+    pub(super) fn serve_last(&mut self, served: &[usize]) {
+        if self.slots.len() == 1 {
+            return served
+                .iter()
+                .for_each(|slot_index| self.make_ready(*slot_index));
+        }
+        let mut is_served = self.false_for_each_slot();
+        for slot_index in served {
+            is_served[*slot_index] = true;
+        }
+        self.ready.retain(|slot_index| !is_served[*slot_index]);
+        for slot_index in served {
+            if let Some(slot) = self.slots[*slot_index].as_mut() {
+                slot.ready = true;
+                self.ready.push(*slot_index);
+            }
+        }
+    }
+
+    /// Collects the owners' signals and returns all ready slots in serving order.
+    pub(super) fn take_ready(&mut self) -> SlotIndexes {
+        self.fit_set();
+        if let Some(set) = self.set.clone() {
+            set.take(|slot_index| self.make_ready(slot_index));
+            set.reset_total();
+        }
+        let slots = &self.slots;
+        self.ready
+            .retain(|slot_index| slots[*slot_index].as_ref().is_some_and(|slot| slot.ready));
+        if self.ready.len() > 1 {
+            // A slot that was freed and reused may be listed twice.
+            let mut seen = self.false_for_each_slot();
+            self.ready
+                .retain(|slot_index| !std::mem::replace(&mut seen[*slot_index], true));
+        }
+        self.ready.clone()
+    }
+
+    /// Returns the marker to register for a slot, or `None` if the slot already watches `tp`.
+    pub(super) fn watch(&mut self, slot_index: usize, tp: TopicPartition) -> Option<ReadyMarker> {
+        let slot = self.slots.get_mut(slot_index).and_then(Option::as_mut)?;
+        if slot.watched == Some(tp) {
+            return None;
+        }
+        (slot.watched, slot.tail_snapshot) = (Some(tp), None);
+        Some(self.set().marker(slot_index))
+    }
+
+    /// Replaces the fixed-size ready set with a larger one when the slots outgrow it. The old set's markers become
+    /// dead, so all partitions must be watched again.
+    fn fit_set(&mut self) {
+        if self.slots.len() <= self.set_slots {
+            return;
+        }
+        self.set_slots = self.slots.len() * 2;
+        if self.set.take().is_none() {
+            return;
+        }
+        for slot_index in 0..self.slots.len() {
+            if let Some(slot) = self.slots[slot_index].as_mut() {
+                slot.watched = None;
+            }
+            self.make_ready(slot_index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,306 @@
+//! One read pass over the ready partitions of a fetch, across their owning shards.
+
+use super::delayed_fetch::FetchParams;
+use super::memory::SLACK_BYTES;
+use super::partitions::{FetchPartitions, Slot};
+use super::read::{PendingReads, ReadOutcome, ReadPart, ReadRequest, read};
+use super::read_results::ReadResults;
+use crate::broker::BrokerShard;
+use crate::messages::{ShardReply, ShardRequest};
+use crate::metadata::{MetadataImage, TopicKey};
+use crate::{BrokerError, Parts};
+use futures_util::future::FutureExt;
+use std::cell::RefCell;
+use std::rc::Rc;
+use tailwater_shards::ShardId;
+use tailwater_storage::TopicPartition;
+
+/// The amount and source of the data that a read pass may return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    /// Reads up to the reserved memory. The first partition with data returns one batch regardless of its size.
+    Reserved,
+    /// Reads a small amount from the cache, to be copied, without reserved memory. The disk is not read, because even a
+    /// small disk read needs a large buffer and nothing would limit how many run at once.
+    SmallCached,
+}
+
+/// The reads for one shard, each with its slot index.
+type ShardRead = Parts<(usize, ReadPart)>;
+
+/// The reads of one pass, grouped by owning shard.
+type ReadsByShard = Parts<(ShardId, ShardRead)>;
+
+fn reads_of(by_shard: &mut ReadsByShard, owner: ShardId) -> &mut ShardRead {
+    let known = by_shard.iter().position(|(shard, _)| *shard == owner);
+    let at = known.unwrap_or_else(|| {
+        by_shard.push((owner, ShardRead::new()));
+        by_shard.len() - 1
+    });
+    &mut by_shard[at].1
+}
+
+/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots or with one message per
+/// shard. Returns `None` if [`ReadMode::SmallCached`] cannot serve the first partition that has data, which has waited longest
+/// and must not be starved by the others.
+pub(super) async fn read_partitions(
+    broker: &Rc<BrokerShard>,
+    interest: &RefCell<FetchPartitions>,
+    params: &FetchParams,
+    bytes_max: usize,
+    watch: bool,
+    mode: ReadMode,
+) -> Option<ReadResults> {
+    let image = broker.image();
+    let ready = interest.borrow_mut().take_ready();
+    let mut found = Parts::with_capacity(ready.len());
+    // Tail snapshots may use half of the limit; the rest is left for lagging partitions.
+    let by_shard = group_by_shard(
+        broker,
+        interest,
+        params,
+        &ready,
+        watch,
+        bytes_max / 2,
+        &mut found,
+    );
+    let snapshot_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
+    let set = interest.borrow().id;
+    let (first_batch, memory_only) = (mode == ReadMode::Reserved, mode == ReadMode::SmallCached);
+    let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
+        isolation: params.isolation,
+        bytes_max,
+        first_batch,
+        memory_only,
+        slack_max,
+        set,
+        in_session: params.in_session,
+        parts,
+    };
+    // Split the byte limit between the owning shards, so that together they do not exceed it.
+    let owners = by_shard.len().max(1);
+    let slack_max = SLACK_BYTES / owners;
+    let request_of = |parts| {
+        let first_batch = first_batch && owners == 1 && snapshot_bytes == 0;
+        request(
+            parts,
+            (bytes_max - snapshot_bytes) / owners,
+            first_batch,
+            slack_max,
+        )
+    };
+    read_all(broker, params, by_shard, request_of, &mut found).await;
+    let mut results = ReadResults::new(found);
+    let found = results.bytes();
+    assert!(
+        owners == 1 || found <= bytes_max,
+        "read exceeded the fetch's byte limit"
+    );
+    if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
+        return None;
+    }
+    // If the starved partition has been deleted meanwhile, move on to the next. Each is read at most once more.
+    while first_batch && let Some(slot_index) = starved_first(&ready, &results) {
+        let part = part_of(broker, params, &image, interest, slot_index, false);
+        let outcome = match part {
+            Err(refused) => Some(*refused),
+            Ok(part) => {
+                let owner = broker.owner(part.tp);
+                let left = bytes_max.saturating_sub(found);
+                let request = request(Parts::from_iter([part]), left, true, slack_max);
+                let asked = start_read(broker, owner, request).await;
+                params.await_reads(owner != broker.shard, asked).await.pop()
+            }
+        };
+        let outcome = outcome.unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown));
+        let starved = false;
+        if let Some(before) = results.get_mut(slot_index) {
+            *before = ReadOutcome { starved, ..outcome };
+        }
+    }
+    keep_within(&ready, &mut results, bytes_max);
+    Some(results)
+}
+
+/// Groups the reads by owning shard. Reads that fail immediately, or that tail snapshots serve within a total of
+/// `snapshot_bytes_max`, are added to `found` instead.
+fn group_by_shard(
+    broker: &BrokerShard,
+    interest: &RefCell<FetchPartitions>,
+    params: &FetchParams,
+    ready: &[usize],
+    watch: bool,
+    mut snapshot_bytes_max: usize,
+    found: &mut Parts<(usize, ReadOutcome)>,
+) -> ReadsByShard {
+    let (image, mut by_shard) = (broker.image(), ReadsByShard::new());
+    for &slot_index in ready {
+        match part_of(broker, params, &image, interest, slot_index, watch) {
+            Err(refused) => found.push((slot_index, *refused)),
+            Ok(part) => {
+                match read_tail_snapshot(interest, slot_index, &part, params, snapshot_bytes_max) {
+                    Some(outcome) => {
+                        snapshot_bytes_max -= outcome.bytes;
+                        found.push((slot_index, outcome));
+                    }
+                    None => reads_of(&mut by_shard, broker.owner(part.tp)).push((slot_index, part)),
+                }
+            }
+        }
+    }
+    by_shard
+}
+
+/// Serves a read from the partition's tail snapshot, if possible.
+fn read_tail_snapshot(
+    interest: &RefCell<FetchPartitions>,
+    slot_index: usize,
+    part: &ReadPart,
+    params: &FetchParams,
+    bytes_max: usize,
+) -> Option<ReadOutcome> {
+    let interest = interest.borrow();
+    interest
+        .slot(slot_index)?
+        .tail_snapshot
+        .as_ref()?
+        .read(part, params.isolation, bytes_max)
+}
+
+/// Returns the first partition with data if not even one of its batches fit in its shard's byte limit. That partition
+/// is then read again without the limit, to prevent starvation.
+fn starved_first(ready: &[usize], results: &ReadResults) -> Option<usize> {
+    let mut found = ready
+        .iter()
+        .filter_map(|slot_index| Some((*slot_index, results.get(*slot_index)?)));
+    let (slot_index, first) = found.find(|(_, outcome)| outcome.bytes > 0 || outcome.starved)?;
+    first.starved.then_some(slot_index)
+}
+
+/// Sends each owning shard its reads, then waits for all results.
+async fn read_all(
+    broker: &Rc<BrokerShard>,
+    params: &FetchParams,
+    mut by_shard: ReadsByShard,
+    request: impl Fn(Parts<ReadPart>) -> ReadRequest,
+    found: &mut Parts<(usize, ReadOutcome)>,
+) {
+    // Send to remote shards first and collect their results last, so that they work in parallel with this shard.
+    by_shard.sort_unstable_by_key(|(owner, _)| *owner == broker.shard);
+    let is_remote = by_shard
+        .first()
+        .is_some_and(|(owner, _)| *owner != broker.shard);
+    let mut asked: Parts<(Parts<usize>, PendingReads)> = Parts::new();
+    for (owner, share) in by_shard {
+        let (slot_indexes, parts): (Parts<usize>, Parts<ReadPart>) = share.into_iter().unzip();
+        asked.push((
+            slot_indexes,
+            start_read(broker, owner, request(parts)).await,
+        ));
+    }
+    let answers = async {
+        while let Some((slot_indexes, reading)) = asked.pop() {
+            found.extend(slot_indexes.into_iter().zip(reading.await));
+        }
+    };
+    params.await_reads(is_remote, answers).await;
+}
+
+async fn start_read(
+    broker: &Rc<BrokerShard>,
+    owner: ShardId,
+    request: ReadRequest,
+) -> PendingReads {
+    if owner == broker.shard {
+        return read(broker, request);
+    }
+    let count = request.parts.len();
+    let request = ShardRequest::Read(Box::new(request));
+    let reply = broker.send(owner, request).await;
+    let outcomes = async move {
+        match reply.await {
+            Ok(ShardReply::Read(outcomes)) => outcomes.into(),
+            _ => (0..count)
+                .map(|_| ReadOutcome::failed(BrokerError::ShuttingDown))
+                .collect(),
+        }
+    };
+    PendingReads::Right(outcomes.boxed_local())
+}
+
+/// Builds the read for the owning shard, with a marker if the partition is to be watched and is not yet. Returns the
+/// outcome as an error if it is known without a read.
+fn part_of(
+    broker: &BrokerShard,
+    params: &FetchParams,
+    image: &MetadataImage,
+    interest: &RefCell<FetchPartitions>,
+    slot_index: usize,
+    watch: bool,
+) -> Result<ReadPart, Box<ReadOutcome>> {
+    let mut interest = interest.borrow_mut();
+    let slot = interest
+        .slot_mut(slot_index)
+        .expect("ready slot is occupied");
+    let refused = |error| Box::new(ReadOutcome::failed(error));
+    let topic = image.topic_by_key(&slot.wanted.topic);
+    let topic = topic.ok_or_else(|| refused(missing_topic_error(image, slot)))?;
+    if slot.topic_name.is_none() {
+        slot.topic_name = Some(topic.name.clone());
+    }
+    if !(0..topic.partitions).contains(&slot.wanted.partition) {
+        return Err(refused(BrokerError::UnknownTopicOrPartition));
+    }
+    let tp = TopicPartition::new(topic.id, slot.wanted.partition);
+    if !params.routing.covers_partition(broker, tp) {
+        // No watch is registered, so the error repeats until the client removes the partition.
+        return Err(Box::new(ReadOutcome {
+            leader_epoch: Some(broker.leader_epoch(topic, tp.partition)),
+            ..ReadOutcome::failed(BrokerError::NotLeaderOrFollower)
+        }));
+    }
+    let part = ReadPart {
+        tp,
+        current_leader_epoch: slot.wanted.current_leader_epoch,
+        fetch_offset: slot.wanted.fetch_offset,
+        last_fetched_epoch: slot.wanted.last_fetched_epoch,
+        bytes_max: usize::try_from(slot.wanted.max_bytes).unwrap_or(0),
+        watch: None,
+        wants_tail_snapshot: watch
+            && slot.tail_snapshot.is_none()
+            && broker.owner(tp) != broker.shard,
+    };
+    let watch = watch.then(|| interest.watch(slot_index, tp)).flatten();
+    Ok(ReadPart { watch, ..part })
+}
+
+/// Returns the error for a missing topic. As in Kafka, a topic ID that resolved earlier gives INCONSISTENT_TOPIC_ID if
+/// another topic now has its name.
+fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
+    let successor = match (&slot.wanted.topic, &slot.topic_name) {
+        (TopicKey::Name(_), _) => None,
+        (TopicKey::Id(_), None) => return BrokerError::UnknownTopicId,
+        (TopicKey::Id(_), Some(name)) => image.topic(name),
+    };
+    match successor {
+        Some(successor) if (0..successor.partitions).contains(&slot.wanted.partition) => {
+            BrokerError::InconsistentTopicId
+        }
+        _ => BrokerError::UnknownTopicOrPartition,
+    }
+}
+
+/// Drops the records of partitions that no longer fit after an oversized first batch. A later fetch reads them.
+fn keep_within(ready: &[usize], results: &mut ReadResults, bytes_max: usize) {
+    let mut total = 0;
+    for slot_index in ready {
+        let Some(outcome) = results.get_mut(*slot_index) else {
+            continue;
+        };
+        if total > 0 && total + outcome.bytes > bytes_max {
+            outcome.records.clear();
+            outcome.bytes = 0;
+        }
+        total += outcome.bytes;
+    }
+}

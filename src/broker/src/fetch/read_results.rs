@@ -1,0 +1,119 @@
+//! The read results of a fetch's partitions, keyed by slot index.
+
+use super::read::ReadOutcome;
+use crate::Parts;
+
+/// One read result per slot, sorted by slot index.
+#[derive(Default)]
+pub(super) struct ReadResults {
+    found: Parts<(usize, ReadOutcome)>,
+}
+
+impl ReadResults {
+    /// Collects results given in any order. Each slot must occur at most once.
+    pub(super) fn new(mut found: Parts<(usize, ReadOutcome)>) -> Self {
+        found.sort_unstable_by_key(|(slot_index, _)| *slot_index);
+        Self { found }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.found.len()
+    }
+
+    fn index_of(&self, slot_index: usize) -> Option<usize> {
+        self.found
+            .binary_search_by_key(&slot_index, |(at, _)| *at)
+            .ok()
+    }
+
+    pub(super) fn get(&self, slot_index: usize) -> Option<&ReadOutcome> {
+        self.index_of(slot_index).map(|index| &self.found[index].1)
+    }
+
+    pub(super) fn get_mut(&mut self, slot_index: usize) -> Option<&mut ReadOutcome> {
+        self.index_of(slot_index)
+            .map(|index| &mut self.found[index].1)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(usize, ReadOutcome)> {
+        self.found.iter()
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &ReadOutcome> {
+        self.found.iter().map(|(_, outcome)| outcome)
+    }
+
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut ReadOutcome> {
+        self.found.iter_mut().map(|(_, outcome)| outcome)
+    }
+
+    /// Returns the total record bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.values().map(|outcome| outcome.bytes).sum()
+    }
+
+    /// Drops the records; the next read pass reads them again.
+    pub(super) fn forget_records(&mut self) {
+        for outcome in self.values_mut() {
+            outcome.records = Parts::new();
+            outcome.bytes = 0;
+        }
+    }
+
+    /// Merges the results of a later read pass, which replace earlier results for the same slot.
+    pub(super) fn update(&mut self, later: ReadResults) {
+        if self
+            .iter()
+            .all(|(slot_index, _)| later.get(*slot_index).is_some())
+        {
+            *self = later;
+            return;
+        }
+        let earlier = std::mem::replace(&mut self.found, later.found);
+        self.found.extend(earlier);
+        // The sort is stable, so the later result stays first.
+        self.found.sort_by_key(|(slot_index, _)| *slot_index);
+        self.found.dedup_by_key(|(slot_index, _)| *slot_index);
+    }
+}
+
+impl IntoIterator for ReadResults {
+    type Item = (usize, ReadOutcome);
+    type IntoIter = smallvec::IntoIter<[(usize, ReadOutcome); 1]>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.found.into_iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BrokerError;
+
+    fn found(slot_indexes: &[usize], log_start_offset: i64) -> ReadResults {
+        let outcome = |slot_index: &usize| {
+            let failed = ReadOutcome::failed(BrokerError::ShuttingDown);
+            (
+                *slot_index,
+                ReadOutcome {
+                    log_start_offset,
+                    ..failed
+                },
+            )
+        };
+        ReadResults::new(slot_indexes.iter().map(outcome).collect())
+    }
+
+    #[test]
+    fn later_result_replaces_earlier_for_same_slot() {
+        let mut results = found(&[5, 1, 3], 0);
+        results.update(found(&[3, 0], 1));
+        let all: Vec<_> = results
+            .iter()
+            .map(|(slot_index, outcome)| (*slot_index, outcome.log_start_offset))
+            .collect();
+        assert_eq!(all, [(0, 1), (1, 0), (3, 1), (5, 0)]);
+        assert!(results.get(2).is_none() && results.get_mut(5).is_some());
+    }
+}

@@ -1,0 +1,263 @@
+//! The records of the metadata log and their encoding.
+
+use super::Origin;
+use super::security::SecurityRecord;
+use crate::BrokerError;
+use crate::codec::{Decoder, Encoder};
+use crate::config::BrokerScope;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// The record format version. A format change takes the next number; older versions must stay readable.
+const VERSION: u8 = 1;
+
+/// One entry of the metadata log.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum MetadataRecord {
+    /// Creates a topic.
+    CreateTopic {
+        id: Uuid,
+        name: Arc<str>,
+        partitions: i32,
+        created_generation: u64,
+        overrides: BTreeMap<String, String>,
+    },
+    /// Deletes a topic.
+    DeleteTopic { id: Uuid },
+    /// Sets a topic's partition count.
+    SetPartitions { id: Uuid, partitions: i32 },
+    /// Replaces a topic's configuration overrides.
+    SetTopicOverrides {
+        id: Uuid,
+        overrides: BTreeMap<String, String>,
+    },
+    /// Replaces the dynamic broker configuration of a scope.
+    SetBrokerValues {
+        scope: BrokerScope,
+        values: BTreeMap<String, String>,
+    },
+    /// Records that all producer IDs below `end` have been allocated.
+    GrantProducerIds { end: i64 },
+    /// Changes ACLs, credentials, quotas or delegation tokens.
+    Secure(SecurityRecord),
+    /// Creates a shadow topic, which mirrors a topic of another cluster.
+    CreateShadow {
+        id: Uuid,
+        name: Arc<str>,
+        overrides: BTreeMap<String, String>,
+        origin: Arc<Origin>,
+    },
+    /// Sets a topic's origin, and grows the topic to at least the partitions for which the origin has epochs.
+    SetOrigin { id: Uuid, origin: Arc<Origin> },
+}
+
+impl MetadataRecord {
+    /// Encodes the record for the metadata log.
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Encoder::default();
+        out.u8(VERSION);
+        match self {
+            Self::CreateTopic {
+                id,
+                name,
+                partitions,
+                created_generation,
+                overrides,
+            } => {
+                out.u8(1);
+                out.uuid(*id);
+                out.text(name);
+                out.i32(*partitions);
+                out.u64(*created_generation);
+                out.map(overrides);
+            }
+            Self::DeleteTopic { id } => {
+                out.u8(2);
+                out.uuid(*id);
+            }
+            Self::SetPartitions { id, partitions } => {
+                out.u8(3);
+                out.uuid(*id);
+                out.i32(*partitions);
+            }
+            Self::SetTopicOverrides { id, overrides } => {
+                out.u8(4);
+                out.uuid(*id);
+                out.map(overrides);
+            }
+            Self::SetBrokerValues { scope, values } => {
+                out.u8(5);
+                out.u8(scope_number(*scope));
+                out.map(values);
+            }
+            Self::GrantProducerIds { end } => {
+                out.u8(6);
+                out.i64(*end);
+            }
+            Self::Secure(change) => {
+                out.u8(7);
+                change.encode(&mut out);
+            }
+            Self::CreateShadow {
+                id,
+                name,
+                overrides,
+                origin,
+            } => {
+                out.u8(8);
+                out.uuid(*id);
+                out.text(name);
+                out.map(overrides);
+                origin.encode(&mut out);
+            }
+            Self::SetOrigin { id, origin } => {
+                out.u8(9);
+                out.uuid(*id);
+                origin.encode(&mut out);
+            }
+        }
+        out.finish()
+    }
+
+    /// Decodes an entry of the metadata log.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BrokerError> {
+        let mut from = Decoder::new(bytes);
+        let version = from.u8()?;
+        if version != VERSION {
+            return Err(BrokerError::StoredMetadata(format!(
+                "unknown metadata record version {version}"
+            )));
+        }
+        let change = match from.u8()? {
+            1 => Self::CreateTopic {
+                id: from.uuid()?,
+                name: from.text()?.into(),
+                partitions: from.i32()?,
+                created_generation: from.u64()?,
+                overrides: from.map()?,
+            },
+            2 => Self::DeleteTopic { id: from.uuid()? },
+            3 => Self::SetPartitions {
+                id: from.uuid()?,
+                partitions: from.i32()?,
+            },
+            4 => Self::SetTopicOverrides {
+                id: from.uuid()?,
+                overrides: from.map()?,
+            },
+            5 => Self::SetBrokerValues {
+                scope: scope_of(from.u8()?)?,
+                values: from.map()?,
+            },
+            6 => Self::GrantProducerIds { end: from.i64()? },
+            7 => Self::Secure(SecurityRecord::decode(&mut from)?),
+            8 => Self::CreateShadow {
+                id: from.uuid()?,
+                name: from.text()?.into(),
+                overrides: from.map()?,
+                origin: Origin::decode(&mut from)?,
+            },
+            9 => Self::SetOrigin {
+                id: from.uuid()?,
+                origin: Origin::decode(&mut from)?,
+            },
+            other => {
+                return Err(BrokerError::StoredMetadata(format!(
+                    "unknown metadata record type {other}"
+                )));
+            }
+        };
+        from.finish()?;
+        Ok(change)
+    }
+}
+
+fn scope_number(scope: BrokerScope) -> u8 {
+    match scope {
+        BrokerScope::AllBrokers => 0,
+        BrokerScope::ThisBroker => 1,
+    }
+}
+
+fn scope_of(number: u8) -> Result<BrokerScope, BrokerError> {
+    match number {
+        0 => Ok(BrokerScope::AllBrokers),
+        1 => Ok(BrokerScope::ThisBroker),
+        other => Err(BrokerError::StoredMetadata(format!(
+            "unknown broker config scope {other}"
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn samples() -> Vec<MetadataRecord> {
+        let id = Uuid::from_u128(7);
+        let map: BTreeMap<_, _> = [("retention.ms".to_owned(), "5".to_owned())].into();
+        vec![
+            MetadataRecord::CreateTopic {
+                id,
+                name: "t".into(),
+                partitions: 3,
+                created_generation: 9,
+                overrides: map.clone(),
+            },
+            MetadataRecord::DeleteTopic { id },
+            MetadataRecord::SetPartitions { id, partitions: 4 },
+            MetadataRecord::SetTopicOverrides {
+                id,
+                overrides: map.clone(),
+            },
+            MetadataRecord::SetBrokerValues {
+                scope: BrokerScope::AllBrokers,
+                values: map.clone(),
+            },
+            MetadataRecord::SetBrokerValues {
+                scope: BrokerScope::ThisBroker,
+                values: map,
+            },
+            MetadataRecord::GrantProducerIds { end: 1000 },
+        ]
+    }
+
+    #[test]
+    fn every_record_round_trips() {
+        for change in samples() {
+            assert_eq!(MetadataRecord::decode(&change.encode()).unwrap(), change);
+        }
+    }
+
+    #[test]
+    fn record_encoding_is_stable() {
+        let bytes = MetadataRecord::SetPartitions {
+            id: Uuid::from_u128(7),
+            partitions: 4,
+        }
+        .encode();
+        assert_eq!(
+            bytes[..],
+            [
+                1, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7, 4, 0, 0, 0
+            ]
+        );
+    }
+
+    #[test]
+    fn truncated_or_padded_records_are_rejected() {
+        for change in samples() {
+            let bytes = change.encode();
+            for end in 0..bytes.len() {
+                MetadataRecord::decode(&bytes[..end]).unwrap_err();
+            }
+            let mut longer = bytes.to_vec();
+            longer.push(0);
+            MetadataRecord::decode(&longer).unwrap_err();
+        }
+        MetadataRecord::decode(&[2, 1]).unwrap_err();
+        MetadataRecord::decode(&[1, 99]).unwrap_err();
+    }
+}

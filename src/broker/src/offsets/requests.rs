@@ -1,0 +1,207 @@
+//! The requesting shard's side of offset requests: sends one message per owning shard.
+
+use super::handlers::{handle_delete_records, handle_list_offsets};
+use super::{
+    DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
+    OffsetQuery, TopicSizes,
+};
+use crate::broker::{Broker, BrokerShard};
+use crate::messages::{ShardReply, ShardRequest};
+use crate::metadata::{MetadataImage, TopicTarget};
+use crate::producer_state::ActiveProducer;
+use crate::routing::scatter_gather;
+use crate::{BrokerError, ResponseBudget};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tailwater_shards::{ShardId, timeout};
+use tailwater_storage::TopicPartition;
+
+impl Broker {
+    /// Handles ListOffsets. Returns one result per query, in order.
+    pub async fn list_offsets(
+        &self,
+        isolation: Isolation,
+        queries: Vec<OffsetQuery>,
+    ) -> Vec<Result<OffsetFound, BrokerError>> {
+        let broker = &self.inner;
+        let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
+        scatter_gather(queries.into_iter().map(route), async |owner, queries| {
+            if owner == broker.shard {
+                return Ok(handle_list_offsets(broker.clone(), isolation, queries).await);
+            }
+            let _turn = broker.disk_requests.acquire(1).await;
+            match broker
+                .call(owner, ShardRequest::ListOffsets(isolation, queries))
+                .await
+            {
+                Ok(ShardReply::Offsets(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::ShuttingDown),
+            }
+        })
+        .await
+    }
+
+    /// Handles OffsetForLeaderEpoch. Returns one result per query, in order.
+    pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
+        let broker = &self.inner;
+        let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
+        scatter_gather(
+            queries.into_iter().map(route),
+            async |owner, queries| match broker.call(owner, ShardRequest::EpochEnds(queries)).await
+            {
+                Ok(ShardReply::EpochEnds(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::ShuttingDown),
+            },
+        )
+        .await
+    }
+
+    /// Durably advances log start offsets. Returns one result per partition, in order.
+    pub async fn delete_records(
+        &self,
+        parts: Vec<DeleteRecords>,
+        wait_max: Duration,
+    ) -> Vec<LowWatermark> {
+        let broker = &self.inner;
+        let route = |part: DeleteRecords| {
+            check_deletable(broker, part.topic)?;
+            self.route(part.topic, part.partition, part.offset)
+        };
+        scatter_gather(parts.into_iter().map(route), async |owner, parts| {
+            let asked = async {
+                if owner == broker.shard {
+                    return Ok(handle_delete_records(broker.clone(), parts).await);
+                }
+                let _turn = broker.disk_requests.acquire(1).await;
+                match broker.call(owner, ShardRequest::DeleteRecords(parts)).await {
+                    Ok(ShardReply::LowWatermarks(outcomes)) => Ok(outcomes),
+                    _ => Err(BrokerError::ShuttingDown),
+                }
+            };
+            timeout(wait_max, asked)
+                .await
+                .unwrap_or(Err(BrokerError::RequestTimedOut))
+        })
+        .await
+    }
+
+    /// Returns partition sizes; only this shard's on a [`Broker::direct`] handle. As in Kafka, unknown partitions are
+    /// omitted.
+    pub async fn describe_log_dirs(&self, query: LogDirQuery) -> Result<LogDir, BrokerError> {
+        let (broker, routing) = (&self.inner, self.routing);
+        let image = broker.image();
+        let mut wanted = wanted_partitions(&image, query);
+        wanted.retain(|(_, tp)| routing.covers_partition(broker, *tp));
+        let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
+        let sizes = scatter_gather(routed, async |owner, tps| {
+            match broker.call(owner, ShardRequest::LogSizes(tps)).await {
+                Ok(ShardReply::LogSizes(outcomes)) => Ok(outcomes.into_iter().map(Ok).collect()),
+                _ => Err(BrokerError::ShuttingDown),
+            }
+        })
+        .await;
+        let mut topics: Vec<TopicSizes> = Vec::new();
+        for ((name, tp), size) in wanted.into_iter().zip(sizes) {
+            let size = size?;
+            if size < 0 {
+                continue;
+            }
+            match topics.last_mut() {
+                Some((last, partitions)) if *last == name => partitions.push((tp.partition, size)),
+                _ => topics.push((name, vec![(tp.partition, size)])),
+            }
+        }
+        let path = std::path::PathBuf::from(&broker.data_dir);
+        let space = tailwater_shards::dir::free_bytes(&path).await;
+        let (free, total) = space.map_err(|error| BrokerError::Storage {
+            detail: error.to_string(),
+        })?;
+        Ok(LogDir {
+            path: broker.data_dir.clone(),
+            total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
+            usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
+            topics,
+        })
+    }
+
+    /// Returns the active producers of each partition, in order. Results that do not fit in `budget` are replaced by
+    /// [`BrokerError::PolicyViolation`].
+    pub async fn producers(
+        &self,
+        partitions: Vec<(TopicTarget, i32)>,
+        budget: &ResponseBudget,
+    ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
+        let route = |(topic, partition)| self.route(topic, partition, ());
+        scatter_gather(partitions.into_iter().map(route), async |owner, asked| {
+            let tps = asked.into_iter().map(|(tp, ())| tp).collect();
+            let request = ShardRequest::Producers(tps, budget.clone());
+            match self.inner.call(owner, request).await {
+                Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::ShuttingDown),
+            }
+        })
+        .await
+    }
+
+    /// Resolves a partition and pairs its query with the shard that owns it.
+    fn route<Q>(
+        &self,
+        topic: TopicTarget,
+        partition: i32,
+        question: Q,
+    ) -> Result<(ShardId, (TopicPartition, Q)), BrokerError> {
+        let broker = &self.inner;
+        let tp = TopicPartition::new(broker.image().topic_with(topic, partition)?.id, partition);
+        match self.routing.covers_partition(broker, tp) {
+            true => Ok((broker.owner(tp), (tp, question))),
+            false => Err(BrokerError::NotLeaderOrFollower),
+        }
+    }
+}
+
+/// Rejects DeleteRecords for internal topics, which hold coordinator state, and for shadow topics.
+fn check_deletable(broker: &BrokerShard, topic: TopicTarget) -> Result<(), BrokerError> {
+    let image = broker.image();
+    let TopicTarget::Known(id) = topic else {
+        return Ok(());
+    };
+    match image.topic_by_id(id) {
+        Some(topic) if topic.is_internal() => Err(BrokerError::InvalidTopic(format!(
+            "Cannot delete records of internal topic {}.",
+            topic.name
+        ))),
+        Some(topic) => topic.check_writable(),
+        None => Ok(()),
+    }
+}
+
+fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>, TopicPartition)> {
+    let Some(topics) = query else {
+        let all = image.topics().flat_map(|topic| {
+            (0..topic.partitions)
+                .map(|partition| (topic.name.clone(), TopicPartition::new(topic.id, partition)))
+        });
+        return all.collect();
+    };
+    // A repeated topic or partition is reported once.
+    let mut wanted = BTreeMap::new();
+    for (name, partitions) in topics {
+        let Some(topic) = image.topic(&name) else {
+            continue;
+        };
+        for partition in partitions
+            .into_iter()
+            .filter(|partition| (0..topic.partitions).contains(partition))
+        {
+            wanted.insert(
+                (name.clone(), partition),
+                TopicPartition::new(topic.id, partition),
+            );
+        }
+    }
+    wanted
+        .into_iter()
+        .map(|((name, _), tp)| (name, tp))
+        .collect()
+}

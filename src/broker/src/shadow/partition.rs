@@ -1,0 +1,160 @@
+//! The handle through which a shadow fetcher writes to a partition.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tailwater_record::BatchHeader;
+use tailwater_storage::TopicPartition;
+
+use crate::ack_waiter::AckWaiter;
+use crate::partition::{Partition, Truncation};
+use crate::{Broker, BrokerError};
+
+/// A partition that mirrors another cluster, on its owning shard. Only one task at a time may modify it. All changes
+/// fail once its topic is deleted or its promotion has started.
+pub struct ShadowPartition {
+    broker: Broker,
+    partition: Rc<Partition>,
+}
+
+impl Broker {
+    /// Returns the partition if this shard owns it and its topic is mirroring a source.
+    pub fn replica(&self, tp: TopicPartition) -> Option<ShadowPartition> {
+        let partition = self.inner.partitions.borrow().find(tp).ok()?;
+        Some(ShadowPartition {
+            broker: self.clone(),
+            partition,
+        })
+        .filter(ShadowPartition::follows)
+    }
+}
+
+impl ShadowPartition {
+    /// Returns the topic ID and partition index.
+    pub fn topic_partition(&self) -> TopicPartition {
+        self.partition.tp()
+    }
+
+    /// Returns whether the topic is still mirroring its source.
+    pub fn follows(&self) -> bool {
+        self.partition.topic().followed().is_some()
+    }
+
+    /// Returns whether the topic is compacted.
+    pub fn is_compacted(&self) -> bool {
+        self.partition.topic().config.compact
+    }
+
+    /// Returns how long compaction retains tombstones and transaction markers, in ms.
+    pub fn delete_retention_ms(&self) -> i64 {
+        self.partition.topic().config.delete_retention_ms
+    }
+
+    /// Returns a lower bound on the time of the last append, in Unix ms.
+    pub fn appended_ms(&self) -> Option<i64> {
+        self.partition.log().appended_ms()
+    }
+
+    /// Returns the log start offset.
+    pub fn log_start(&self) -> i64 {
+        self.partition.log_start()
+    }
+
+    /// Returns the log end offset.
+    pub fn end(&self) -> i64 {
+        self.partition.ends().appended.0
+    }
+
+    /// Returns whether the partition has no records.
+    pub fn is_empty(&self) -> bool {
+        self.log_start() == self.end()
+    }
+
+    /// Returns the high watermark, below which records are durable and visible.
+    pub fn high_watermark(&self) -> i64 {
+        self.partition.high_watermark().0
+    }
+
+    /// Returns the last stable offset.
+    pub fn last_stable_offset(&self) -> i64 {
+        self.partition.last_stable_offset().0
+    }
+
+    /// Returns the leader epoch that is reported to clients.
+    pub fn leader_epoch(&self) -> i32 {
+        self.partition.log().leader_epoch()
+    }
+
+    /// Returns the leader epoch of the last batch, or -1 if there has been none.
+    pub fn last_epoch(&self) -> i32 {
+        self.partition.log().last_epoch().unwrap_or(-1)
+    }
+
+    /// Returns the truncation needed to match a source whose `epoch` ends at offset `end` (KIP-279).
+    pub fn truncation_for(&self, epoch: i32, end: i64, source_compacts: bool) -> Truncation {
+        let log = self.partition.log();
+        let (own_epoch, own_end) = log
+            .epoch_end(epoch, self.end())
+            .unwrap_or((epoch, self.end()));
+        let offset = own_end.min(end);
+        // Compaction, here or in the source, may have removed older records because of the records being truncated, so
+        // the whole log must be fetched again.
+        if offset < log.cleaned_end() || (offset < self.end() && source_compacts) {
+            Truncation::RestartAt(offset.min(self.log_start()))
+        } else if own_epoch < epoch {
+            Truncation::StepTo(offset)
+        } else {
+            Truncation::TruncateTo(offset)
+        }
+    }
+
+    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been raised yet.
+    pub async fn append(&self, batch: Bytes, header: &BatchHeader) -> Result<(), BrokerError> {
+        let broker = &self.broker.inner;
+        let _turn = broker.append_gate.acquire(1).await;
+        broker.storage.wait_for_capacity().await;
+        let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
+        self.partition.append_copy(batch, header, expiration_ms)
+    }
+
+    /// Waits until all appended batches are durable.
+    ///
+    /// # Errors
+    /// Fails if the broker is shutting down.
+    pub async fn durable(&self) -> Result<(), BrokerError> {
+        AckWaiter::durable(
+            &self.broker.inner,
+            self.partition.required_offset(self.end()),
+        )
+        .await
+    }
+
+    /// Advances the log start offset to `offset`, but not beyond the log end offset.
+    ///
+    /// # Errors
+    /// Fails if the partition is offline.
+    pub fn advance_log_start(&self, offset: i64) -> Result<(), BrokerError> {
+        self.partition.check_following()?;
+        self.partition
+            .log()
+            .advance_log_start(offset.clamp(0, self.end()))?;
+        Ok(())
+    }
+
+    /// Durably truncates the log, as directed by the source's leader in `epoch`. Reads get a retriable error meanwhile.
+    /// Not cancellation safe.
+    ///
+    /// # Errors
+    /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
+    pub async fn truncate(&self, back: Truncation, epoch: i32) -> Result<(), BrokerError> {
+        self.durable().await?;
+        // Consumers validate their position once per epoch, so raise the epoch only with the last truncation step.
+        let is_due = epoch > self.leader_epoch() && !matches!(back, Truncation::StepTo(_));
+        let raised = is_due.then_some((self.topic_partition(), epoch));
+        let announce = self.broker.raise_epochs(Vec::from_iter(raised));
+        Box::pin(self.partition.truncate(back, announce)).await
+    }
+}

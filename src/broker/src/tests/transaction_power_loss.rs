@@ -1,0 +1,93 @@
+//! Tests of power loss at each point of a transaction commit, and of the number of writes that a commit waits for.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sim::{IoKind, Matching};
+
+use super::transactions::{Producer, committed, machine};
+
+/// Cuts the power `after` EndTxn was sent, and checks that the transaction ends atomically after the restart. Returns
+/// whether EndTxn had been acknowledged.
+fn cut(seed: u64, after: Duration) -> bool {
+    let mut machine = machine(seed);
+    let mut producer = Producer::new(&mut machine, "a");
+    for partition in 0..4 {
+        producer.produce(&mut machine, partition, "x");
+    }
+    let ending = producer.begin_end(&mut machine, true);
+    machine.sim.run_for(after);
+    let is_told = ending.is_done();
+    machine.restart_after_power_cut(if seed.is_multiple_of(3) { 3 } else { 2 });
+    if !is_told {
+        // The commit may or may not be durable. A new producer with the same ID ends the transaction either way.
+        Producer::new(&mut machine, "a");
+    }
+    machine.sim.run_for(Duration::from_secs(1));
+    let read: Vec<_> = (0..4)
+        .map(|partition| committed(&mut machine, partition))
+        .collect();
+    assert!(
+        read.iter().all(|(values, _)| *values == read[0].0),
+        "all or none: {read:?}"
+    );
+    assert!(
+        !is_told || read[0].0 == ["x"],
+        "an acknowledged commit was lost"
+    );
+    for (partition, (_, stable)) in (0..).zip(&read) {
+        let end = machine.list_offset("t", partition, -1).unwrap().offset;
+        assert_eq!(*stable, end, "a transaction is still open");
+    }
+    is_told
+}
+
+#[test]
+fn markers_are_written_after_crash_following_decision() {
+    let told = (0..40).filter(|at| cut(100 + at, Duration::from_micros(25 * at)));
+    let told = told.count();
+    assert!(
+        (1..40).contains(&told),
+        "{told} of 40 commits acknowledged: crash points must fall on both sides of the decision"
+    );
+}
+
+/// Verifies that the power loss test detects this mutant.
+#[test]
+fn markers_before_decision_mutant_is_detected() {
+    mutant::set(Some(Mutant::MarkersBeforeDecision));
+    let caught = (0..1_000).find(|seed| {
+        let after = Duration::from_micros(60 + 10 * (seed % 20));
+        catch_unwind(AssertUnwindSafe(|| cut(*seed, after))).is_err()
+    });
+    mutant::set(None);
+    println!("seed {caught:?}");
+    assert!(caught.is_some());
+}
+
+/// Each write takes one simulated second, so the elapsed seconds count sequential writes.
+#[test]
+fn end_txn_takes_one_write_and_is_visible_within_two() {
+    let mut machine = machine(1);
+    let mut producer = Producer::new(&mut machine, "a");
+    for partition in 0..4 {
+        producer.produce(&mut machine, partition, "x");
+    }
+    machine.sim.run_for(Duration::from_secs(5));
+    machine
+        .sim
+        .faults()
+        .slow(Matching::kind(IoKind::Write), 100, Duration::from_secs(1));
+    let ending = producer.begin_end(&mut machine, true);
+    let seen = [500, 1_000, 1_000].map(|ms| {
+        machine.sim.run_for(Duration::from_millis(ms));
+        let read = (0..4).filter(|partition| committed(&mut machine, *partition).0 == ["x"]);
+        (ending.is_done(), read.count())
+    });
+    assert_eq!(
+        seen,
+        [(false, 0), (true, 2), (true, 4)],
+        "two partitions share the coordinator's shard"
+    );
+}

@@ -1,0 +1,117 @@
+//! Confirms with the coordinator that partitions belong to a transaction before their batches are appended (KIP-890).
+//!
+//! With `transaction.version` 2, the first produce adds the partition implicitly. Older clients must have added it
+//! already, which is only verified. Either way the batches get the transaction's number, with which a partition detects
+//! batches that arrive after their transaction has ended.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_coordinator::CoordinatorError;
+use tailwater_shards::ShardId;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_transaction::{
+    AddPartitions, Added, Partitions, Request, TransactionCoordinatorShard, TransactionError,
+};
+
+use super::added;
+use crate::BrokerError;
+use crate::ack_waiter::AckWaiter;
+use crate::broker::BrokerShard;
+use crate::coordinator::{call_local, call_parked, coordinator_of};
+use crate::routing::Routing;
+
+/// The transaction that a Produce request names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProducerTransaction {
+    /// The transactional id.
+    pub id: Arc<str>,
+    /// Whether the request adds its partitions to the transaction implicitly (Produce version 12 and above).
+    pub adds: bool,
+    /// Whether the client understands TRANSACTION_ABORTABLE (Produce version 11 and above).
+    pub can_abort: bool,
+}
+
+/// Adds `partitions` to the transaction or verifies them; `owners` are the shards that own them. The batches may be
+/// appended once this returns.
+pub(crate) async fn add_or_verify_partitions(
+    broker: &Rc<BrokerShard>,
+    transaction: &ProducerTransaction,
+    producer: (i64, i16),
+    partitions: Partitions,
+    owners: &[ShardId],
+) -> Result<Added, BrokerError> {
+    let add = AddPartitions {
+        id: transaction.id.clone(),
+        producer_id: producer.0,
+        epoch: producer.1,
+        version: if transaction.adds { 2 } else { 0 },
+        partitions,
+    };
+    let request = match transaction.adds {
+        true => Request::Add(add),
+        false => Request::Verify(add),
+    };
+    let asked = ask(broker, &transaction.id, owners, request).await;
+    asked.map_err(|error| to_produce_error(error, transaction))
+}
+
+async fn ask(
+    broker: &Rc<BrokerShard>,
+    id: &str,
+    owners: &[ShardId],
+    request: Request,
+) -> Result<Added, TransactionError> {
+    let (partition, owner) = coordinator_of::<TransactionCoordinatorShard>(broker, id)?;
+    if owner != broker.shard {
+        // Forward even from a shard's own port: clients send batches to the partition leader, not to the coordinator.
+        return added(
+            call_parked::<TransactionCoordinatorShard>(
+                broker,
+                Routing::AnyShard,
+                id,
+                request,
+                || {},
+            )
+            .await?,
+        );
+    }
+    let (reply, durable) =
+        call_local::<TransactionCoordinatorShard>(broker, partition, request).await?;
+    let durable = mutant::mutate(Mutant::AppendedBeforeAddPartitions, durable, |_| None);
+    // No wait is needed if all partitions are on the coordinator's shard: the batches follow its record in the same
+    // WAL.
+    if let Some(durable) = durable
+        && owners.iter().any(|other| *other != owner)
+    {
+        let runtime = broker.transactions.find(partition);
+        let runtime = runtime.ok_or(CoordinatorError::NotCoordinator)?;
+        let durable =
+            AckWaiter::durable(broker, runtime.partition().required_offset(durable)).await;
+        durable.map_err(|_| TransactionError::CoordinatorNotAvailable)?;
+    }
+    added(reply)
+}
+
+/// Maps a coordinator error to one that clients handle correctly in a Produce response.
+fn to_produce_error(error: TransactionError, transaction: &ProducerTransaction) -> BrokerError {
+    match error {
+        TransactionError::ProducerFenced => BrokerError::FencedByCoordinator,
+        TransactionError::CoordinatorLoadInProgress
+        | TransactionError::CoordinatorNotAvailable
+        | TransactionError::NotCoordinator => BrokerError::NotVerified(error),
+        TransactionError::ConcurrentTransactions if !transaction.adds => {
+            BrokerError::NotVerified(error)
+        }
+        error => BrokerError::Transaction(error),
+    }
+}
+
+/// Returns the error for a partition that is not in the producer's transaction.
+pub(crate) fn not_in_transaction(transaction: &ProducerTransaction) -> BrokerError {
+    if transaction.can_abort {
+        return BrokerError::Transaction(TransactionError::TransactionAbortable);
+    }
+    let message = "Partition was not added to the transaction".to_owned();
+    BrokerError::InvalidTxnState(message)
+}

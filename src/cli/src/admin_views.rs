@@ -1,0 +1,76 @@
+//! JSON views of connections, partitions and shadow topics for the admin API.
+
+use serde_json::{Value, json};
+use tailwater_admin::BrokerViews;
+use tailwater_server::{ConnectionInfo, PartitionStats, RunningServer, ShardQueries};
+use tailwater_shadow::{TopicState, TopicStatus};
+
+/// Returns the callbacks through which the admin API queries the shards.
+pub(crate) fn views(running: &RunningServer) -> BrokerViews {
+    let ShardQueries {
+        connections,
+        partitions,
+    } = running.shard_queries();
+    let shadow = running.shadow();
+    BrokerViews {
+        shadows: Box::new(move || {
+            let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
+            topics
+                .filter(|of| of.state != TopicState::Promoted)
+                .map(|of| shadow_topic(&of))
+                .collect()
+        }),
+        connections: Box::new(move || connections.take().iter().map(connection).collect()),
+        partitions: Box::new(move || {
+            let to_json = |(shard, of): &(u16, _)| partition(*shard, of);
+            partitions.take().iter().map(to_json).collect()
+        }),
+    }
+}
+
+fn shadow_topic(of: &TopicStatus) -> Value {
+    json!({
+        "topic": of.topic,
+        "lag_records": of.lag_records,
+        "lag_seconds": of.lag_ms.map(|ms| ms as f64 / 1e3),
+        "stalled": u8::from(of.problem.is_some()),
+    })
+}
+
+fn partition(shard: u16, of: &PartitionStats) -> Value {
+    json!({
+        "partition": of.name,
+        "shard": shard,
+        "records": of.end,
+        "size_bytes": of.size,
+        "bytes_in": of.appended,
+        "bytes_out": of.read,
+    })
+}
+
+fn connection(of: &ConnectionInfo) -> Value {
+    let ConnectionInfo {
+        shard,
+        peer,
+        client,
+        user,
+        open_for,
+        idle_for,
+        requests,
+        received,
+        sent,
+        held,
+    } = of;
+    json!({
+        "peer": peer.map(|peer| peer.to_string()),
+        "client": &**client,
+        "user": &**user,
+        "shard": shard,
+        "open_s": open_for.as_secs(),
+        "idle_s": idle_for.map(|idle| idle.as_secs()),
+        "requests": requests,
+        "bytes_received": received,
+        "bytes_sent": sent,
+        "memory_bytes": held,
+    })
+}

@@ -1,0 +1,173 @@
+//! The startup banner.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use tailwater_server::{Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
+use tailwater_shadow::{Shadow, TopicStatus};
+use tailwater_shards::BootError;
+
+use crate::version::version;
+
+/// Maximum time the banner waits for a shadow's source cluster. Clients are served in the meantime.
+const SOURCE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Formats the banner: listeners, shards and their CPUs, engine, poll mode, memory, data directory, admin API address,
+/// keys without effect, and the recovery summary.
+pub(crate) fn startup_banner(
+    running: &RunningServer,
+    admin: Option<String>,
+    without_effect: &[String],
+) -> String {
+    let info = running.info();
+    let cpus: Vec<String> = info.cpus.iter().map(usize::to_string).collect();
+    let engine = running.engine().name();
+    let fallback_reason = running
+        .fallback_reason()
+        .map(|why| fallback_reason(running.engine(), why));
+    let fallback_reason = fallback_reason.unwrap_or_default();
+    let poll = match info.poll {
+        PollMode::Park => "park".to_owned(),
+        PollMode::Adaptive { spin } => format!("adaptive, {} us", spin.as_micros()),
+        PollMode::Spin => "spin".to_owned(),
+    };
+    let admin = admin.map_or_else(String::new, |at| format!("  admin     {at}\n"));
+    let without_effect = match without_effect {
+        [] => String::new(),
+        names => format!("  no effect {}\n", names.join(", ")),
+    };
+    let shadow = running.shadow().map(|own| shadow(&own)).unwrap_or_default();
+    let mut listeners = info.listeners.iter();
+    let first = listeners.next().map(listener).unwrap_or_default();
+    let others = listeners.map(|own| format!("  listener  on {}", listener(own)));
+    let others: String = others.collect();
+    format!(
+        "tailwater {} on {first}\
+         {others}  \
+         shards    {} on CPUs {}\n  \
+         engine    {engine}, poll {poll}\n  \
+         {fallback_reason}\
+         memory    {}\n  \
+         data      {} (cluster {})\n  \
+         staging   {}\n\
+         {admin}{without_effect}  recovered {}\n{shadow}",
+        version(),
+        info.cpus.len(),
+        cpus.join(","),
+        info.memory,
+        info.data_dir.display(),
+        info.cluster_id,
+        info.staging,
+        info.recovery,
+    )
+}
+
+/// Formats the shadow's source and one line per topic with its lag.
+fn shadow(shadow: &Shadow) -> String {
+    let due = Instant::now() + SOURCE_WAIT_TIMEOUT;
+    while !shadow.status().is_complete() && Instant::now() < due {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let status = shadow.status();
+    let first = match (&status.source, &status.problem) {
+        (None, _) => "no response from the source yet; see `tailwater shadow status`".to_owned(),
+        (Some(source), Some(problem)) => format!("from {source} (retrying: {problem})"),
+        (Some(source), None) => format!("from {source}"),
+    };
+    let line = |of: &TopicStatus| {
+        let how = match (&of.problem, of.lag_records.zip(of.lag_ms)) {
+            (Some(problem), _) => format!("not being copied: {problem}"),
+            (None, Some((records, ms))) => {
+                format!("lag {records} records, {:.1} s", ms as f64 / 1e3)
+            }
+            (None, None) if of.promoted_at.is_empty() => "waiting for the source".to_owned(),
+            (None, None) => "promoted".to_owned(),
+        };
+        let note = of
+            .note
+            .as_ref()
+            .map(|note| format!("; {note}"))
+            .unwrap_or_default();
+        format!("            {}: {how}{note}\n", of.topic)
+    };
+    format!(
+        "  shadow    {first}\n{}",
+        status.topics.iter().map(line).collect::<String>()
+    )
+}
+
+/// Explains why the preferred engine is unavailable, what that costs and how to fix it.
+fn fallback_reason(engine: Engine, error: &BootError) -> String {
+    let cost = match engine {
+        // Measured in docs/decisions/epoll-engine.md.
+        Engine::Epoll => "; epoll uses up to 25% more CPU time per request",
+        _ => "",
+    };
+    let remedy = error.remedy();
+    format!("uring     not used: {error}{cost}\n            to enable it: {remedy}\n  ")
+}
+
+/// Formats a listener's address, advertised address and protocol, and one line per shard-direct port.
+fn listener(own: &ListenerInfo) -> String {
+    let advertised = match &own.advertised {
+        Some(advertised) => format!("advertised as {advertised}"),
+        None => "bootstrap only; each shard is advertised separately".to_owned(),
+    };
+    let protocol = match own.protocol.name() {
+        "PLAINTEXT" => String::new(),
+        name => format!("; {name}"),
+    };
+    let shard = |(shard, own): (usize, &ShardInfo)| {
+        let ShardInfo {
+            id,
+            addr,
+            advertised,
+        } = own;
+        format!("  shard {shard:<3} broker {id} on {addr} (advertised as {advertised})\n")
+    };
+    let direct: String = own.shards.iter().enumerate().map(shard).collect();
+    format!(
+        "{} ({advertised}{protocol})\n{}{direct}",
+        own.addr,
+        loopback_warning(own)
+    )
+}
+
+/// Returns a warning line if a listener binds a wildcard address, as in a container, but advertises a loopback address.
+fn loopback_warning(own: &ListenerInfo) -> String {
+    let (address, key) = match (&own.advertised, own.shards.first()) {
+        (Some(address), _) => (address, "advertise"),
+        (None, Some(shard)) => (&shard.advertised, "advertise-shards"),
+        (None, None) => return String::new(),
+    };
+    if !own.addr.ip().is_unspecified() || !is_loopback_address(address) {
+        return String::new();
+    }
+    let variable = key.replace('-', "_").to_uppercase();
+    format!(
+        "  clients   on this machine only; for remote clients, set --{key} or TAILWATER_{variable} to an address they can reach\n"
+    )
+}
+
+/// Returns whether `host:port` is a loopback address.
+fn is_loopback_address(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let loopback = host.parse().map(|ip: IpAddr| ip.is_loopback());
+    loopback.unwrap_or_else(|_| host.eq_ignore_ascii_case("localhost"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_loopback_addresses() {
+        for address in ["localhost:9092", "127.0.0.1:1", "[::1]:9092", "::1:9092"] {
+            assert!(is_loopback_address(address), "{address}");
+        }
+        for address in ["broker:9092", "10.0.0.7:9092", "[fd00::1]:9092"] {
+            assert!(!is_loopback_address(address), "{address}");
+        }
+    }
+}

@@ -1,0 +1,405 @@
+//! Builds each listener's configuration: bind address, advertised address, TLS and SASL.
+//!
+//! A per-listener setting, `listener.name.NAME.KEY`, overrides the broker-wide one.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tailwater_security::oauth::Expected;
+use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
+use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, Sasl, ShardDirect};
+
+use super::listeners::{Listener, Listeners, items};
+use super::required;
+use crate::settings::jaas;
+use crate::settings::{Settings, SettingsError, advertised, number, parse_listen_address, words};
+
+const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
+/// Default mechanisms with TLS. PLAIN sends the password in clear text, so without TLS it must be enabled explicitly.
+const SCRAM_AND_PLAIN: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
+const MECHANISMS: &str = "sasl.enabled.mechanisms";
+const KEYS_URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
+const CALLBACK: &str = "sasl.server.callback.handler.class";
+
+/// Returns the configuration of every listener, for a broker with `shards` shards.
+///
+/// # Errors
+/// A setting is invalid. The error names the key, its value and its source.
+pub(super) fn listener_configs(
+    settings: &Settings,
+    shards: usize,
+) -> Result<Vec<ListenerConfig>, SettingsError> {
+    let known = Listeners::of(settings);
+    // If a certificate is configured, an address without a protocol uses TLS.
+    let bare = Protocol {
+        encrypts: settings.value("tls-cert").is_some(),
+        logs_in: false,
+    };
+    let all: Vec<(Listener, SocketAddr)> = required(settings, "listen", |text| {
+        let all = known.for_clients(text, Some(bare))?.into_iter();
+        let resolved = all.map(|own| Ok((own.clone(), parse_listen_address(&own.address)?)));
+        resolved.collect()
+    })?;
+    let names: Vec<&Listener> = all.iter().map(|(own, _)| own).collect();
+    let advertise = advertised_addresses(settings, "advertise", &names)?;
+    let ports: Vec<u16> = all.iter().map(|(_, addr)| addr.port()).collect();
+    let direct = shard_direct(settings, &names, &ports, shards)?;
+    let each = all.into_iter().zip(advertise).zip(direct);
+    each.map(|(((listener, listen), advertise), shard_direct)| {
+        let own = ListenerSettings::new(settings, &listener.name);
+        let Protocol { encrypts, logs_in } = listener.protocol;
+        Ok(ListenerConfig {
+            listen,
+            advertise,
+            shard_direct,
+            has_own_keystore: own.has_own("ssl.keystore.location")
+                || own.has_own("ssl.keystore.certificate.chain"),
+            tls: encrypts.then(|| tls(&own, logs_in)).transpose()?,
+            sasl: logs_in.then(|| sasl(&own, encrypts)).transpose()?,
+            // As in Kafka, an empty list of rules rejects every certificate.
+            principal_mapping: own
+                .key("ssl.principal.mapping.rules")
+                .and_then(|key| settings.value(&key))
+                .map_or("DEFAULT", |(rules, _)| rules)
+                .to_owned(),
+            name: listener.name,
+        })
+    })
+    .collect()
+}
+
+/// Parses the advertised addresses in `key`. Returns one optional entry per listener, in listener order.
+fn advertised_addresses(
+    settings: &Settings,
+    key: &str,
+    names: &[&Listener],
+) -> Result<Vec<Option<Advertised>>, SettingsError> {
+    let all = settings.parse(key, |text| {
+        let mut all = vec![None; names.len()];
+        for item in items(text) {
+            let (name, address) = match item.split_once("://") {
+                Some((name, address)) => (name, address),
+                None if names.len() == 1 => ("", item),
+                None => {
+                    return Err(
+                        "with multiple listeners, each address must be NAME://HOST:PORT".to_owned(),
+                    );
+                }
+            };
+            let (host, port) = advertised(address)?;
+            let is_it = |own: &&Listener| name.is_empty() || own.name.eq_ignore_ascii_case(name);
+            let index = names.iter().position(is_it);
+            let place = index.and_then(|index| all.get_mut(index));
+            *place.ok_or_else(|| format!("no listener is named {name}"))? =
+                Some(Advertised { host, port });
+        }
+        Ok(all)
+    })?;
+    Ok(all.unwrap_or_else(|| vec![None; names.len()]))
+}
+
+/// Returns each listener's shard-direct configuration. Listeners take consecutive port ranges, with one port per shard.
+/// Settings that need shard-direct are rejected if it is off.
+fn shard_direct(
+    settings: &Settings,
+    names: &[&Listener],
+    ports: &[u16],
+    shards: usize,
+) -> Result<Vec<Option<ShardDirect>>, SettingsError> {
+    let words = |text: &str| words(text, &[("true", true), ("false", false)]);
+    if !required(settings, "shard-direct", words)? {
+        let without = |_: &str| Err::<(), _>("this setting requires shard-direct".to_owned());
+        settings.parse("shard-port-base", without)?;
+        settings.parse("advertise-shards", without)?;
+        return Ok(vec![None; names.len()]);
+    }
+    let base = settings.parse("shard-port-base", |text| number(text, 0, u16::MAX))?;
+    let highest = ports.iter().copied().max().unwrap_or(0);
+    let next = match highest {
+        // If the listener uses an ephemeral port, so do the shards.
+        0 => Some(0),
+        port => port.checked_add(1),
+    };
+    let of = |index: usize| match base.or(next) {
+        Some(0) => Some(0),
+        first => first?.checked_add(u16::try_from(index * shards).ok()?),
+    };
+    let advertise = advertised_addresses(settings, "advertise-shards", names)?.into_iter();
+    let each = advertise.enumerate().map(|(index, advertise)| {
+        let port_base = of(index)?;
+        Some(Some(ShardDirect {
+            port_base,
+            advertise,
+        }))
+    });
+    match each.collect::<Option<Vec<_>>>() {
+        Some(all) => Ok(all),
+        // Fail through the parser so that the error names the value's source.
+        None => required(settings, "listen", |_| {
+            Err("the shard ports would exceed 65535: set shard-port-base".to_owned())
+        }),
+    }
+}
+
+/// A view of the settings with one listener's overrides applied.
+struct ListenerSettings<'a> {
+    settings: &'a Settings,
+    /// `listener.name.NAME.`, in lower case as in Kafka.
+    prefix: String,
+    name: &'a str,
+}
+
+impl<'a> ListenerSettings<'a> {
+    fn new(settings: &'a Settings, name: &'a str) -> Self {
+        let prefix = format!("listener.name.{}.", name.to_lowercase());
+        Self {
+            settings,
+            prefix,
+            name,
+        }
+    }
+
+    /// Returns the name under which `key` is set, preferring the per-listener name.
+    fn key(&self, key: &str) -> Option<String> {
+        let names = [format!("{}{key}", self.prefix), key.to_owned()];
+        names
+            .into_iter()
+            .find(|name| self.settings.value(name).is_some())
+    }
+
+    /// Returns whether `key` is set for this listener specifically.
+    fn has_own(&self, key: &str) -> bool {
+        self.settings
+            .value(&format!("{}{key}", self.prefix))
+            .is_some()
+    }
+
+    fn text(&self, key: &str) -> Option<&'a str> {
+        let (text, _) = self.settings.value(&self.key(key)?)?;
+        Some(text.trim()).filter(|text| !text.is_empty())
+    }
+
+    /// Returns the value of `key` for a SASL mechanism, preferring the per-mechanism setting.
+    fn of_mechanism(&self, mechanism: &str, key: &str) -> Option<&'a str> {
+        let own = format!("{}.{key}", mechanism.to_lowercase());
+        self.text(&own).or_else(|| self.text(key))
+    }
+
+    /// Returns the error for an invalid or missing value of `key`.
+    fn reject(&self, key: &str, why: String) -> SettingsError {
+        let name = self.key(key).unwrap_or_else(|| key.to_owned());
+        match self.settings.value(&name) {
+            Some((value, source)) => Settings::bad(&name, value, source, why),
+            None => Settings::missing(&name, format!("the listener {} {why}", self.name)),
+        }
+    }
+
+    fn number(&self, mechanism: &str, key: &str, default: u64) -> Result<u64, SettingsError> {
+        match self.of_mechanism(mechanism, key) {
+            None => Ok(default),
+            Some(text) => text
+                .parse()
+                .map_err(|_| self.reject(key, "expected a whole number".to_owned())),
+        }
+    }
+
+    /// Returns the PEM text in the key `inline`, or the file in `store`.location. Whichever of the two is set for
+    /// this listener overrides the other.
+    fn keystore(&self, inline: &str, store: &str) -> Result<Option<Keystore>, SettingsError> {
+        let secret = |text: &str| Secret(text.to_owned());
+        let location = format!("{store}.location");
+        let password = self.text(&format!("{store}.password")).map(secret);
+        let file = self
+            .text(&location)
+            .map(|path| Keystore::File(PathBuf::from(path), password));
+        let text = self.text(inline).map(|text| Keystore::Text(secret(text)));
+        if file.is_none() || text.is_none() {
+            return Ok(file.or(text));
+        }
+        match (self.has_own(inline), self.has_own(&location)) {
+            (true, false) => Ok(text),
+            (false, true) => Ok(file),
+            _ => Err(self.reject(inline, format!("{location} is set too: remove one of them"))),
+        }
+    }
+}
+
+fn tls(own: &ListenerSettings<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
+    let flag = |name| {
+        own.settings
+            .value(name)
+            .map(|(file, _)| Keystore::file(file))
+    };
+    let chain = own.keystore("ssl.keystore.certificate.chain", "ssl.keystore")?;
+    let key = own.keystore("ssl.keystore.key", "ssl.keystore")?;
+    let (chain, key) = match (chain, key, flag("tls-cert")) {
+        (Some(_), _, Some(_)) => {
+            let why = "conflicts with tls-cert: set only one of them";
+            return Err(own.reject("ssl.keystore.location", why.to_owned()));
+        }
+        (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
+        (Some(chain), Some(key), None) => (chain, key),
+        _ => {
+            let why = "uses TLS and needs a certificate and its key: set ssl.keystore.location, or \
+                       ssl.keystore.certificate.chain and ssl.keystore.key, or tls-cert and tls-key";
+            return Err(own.reject("tls-cert", why.to_owned()));
+        }
+    };
+    let truststore = own.keystore("ssl.truststore.certificates", "ssl.truststore")?;
+    let client_ca = flag("tls-client-ca");
+    let client_auth = client_auth(own, logs_in, client_ca.is_some())?;
+    let has_own_truststore =
+        own.has_own("ssl.truststore.certificates") || own.has_own("ssl.truststore.location");
+    let list = |key| {
+        own.text(key)
+            .map(|text| items(text).map(str::to_owned).collect())
+    };
+    Ok(ServerTls {
+        chain,
+        key,
+        key_password: own
+            .text("ssl.key.password")
+            .map(|text| Secret(text.to_owned())),
+        trust: match has_own_truststore {
+            true => truststore.or(client_ca),
+            false => client_ca.or(truststore),
+        },
+        client_auth,
+        versions: list("ssl.enabled.protocols").unwrap_or_default(),
+        ciphers: list("ssl.cipher.suites").unwrap_or_default(),
+    })
+}
+
+/// Reads `ssl.client.auth`, and checks that client certificates are to be validated by PKIX.
+fn client_auth(
+    own: &ListenerSettings<'_>,
+    uses_sasl: bool,
+    has_client_ca: bool,
+) -> Result<ClientAuth, SettingsError> {
+    const KEY: &str = "ssl.client.auth";
+    const ALGORITHM: &str = "ssl.trustmanager.algorithm";
+    // As in Kafka, a SASL_SSL listener ignores the value for all listeners.
+    let value = own.text(KEY).filter(|_| !uses_sasl || own.has_own(KEY));
+    let client_auth = match value.map(str::to_lowercase).as_deref() {
+        Some("required") => ClientAuth::Required,
+        Some("requested") => ClientAuth::Requested,
+        None if has_client_ca => ClientAuth::Required,
+        None | Some("none") => return Ok(ClientAuth::None),
+        Some(_) => return Err(own.reject(KEY, "expected required, requested or none".to_owned())),
+    };
+    match own.text(ALGORITHM).map(str::to_lowercase).as_deref() {
+        None | Some("pkix" | "sunpkix" | "x509" | "x.509" | "sunx509") => Ok(client_auth),
+        Some(_) => Err(own.reject(
+            ALGORITHM,
+            "only PKIX validation of certificates is supported".to_owned(),
+        )),
+    }
+}
+
+/// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
+fn jwks_truststore(own: &ListenerSettings<'_>) -> Result<Option<Keystore>, SettingsError> {
+    let mut options = oauth_jaas_options(own)?;
+    if let Some(pem) = options.remove("ssl.truststore.certificates") {
+        return Ok(Some(Keystore::Text(Secret(pem))));
+    }
+    let password = options.remove("ssl.truststore.password").map(Secret);
+    let path = options.remove("ssl.truststore.location");
+    Ok(path.map(|path| Keystore::File(path.into(), password)))
+}
+
+/// Returns the options of the listener's OAUTHBEARER login module.
+fn oauth_jaas_options(
+    own: &ListenerSettings<'_>,
+) -> Result<BTreeMap<String, String>, SettingsError> {
+    let text = own.of_mechanism("OAUTHBEARER", "sasl.jaas.config");
+    let module = text
+        .filter(|text| !text.trim().is_empty())
+        .map(jaas::parse)
+        .transpose();
+    let module =
+        module.map_err(|why| own.reject("oauthbearer.sasl.jaas.config", why.to_owned()))?;
+    Ok(module.map(|module| module.options).unwrap_or_default())
+}
+
+fn sasl(own: &ListenerSettings<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
+    let default = if encrypts { SCRAM_AND_PLAIN } else { SCRAM };
+    let (mut mechanisms, mut session_max) = (Vec::new(), BTreeMap::new());
+    for name in items(own.text(MECHANISMS).unwrap_or(default)) {
+        let Some(mechanism) = Mechanism::from_name(name) else {
+            let supported = Mechanism::ALL.map(Mechanism::name).join(", ");
+            let why = format!("{name} is not supported; supported mechanisms: {supported}");
+            return Err(own.reject(MECHANISMS, why));
+        };
+        mechanisms.push(mechanism);
+        let session_ms = own.number(name, "connections.max.reauth.ms", 0)?;
+        if session_ms > 0 {
+            session_max.insert(mechanism, Duration::from_millis(session_ms));
+        }
+    }
+    let oauth = match mechanisms.contains(&Mechanism::OAuthBearer) {
+        true => oauth(own)?,
+        false => OAuth::default(),
+    };
+    Ok(Sasl {
+        mechanisms,
+        oauth,
+        session_max,
+    })
+}
+
+fn oauth(own: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
+    let handler = own
+        .of_mechanism("OAUTHBEARER", CALLBACK)
+        .unwrap_or_default();
+    // This is Kafka's default handler. It accepts unsigned tokens, which anyone can forge.
+    let allow_unsigned = handler.ends_with(".OAuthBearerUnsecuredValidatorCallbackHandler");
+    let keys_url = own.of_mechanism("OAUTHBEARER", KEYS_URL).map(str::to_owned);
+    if keys_url.is_none() && !allow_unsigned {
+        let why = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity provider's \
+                   JWKS";
+        return Err(own.reject(KEYS_URL, why.to_owned()));
+    }
+    let text = |key: &str| own.of_mechanism("OAUTHBEARER", &format!("sasl.oauthbearer.{key}"));
+    let refresh_ms = own.number(
+        "OAUTHBEARER",
+        "sasl.oauthbearer.jwks.endpoint.refresh.ms",
+        3_600_000,
+    )?;
+    let skew_s = own.number("OAUTHBEARER", "sasl.oauthbearer.clock.skew.seconds", 30)?;
+    let mut expected = Expected {
+        issuer: text("expected.issuer").map(str::to_owned),
+        audience: items(text("expected.audience").unwrap_or_default())
+            .map(str::to_owned)
+            .collect(),
+        clock_skew_ms: skew_s.saturating_mul(1000),
+        name_claim: text("sub.claim.name").unwrap_or("sub").to_owned(),
+        scope_claim: text("scope.claim.name").unwrap_or("scope").to_owned(),
+        groups_claim: text("groups.claim.name").unwrap_or("groups").to_owned(),
+        required_scopes: Vec::new(),
+        allow_unsigned,
+    };
+    if allow_unsigned {
+        super::unsecured_validator::configure(&mut expected, &oauth_jaas_options(own)?)
+            .map_err(|why| own.reject("oauthbearer.sasl.jaas.config", why))?;
+    } else if expected.audience.is_empty() {
+        let reason = "is not set, so every token with an `aud` claim is rejected";
+        own.settings
+            .warn("sasl.oauthbearer.expected.audience", reason);
+    }
+    if keys_url
+        .as_ref()
+        .is_some_and(|url| url.starts_with("http://"))
+    {
+        let reason =
+            "uses http://, so an attacker on the network can substitute keys; use https://";
+        own.settings.warn(KEYS_URL, reason);
+    }
+    Ok(OAuth {
+        expected,
+        keys_url: keys_url.filter(|_| !allow_unsigned),
+        keys_trust: jwks_truststore(own)?,
+        keys_refresh: Duration::from_millis(refresh_ms.max(1_000)),
+    })
+}

@@ -1,0 +1,105 @@
+//! A client for the broker's admin HTTP API (`serve --admin`).
+
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use serde_json::Value;
+
+use super::{NoResponse, Usage, credentials};
+
+/// Timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The environment variable with the admin API token or a reference to it.
+const TOKEN: &str = "TAILWATER_ADMIN_API_TOKEN";
+const UNAUTHORIZED: u16 = 401;
+
+/// The address of the admin API.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct AdminApiClient {
+    /// Address of the broker's admin API (`serve --admin`) [default: $TAILWATER_ADMIN_URL, or 127.0.0.1:9644]
+    #[arg(long, value_name = "HOST:PORT")]
+    admin: Option<String>,
+}
+
+impl AdminApiClient {
+    fn address(&self) -> String {
+        let variable = std::env::var("TAILWATER_ADMIN_URL").ok();
+        let address = self.admin.clone().or(variable);
+        address.unwrap_or_else(|| "127.0.0.1:9644".to_owned())
+    }
+
+    /// Sends a GET request and returns the status and body.
+    pub(super) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
+        let address = self.address();
+        // User input may contain characters that are not valid in a URL.
+        let path: String = path
+            .chars()
+            .map(|c| if c.is_ascii_graphic() { c } else { '?' })
+            .collect();
+        let no_response = |error: String| {
+            NoResponse(format!(
+                "cannot reach the admin API at {address} ({error}); enable it with `tailwater serve --admin {address}`"
+            ))
+        };
+        let token = std::env::var(TOKEN)
+            .ok()
+            .map(|place| credentials::secret(&place))
+            .transpose()?;
+        let asked =
+            tailwater_client::security::http::get(&address, &path, token.as_ref(), REQUEST_TIMEOUT);
+        let (status, text) = asked.map_err(no_response)?;
+        if status == UNAUTHORIZED {
+            let message =
+                format!("the admin API at {address} requires a token: set {TOKEN}=file:PATH");
+            return Err(anyhow::Error::msg(message));
+        }
+        Ok((status.into(), text))
+    }
+
+    /// Sends a GET request and parses the JSON response.
+    pub(super) fn json(&self, path: &str) -> anyhow::Result<Value> {
+        match self.get(path)? {
+            (200, text) => Ok(serde_json::from_str(&text)?),
+            (400, message) if !message.trim().is_empty() => {
+                Err(Usage(message.trim().to_owned()).into())
+            }
+            (_, message) if !message.trim().is_empty() => bail!("{}", message.trim()),
+            (status, _) => bail!(
+                "unexpected HTTP status {status} from {}; check that this is a Tailwater admin API",
+                self.address()
+            ),
+        }
+    }
+}
+
+/// Returns each shard's value of a metric from Prometheus text.
+pub(super) fn shard_values(metrics: &str, name: &str) -> Vec<f64> {
+    let prefix = format!("{name}{{shard=\"");
+    let lines = metrics.lines().filter(|line| line.starts_with(&prefix));
+    let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
+    values.collect()
+}
+
+/// Converts a JSON number from nanoseconds to microseconds.
+pub(super) fn us(nanos: &Value) -> Value {
+    let nanos = nanos.as_u64();
+    nanos.map_or(Value::Null, |nanos| (nanos / 1_000).into())
+}
+
+/// Formats nanoseconds in a readable unit.
+pub(super) fn duration(nanos: u64) -> String {
+    match nanos {
+        0..10_000 => format!("{nanos} ns"),
+        10_000..10_000_000 => format!("{} us", nanos / 1_000),
+        10_000_000..10_000_000_000 => format!("{} ms", nanos / 1_000_000),
+        _ => format!("{} s", nanos / 1_000_000_000),
+    }
+}
+
+/// Returns the longest stage in a JSON object of stage times.
+pub(super) fn longest(stages: &Value) -> Option<(&str, u64)> {
+    let stages = stages.as_object()?.iter();
+    let stages = stages.map(|(name, nanos)| (name.as_str(), nanos.as_u64().unwrap_or(0)));
+    stages.max_by_key(|(_, nanos)| *nanos)
+}

@@ -1,0 +1,331 @@
+//! `topics export` and `topics import`. An export file has a header line that describes the topic, then one JSON record
+//! per line, in order within each partition.
+//!
+//! An import restores the same records to the same partitions, byte for byte. Offsets are not preserved.
+
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use clap::Args;
+use serde_json::{Value, json};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use tailwater_client::{NewTopic, Producer, ProducerConfig, Thread, block_on};
+
+use super::dry_run::Execute;
+use super::offset_range::RangeReader;
+use super::offsets::{OffsetSpec, Range};
+use super::output::{ClusterArgs, Column};
+use super::target::{BlockingClient, Target};
+use super::terminal::{TerminalSafe, shell_word};
+use super::{TOPIC_UNKNOWN, completions, json};
+
+#[derive(Debug, Args)]
+pub(crate) struct Export {
+    /// Topic name
+    #[arg(add = completions::topics())]
+    topic: String,
+    /// Output file [default: standard output]
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Import {
+    /// File to import, or - for standard input
+    file: PathBuf,
+    /// Destination topic [default: the exported topic's name]
+    #[arg(long)]
+    topic: Option<String>,
+    #[command(flatten)]
+    execute: Execute,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const IMPORTED: [Column; 4] = [
+    Column("topic", "topic name"),
+    Column("partitions", "partition count of the existing or new topic"),
+    Column(
+        "exists",
+        "whether the topic already exists, in which case records are appended",
+    ),
+    Column("configs", "configuration overrides for a new topic"),
+];
+
+/// Spawns a thread that deletes `file` and terminates the process on the first signal.
+fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> {
+    let remove = move || {
+        for signal in signals.forever() {
+            // If the file has already been renamed to its final name, it is complete and is kept.
+            let _ = std::fs::remove_file(&file);
+            let _ = signal_hook::low_level::emulate_default_handler(signal);
+        }
+    };
+    std::thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(remove)?;
+    Ok(())
+}
+
+/// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
+fn write_output(
+    path: Option<&Path>,
+    fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    // Only regular files are replaced by renaming; devices and pipes are written directly.
+    let is_file = |path: &&Path| path.metadata().map_or(true, |there| there.is_file());
+    let path = path.filter(|path| path.as_os_str() != "-");
+    let Some(path) = path.filter(is_file) else {
+        let (out, is_terminal): (Box<dyn Write>, _) = match path {
+            Some(path) => {
+                let device = OpenOptions::new().write(true).open(path)?;
+                let is_terminal = device.is_terminal();
+                (Box::new(device), is_terminal)
+            }
+            None => (
+                Box::new(std::io::stdout().lock()),
+                std::io::stdout().is_terminal(),
+            ),
+        };
+        let mut out = TerminalSafe::new(BufWriter::new(out), is_terminal);
+        fill(&mut out)?;
+        return Ok(out.flush()?);
+    };
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(".partial");
+    let partial = PathBuf::from(partial);
+    let named = || path.display().to_string();
+    // Register signals before creating the file, so that they are queued until the cleanup thread is running.
+    let signals = Signals::new([SIGINT, SIGTERM])?;
+    let mut out = BufWriter::new(File::create(&partial).with_context(named)?);
+    remove_on_signal(signals, partial.clone())?;
+    let done = fill(&mut out).and_then(|()| {
+        out.into_inner()?.sync_all()?;
+        std::fs::rename(&partial, path).with_context(named)
+    });
+    if done.is_err() {
+        // Report the original error, not a failure to clean up.
+        let _ = std::fs::remove_file(&partial);
+    }
+    done
+}
+
+/// A record counter, shown if standard error is a terminal.
+struct Progress {
+    records: u64,
+    last_shown: Instant,
+    is_watched: bool,
+}
+
+impl Progress {
+    const EVERY: Duration = Duration::from_millis(500);
+
+    fn begin() -> Self {
+        Self {
+            records: 0,
+            last_shown: Instant::now(),
+            is_watched: std::io::stderr().is_terminal(),
+        }
+    }
+
+    fn add(&mut self) {
+        self.records += 1;
+        if self.is_watched && self.last_shown.elapsed() > Self::EVERY {
+            let _ = write!(std::io::stderr(), "\r{} records", self.records);
+            self.last_shown = Instant::now();
+        }
+    }
+
+    fn end(self) {
+        if self.is_watched {
+            let _ = writeln!(std::io::stderr(), "\r{} records", self.records);
+        }
+    }
+}
+
+impl Export {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self.output.as_ref().filter(|path| path.as_os_str() != "-") {
+            Some(file) => self.cluster_args.change(&file.to_string_lossy(), |target| {
+                self.export(target).map(|()| true)
+            }),
+            // The export itself goes to standard output, so print nothing else there.
+            None => self.export(&self.cluster_args.target),
+        }
+    }
+
+    fn export(&self, target: &Target) -> anyhow::Result<()> {
+        let mut client = target.connect()?;
+        let topic = block_on(client.topic(&self.topic))?;
+        let configs = block_on(client.configs(&self.topic))?.into_iter();
+        let configs = configs.filter(|config| config.is_override);
+        let configs: serde_json::Map<String, Value> = configs
+            .map(|config| (config.name, json!(config.value)))
+            .collect();
+        let partitions = topic.partitions.len();
+        let definition = json!({"topic": self.topic, "partitions": partitions, "configs": configs});
+        let definition = json!({ "export": definition });
+        let mut reader = RangeReader::begin(client, &self.topic, &[], false)?;
+        reader.limit_to(Range {
+            from: OffsetSpec::Start,
+            to: None,
+        })?;
+        let mut progress = Progress::begin();
+        write_output(self.output.as_deref(), |mut out| {
+            writeln!(out, "{definition}")?;
+            while !reader.is_done() {
+                for fetched in reader.poll()? {
+                    let below = reader.stop_offset(fetched.partition);
+                    let records = fetched.records.iter();
+                    for record in records.take_while(|record| record.offset < below) {
+                        json::write_record(&mut out, &fetched.topic, fetched.partition, record)?;
+                        progress.add();
+                    }
+                }
+            }
+            writeln!(out, "{}", json!({ "exported": progress.records }))?;
+            Ok(())
+        })?;
+        progress.end();
+        Ok(())
+    }
+}
+
+impl Import {
+    fn open(&self) -> anyhow::Result<BufReader<Box<dyn Read>>> {
+        let from: Box<dyn Read> = match self.file.as_os_str() == "-" {
+            true => Box::new(std::io::stdin()),
+            false => {
+                let file = File::open(&self.file);
+                Box::new(file.with_context(|| self.file.display().to_string())?)
+            }
+        };
+        Ok(BufReader::with_capacity(1 << 20, from))
+    }
+
+    /// Parses the first line, which is an export header or a record from `consume --format jsonl`. Returns the topic,
+    /// and whether the line is a header.
+    fn definition(&self, line: &str) -> anyhow::Result<(NewTopic, bool)> {
+        let first: Value = serde_json::from_str(line).unwrap_or_default();
+        let is_export = first["export"].is_object();
+        let of = if is_export { &first["export"] } else { &first };
+        let name = of["topic"].as_str().with_context(|| {
+            let file = self.file.display();
+            format!("{file} is not a topic export: its first line has no topic name")
+        })?;
+        let configs = of["configs"].as_object().into_iter().flatten();
+        let configs =
+            configs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
+        let topic = NewTopic {
+            name: self.topic.clone().unwrap_or_else(|| name.to_owned()),
+            partitions: of["partitions"]
+                .as_i64()
+                .and_then(|count| i32::try_from(count).ok()),
+            replicas: None,
+            configs: configs.collect(),
+        };
+        Ok((topic, is_export))
+    }
+
+    /// Returns the topic's partition count, if it exists. Fails if it has fewer partitions than the export.
+    fn partitions(client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<Option<usize>> {
+        let count = match block_on(client.topic(&topic.name)) {
+            Ok(there) => there.partitions.len(),
+            Err(error) if error.code() == Some(TOPIC_UNKNOWN) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        let needed = topic
+            .partitions
+            .and_then(|count| usize::try_from(count).ok());
+        if let Some(needed) = needed.filter(|needed| *needed > count) {
+            let (name, word, more) = (&topic.name, shell_word(&topic.name), needed - count);
+            anyhow::bail!(
+                "topic {name} has {count} partitions, but the export needs {needed}: run `tailwater topics add-partitions {word} {more}` first"
+            );
+        }
+        Ok(Some(count))
+    }
+
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut lines = self.open()?.lines();
+        let first = lines.next().transpose()?.unwrap_or_default();
+        let (topic, is_export) = self.definition(&first)?;
+        let mut partitions = None;
+        let row = |client: &mut BlockingClient| {
+            partitions = Self::partitions(client, &topic)?;
+            let configs = topic.configs.iter();
+            let configs = configs.map(|(name, value)| format!("{name}={value}"));
+            Ok(vec![vec![
+                json!(topic.name),
+                partitions.map_or(json!(topic.partitions), |count| json!(count)),
+                json!(partitions.is_some()),
+                json!(configs.collect::<Vec<_>>()),
+            ]])
+        };
+        let Some(mut client) = self.cluster_args.query(&IMPORTED, row)? else {
+            return Ok(());
+        };
+        if !self.execute.is_confirmed() {
+            return Ok(());
+        }
+        if partitions.is_none() {
+            block_on(client.create_topic(&topic, false))?;
+        }
+        let mut producer = Producer::new(client, ProducerConfig::default());
+        let mut progress = Progress::begin();
+        let record = (!is_export).then_some(Ok(first));
+        let numbered = (if is_export { 2.. } else { 1.. }).zip(record.into_iter().chain(lines));
+        let sent = send(
+            &mut producer,
+            &topic.name,
+            numbered,
+            is_export,
+            &mut progress,
+        );
+        // Flush after an error too, so that the reported count tells the user where to resume.
+        block_on(producer.flush())?;
+        let records = progress.records;
+        progress.end();
+        sent.with_context(|| format!("import failed after {records} records were imported"))
+    }
+}
+
+/// Produces one record per line. An export ends with a trailer line that contains the record count.
+fn send(
+    producer: &mut Producer<Thread>,
+    topic: &str,
+    lines: impl Iterator<Item = (usize, std::io::Result<String>)>,
+    is_export: bool,
+    progress: &mut Progress,
+) -> anyhow::Result<()> {
+    let topic: Arc<str> = Arc::from(topic);
+    for (number, line) in lines {
+        let line = line?;
+        if is_export && line.starts_with("{\"exported\":") {
+            let last: Value = serde_json::from_str(&line)?;
+            let whole = last["exported"] == progress.records;
+            anyhow::ensure!(
+                whole,
+                "record count mismatch: the file's trailer says {} records",
+                last["exported"]
+            );
+            return Ok(());
+        }
+        let (partition, record) =
+            json::to_record(&line).with_context(|| format!("line {number}"))?;
+        block_on(producer.send(&topic, partition, &record))?;
+        progress.add();
+    }
+    anyhow::ensure!(
+        !is_export,
+        "the file is truncated: its trailer line is missing"
+    );
+    Ok(())
+}

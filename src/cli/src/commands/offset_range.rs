@@ -1,0 +1,216 @@
+//! Resolves offset ranges and reads each partition within its range.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_client::{Consumer, Fetched, OffsetQuery, Thread, block_on};
+
+use super::Usage;
+use super::offsets::{OffsetSpec, Range};
+use super::target::BlockingClient;
+
+/// Maximum wait of one fetch.
+pub(super) const WAIT: Duration = Duration::from_millis(500);
+
+/// A consumer that reads a topic's partitions up to their stop offsets.
+pub(super) struct RangeReader {
+    consumer: Consumer<Thread>,
+    topic: Arc<str>,
+    /// Each partition's log start and end offset when the reader was created.
+    bounds: BTreeMap<i32, (i64, i64)>,
+    stops: BTreeMap<i32, i64>,
+    /// Whether reading continues past the stop offsets.
+    follows: bool,
+    /// Number of records still to skip in each partition.
+    skips: BTreeMap<i32, u64>,
+}
+
+impl RangeReader {
+    /// Looks up the offsets of the `wanted` partitions, or of all partitions if `wanted` is empty.
+    pub(super) fn begin(
+        mut client: BlockingClient,
+        topic: &str,
+        wanted: &[i32],
+        follows: bool,
+    ) -> anyhow::Result<Self> {
+        let known = block_on(client.topic(topic))?;
+        let indexes: Vec<i32> = match wanted {
+            [] => known.partitions.iter().map(|own| own.index).collect(),
+            wanted => BTreeSet::from_iter(wanted).into_iter().copied().collect(),
+        };
+        if let Some(missing) = indexes
+            .iter()
+            .find(|index| known.partition(**index).is_none())
+        {
+            let count = known.partitions.len();
+            let text =
+                format!("partition {missing} does not exist: topic {topic} has {count} partitions");
+            return Err(Usage(text).into());
+        }
+        let topic = Arc::clone(&known.name);
+        let mut resolve_offsets = |when| {
+            let wanted: Vec<_> = indexes
+                .iter()
+                .map(|at| (Arc::clone(&topic), *at, when))
+                .collect();
+            block_on(client.offsets(&wanted))
+        };
+        let (first, end) = (
+            resolve_offsets(OffsetQuery::Earliest)?,
+            resolve_offsets(OffsetQuery::Latest)?,
+        );
+        let bounds = first.into_iter().zip(end);
+        let bounds = bounds.map(|(first, end)| (first.unwrap_or(0), end.unwrap_or(0)));
+        let bounds: BTreeMap<i32, (i64, i64)> = indexes.iter().copied().zip(bounds).collect();
+        Ok(Self {
+            consumer: Consumer::new(client),
+            topic,
+            stops: bounds
+                .iter()
+                .map(|(index, (_, end))| (*index, *end))
+                .collect(),
+            bounds,
+            follows,
+            skips: BTreeMap::new(),
+        })
+    }
+
+    /// Continues reading each partition from its stop offset.
+    pub(super) fn resume_at_end(&mut self) {
+        for (index, stop) in &self.stops {
+            self.consumer.assign(&self.topic, *index, *stop);
+        }
+    }
+
+    /// Resolves `place` in each partition. Returns the partition number, its log start offset and the resolved offset.
+    pub(super) fn resolve_offsets(
+        &mut self,
+        place: OffsetSpec,
+    ) -> anyhow::Result<Vec<(i32, i64, i64)>> {
+        let bounds = self.bounds.clone().into_iter();
+        let place = bounds.map(|(index, (first, end))| {
+            let at = self.offset(index, place)?;
+            Ok((index, first, at.clamp(first, end)))
+        });
+        place.collect()
+    }
+
+    /// Restricts each partition to `range`.
+    pub(super) fn limit_to(&mut self, range: Range) -> anyhow::Result<()> {
+        if let Some(OffsetSpec::AfterStart(count)) = range.to {
+            let text = format!(
+                "+{count} is only valid as a start offset; use -n to limit the number of records"
+            );
+            return Err(Usage(text).into());
+        }
+        let mut begins = Vec::new();
+        for (index, (first, end)) in self.bounds.clone() {
+            let from = self.offset(index, range.from)?;
+            let stop = match range.to {
+                Some(to) => self.offset(index, to)?.min(end),
+                None => end,
+            };
+            if let OffsetSpec::AfterStart(count) = range.from {
+                self.skips.insert(index, count);
+            }
+            self.stops.insert(index, stop);
+            begins.push((index, from.clamp(first, end)));
+        }
+        // Assign last, because resolving an offset may poll the consumer, which would advance other partitions.
+        for (index, from) in begins {
+            self.consumer.assign(&self.topic, index, from);
+        }
+        Ok(())
+    }
+
+    fn offset(&mut self, index: i32, place: OffsetSpec) -> anyhow::Result<i64> {
+        let (first, end) = self.bounds[&index];
+        Ok(match place {
+            OffsetSpec::Start | OffsetSpec::AfterStart(_) => first,
+            OffsetSpec::End => end,
+            OffsetSpec::Offset(offset) => offset,
+            OffsetSpec::At(ms) => {
+                let wanted = [(Arc::clone(&self.topic), index, OffsetQuery::At(ms))];
+                block_on(self.consumer.client().offsets(&wanted))?[0].unwrap_or(end)
+            }
+            OffsetSpec::BeforeEnd(count) => self.before_end(index, count)?,
+        })
+    }
+
+    /// Returns the offset of the `count`-th record from the end. This needs a scan, because compaction and transactions
+    /// leave offsets without visible records.
+    fn before_end(&mut self, index: i32, count: u64) -> anyhow::Result<i64> {
+        let (first, end) = self.bounds[&index];
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        let mut back = i64::try_from(count).unwrap_or(i64::MAX);
+        loop {
+            let from = end.saturating_sub(back).max(first);
+            let mut found: VecDeque<i64> = VecDeque::new();
+            self.consumer.assign(&self.topic, index, from);
+            while count > 0 && self.position(index) < end {
+                for fetched in block_on(self.consumer.poll(WAIT))? {
+                    let offsets = fetched.records.iter().map(|record| record.offset);
+                    for offset in offsets.filter(|offset| *offset < end) {
+                        if found.len() == count {
+                            found.pop_front();
+                        }
+                        found.push_back(offset);
+                    }
+                }
+            }
+            self.consumer.drop_partition(&self.topic, index);
+            if found.len() == count || from == first {
+                return Ok(found.front().copied().unwrap_or(end));
+            }
+            back = back.saturating_mul(4);
+        }
+    }
+
+    fn position(&self, index: i32) -> i64 {
+        let place = (Arc::clone(&self.topic), index);
+        self.consumer
+            .positions()
+            .get(&place)
+            .copied()
+            .unwrap_or(i64::MAX)
+    }
+
+    /// Fetches records, waiting briefly if there are none.
+    pub(super) fn poll(&mut self) -> anyhow::Result<Vec<Fetched>> {
+        Ok(block_on(self.consumer.poll(WAIT))?)
+    }
+
+    /// Drops the records that are still to be skipped.
+    pub(super) fn skip(&mut self, mut fetched: Fetched) -> Fetched {
+        if let Some(left) = self.skips.get_mut(&fetched.partition) {
+            let skipped = fetched
+                .records
+                .len()
+                .min(usize::try_from(*left).unwrap_or(usize::MAX));
+            fetched.records.drain(..skipped);
+            *left -= skipped as u64;
+        }
+        fetched
+    }
+
+    /// Returns the exclusive offset at which reading a partition stops, unless following.
+    pub(super) fn stop_offset(&self, index: i32) -> i64 {
+        self.stops.get(&index).copied().unwrap_or(0)
+    }
+
+    /// Returns whether every partition has reached its stop offset. Unless following, finished partitions are no longer
+    /// fetched.
+    pub(super) fn is_done(&mut self) -> bool {
+        let done: Vec<i32> = self
+            .stops
+            .iter()
+            .filter(|(index, stop)| self.position(**index) >= **stop)
+            .map(|(index, _)| *index)
+            .collect();
+        for index in done.iter().filter(|_| !self.follows) {
+            self.consumer.drop_partition(&self.topic, *index);
+        }
+        done.len() == self.stops.len()
+    }
+}

@@ -1,0 +1,144 @@
+//! `produce --template`: generates values from a template with placeholders.
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use uuid::Uuid;
+
+use crate::commands::Usage;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Part {
+    Literal(String),
+    /// A sequence number, starting at 0.
+    Number,
+    Uuid,
+    /// Unix time in milliseconds.
+    Timestamp,
+    /// The current time in RFC 3339 format.
+    Time,
+    /// A random integer in this inclusive range.
+    Random(i64, i64),
+    /// A random choice from these strings.
+    Choice(Vec<String>),
+}
+
+/// A parsed template.
+#[derive(Debug, Clone)]
+pub(in crate::commands) struct ValueTemplate {
+    parts: Vec<Part>,
+    made: u64,
+}
+
+impl ValueTemplate {
+    pub(in crate::commands) fn parse(text: &str) -> Result<Self, Usage> {
+        let mut parts = Vec::new();
+        let mut rest = text;
+        while let Some((literal, after)) = rest.split_once("{{") {
+            parts.push(Part::Literal(literal.to_owned()));
+            let (inside, behind) = after
+                .split_once("}}")
+                .ok_or_else(|| Usage(format!("`{{{{{after}` does not end with `}}}}`")))?;
+            parts.push(part(inside.trim())?);
+            rest = behind;
+        }
+        parts.push(Part::Literal(rest.to_owned()));
+        Ok(Self { parts, made: 0 })
+    }
+
+    pub(in crate::commands) fn next(&mut self) -> Bytes {
+        let mut text = String::new();
+        for part in &self.parts {
+            match part {
+                Part::Literal(literal) => text.push_str(literal),
+                Part::Number => text.push_str(&self.made.to_string()),
+                Part::Uuid => text.push_str(&random_uuid().to_string()),
+                Part::Timestamp => text.push_str(&Timestamp::now().as_millisecond().to_string()),
+                Part::Time => text.push_str(&format!("{:.3}", Timestamp::now())),
+                Part::Random(least, most) => {
+                    let span = i128::from(*most) - i128::from(*least) + 1;
+                    let number = i128::from(*least) + i128::from(random()) % span;
+                    text.push_str(&number.to_string());
+                }
+                Part::Choice(of) => {
+                    let at = random() % of.len() as u64;
+                    text.push_str(usize::try_from(at).map_or("", |at| &of[at]));
+                }
+            }
+        }
+        self.made += 1;
+        Bytes::from(text)
+    }
+}
+
+fn random_bytes() -> [u8; 16] {
+    let mut bytes = [0; 16];
+    let filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+    assert_eq!(
+        filled,
+        Ok(bytes.len()),
+        "getrandom always fills a 16-byte buffer"
+    );
+    bytes
+}
+
+pub(super) fn random_uuid() -> Uuid {
+    uuid::Builder::from_random_bytes(random_bytes()).into_uuid()
+}
+
+fn random() -> u64 {
+    random_bytes()
+        .first_chunk()
+        .map_or(0, |bytes| u64::from_ne_bytes(*bytes))
+}
+
+fn part(text: &str) -> Result<Part, Usage> {
+    let words: Vec<&str> = text.split(':').collect();
+    Ok(match words.as_slice() {
+        ["i"] => Part::Number,
+        ["uuid"] => Part::Uuid,
+        ["timestamp"] => Part::Timestamp,
+        ["time"] => Part::Time,
+        ["random", least, most] => match (least.parse(), most.parse()) {
+            (Ok(least), Ok(most)) if least <= most => Part::Random(least, most),
+            _ => {
+                return Err(Usage(format!(
+                    "invalid placeholder `{text}`: expected random:MIN:MAX with MIN <= MAX"
+                )));
+            }
+        },
+        ["choice", of @ ..] if !of.is_empty() => {
+            Part::Choice(of.iter().map(|one| (*one).to_owned()).collect())
+        }
+        _ => {
+            let known = "i, uuid, timestamp, time, random:1:9 and choice:a:b";
+            return Err(Usage(format!(
+                "unknown placeholder `{{{{{text}}}}}`: supported are {known}"
+            )));
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn template_placeholders_are_expanded() {
+        let text = r#"{"id":"{{uuid}}","n":{{i}},"at":{{timestamp}},"x":{{random:1:9}},"c":"{{choice:a:b}}"}"#;
+        let mut template = ValueTemplate::parse(text).unwrap();
+        let mut ids = Vec::new();
+        for n in 0..100 {
+            let value: serde_json::Value = serde_json::from_slice(&template.next()).unwrap();
+            assert_eq!(value["n"], n);
+            assert!((1..=9).contains(&value["x"].as_i64().unwrap()));
+            assert!(["a", "b"].contains(&value["c"].as_str().unwrap()));
+            ids.push(value["id"].to_string());
+        }
+        ids.sort_unstable();
+        ids.dedup();
+        assert_eq!(ids.len(), 100);
+        for invalid in ["{{", "{{nothing}}", "{{random:9:1}}", "{{choice}}"] {
+            assert!(ValueTemplate::parse(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! SASL authentication over Kafka requests (KIP-43, KIP-152, KIP-368).
+
+use std::time::Duration;
+
+use kafka_protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
+use tailwater_security::tls::Secret;
+use tailwater_security::{ClientExchange, Scram, client_first_bearer};
+
+use crate::client::text;
+use crate::{Connection, Error, Stream};
+
+/// A SASL mechanism with its credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SaslCredentials {
+    /// SCRAM, which never sends the password. Also used for delegation tokens.
+    Scram {
+        /// The SCRAM hash function.
+        mechanism: Scram,
+        /// The user name or token ID.
+        user: String,
+        /// The password, or the token's HMAC in Base64.
+        password: Secret,
+        /// Whether the credentials are a delegation token.
+        by_token: bool,
+    },
+    /// PLAIN, which sends the password unhashed.
+    Plain {
+        /// The user name.
+        user: String,
+        /// The password.
+        password: Secret,
+    },
+    /// OAUTHBEARER, with a token from an identity provider.
+    OAuthBearer(Secret),
+}
+
+impl SaslCredentials {
+    fn mechanism(&self) -> &'static str {
+        match self {
+            Self::Scram { mechanism, .. } => mechanism.name(),
+            Self::Plain { .. } => "PLAIN",
+            Self::OAuthBearer(_) => "OAUTHBEARER",
+        }
+    }
+}
+
+impl<S: Stream> Connection<S> {
+    /// Authenticates. Returns the session lifetime, or `None` if it is unlimited.
+    pub(crate) async fn authenticate(
+        &mut self,
+        login: &SaslCredentials,
+    ) -> Result<Option<Duration>, Error> {
+        let mechanism = login.mechanism();
+        let request = SaslHandshakeRequest::default().with_mechanism(text(mechanism));
+        let offered = self.call(1, &request).await?;
+        Error::check(offered.error_code, None, || {
+            let offered: Vec<&str> = offered.mechanisms.iter().map(|name| &**name).collect();
+            let offered = offered.join(", ");
+            format!(
+                "{} does not support SASL mechanism {mechanism} (enabled: {offered})",
+                self.addr()
+            )
+        })?;
+        match login {
+            SaslCredentials::Plain { user, password } => {
+                let message = format!("\0{user}\0{}", password.0);
+                Ok(self.sasl_authenticate(message.into_bytes()).await?.1)
+            }
+            SaslCredentials::OAuthBearer(token) => {
+                let (response, lifetime) = self
+                    .sasl_authenticate(client_first_bearer(&token.0).into_bytes())
+                    .await?;
+                if response.is_empty() {
+                    return Ok(lifetime);
+                }
+                // The server sent an error challenge. It expects a single 0x01 byte and then fails the authentication.
+                Ok(self.sasl_authenticate(vec![1]).await?.1)
+            }
+            SaslCredentials::Scram {
+                mechanism,
+                user,
+                password,
+                by_token,
+            } => {
+                let mut exchange = ClientExchange::new(*mechanism, user, &password.0, *by_token);
+                let (challenge, _) = self
+                    .sasl_authenticate(exchange.first().into_bytes())
+                    .await?;
+                let prove = move || (exchange.prove(&challenge), exchange);
+                let (proof, exchange) = S::offload(prove).await;
+                let proof = proof.map_err(|why| self.sasl_error(why))?;
+                let (last, lifetime) = self.sasl_authenticate(proof.into_bytes()).await?;
+                // Verify the server signature, which proves that the server also knows the credentials.
+                exchange.finish(&last).map_err(|why| self.sasl_error(why))?;
+                Ok(lifetime)
+            }
+        }
+    }
+
+    fn sasl_error(&self, why: impl std::fmt::Display) -> Error {
+        Error::Malformed {
+            addr: self.addr().clone(),
+            why: format!("SASL exchange failed: {why}"),
+        }
+    }
+
+    async fn sasl_authenticate(
+        &mut self,
+        message: Vec<u8>,
+    ) -> Result<(Vec<u8>, Option<Duration>), Error> {
+        let request = SaslAuthenticateRequest::default().with_auth_bytes(message.into());
+        let version = self.version::<SaslAuthenticateRequest>(2)?;
+        let response = self.call(version, &request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
+            format!("authenticating to {}", self.addr())
+        })?;
+        let lifetime = u64::try_from(response.session_lifetime_ms).unwrap_or(0);
+        let lifetime = (lifetime > 0).then(|| Duration::from_millis(lifetime));
+        Ok((response.auth_bytes.to_vec(), lifetime))
+    }
+}

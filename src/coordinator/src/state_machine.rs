@@ -1,0 +1,184 @@
+//! The coordinator state machine trait, with the inputs and outputs of one step.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use crate::fields::RecordError;
+use crate::memory_budget::MemoryBudget;
+use crate::topics::Topics;
+
+/// Inputs to one state machine step: the current time, a random ID and the remaining memory budget. The caller supplies
+/// them so that the state machine stays deterministic.
+#[derive(Debug, Clone, Copy)]
+pub struct StepContext {
+    /// Monotonic time, used for deadlines.
+    pub now: Duration,
+    /// Milliseconds since the Unix epoch, used for timestamps in records.
+    pub wall_ms: i64,
+    /// The log end offset of the coordinator's partition.
+    pub log_end: i64,
+    /// A previously unused ID, used as the suffix of a new member ID.
+    pub new_id: Uuid,
+    /// The memory that the state machine may still allocate.
+    pub memory_budget: MemoryBudget,
+    /// Whether the disk is full. The state machine then receives no ticks and only read-only requests, and must defer
+    /// any writes that it would initiate itself.
+    pub is_disk_full: bool,
+}
+
+/// A unique number, chosen by the caller, that matches a reply to its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReplyTo(pub u64);
+
+/// A record for the coordinator's internal topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    /// The key in Kafka's format: a version that identifies the record type, followed by the key fields.
+    pub key: Bytes,
+    /// The value in Kafka's format, or `None` for a tombstone.
+    pub value: Option<Bytes>,
+}
+
+impl Record {
+    /// Returns the combined size of key and value in bytes.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The result of one state machine step.
+#[derive(Debug)]
+pub struct CoordinatorResult<Reply, Work = ()> {
+    /// Records to append atomically, in this order, as one batch. The state machine has already applied them, so if the
+    /// append fails it must be discarded and reloaded from its log.
+    pub records: Vec<Record>,
+    /// The producer ID and epoch, if the records are transactional. They then take effect when the transaction commits.
+    pub transaction: Option<(i64, i16)>,
+    /// Replies to send once everything appended so far, including `records`, is durable.
+    pub replies: Vec<(ReplyTo, Reply)>,
+    /// Follow-up work for the coordinator runtime, which notifies the state machine on completion.
+    pub work: Vec<Work>,
+}
+
+impl<Reply, Work> Default for CoordinatorResult<Reply, Work> {
+    fn default() -> Self {
+        Self {
+            records: Vec::new(),
+            transaction: None,
+            replies: Vec::new(),
+            work: Vec::new(),
+        }
+    }
+}
+
+/// An error from the coordinator runtime that prevents a request from being served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CoordinatorError {
+    /// The coordinator is still loading its log.
+    Loading,
+    /// The log cannot be written now, or too many requests are waiting.
+    NotAvailable,
+    /// This broker is not the coordinator for the key.
+    NotCoordinator,
+    /// The request's records exceed the maximum batch size of the log.
+    TooLarge,
+    /// The reply does not fit in the memory limit of the response that it belongs to.
+    ResponseTooLarge,
+}
+
+/// The deterministic state machine for one partition of a coordinator's internal topic.
+pub trait CoordinatorShard: Sized + 'static {
+    /// The request type.
+    type Request: Debug + Send + 'static;
+    /// The reply type.
+    type Reply: Debug + Send + 'static;
+    /// Follow-up work that the state machine delegates to the runtime.
+    type Work: Debug + 'static;
+    /// The configuration type.
+    type Config: Debug;
+    /// The position from which an incremental snapshot resumes.
+    type Cursor: Debug + Clone;
+
+    /// Creates an empty state machine.
+    fn new(config: Arc<Self::Config>) -> Self;
+
+    /// Returns the maximum batch size for one step's records, and the minimum log growth that justifies a snapshot,
+    /// both in bytes.
+    fn batch_and_snapshot_bytes(&self) -> (u64, u64);
+
+    /// Returns the estimated memory usage in bytes.
+    fn bytes(&self) -> u64;
+
+    /// Returns whether a request may write records.
+    fn may_write(request: &Self::Request) -> bool;
+
+    /// Returns whether `reply` rejects all or part of its request because of a memory limit.
+    fn is_at_limit(reply: &Self::Reply) -> bool;
+
+    /// Estimates the bytes of coordinator state that `reply` and the response made from it hold.
+    fn reply_bytes(reply: &Self::Reply) -> usize;
+
+    /// Applies the next record of the log. `transaction` is the producer ID of the open transaction that the record
+    /// belongs to, if any.
+    ///
+    /// # Errors
+    /// Fails if a record of a known type cannot be decoded. The state is then unchanged.
+    fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError>;
+
+    /// Applies a transaction marker: the producer's pending records take effect on commit and are discarded on abort.
+    fn replay_txn_marker(&mut self, producer_id: i64, commits: bool);
+
+    /// Performs one bounded slice of the initialization that follows log replay. Returns whether more remains.
+    fn prepare(&mut self, inputs: &StepContext, topics: &dyn Topics) -> bool;
+
+    /// Finishes loading and starts serving requests.
+    fn loaded(
+        &mut self,
+        inputs: &StepContext,
+        topics: &dyn Topics,
+    ) -> CoordinatorResult<Self::Reply, Self::Work>;
+
+    /// Handles a request.
+    fn handle(
+        &mut self,
+        inputs: &StepContext,
+        topics: &dyn Topics,
+        to: ReplyTo,
+        request: Self::Request,
+    ) -> CoordinatorResult<Self::Reply, Self::Work>;
+
+    /// Cancels a request whose reply is still pending.
+    fn cancel(&mut self, to: ReplyTo);
+
+    /// Processes expired timers.
+    fn tick(
+        &mut self,
+        inputs: &StepContext,
+        topics: &dyn Topics,
+    ) -> CoordinatorResult<Self::Reply, Self::Work>;
+
+    /// Returns when [`CoordinatorShard::tick`] must be called next.
+    fn next_deadline(&self) -> Option<Duration>;
+
+    /// Handles the deletion of topics.
+    fn topics_deleted(
+        &mut self,
+        inputs: &StepContext,
+        topics: &dyn Topics,
+    ) -> CoordinatorResult<Self::Reply, Self::Work>;
+
+    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
+    /// chunk ends with the record that brings it to `bytes`. Records of open transactions are excluded.
+    fn snapshot_after(
+        &self,
+        after: Option<&Self::Cursor>,
+        bytes: usize,
+    ) -> (Vec<Record>, Option<Self::Cursor>);
+
+    /// Panics if an internal invariant is violated.
+    fn check_invariants(&self);
+}

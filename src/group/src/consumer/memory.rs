@@ -1,0 +1,171 @@
+//! Memory accounting and limits for consumer-protocol groups.
+//!
+//! A join or subscription change that exceeds the memory budget is rejected. Added partitions cannot be rejected, so a
+//! group without memory for them keeps its current partitions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tailwater_coordinator::Topics;
+use uuid::Uuid;
+
+use super::group::ConsumerGroup;
+use super::heartbeat::{Context, ResolvedMember};
+use crate::assignor::Partitions;
+use crate::error::GroupError;
+use crate::memory::MEMBER_BYTES;
+use crate::records::{ConsumerMemberValue, RegexValue};
+
+/// The maximum product of topic names and members for which subscriptions are searched member by member. Above it, a
+/// set is built.
+const LINEAR_SEARCH_MAX: usize = 20_000;
+
+impl ConsumerGroup {
+    /// Checks that there is memory for a new member or for the growth of its metadata, and for the partitions of topics
+    /// that are new to the group. `matched` are the topics of the member's regular expression, if the group has no
+    /// entry for them yet.
+    pub(super) fn check_memory(
+        &self,
+        context: &Context<'_>,
+        found: &ResolvedMember,
+        meta: &ConsumerMemberValue,
+        matched: &[Arc<str>],
+    ) -> Result<(), GroupError> {
+        let (id, before) = (&found.member.id, &found.member.meta);
+        let is_new = found.replaces.is_none() && !self.members.contains_key(id);
+        if !is_new && meta == before {
+            return Ok(());
+        }
+        let mut partitions = 0;
+        // Search member by member, or build a set if there are many members and names.
+        let many = meta.topic_names.len() * self.members.len() > LINEAR_SEARCH_MAX;
+        let all = many.then(|| self.subscribed_names());
+        let is_read = |name: &Arc<str>| match &all {
+            Some(all) => all.contains(&**name),
+            None => self.is_subscribed_to(name),
+        };
+        for name in &meta.topic_names {
+            if let Some(topic) = context.topics.by_name(name)
+                && before.topic_names.binary_search(name).is_err()
+                && !is_read(name)
+            {
+                partitions += topic.partitions;
+            }
+        }
+        let read = u64::try_from(partitions).unwrap_or(0) * READ_PARTITION_BYTES
+            + self.unread_bytes(context.topics, matched.iter().map(|name| &**name));
+        let grown = self.grown_bytes(context.topics);
+        let bytes = member_metadata_bytes(id, meta) + names_bytes(matched) + read + grown;
+        let mut memory_budget = context.inputs.memory_budget;
+        if is_new {
+            memory_budget.reserve_new(bytes + MEMBER_BYTES)?;
+        } else {
+            memory_budget
+                .reserve_growth(bytes.saturating_sub(member_metadata_bytes(id, before)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the memory budget is too small for the partitions added since the group last checked its topics.
+    pub(super) fn lacks_memory_for_new_partitions(&self, context: &Context<'_>) -> bool {
+        let mut memory_budget = context.inputs.memory_budget;
+        memory_budget
+            .reserve_growth(self.grown_bytes(context.topics))
+            .is_err()
+    }
+
+    /// Returns whether there is memory to replace a regular expression's `known` matches.
+    pub(super) fn has_memory_for_matches(
+        &self,
+        context: &Context<'_>,
+        known: &[Arc<str>],
+        matched: &[Arc<str>],
+    ) -> bool {
+        let added = matched
+            .iter()
+            .filter(|name| known.binary_search(name).is_err());
+        let bytes = names_bytes(matched).saturating_sub(names_bytes(known))
+            + self.unread_bytes(context.topics, added.map(|name| &**name))
+            + self.grown_bytes(context.topics);
+        let mut memory_budget = context.inputs.memory_budget;
+        memory_budget.reserve_growth(bytes).is_ok()
+    }
+
+    /// Returns the memory needed for partitions added since the group last saw the topics.
+    fn grown_bytes(&self, topics: &dyn Topics) -> u64 {
+        if self.topics_seen == Some(topics.version()) {
+            return 0;
+        }
+        self.unread_bytes(topics, self.subscribed_names().into_iter())
+    }
+
+    /// Returns the memory needed for the partitions of these topics that the group does not consume yet.
+    fn unread_bytes<'a>(&self, topics: &dyn Topics, names: impl Iterator<Item = &'a str>) -> u64 {
+        let mut read = None;
+        let unread = names.filter_map(|name| topics.by_name(name)).map(|topic| {
+            let read = read.get_or_insert_with(|| self.assigned_partition_counts());
+            let before = read.get(&topic.id).copied().unwrap_or(0);
+            u64::try_from(topic.partitions - before).unwrap_or(0)
+        });
+        unread.sum::<u64>() * READ_PARTITION_BYTES
+    }
+
+    /// Returns the number of partitions of each topic that the target assignment covers.
+    pub(super) fn assigned_partition_counts(&self) -> BTreeMap<Uuid, i32> {
+        if !self.reads.is_empty() {
+            return self.reads.clone();
+        }
+        let mut reads = BTreeMap::new();
+        for (topic, partitions) in self.targets.values().flatten() {
+            let count = reads.entry(*topic).or_insert(0);
+            let end = partitions.last().map_or(0, |last| last + 1);
+            *count = end.max(*count);
+        }
+        reads
+    }
+}
+
+/// The estimated memory usage of one owned partition.
+pub(super) const PARTITION_BYTES: u64 = 96;
+
+/// The estimated memory usage of a newly subscribed partition: its ownership entry and its entry in a target
+/// assignment.
+const READ_PARTITION_BYTES: u64 = PARTITION_BYTES + PARTITION_BYTES / 4;
+
+fn names_bytes(names: &[Arc<str>]) -> u64 {
+    names.iter().map(|name| name_bytes(name)).sum()
+}
+
+fn name_bytes(name: &str) -> u64 {
+    name.len() as u64 + 32
+}
+
+pub(super) fn member_metadata_bytes(id: &str, meta: &ConsumerMemberValue) -> u64 {
+    let classic = meta.classic.as_ref().map_or(0, |classic| {
+        let protocols = classic.protocols.iter();
+        protocols
+            .map(|(name, bytes)| name.len() + bytes.len() + 64)
+            .sum()
+    });
+    let texts = [
+        &meta.instance,
+        &meta.rack,
+        &meta.topic_regex,
+        &meta.scoped_regex,
+        &meta.assignor,
+    ];
+    let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
+    let own = texts + classic + meta.client_id.len() + meta.client_host.len() + id.len() + 256;
+    own as u64 + names_bytes(&meta.topic_names)
+}
+
+pub(super) fn target_bytes(target: &Partitions) -> u64 {
+    let lists = target.values();
+    64 + lists
+        .map(|list| PARTITION_BYTES / 4 * list.len() as u64 + 128)
+        .sum::<u64>()
+}
+
+pub(super) fn regex_bytes(regex: &str, value: &RegexValue) -> u64 {
+    128 + regex.len() as u64 + names_bytes(&value.topics)
+}

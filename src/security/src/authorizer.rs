@@ -1,0 +1,299 @@
+//! Authorizes one connection's requests, and caches the decisions until the ACLs or the authorizer settings change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use hashbrown::HashTable;
+use rustc_hash::FxHasher;
+
+use crate::acl::{ANY_NAME, Operation, ResourceType};
+use crate::acls::{Acls, Requester, Verdict};
+use crate::principal::{Principal, roles_of};
+
+/// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that uses very many
+/// topics occasionally repeats its ACL lookups.
+const CACHE_BYTES_MAX: usize = 16 * 1024;
+
+/// The cluster-wide authorizer settings that apply in addition to the ACLs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    /// `super.users`: the principals that bypass ACLs, as `User:NAME`.
+    pub super_users: BTreeSet<String>,
+    /// `allow.everyone.if.no.acl.found`.
+    pub allow_if_no_acl_found: bool,
+    /// The members of each role: `User:NAME` or `Group:NAME`.
+    pub roles: BTreeMap<String, Vec<String>>,
+}
+
+/// An authorizer with a decision cache, for one principal at one client address.
+#[derive(Debug)]
+pub struct CachingAuthorizer {
+    principal: Principal,
+    requester: Requester,
+    /// The version of the settings and ACLs from which the requester's names and the cached decisions were computed.
+    version: Option<u64>,
+    is_super: bool,
+    decisions: HashTable<Decision>,
+    cached_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Decision {
+    hash: u64,
+    operation: Operation,
+    resource: ResourceType,
+    name: Box<str>,
+    is_allowed: bool,
+}
+
+impl CachingAuthorizer {
+    /// Creates an authorizer with an empty cache.
+    pub fn new(principal: Principal, host: IpAddr) -> Self {
+        let requester = Requester {
+            names: Vec::new(),
+            host: host.to_canonical(),
+        };
+        Self {
+            principal,
+            requester,
+            version: None,
+            is_super: false,
+            decisions: HashTable::new(),
+            cached_bytes: 0,
+        }
+    }
+
+    /// Returns the principal whose requests are authorized.
+    pub fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Returns whether the principal may perform the operation on the named resource. The caller must pass a different
+    /// `version` whenever `rules` or `acls` change.
+    pub fn may(
+        &mut self,
+        version: u64,
+        (rules, acls): (&Rules, &Acls),
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+    ) -> bool {
+        self.refresh(version, rules);
+        if self.is_super {
+            return true;
+        }
+        let hash = hash(operation, resource, name);
+        let is_it = |decision: &Decision| {
+            decision.operation == operation
+                && decision.resource == resource
+                && *decision.name == *name
+        };
+        if let Some(decision) = self.decisions.find(hash, is_it) {
+            return decision.is_allowed;
+        }
+        let is_allowed = match acls.decide(&self.requester, operation, resource, name) {
+            Verdict::Allowed => true,
+            Verdict::Denied => false,
+            Verdict::NoAclFound => rules.allow_if_no_acl_found,
+        };
+        if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
+            self.clear_cache();
+        }
+        self.cached_bytes += name.len() + size_of::<Decision>();
+        let decision = Decision {
+            hash,
+            operation,
+            resource,
+            name: Box::from(name),
+            is_allowed,
+        };
+        self.decisions
+            .insert_unique(hash, decision, |decision| decision.hash);
+        is_allowed
+    }
+
+    /// Returns whether the principal may perform the operation on at least one resource of this type.
+    pub fn may_any(
+        &mut self,
+        version: u64,
+        (rules, acls): (&Rules, &Acls),
+        operation: Operation,
+        resource: ResourceType,
+    ) -> bool {
+        self.refresh(version, rules);
+        // As in Kafka, a placeholder resource name tests whether `allow.everyone.if.no.acl.found` grants access.
+        self.is_super
+            || acls.decide_for_any(&self.requester, operation, resource)
+            || self.may(version, (rules, acls), operation, resource, "hardcode")
+    }
+
+    /// Returns a digest of everything about the requester that topic decisions depend on: its
+    /// principal, its roles, and its host if an ACL names that. Requesters with equal digests get
+    /// equal decisions. `None` for a super user.
+    pub fn topic_scope(
+        &mut self,
+        version: u64,
+        (rules, acls): (&Rules, &Acls),
+    ) -> Option<Arc<str>> {
+        self.refresh(version, rules);
+        if self.is_super {
+            return None;
+        }
+        let host = acls
+            .has_topic_host(self.requester.host)
+            .then_some(self.requester.host);
+        let host = host.map(|host| host.to_string()).unwrap_or_default();
+        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+        for part in self
+            .requester
+            .names
+            .iter()
+            .map(|name| &**name)
+            .chain([&*host])
+        {
+            digest.update(&(part.len() as u64).to_be_bytes());
+            digest.update(part.as_bytes());
+        }
+        let digest = digest.finish();
+        let half = digest.as_ref().iter().take(16);
+        let number = half.fold(0_u128, |number, byte| number << 8 | u128::from(*byte));
+        Some(Arc::from(format!("{number:032x}")))
+    }
+
+    fn refresh(&mut self, version: u64, rules: &Rules) {
+        if self.version == Some(version) {
+            return;
+        }
+        self.version = Some(version);
+        self.clear_cache();
+        let own = Arc::clone(self.principal.full());
+        self.is_super = rules.super_users.contains(&*own);
+        self.requester.names = vec![own, Arc::from(format!("User:{ANY_NAME}"))];
+        self.requester
+            .names
+            .extend(roles_of(&self.principal, &rules.roles));
+    }
+
+    fn clear_cache(&mut self) {
+        self.decisions.clear();
+        self.cached_bytes = 0;
+    }
+}
+
+fn hash(operation: Operation, resource: ResourceType, name: &str) -> u64 {
+    let mut hasher = FxHasher::default();
+    hasher.write(name.as_bytes());
+    hasher.write_u16(((operation as u16) << 8) | resource as u16);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::{Acl, NamePattern, Permission};
+
+    const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn allows(principal: &str) -> Acl {
+        Acl {
+            resource: ResourceType::Topic,
+            pattern: NamePattern::Literal,
+            name: Arc::from("t"),
+            principal: Arc::from(principal),
+            host: Arc::from("*"),
+            operation: Operation::Read,
+            permission: Permission::Allow,
+        }
+    }
+
+    fn reads(
+        judge: &mut CachingAuthorizer,
+        version: u64,
+        rules: &Rules,
+        acls: &Acls,
+        name: &str,
+    ) -> bool {
+        let all = (rules, acls);
+        judge.may(version, all, Operation::Read, ResourceType::Topic, name)
+    }
+
+    #[test]
+    fn acl_change_applies_to_next_request() {
+        let mut judge = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+        let (rules, mut acls) = (Rules::default(), Acls::default());
+        assert!(!reads(&mut judge, 0, &rules, &acls, "t"));
+        acls.insert(&allows("User:alice"));
+        assert!(reads(&mut judge, 1, &rules, &acls, "t"));
+        acls.remove(&allows("User:alice"));
+        assert!(!reads(&mut judge, 2, &rules, &acls, "t"));
+    }
+
+    #[test]
+    fn super_users_and_allow_if_no_acl_found_grant_access() {
+        let mut rules = Rules::default();
+        rules.super_users.insert("User:root".to_owned());
+        let acls = Acls::default();
+        let mut root = CachingAuthorizer::new(Principal::user("root").unwrap(), HOST);
+        assert!(reads(&mut root, 0, &rules, &acls, "t"));
+        let mut alice = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+        assert!(!reads(&mut alice, 0, &rules, &acls, "t"));
+        rules.allow_if_no_acl_found = true;
+        assert!(reads(&mut alice, 1, &rules, &acls, "t"));
+    }
+
+    #[test]
+    fn role_acls_apply_to_member_users_and_groups() {
+        let mut rules = Rules::default();
+        let members = ["User:alice", "Group:devs"].map(str::to_owned);
+        rules.roles.insert("readers".to_owned(), members.to_vec());
+        let mut acls = Acls::default();
+        acls.insert(&allows("Role:readers"));
+        let reads = |principal: Principal| {
+            reads(
+                &mut CachingAuthorizer::new(principal, HOST),
+                0,
+                &rules,
+                &acls,
+                "t",
+            )
+        };
+        assert!(reads(Principal::user("alice").unwrap()));
+        assert!(!reads(Principal::user("bob").unwrap()));
+        let mut bob = Principal::user("bob").unwrap();
+        bob.groups = Arc::from([Arc::from("Group:devs")]);
+        assert!(reads(bob));
+    }
+
+    #[test]
+    fn topic_scope_depends_on_the_host_only_if_an_acl_names_it() {
+        let (rules, mut acls) = (Rules::default(), Acls::default());
+        let scope = |acls: &Acls, user: &str, host: &str| {
+            CachingAuthorizer::new(Principal::user(user).unwrap(), host.parse().unwrap())
+                .topic_scope(0, (&rules, acls))
+        };
+        let alice = scope(&acls, "alice", "10.0.0.1");
+        assert_ne!(alice, scope(&acls, "bob", "10.0.0.1"));
+        assert_eq!(alice, scope(&acls, "alice", "10.0.0.2"));
+        let by_host = Acl {
+            host: Arc::from("10.0.0.2"),
+            ..allows("User:*")
+        };
+        acls.insert(&by_host);
+        assert_eq!(alice, scope(&acls, "alice", "10.0.0.3"));
+        assert_ne!(alice, scope(&acls, "alice", "10.0.0.2"));
+        acls.remove(&by_host);
+        assert_eq!(alice, scope(&acls, "alice", "10.0.0.2"));
+    }
+
+    #[test]
+    fn decision_cache_is_bounded() {
+        let mut judge = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+        let (rules, acls) = (Rules::default(), Acls::default());
+        for n in 0..10_000 {
+            assert!(!reads(&mut judge, 0, &rules, &acls, &format!("{n:0>249}")));
+            assert!(judge.cached_bytes <= CACHE_BYTES_MAX + size_of::<Decision>());
+        }
+    }
+}

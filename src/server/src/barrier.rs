@@ -1,0 +1,33 @@
+//! A barrier across shards.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tailwater_shards::{Shutdown, timeout};
+
+/// A single-use barrier that opens once every shard has reached it. Clones share state.
+#[derive(Clone)]
+pub(crate) struct Barrier {
+    missing: Arc<AtomicUsize>,
+    open: Shutdown,
+}
+
+impl Barrier {
+    /// Creates a barrier for `shards` shards.
+    pub(crate) fn new(shards: u16) -> Self {
+        Self {
+            missing: Arc::new(AtomicUsize::new(usize::from(shards))),
+            open: Shutdown::new(),
+        }
+    }
+
+    /// Waits until all shards have arrived, or for at most `within`. Each shard must call this once.
+    pub(crate) async fn pass(&self, within: Duration) {
+        if self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.open.trigger();
+        }
+        // Continue even after a timeout.
+        let _opened = timeout(within, self.open.triggered()).await;
+    }
+}

@@ -1,0 +1,276 @@
+//! Connection limits, in total and per client address.
+//!
+//! Shard 0 owns the counts for all ports. Each accepted socket gets a permit, which moves to the serving shard and is
+//! released when dropped there.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tailwater_security::Bucket;
+use tailwater_shards::{Counter, ShardId, now};
+
+use crate::config::ConnectionLimits;
+
+/// Addresses without connections are evicted once the table exceeds the number of open connections by this many
+/// entries.
+const STALE_ADDRESSES_MAX: usize = 1024;
+
+/// The reason for rejecting a connection.
+#[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
+pub(crate) enum ConnectionRejected {
+    #[error("max.connections ({0}) reached")]
+    Full(usize),
+    #[error("max.connections.per.ip ({0}) reached")]
+    AddressFull(usize),
+    #[error("the client address exceeds its quota of {0} new connections per second")]
+    AddressTooFast(f64),
+}
+
+impl ConnectionRejected {
+    /// Returns the counter for this kind of rejection.
+    pub(crate) fn counter(self) -> Counter {
+        match self {
+            Self::Full(_) => Counter::RejectedMaxConnections,
+            Self::AddressFull(_) | Self::AddressTooFast(_) => Counter::RejectedMaxConnectionsPerIp,
+        }
+    }
+}
+
+/// One connection's entry in the connection counts, released on drop.
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit {
+    of_shard: Arc<AtomicUsize>,
+    of_address: Arc<AtomicUsize>,
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.of_shard.fetch_sub(1, Ordering::Relaxed);
+        self.of_address.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Limits on new connections per second.
+pub(crate) struct ConnectionRateLimits {
+    /// `max.connection.creation.rate`.
+    pub(crate) all: u32,
+    /// The connection rate quota of the client's address.
+    pub(crate) of_address: Option<f64>,
+    /// The burst size, expressed as time at the allowed rate.
+    pub(crate) window: Duration,
+}
+
+/// The connection count and rate of one client address.
+#[derive(Default)]
+struct AddressState {
+    open: Arc<AtomicUsize>,
+    came: Bucket,
+}
+
+/// Connection counts and limits. Other shards only decrement the counts, by dropping permits.
+pub(crate) struct ConnectionQuotas {
+    connections_max: usize,
+    per_address_max: usize,
+    shards: Vec<Arc<AtomicUsize>>,
+    addresses: BTreeMap<IpAddr, AddressState>,
+    came: Bucket,
+}
+
+impl ConnectionQuotas {
+    pub(crate) fn new(shards: u16, limits: &ConnectionLimits) -> Self {
+        Self {
+            connections_max: limits.connections_max,
+            per_address_max: limits.connections_per_ip_max,
+            shards: (0..shards).map(|_| Arc::default()).collect(),
+            addresses: BTreeMap::new(),
+            came: Bucket::default(),
+        }
+    }
+
+    /// Charges a new connection to the rate limits. Returns how long to delay accepting.
+    ///
+    /// # Errors
+    /// The address exceeds its rate quota; the connection must be closed.
+    pub(crate) fn pace(
+        &mut self,
+        address: IpAddr,
+        pace: &ConnectionRateLimits,
+    ) -> Result<Duration, ConnectionRejected> {
+        let at = now().as_nanos();
+        if let Some(rate) = pace.of_address {
+            self.forget_stale();
+            let came = &self.addresses.entry(address).or_default().came;
+            if came.wait(pace.window, at) > Duration::ZERO {
+                return Err(ConnectionRejected::AddressTooFast(rate));
+            }
+            came.take(1.0, rate, pace.window, at);
+        }
+        if pace.all == i32::MAX.unsigned_abs() {
+            return Ok(Duration::ZERO);
+        }
+        Ok(self
+            .came
+            .take(1.0, f64::from(pace.all.max(1)), pace.window, at))
+    }
+
+    /// Admits a connection to the shard with the fewest connections, the first one on a tie.
+    ///
+    /// # Errors
+    /// A limit is reached; the connection must be closed.
+    pub(crate) fn admit(
+        &mut self,
+        address: IpAddr,
+    ) -> Result<(ShardId, ConnectionPermit), ConnectionRejected> {
+        let counts = self
+            .shards
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
+        let fewest = counts.enumerate().min_by_key(|(_, count)| *count);
+        let (index, _) = fewest.expect("a server has at least one shard");
+        let shard = ShardId(u16::try_from(index).expect("shards are counted in u16"));
+        Ok((shard, self.admit_to(shard, address)?))
+    }
+
+    /// Admits a connection that arrived on the port of `shard`. The limits apply to all ports together, so one shard
+    /// may use them entirely.
+    ///
+    /// # Errors
+    /// As [`ConnectionQuotas::admit`].
+    pub(crate) fn admit_to(
+        &mut self,
+        shard: ShardId,
+        address: IpAddr,
+    ) -> Result<ConnectionPermit, ConnectionRejected> {
+        if self.open() >= self.connections_max {
+            return Err(ConnectionRejected::Full(self.connections_max));
+        }
+        self.forget_stale();
+        let of_address = &self.addresses.entry(address).or_default().open;
+        if of_address.load(Ordering::Relaxed) >= self.per_address_max {
+            return Err(ConnectionRejected::AddressFull(self.per_address_max));
+        }
+        let of_shard = self
+            .shards
+            .get(usize::from(shard.0))
+            .expect("the shard exists");
+        of_shard.fetch_add(1, Ordering::Relaxed);
+        of_address.fetch_add(1, Ordering::Relaxed);
+        Ok(ConnectionPermit {
+            of_shard: Arc::clone(of_shard),
+            of_address: Arc::clone(of_address),
+        })
+    }
+
+    /// Returns the number of open connections.
+    fn open(&self) -> usize {
+        self.shards
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed))
+            .sum()
+    }
+
+    fn forget_stale(&mut self) {
+        if self.addresses.len() > self.open() + STALE_ADDRESSES_MAX {
+            self.addresses
+                .retain(|_, of| of.open.load(Ordering::Relaxed) > 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(last: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, last])
+    }
+
+    fn limits(all: usize, per_ip: usize) -> ConnectionLimits {
+        ConnectionLimits {
+            connections_max: all,
+            connections_per_ip_max: per_ip,
+            ..ConnectionLimits::default()
+        }
+    }
+
+    #[test]
+    fn assigns_connection_to_least_loaded_shard() {
+        let mut connection_quotas = ConnectionQuotas::new(3, &limits(100, 100));
+        let mut taken: Vec<_> = (0..6)
+            .map(|_| connection_quotas.admit(address(1)).unwrap())
+            .collect();
+        let shards: Vec<_> = taken.iter().map(|(shard, _)| shard.0).collect();
+        assert_eq!(shards, [0, 1, 2, 0, 1, 2]);
+        taken.remove(4);
+        assert_eq!(connection_quotas.admit(address(1)).unwrap().0, ShardId(1));
+    }
+
+    #[test]
+    fn limits_apply_across_all_ports() {
+        let mut connection_quotas = ConnectionQuotas::new(2, &limits(5, 4));
+        let _own: Vec<_> = (0..3)
+            .map(|_| connection_quotas.admit_to(ShardId(0), address(1)).unwrap())
+            .collect();
+        let (shard, _permit) = connection_quotas.admit(address(1)).unwrap();
+        assert_eq!(
+            shard,
+            ShardId(1),
+            "connections to a shard's own port count towards its load"
+        );
+        let per_address = connection_quotas
+            .admit_to(ShardId(1), address(1))
+            .unwrap_err();
+        assert_eq!(per_address, ConnectionRejected::AddressFull(4));
+        let _fifth = connection_quotas.admit_to(ShardId(0), address(2)).unwrap();
+        let all = connection_quotas
+            .admit_to(ShardId(1), address(3))
+            .unwrap_err();
+        assert_eq!(all, ConnectionRejected::Full(5));
+        assert_eq!(
+            connection_quotas.admit(address(3)).unwrap_err(),
+            ConnectionRejected::Full(5)
+        );
+    }
+
+    #[test]
+    fn permit_is_released_when_connection_closes() {
+        let mut connection_quotas = ConnectionQuotas::new(2, &limits(2, 100));
+        let first = connection_quotas.admit(address(1)).unwrap();
+        let _second = connection_quotas.admit(address(2)).unwrap();
+        assert_eq!(
+            connection_quotas.admit(address(3)).unwrap_err(),
+            ConnectionRejected::Full(2)
+        );
+        drop(first);
+        assert!(connection_quotas.admit(address(3)).is_ok());
+    }
+
+    #[test]
+    fn enforces_per_ip_limit() {
+        let mut connection_quotas = ConnectionQuotas::new(2, &limits(100, 1));
+        let first = connection_quotas.admit(address(1)).unwrap();
+        assert_eq!(
+            connection_quotas.admit(address(1)).unwrap_err(),
+            ConnectionRejected::AddressFull(1)
+        );
+        assert!(connection_quotas.admit(address(2)).is_ok());
+        drop(first);
+        assert!(connection_quotas.admit(address(1)).is_ok());
+    }
+
+    #[test]
+    fn evicts_addresses_without_connections() {
+        let mut connection_quotas = ConnectionQuotas::new(1, &limits(usize::MAX, 1));
+        for n in 0..5_000_u32 {
+            drop(
+                connection_quotas
+                    .admit(IpAddr::from(n.to_be_bytes()))
+                    .unwrap(),
+            );
+        }
+        assert!(connection_quotas.addresses.len() <= STALE_ADDRESSES_MAX + 2);
+    }
+}

@@ -1,0 +1,263 @@
+//! A listener's TLS and SASL settings.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
+
+use tailwater_security::oauth::{Expected, Validator};
+use tailwater_security::tls::{Keystore, ServerTls};
+use tailwater_security::{Mapping, Principal, Scram};
+use tailwater_shards::Instant;
+
+use crate::config::{CONSOLE_USER, ListenerConfig};
+use crate::limits::PROVIDER_RETRY;
+
+/// A listener's security protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Protocol {
+    /// Whether connections use TLS.
+    pub encrypts: bool,
+    /// Whether clients authenticate with SASL.
+    pub logs_in: bool,
+}
+
+impl Protocol {
+    /// Returns the protocol's name in Kafka.
+    pub fn name(self) -> &'static str {
+        match (self.encrypts, self.logs_in) {
+            (false, false) => "PLAINTEXT",
+            (true, false) => "SSL",
+            (false, true) => "SASL_PLAINTEXT",
+            (true, true) => "SASL_SSL",
+        }
+    }
+
+    /// Parses a Kafka security protocol name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [(false, false), (true, false), (false, true), (true, true)];
+        let all = all.map(|(encrypts, logs_in)| Self { encrypts, logs_in });
+        all.into_iter().find(|protocol| protocol.name() == name)
+    }
+}
+
+/// A listener's SASL settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sasl {
+    /// `sasl.enabled.mechanisms`.
+    pub mechanisms: Vec<Mechanism>,
+    /// The settings for validating OAUTHBEARER tokens.
+    pub oauth: OAuth,
+    /// `connections.max.reauth.ms` by mechanism: the time after which a client must re-authenticate.
+    pub session_max: BTreeMap<Mechanism, Duration>,
+}
+
+/// The settings of an OAuth identity provider.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OAuth {
+    /// The claims that tokens must have.
+    pub expected: Expected,
+    /// The URL of the provider's public keys (JWKS).
+    pub keys_url: Option<String>,
+    /// The truststore for an `https://` URL; `None` means the system's CAs.
+    pub keys_trust: Option<Keystore>,
+    /// The interval between reloads of the keys.
+    pub keys_refresh: Duration,
+}
+
+/// A SASL mechanism.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mechanism {
+    /// SCRAM: proves knowledge of the password without sending it.
+    Scram(Scram),
+    /// PLAIN: sends the password.
+    Plain,
+    /// OAUTHBEARER: sends a token from an identity provider.
+    OAuthBearer,
+}
+
+impl Mechanism {
+    /// All supported mechanisms.
+    pub const ALL: [Self; 4] = [
+        Self::Scram(Scram::Sha256),
+        Self::Scram(Scram::Sha512),
+        Self::Plain,
+        Self::OAuthBearer,
+    ];
+
+    /// Parses a mechanism name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|mechanism| mechanism.name() == name)
+    }
+
+    /// Returns the mechanism's registered name.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Scram(scram) => scram.name(),
+            Self::Plain => "PLAIN",
+            Self::OAuthBearer => "OAUTHBEARER",
+        }
+    }
+}
+
+/// A listener's TLS and SASL state, shared by all shards.
+#[derive(Debug)]
+pub(crate) struct ListenerSecurity {
+    /// The listener's name.
+    pub(crate) name: String,
+    pub(crate) protocol: Protocol,
+    tls: Option<Certificates>,
+    /// Whether the listener overrides the global keystore.
+    pub(crate) has_own_keystore: bool,
+    pub(crate) sasl: Option<Sasl>,
+    /// The token validator, if OAUTHBEARER is enabled.
+    pub(crate) tokens: Option<Arc<Validator>>,
+    /// The time of the last attempt to load the JWKS, and whether it succeeded.
+    keys_read: Mutex<Option<(Instant, bool)>>,
+    mapping: Mapping,
+}
+
+/// A TLS configuration that can be reloaded.
+#[derive(Debug)]
+struct Certificates {
+    source: ServerTls,
+    current: RwLock<Arc<rustls::ServerConfig>>,
+    /// The metadata of the files when they were last loaded.
+    stamp: Mutex<Stamp>,
+}
+
+/// Each file's path, inode, length and modification time.
+type Stamp = Vec<(PathBuf, Option<(u64, u64, i64, i64)>)>;
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "before any shard runs, or on a thread of its own"
+)]
+fn stamp(source: &ServerTls) -> Stamp {
+    let of = |path: &Path| {
+        let about = std::fs::metadata(path).ok()?;
+        Some((about.ino(), about.len(), about.mtime(), about.mtime_nsec()))
+    };
+    source
+        .files()
+        .map(|path| (path.to_owned(), of(path)))
+        .collect()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl ListenerSecurity {
+    /// Loads the listener's certificates and keys.
+    ///
+    /// # Errors
+    /// A message that names the listener and the invalid setting or file.
+    pub(crate) fn new(config: &ListenerConfig) -> Result<Self, String> {
+        let said = |why: String| format!("listener {}: {why}", config.name);
+        let tls = config.tls.as_ref().map(|source| {
+            Ok::<_, String>(Certificates {
+                stamp: Mutex::new(stamp(source)),
+                current: RwLock::new(source.load().map_err(said)?),
+                source: source.clone(),
+            })
+        });
+        let has_tokens = |sasl: &&Sasl| sasl.mechanisms.contains(&Mechanism::OAuthBearer);
+        let tokens = config.sasl.as_ref().filter(has_tokens);
+        Ok(Self {
+            name: config.name.clone(),
+            protocol: config.protocol(),
+            has_own_keystore: config.has_own_keystore,
+            tls: tls.transpose()?,
+            sasl: config.sasl.clone(),
+            tokens: tokens.map(|sasl| Arc::new(Validator::new(sasl.oauth.expected.clone()))),
+            keys_read: Mutex::default(),
+            mapping: Mapping::parse(&config.principal_mapping).map_err(said)?,
+        })
+    }
+
+    /// Returns the TLS configuration for new connections, or `None` for plaintext.
+    pub(crate) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        let certificates = self.tls.as_ref()?;
+        let current = certificates.current.read();
+        Some(Arc::clone(&current.unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    /// Maps a client certificate to a principal. Returns `None` if no mapping rule yields a usable name.
+    pub(crate) fn owner_of(&self, certificate: &[u8]) -> Option<Principal> {
+        let name = tailwater_security::tls::distinguished_name(certificate)?;
+        let name = self
+            .mapping
+            .name_of(&name)
+            .filter(|name| name != CONSOLE_USER)?;
+        Principal::user(&name)
+    }
+
+    /// Returns whether the listener uses TLS.
+    pub(crate) fn encrypts(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Checks that `file` could be loaded as this listener's `ssl.keystore.location`.
+    ///
+    /// # Errors
+    /// The keystore is unreadable or invalid.
+    pub(crate) fn try_keystore(&self, file: &str) -> Result<(), String> {
+        let Some(certificates) = &self.tls else {
+            return Ok(());
+        };
+        certificates.source.with_keystore(file).load().map(|_| ())
+    }
+
+    /// Reloads the certificates if their files or paths have changed; this affects only new connections. `file` is the
+    /// keystore configured dynamically since startup, if any. Returns whether they were reloaded.
+    ///
+    /// # Errors
+    /// Loading failed. The previous certificates stay in use.
+    pub(crate) fn renew(&self, file: Option<&str>) -> Result<bool, String> {
+        let Some(certificates) = &self.tls else {
+            return Ok(false);
+        };
+        let source = match file {
+            Some(file) => certificates.source.with_keystore(file),
+            None => certificates.source.clone(),
+        };
+        let fresh = stamp(&source);
+        if *lock(&certificates.stamp) == fresh {
+            return Ok(false);
+        }
+        *lock(&certificates.stamp) = fresh;
+        let loaded = source.load()?;
+        *certificates
+            .current
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = loaded;
+        Ok(true)
+    }
+
+    /// Returns the JWKS URL if the keys need reloading: the refresh interval has passed, the last load failed, or a
+    /// token used an unknown key.
+    pub(crate) fn keys_due(&self, at: Instant) -> Option<String> {
+        let (tokens, sasl) = (self.tokens.as_ref()?, self.sasl.as_ref()?);
+        let url = sasl.oauth.keys_url.as_ref()?;
+        let is_due = match *lock(&self.keys_read) {
+            None => true,
+            Some((read, were_read)) => {
+                // As in Kafka, a key that is removed from a file stops working without waiting for the refresh.
+                let is_file = were_read && url.starts_with("file:");
+                let is_stale = is_file || at - read >= sasl.oauth.keys_refresh;
+                let may_try = at - read >= PROVIDER_RETRY;
+                is_stale || may_try && (!were_read || tokens.take_lacks_key())
+            }
+        };
+        is_due.then(|| url.clone())
+    }
+
+    /// Records the time and outcome of an attempt to load the JWKS.
+    pub(crate) fn keys_tried(&self, at: Instant, were_read: bool) {
+        *lock(&self.keys_read) = Some((at, were_read));
+    }
+}

@@ -1,0 +1,129 @@
+//! Client quota accounting and throttling for one connection (KIP-13, KIP-124, KIP-599).
+//!
+//! As in Kafka, the response is sent immediately with the throttle time. The connection is then muted for that long,
+//! whether or not the client backs off.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_broker::metadata::MetadataImage;
+use tailwater_security::{Bucket, QuotaKey};
+use tailwater_shards::{Counter, count, now};
+use tailwater_wire::ApiKey;
+
+use crate::limits::REQUEST_QUOTA_WAIT_MAX;
+use crate::router::RequestContext;
+use crate::shard::Shard;
+
+/// A quota's token bucket and its rate per second.
+type Quota = (Arc<Bucket>, f64);
+
+/// The quota state of one connection.
+#[derive(Default)]
+pub(crate) struct QuotaTracker {
+    /// The access version and client ID for which `quotas` was looked up.
+    looked_up: RefCell<Option<(u64, Option<Arc<str>>)>>,
+    quotas: RefCell<[Option<Quota>; QuotaKey::ALL.len()]>,
+    /// The throttle time for the next response.
+    wait: Cell<Duration>,
+}
+
+impl QuotaTracker {
+    /// Invalidates the cached quotas after the principal changes.
+    pub(crate) fn forget(&self) {
+        self.looked_up.replace(None);
+    }
+
+    fn quota(
+        &self,
+        image: &MetadataImage,
+        context: &RequestContext,
+        shard: &Shard,
+        key: QuotaKey,
+    ) -> Option<Quota> {
+        let version = image.access_version();
+        let mut looked_up = self.looked_up.borrow_mut();
+        let is_fresh = |(at, client): &(u64, _)| *at == version && *client == context.client_id;
+        if !looked_up.as_ref().is_some_and(is_fresh) {
+            let principal = context.session.access.principal();
+            let client = context.client_id.as_deref().unwrap_or_default();
+            let table = &image.security().quotas;
+            let quotas = QuotaKey::ALL.map(|key| {
+                let (sharing, rate) = table.of_client(key, principal.name(), client)?;
+                let at = now().as_nanos();
+                Some((shard.guard.buckets.of(key, &sharing, rate, at), rate))
+            });
+            let is_timed = quotas
+                .get(QuotaKey::Request as usize)
+                .is_some_and(Option::is_some);
+            context.session.control.is_timed.set(is_timed);
+            self.quotas.replace(quotas);
+            *looked_up = Some((version, context.client_id.clone()));
+        }
+        self.quotas.borrow().get(key as usize)?.clone()
+    }
+
+    fn waits(&self, wait: Duration) {
+        self.wait.set(self.wait.get().max(wait));
+    }
+}
+
+impl RequestContext {
+    /// Charges created or deleted partitions to the mutation quota. Returns `false` if the quota is exhausted and the
+    /// request must be rejected. Request versions without that error are throttled instead.
+    pub(crate) fn may_mutate(&self, shard: &Shard, partitions: usize) -> bool {
+        let image = shard.broker.image();
+        if image.security().quotas.is_empty() {
+            return true;
+        }
+        let usage = &self.session.usage;
+        let Some((bucket, rate)) = usage.quota(&image, self, shard, QuotaKey::Mutation) else {
+            return true;
+        };
+        let knows_from = match self.header.api {
+            ApiKey::CreateTopics => 6,
+            ApiKey::DeleteTopics => 5,
+            _ => 3,
+        };
+        let (window, at) = (image.settings().mutation_window, now().as_nanos());
+        let wait = bucket.wait(window, at);
+        if wait > Duration::ZERO && self.header.version >= knows_from {
+            usage.waits(wait);
+            return false;
+        }
+        usage.waits(bucket.take(partitions as f64, rate, window, at));
+        true
+    }
+
+    /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes the connection if one
+    /// is exceeded. Returns `throttle_time_ms`.
+    pub(crate) fn throttle(&self, shard: &Shard, bytes: Option<(QuotaKey, usize)>) -> i32 {
+        if !shard.broker.has_quotas() {
+            return 0;
+        }
+        let image = shard.broker.image();
+        let usage = &self.session.usage;
+        if let Some((key, bytes)) = bytes
+            && let Some((bucket, rate)) = usage.quota(&image, self, shard, key)
+        {
+            let window = image.settings().quota_window;
+            usage.waits(bucket.take(bytes as f64, rate, window, now().as_nanos()));
+        }
+        let control = &self.session.control;
+        // Look this quota up on every request, because the lookup enables timing for clients that have one.
+        if let Some((bucket, rate)) = usage.quota(&image, self, shard, QuotaKey::Request) {
+            let spent = control.spent.take().as_secs_f64() * 100.0;
+            let window = image.settings().quota_window;
+            let wait = bucket.take(spent, rate, window, now().as_nanos());
+            usage.waits(wait.min(REQUEST_QUOTA_WAIT_MAX));
+        }
+        let wait = usage.wait.take();
+        if wait.is_zero() {
+            return 0;
+        }
+        count(Counter::ThrottledResponses);
+        control.muted_until.set(Some(now() + wait));
+        i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).max(1)
+    }
+}

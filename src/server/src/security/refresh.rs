@@ -1,0 +1,187 @@
+//! Background security tasks: reloading certificates and JWKS keys, and deleting expired delegation tokens. Runs on
+//! shard 0, with file and network I/O on worker threads.
+
+use std::sync::Arc;
+
+use tailwater_broker::metadata::Upsertion;
+use tailwater_broker::{Broker, BrokerError};
+use tailwater_security::tls::Secret;
+use tailwater_security::{ITERATIONS_DEFAULT, Scram, random_bytes};
+use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
+
+use super::ListenerSecurity;
+use crate::error::StartError;
+use crate::limits::SECURITY_REFRESH_INTERVAL;
+use crate::shard::Shard;
+
+/// The Kafka config key for a listener's keystore file.
+const KEYSTORE: &str = "ssl.keystore.location";
+
+/// A user that is created at first startup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirstUser {
+    /// The user name.
+    pub name: String,
+    /// The password. It is hashed into SCRAM credentials at first startup, and not stored.
+    pub password: Secret,
+}
+
+/// Creates the first user's SCRAM credentials, unless the user already exists.
+///
+/// # Errors
+/// The name or password is invalid, or the metadata log cannot be written.
+pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Result<(), StartError> {
+    let name: Arc<str> = Arc::from(&*user.name);
+    let image = broker.image();
+    if image.security().mechanisms_of(&name).next().is_some() {
+        return Ok(());
+    }
+    let refuse =
+        |why: String| StartError::Config(format!("cannot create the first user {name}: {why}"));
+    for scram in Scram::ALL {
+        let salt = random_bytes::<24>().to_vec();
+        let password = user.password.clone();
+        let salted = spawn_blocking({
+            let salt = salt.clone();
+            move || {
+                scram.salted(
+                    password.0.as_bytes(),
+                    &salt,
+                    ITERATIONS_DEFAULT.unsigned_abs(),
+                )
+            }
+        });
+        let upsertion = Upsertion {
+            user: Arc::clone(&name),
+            mechanism: scram.code(),
+            iterations: ITERATIONS_DEFAULT,
+            salted: salted.await,
+            salt,
+        };
+        // One call per mechanism: as in Kafka, a request may alter a user only once.
+        let altered = broker.alter_credentials(Vec::new(), vec![upsertion]).await;
+        for (_, outcome) in altered.map_err(|error| refuse(error.to_string()))? {
+            outcome.map_err(|refused| refuse(refused.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the prefix of a listener's config keys.
+fn prefix(entrance: &ListenerSecurity) -> String {
+    format!("listener.name.{}.", entrance.name.to_lowercase())
+}
+
+/// Reloads changed certificates of all listeners, for new connections. On failure the previous certificate stays in
+/// use, and the error is logged once.
+pub(crate) async fn renew_certificates(
+    broker: &Broker,
+    listener_securities: &[Arc<ListenerSecurity>],
+) {
+    for entrance in listener_securities
+        .iter()
+        .filter(|entrance| entrance.encrypts())
+    {
+        let image = broker.image();
+        let own = format!("{}{KEYSTORE}", prefix(entrance));
+        let general = || {
+            image
+                .settings()
+                .value(KEYSTORE)
+                .filter(|_| !entrance.has_own_keystore)
+        };
+        let file = image
+            .settings()
+            .value(&own)
+            .or_else(general)
+            .map(str::to_owned);
+        let renewing = Arc::clone(entrance);
+        let name = &*entrance.name;
+        match spawn_blocking_io(move || renewing.renew(file.as_deref())).await {
+            Ok(false) => {}
+            Ok(true) => tracing::warn!(listener = name, "TLS certificate reloaded"),
+            Err(why) => {
+                tracing::error!(listener = name, error = %why, "failed to reload the TLS certificate; keeping the previous one");
+            }
+        }
+    }
+}
+
+/// Reloads the JWKS of each listener for which it is due. May wait for a slow identity provider.
+pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
+    for entrance in listener_securities {
+        let (Some(url), Some(tokens)) = (entrance.keys_due(now()), entrance.tokens.clone()) else {
+            continue;
+        };
+        let trust = entrance
+            .sasl
+            .as_ref()
+            .and_then(|sasl| sasl.oauth.keys_trust.clone());
+        let read = move || {
+            let keys = tailwater_security::http::keys(&url, trust.as_ref())?;
+            tokens
+                .replace_keys(&keys)
+                .map_err(|why| format!("{}: {why}", tailwater_security::http::redact_url(&url)))
+        };
+        let taken = spawn_blocking_io(read).await;
+        entrance.keys_tried(now(), taken.is_ok());
+        if let Err(error) = taken {
+            tracing::error!(listener = &*entrance.name, %error, "failed to load the JWKS");
+        }
+    }
+}
+
+/// Validates the keystores named in a dynamic config change.
+///
+/// # Errors
+/// A keystore cannot be loaded.
+pub(crate) async fn check(
+    shard: &Shard,
+    settings: Vec<(&String, &Option<String>)>,
+) -> Result<(), BrokerError> {
+    for (name, file) in settings {
+        let (Some(file), Some(of)) = (file, name.strip_suffix(KEYSTORE)) else {
+            continue;
+        };
+        for entrance in &shard.guard.listener_securities {
+            if !of.is_empty() && of != prefix(entrance) {
+                continue;
+            }
+            let (trying, file) = (Arc::clone(entrance), file.clone());
+            let tried = spawn_blocking(move || trying.try_keystore(&file)).await;
+            tried.map_err(|why| BrokerError::InvalidConfig(format!("{name}: {why}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// Periodically reloads certificates and keys and deletes expired tokens. Never returns.
+pub(crate) async fn refresh_periodically(
+    broker: Broker,
+    listener_securities: Vec<Arc<ListenerSecurity>>,
+) {
+    let mut swept = now();
+    loop {
+        sleep(SECURITY_REFRESH_INTERVAL).await;
+        renew_certificates(&broker, &listener_securities).await;
+        renew_keys(&listener_securities).await;
+        sweep(&broker, &mut swept).await;
+    }
+}
+
+async fn sweep(broker: &Broker, swept: &mut Instant) {
+    let image = broker.image();
+    let [_, _, interval_ms] = image.settings().token_times_ms;
+    let is_due = i64::try_from((now() - *swept).as_millis()).is_ok_and(|past| past >= interval_ms);
+    if !is_due {
+        return;
+    }
+    *swept = now();
+    let at = wall_clock_ms();
+    let mut tokens = image.security().tokens.values();
+    if tokens.any(|token| token.has_expired(at))
+        && let Err(error) = broker.sweep_tokens(at).await
+    {
+        tracing::warn!(%error, "failed to delete expired delegation tokens");
+    }
+}

@@ -1,0 +1,430 @@
+//! SASL authentication of one connection (KIP-12, KIP-43, KIP-152, KIP-368).
+//!
+//! Before authentication, only ApiVersions, SaslHandshake and SaslAuthenticate are admitted. Afterwards any request
+//! is, until the session expires and the client has to re-authenticate.
+//!
+//! Invariants: no response reveals whether a user exists; no error contains a password, proof or token; hashing and
+//! signature checks run off the shard.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_security::{
+    Account, ClientFirst, Credential, ITERATIONS_MIN, Principal, Scram, ServerExchange, Token,
+    parse_bearer,
+};
+use tailwater_shards::{Instant, now, wall_clock_ms};
+use tailwater_wire::ApiKey;
+
+use super::{Access, ListenerSecurity, Mechanism};
+use crate::config::CONSOLE_USER;
+use crate::limits::SASL_MESSAGE_BYTES_MAX;
+use crate::shard::Shard;
+
+/// The longest name of a SASL mechanism (RFC 4422, section 3.1).
+const MECHANISM_CHARS_MAX: usize = 20;
+
+const MALFORMED: &str = "the SASL message is malformed";
+const INVALID_CREDENTIALS: &str = "unknown user or wrong password";
+const REVOKED: &str = "the credential was changed or revoked during the exchange";
+
+/// A request that is not allowed in the connection's authentication state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct AuthStateError(String);
+
+/// A failed authentication.
+#[derive(Debug)]
+pub(crate) struct AuthFailure {
+    /// The message for the client.
+    pub(crate) message: String,
+    /// The cause, for the broker's log and the audit log only.
+    pub(crate) reason: &'static str,
+}
+
+/// The outcome of one SASL message.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// The exchange continues with this message.
+    Challenge(Vec<u8>),
+    /// The server's last message, and the session's lifetime: zero if it has no limit.
+    Authenticated(Vec<u8>, Duration),
+    /// The bearer token is invalid. The client gets a challenge that it has to acknowledge.
+    TokenRejected(AuthFailure),
+    /// The client has acknowledged the rejection, and gets this message.
+    RejectionAcknowledged(String),
+    /// Any other failure.
+    Failed(AuthFailure),
+}
+
+/// The details of the latest authentication attempt.
+#[derive(Debug, Clone)]
+pub(crate) struct Attempt {
+    pub(crate) mechanism: &'static str,
+    /// The claimed user name or delegation token id; empty if there is none.
+    pub(crate) name: Box<str>,
+}
+
+enum Phase {
+    /// Authentication is complete, or the listener needs none.
+    Complete,
+    AwaitingHandshake,
+    AwaitingFirstMessage(Mechanism),
+    AwaitingProof(Box<ServerExchange>, CredentialSource),
+    Rejected(Mechanism),
+}
+
+/// The source of a SCRAM exchange's credential, kept so that it can be checked again when the proof arrives.
+enum CredentialSource {
+    User(Account),
+    DelegationToken(Box<str>),
+    Console,
+}
+
+/// A client that has proven its identity.
+struct Identity {
+    principal: Principal,
+    is_console: bool,
+    /// When the credential expires, as Unix time in ms.
+    expires_ms: Option<i64>,
+}
+
+/// The authentication state of a connection.
+pub(crate) struct SaslAuthenticator {
+    entrance: Arc<ListenerSecurity>,
+    phase: RefCell<Phase>,
+    /// The mechanism of the last successful authentication.
+    mechanism: Cell<Option<Mechanism>>,
+    attempt: RefCell<Attempt>,
+    /// Whether SASL messages arrive without a request header, as from clients before Kafka 1.0.
+    is_bare: Cell<bool>,
+    session_ends: Cell<Option<Instant>>,
+}
+
+impl Attempt {
+    fn new(mechanism: Option<Mechanism>) -> Self {
+        Self {
+            mechanism: mechanism.map_or("SASL", Mechanism::name),
+            name: Box::default(),
+        }
+    }
+}
+
+impl SaslAuthenticator {
+    /// Creates the state of a new connection.
+    pub(crate) fn new(entrance: Arc<ListenerSecurity>) -> Self {
+        let phase = match entrance.sasl {
+            Some(_) => Phase::AwaitingHandshake,
+            None => Phase::Complete,
+        };
+        Self {
+            entrance,
+            phase: RefCell::new(phase),
+            mechanism: Cell::new(None),
+            attempt: RefCell::new(Attempt::new(None)),
+            is_bare: Cell::new(false),
+            session_ends: Cell::new(None),
+        }
+    }
+
+    /// Returns whether the client has authenticated, or does not need to.
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.mechanism.get().is_some() || self.entrance.sasl.is_none()
+    }
+
+    /// Returns whether a SASL message is expected.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        !matches!(
+            *self.phase.borrow(),
+            Phase::Complete | Phase::AwaitingHandshake
+        )
+    }
+
+    /// Returns whether the next frame is a SASL message without a request header.
+    pub(crate) fn expects_bare_message(&self) -> bool {
+        self.is_in_progress() && self.is_bare.get()
+    }
+
+    /// Returns the latest attempt, for the audit log.
+    pub(crate) fn attempt(&self) -> Attempt {
+        self.attempt.borrow().clone()
+    }
+
+    /// Checks that a request is allowed now.
+    ///
+    /// # Errors
+    /// It is not, and the connection must be closed.
+    pub(crate) fn admit(&self, api: ApiKey) -> Result<(), AuthStateError> {
+        let reject = |why: &str| Err(AuthStateError(format!("{} request {why}", api.name())));
+        match (&*self.phase.borrow(), api) {
+            (
+                Phase::Complete,
+                ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::ApiVersions,
+            )
+            | (Phase::AwaitingHandshake, ApiKey::SaslHandshake | ApiKey::ApiVersions)
+            | (
+                Phase::AwaitingFirstMessage(_) | Phase::AwaitingProof(..) | Phase::Rejected(_),
+                ApiKey::SaslAuthenticate,
+            ) => Ok(()),
+            (Phase::Complete, _) => match self.session_ends.get() {
+                Some(ends) if ends <= now() => reject("after the session expired"),
+                _ => Ok(()),
+            },
+            _ => reject("before authentication: check the client's security.protocol"),
+        }
+    }
+
+    /// Starts an exchange with the named mechanism. `is_bare` says that its messages have no request header.
+    ///
+    /// # Errors
+    /// The listener does not offer that mechanism.
+    pub(crate) fn choose(&self, name: &str, is_bare: bool) -> Result<(), AuthFailure> {
+        let sasl = self.entrance.sasl.as_ref();
+        let is_offered =
+            |mechanism: &_| sasl.is_some_and(|sasl| sasl.mechanisms.contains(mechanism));
+        let mechanism = Mechanism::from_name(name);
+        self.attempt.replace(Attempt::new(mechanism));
+        let mechanism = mechanism.filter(is_offered).ok_or_else(|| AuthFailure {
+            message: format!("Unsupported SASL mechanism {name:.MECHANISM_CHARS_MAX$}"),
+            reason: "the mechanism is not in sasl.enabled.mechanisms",
+        })?;
+        self.is_bare.set(is_bare);
+        self.phase.replace(Phase::AwaitingFirstMessage(mechanism));
+        Ok(())
+    }
+
+    /// Handles the next message of the exchange, which must be [in progress](Self::is_under_way).
+    pub(crate) async fn step(&self, shard: &Shard, access: &Access, message: &[u8]) -> Step {
+        let mechanism = match &*self.phase.borrow() {
+            Phase::AwaitingFirstMessage(mechanism) | Phase::Rejected(mechanism) => *mechanism,
+            Phase::AwaitingProof(exchange, _) => Mechanism::Scram(exchange.mechanism()),
+            Phase::Complete | Phase::AwaitingHandshake => {
+                unreachable!("no SASL exchange is in progress")
+            }
+        };
+        // Every path that does not advance the exchange leaves it rejected.
+        let step = match (self.phase.replace(Phase::Rejected(mechanism)), mechanism) {
+            (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(self.invalid(mechanism))),
+            (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
+            _ if message.len() > SASL_MESSAGE_BYTES_MAX => Err("the SASL message is too large"),
+            (Phase::AwaitingProof(exchange, source), _) => {
+                finish_scram(shard, &exchange, source, message)
+                    .map(|(identity, last)| self.complete(access, mechanism, identity, last))
+            }
+            (_, Mechanism::Scram(scram)) => self.begin_scram(shard, access, scram, message).await,
+            (_, Mechanism::Plain) => self.verify_plain(shard, access, message).await,
+        };
+        step.unwrap_or_else(|reason| Step::Failed(self.failure(mechanism, reason)))
+    }
+
+    /// Returns the one message that clients get for all invalid credentials.
+    fn invalid(&self, mechanism: Mechanism) -> String {
+        let again = if self.is_authenticated() { "re-" } else { "" };
+        format!(
+            "Authentication failed during {again}authentication due to invalid credentials with SASL mechanism {}",
+            mechanism.name()
+        )
+    }
+
+    fn failure(&self, mechanism: Mechanism, reason: &'static str) -> AuthFailure {
+        let message = self.invalid(mechanism);
+        AuthFailure { message, reason }
+    }
+
+    async fn begin_scram(
+        &self,
+        shard: &Shard,
+        access: &Access,
+        scram: Scram,
+        message: &[u8],
+    ) -> Result<Step, &'static str> {
+        let first = ClientFirst::parse(message)
+            .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
+        let name = &*first.name;
+        self.attempt.borrow_mut().name = Box::from(name);
+        let console = shard.guard.console.clone();
+        let console = console.filter(|_| name == CONSOLE_USER && access.is_loopback());
+        let (account, source) = match (first.by_token, console.zip(Principal::user(name))) {
+            (true, _) => {
+                let account = token_account(shard, name, scram).await;
+                (account, CredentialSource::DelegationToken(Box::from(name)))
+            }
+            (false, Some((password, principal))) => {
+                let hash = move || Credential::of(scram, &password.0, ITERATIONS_MIN);
+                let account = Account::Known(principal, shard.guard.prove(hash).await);
+                (account, CredentialSource::Console)
+            }
+            (false, None) => {
+                let account = shard.broker.image().security().account(name, scram);
+                (account.clone(), CredentialSource::User(account))
+            }
+        };
+        let exchange = Box::new(ServerExchange::new(scram, first, account));
+        let challenge = exchange.challenge().into_bytes();
+        self.phase.replace(Phase::AwaitingProof(exchange, source));
+        Ok(Step::Challenge(challenge))
+    }
+
+    /// Checks `[AUTHZID]\0USER\0PASSWORD` (RFC 4616) against the user's SCRAM credential.
+    async fn verify_plain(
+        &self,
+        shard: &Shard,
+        access: &Access,
+        message: &[u8],
+    ) -> Result<Step, &'static str> {
+        let message = std::str::from_utf8(message).map_err(|_| MALFORMED)?;
+        let [authzid, user, password] = message.split('\0').collect::<Vec<_>>()[..] else {
+            return Err(MALFORMED);
+        };
+        if user.is_empty() || password.is_empty() {
+            return Err(MALFORMED);
+        }
+        if !authzid.is_empty() && authzid != user {
+            return Err("the authzid is another user");
+        }
+        // Only now: in a malformed message, the second field may be the password.
+        self.attempt.borrow_mut().name = Box::from(user);
+        let image = shard.broker.image();
+        let scram = image.security().mechanisms_of(user).next();
+        let scram = scram.unwrap_or(Scram::Sha256);
+        let (account, password) = (image.security().account(user, scram), password.to_owned());
+        let verify = move || account.verify_password(scram, &password);
+        let identity = Identity {
+            principal: shard.guard.prove(verify).await.ok_or(INVALID_CREDENTIALS)?,
+            is_console: false,
+            expires_ms: None,
+        };
+        Ok(self.complete(access, Mechanism::Plain, identity, Vec::new()))
+    }
+
+    async fn verify_bearer(
+        &self,
+        shard: &Shard,
+        access: &Access,
+        message: &[u8],
+    ) -> Result<Step, &'static str> {
+        let mechanism = Mechanism::OAuthBearer;
+        let bearer = parse_bearer(message).ok_or(MALFORMED)?;
+        let validator = self.entrance.tokens.clone();
+        let validator = validator.expect("a listener that offers OAUTHBEARER has a validator");
+        let now_ms = wall_clock_ms();
+        let verify = move || validator.verify(&bearer.token, now_ms);
+        let verified = match shard.guard.prove(verify).await {
+            Ok(verified) => verified,
+            Err(invalid) => return Ok(Step::TokenRejected(self.failure(mechanism, invalid.0))),
+        };
+        let name = verified.principal.name();
+        self.attempt.borrow_mut().name = Box::from(name);
+        if bearer.wants.is_some_and(|authzid| authzid != name) {
+            return Err("the authzid is another user");
+        }
+        let identity = Identity {
+            principal: verified.principal,
+            is_console: false,
+            expires_ms: Some(verified.expires_ms),
+        };
+        Ok(self.complete(access, mechanism, identity, Vec::new()))
+    }
+
+    /// Starts the session of a proven identity, unless its name is reserved or re-authentication would change it.
+    fn complete(
+        &self,
+        access: &Access,
+        mechanism: Mechanism,
+        identity: Identity,
+        last_message: Vec<u8>,
+    ) -> Step {
+        let principal = identity.principal;
+        // These two often are super users, so no identity provider or token may claim their names.
+        if principal.is_anonymous() || (principal.name() == CONSOLE_USER && !identity.is_console) {
+            return Step::Failed(self.failure(mechanism, "the user name is reserved"));
+        }
+        if let Err(message) = self.check_unchanged(access, mechanism, &principal) {
+            let reason = "re-authentication changed the mechanism or the principal";
+            return Step::Failed(AuthFailure { message, reason });
+        }
+        let sasl = self.entrance.sasl.as_ref();
+        let session_max = sasl.and_then(|sasl| sasl.session_max.get(&mechanism).copied());
+        let remaining = identity.expires_ms.map(|expires_ms| {
+            let left_ms = expires_ms.saturating_sub(wall_clock_ms());
+            Duration::from_millis(u64::try_from(left_ms).unwrap_or(0))
+        });
+        let lifetime = [session_max, remaining].into_iter().flatten().min();
+        self.session_ends
+            .set(lifetime.map(|lifetime| now() + lifetime));
+        self.mechanism.set(Some(mechanism));
+        self.phase.replace(Phase::Complete);
+        access.enter(principal);
+        Step::Authenticated(last_message, lifetime.unwrap_or_default())
+    }
+
+    fn check_unchanged(
+        &self,
+        access: &Access,
+        mechanism: Mechanism,
+        principal: &Principal,
+    ) -> Result<(), String> {
+        match (self.mechanism.get(), access.principal()) {
+            (Some(previous), _) if previous != mechanism => Err(format!(
+                "SASL mechanism '{}' requested by client is not supported for re-authentication of mechanism '{}'",
+                mechanism.name(),
+                previous.name()
+            )),
+            (Some(_), previous) if previous.full() != principal.full() => Err(format!(
+                "Cannot change principals during re-authentication from {}: {}",
+                previous.full(),
+                principal.full()
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Verifies a SCRAM proof, and that its credential is still valid: the client decides how long the exchange takes.
+fn finish_scram(
+    shard: &Shard,
+    exchange: &ServerExchange,
+    source: CredentialSource,
+    message: &[u8],
+) -> Result<(Identity, Vec<u8>), &'static str> {
+    let (principal, last) = exchange.finish(message).map_err(|_| INVALID_CREDENTIALS)?;
+    let mut identity = Identity {
+        principal,
+        is_console: false,
+        expires_ms: None,
+    };
+    match source {
+        CredentialSource::Console => identity.is_console = true,
+        CredentialSource::DelegationToken(id) => {
+            identity.expires_ms = Some(valid_token(shard, &id).ok_or(REVOKED)?.expires_ms);
+        }
+        CredentialSource::User(account) => {
+            let (image, name) = (shard.broker.image(), identity.principal.name());
+            if image.security().account(name, exchange.mechanism()) != account {
+                return Err(REVOKED);
+            }
+        }
+    }
+    Ok((identity, last.into_bytes()))
+}
+
+fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
+    let token = shard.broker.image().security().tokens.get(id).cloned();
+    token.filter(|token| !token.has_expired(wall_clock_ms()))
+}
+
+/// Looks up the account of a delegation token. It never consults the users' credentials.
+async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
+    let Some(secret) = shard.guard.token_secret.clone() else {
+        return Account::Unknown(Token::decoy(id, ""));
+    };
+    let owner = valid_token(shard, id).and_then(|token| Principal::parse(&token.owner));
+    let Some(mut owner) = owner else {
+        return Account::Unknown(Token::decoy(id, &secret.0));
+    };
+    owner.by_token = true;
+    let id = id.to_owned();
+    let hash = move || Token::credential(&id, &secret.0, scram);
+    Account::Known(owner, shard.guard.prove(hash).await)
+}

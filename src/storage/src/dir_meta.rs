@@ -1,0 +1,209 @@
+//! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster ID, node ID,
+//! generation and WAL directory ID.
+//!
+//! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then the directory is
+//! fsynced.
+
+use std::path::{Path, PathBuf};
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{File, IoClass, OpenOptions, dir};
+use uuid::Uuid;
+
+use crate::error::StorageError;
+use crate::fields::{Reader, Writer};
+use crate::file_header::{FileHeader, FileKind, read_first_block};
+use crate::ids::Generation;
+use crate::wal::staging::StagingLocation;
+
+const NAME: &str = "root";
+const KAFKA_META_NAME: &str = "meta.properties";
+const NEW_NAME: &str = "root.new";
+pub(crate) const LOCK_NAME: &str = "lock";
+const WAL_DIR_NAME: &str = "wal-dir";
+/// Name of the default staging ring directory within the data directory.
+pub const STAGING_DIR_NAME: &str = "staging";
+
+/// Name of the subdirectory in which the broker keeps keys and certificates. Storage ignores its contents.
+pub const SECURE_DIR_NAME: &str = "secure";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DataDirMeta {
+    pub(crate) cluster_id: Uuid,
+    pub(crate) generation: Generation,
+    pub(crate) node_id: i32,
+    pub(crate) shards: u16,
+    /// ID of the separate WAL directory, or nil if the WAL is inside the data directory.
+    pub(crate) wal_dir_id: Uuid,
+    /// Whether a WAL file has ever been created. From then on there is always at least one, so an empty WAL directory
+    /// means data loss.
+    pub(crate) has_wal: bool,
+    /// Location of this generation's staging rings, if any. The next startup replays them from there, regardless of its
+    /// own configuration.
+    pub(crate) staging: Option<StagingLocation>,
+}
+
+pub(crate) fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join(NAME)
+}
+
+impl DataDirMeta {
+    /// Reads the root file. Returns `None` if it does not exist.
+    pub(crate) async fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
+        let path = path(data_dir);
+        let exists = dir::exists(&path).await;
+        if !exists.map_err(StorageError::io("cannot check the existence of", &path))? {
+            return Ok(None);
+        }
+        let block = read_first_block(&path).await?;
+        let header = FileHeader::require(FileKind::DataDirMeta, &path, &block)?;
+        let mut r = Reader(&header.body);
+        let fields = (|| Some((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
+        let staging = StagingLocation::decode(data_dir, &mut r);
+        let Some((node_id, shards, wal_dir_id, has_wal)) = fields else {
+            return Err(StorageError::corrupt(path, 0, "the root file is too short"));
+        };
+        let FileHeader {
+            cluster_id,
+            generation,
+            ..
+        } = header;
+        Ok(Some(Self {
+            cluster_id,
+            generation,
+            node_id,
+            shards,
+            wal_dir_id,
+            has_wal: has_wal != 0,
+            staging,
+        }))
+    }
+
+    /// Replaces the root file atomically and durably.
+    pub(crate) async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
+        let mut body = Writer::default();
+        body.i32(self.node_id);
+        body.u16(self.shards);
+        body.uuid(self.wal_dir_id);
+        body.u16(u16::from(self.has_wal));
+        if let Some(staging) = &self.staging {
+            staging.encode(data_dir, &mut body);
+        }
+        let header = FileHeader {
+            kind: FileKind::DataDirMeta,
+            cluster_id: self.cluster_id,
+            generation: self.generation,
+            body: body.0,
+        };
+        let new = data_dir.join(NEW_NAME);
+        write_new(&new, &header).await?;
+        let path = path(data_dir);
+        dir::rename(&new, &path)
+            .await
+            .map_err(StorageError::io("cannot rename", &new))?;
+        if mutant::is(Mutant::GenerationNotDurable) {
+            return Ok(());
+        }
+        dir::sync(data_dir)
+            .await
+            .map_err(StorageError::io("cannot sync", data_dir))
+    }
+}
+
+async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError> {
+    // Remove any file left by an interrupted startup.
+    match dir::remove_file(path).await {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(StorageError::io("cannot remove", path)(error));
+        }
+        _ => {}
+    }
+    let file = File::open(path, OpenOptions::CREATE)
+        .await
+        .map_err(StorageError::io("cannot create", path))?;
+    let block = header.encode().freeze();
+    file.write_durable(IoClass::Maintenance, 0, &block)
+        .await
+        .map_err(StorageError::io("cannot write", path))?;
+    file.close().await;
+    Ok(())
+}
+
+/// Checks that a directory without a root file is empty, apart from what the first startup creates before that file.
+pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
+    let exists = dir::exists(data_dir).await;
+    if !exists.map_err(StorageError::io("cannot check the existence of", data_dir))? {
+        return Ok(());
+    }
+    let entries = dir::list(data_dir)
+        .await
+        .map_err(StorageError::io("cannot list", data_dir))?;
+    if entries.iter().any(|entry| entry.name == KAFKA_META_NAME) {
+        return Err(StorageError::Foreign {
+            path: data_dir.into(),
+            what: format!(
+                "this is the data directory of a Kafka broker (found {KAFKA_META_NAME}), which Tailwater \
+                 cannot read; use an empty directory and copy the topics with a tool such as MirrorMaker"
+            ),
+        });
+    }
+    for entry in entries {
+        // These directories are created before the root file but only filled after it.
+        let harmless = match entry.name.as_str() {
+            NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => true,
+            "wal" | "checkpoint" | STAGING_DIR_NAME if entry.is_dir => {
+                let made = data_dir.join(&entry.name);
+                let inside = dir::list(&made).await;
+                inside
+                    .map_err(StorageError::io("cannot list", &made))?
+                    .is_empty()
+            }
+            _ => false,
+        };
+        if !harmless {
+            return Err(StorageError::Foreign {
+                path: data_dir.into(),
+                what: format!(
+                    "not a Tailwater data directory: it has no root file and is not empty (found {}); use an empty directory",
+                    entry.name
+                ),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Reads the ID of a separate WAL directory. Returns `None` if it has none yet.
+pub(crate) async fn load_wal_dir_id(wal_dir: &Path) -> Result<Option<Uuid>, StorageError> {
+    let path = wal_dir.join(WAL_DIR_NAME);
+    let exists = dir::exists(&path).await;
+    if !exists.map_err(StorageError::io("cannot check the existence of", &path))? {
+        return Ok(None);
+    }
+    let block = read_first_block(&path).await?;
+    let header = FileHeader::require(FileKind::WalDir, &path, &block)?;
+    let id = Reader(&header.body).uuid();
+    id.map(Some)
+        .ok_or_else(|| StorageError::corrupt(path, 0, "the WAL directory ID file is too short"))
+}
+
+/// Durably writes the ID of a separate WAL directory.
+pub(crate) async fn store_wal_dir_id(
+    wal_dir: &Path,
+    cluster_id: Uuid,
+    id: Uuid,
+) -> Result<(), StorageError> {
+    let mut body = Writer::default();
+    body.uuid(id);
+    let header = FileHeader {
+        kind: FileKind::WalDir,
+        cluster_id,
+        generation: Generation(0),
+        body: body.0,
+    };
+    let path = wal_dir.join(WAL_DIR_NAME);
+    write_new(&path, &header).await?;
+    dir::sync(wal_dir)
+        .await
+        .map_err(StorageError::io("cannot sync", wal_dir))
+}

@@ -1,0 +1,493 @@
+//! A log's entry in a checkpoint. Together with the extents in the WAL, it is enough to restore the log.
+
+use tailwater_record::EndTxnMarker;
+use tailwater_shards::mutant::{self, Mutant};
+
+use super::{Aborted, AbortedTransaction, BatchSummary, Log, RecoveredProducers};
+use crate::error::Corrupt;
+use crate::fields::{Reader, Writer};
+use crate::ids::{Timeline, TopicPartition};
+use crate::segment::{Segment, SegmentName};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SegmentMetadata {
+    pub(crate) base: i64,
+    /// Durable bytes in the segment file. Equals `len` for a complete segment.
+    pub(crate) durable_len: u64,
+    /// Bytes appended so far. For an open segment, extents in the WAL may extend this.
+    pub(crate) len: u64,
+    pub(crate) max_timestamp: i64,
+    pub(crate) created_ms: i64,
+    /// Time of the last append, stored only if no record has a timestamp. Always `None` in checkpoints from early
+    /// versions.
+    pub(crate) modified_ms: Option<i64>,
+    pub(crate) closed: bool,
+    /// Number of times the segment was compacted.
+    pub(crate) version: u32,
+    pub(crate) timeline: Timeline,
+    /// When the segment was created, no transaction was open below this offset.
+    pub(crate) stable_end: i64,
+}
+
+impl SegmentMetadata {
+    /// Decodes the segment fields that every checkpoint contains.
+    fn decode(r: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            base: r.i64()?,
+            durable_len: r.u62()?,
+            len: r.u62()?,
+            max_timestamp: r.i64()?,
+            created_ms: r.i64()?,
+            modified_ms: None,
+            closed: r.u8()? != 0,
+            version: 0,
+            timeline: Timeline::FIRST,
+            stable_end: 0,
+        })
+    }
+
+    /// Uses `now_ms` as the append time of a segment that has neither record timestamps nor a stored append time.
+    /// Retention may then delete the segment late, but never early.
+    pub(crate) fn date(&mut self, now_ms: i64) {
+        if self.max_timestamp < 0 {
+            self.modified_ms = self.modified_ms.or(Some(now_ms));
+        }
+    }
+
+    /// Builds the in-memory segment from this metadata.
+    pub(super) fn segment(&self) -> Segment {
+        let mut segment = Segment::new(self.base, self.timeline, self.created_ms);
+        segment.stable_end = self.stable_end;
+        segment.version = self.version;
+        segment.len = self.len;
+        segment.max_timestamp = self.max_timestamp;
+        segment.modified_ms = self.modified_ms.unwrap_or(self.created_ms);
+        segment.closed = self.closed;
+        segment.durable_len = self.durable_len;
+        if segment.is_complete() {
+            segment.index = None;
+        }
+        segment
+    }
+
+    pub(crate) fn name(&self) -> SegmentName {
+        SegmentName {
+            base: self.base,
+            timeline: self.timeline,
+            version: self.version,
+        }
+    }
+}
+
+/// The state of one log in a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LogCheckpoint {
+    pub(crate) tp: TopicPartition,
+    /// Whether the log was deleted. If so, the remaining fields are meaningless.
+    pub(crate) dropped: bool,
+    pub(crate) log_start: i64,
+    /// All data below this offset is in segment files. Replay starts with the extent that contains it.
+    pub(crate) tail_offset: i64,
+    /// The log end offset. All data below it was durable before the checkpoint was written.
+    pub(crate) end: i64,
+    pub(crate) segments: Vec<SegmentMetadata>,
+    pub(crate) epochs: Vec<(i32, i64)>,
+    pub(crate) producers: RecoveredProducers,
+    pub(crate) aborted: Aborted,
+    pub(crate) corruption: Option<Corrupt>,
+    /// Compaction has processed all records below this offset.
+    pub(crate) cleaned_upto: i64,
+    /// Whether compaction has removed records, so that offsets may be missing anywhere.
+    pub(crate) has_gaps: bool,
+    /// End of the last offset gap created by a follower append.
+    pub(crate) gaps_upto: i64,
+    pub(crate) timeline: Timeline,
+}
+
+/// Flag: the log was deleted. This and the following constants are bits of the entry's flags byte.
+const DROPPED: u8 = 1;
+const CLEANED: u8 = 2;
+/// Flag: some segment has no record timestamps, so each segment's last append time follows (-1 if not stored).
+const NO_TIMESTAMPS: u8 = 4;
+/// Flag: the aborted transactions and each producer batch's role in its transaction follow.
+const TRANSACTIONS: u8 = 8;
+/// Flag: the log is or was a follower, so the entry ends with its timelines, gap offset and stable offsets.
+const COPIED: u8 = 16;
+
+impl LogCheckpoint {
+    pub(crate) fn dropped(tp: TopicPartition) -> Self {
+        Self {
+            tp,
+            dropped: true,
+            log_start: 0,
+            tail_offset: 0,
+            end: 0,
+            segments: Vec::new(),
+            epochs: Vec::new(),
+            producers: RecoveredProducers::default(),
+            aborted: Aborted::default(),
+            corruption: None,
+            cleaned_upto: 0,
+            has_gaps: false,
+            gaps_upto: 0,
+            timeline: Timeline::FIRST,
+        }
+    }
+
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        w.uuid(self.tp.topic);
+        w.i32(self.tp.partition);
+        let timeless = self
+            .segments
+            .iter()
+            .any(|segment| segment.modified_ms.is_some());
+        let mut batches = self.producers.batches.iter();
+        let transactions = !self.aborted.is_empty() || batches.any(|batch| batch.is_transactional);
+        w.u8(u8::from(self.dropped) * DROPPED
+            + u8::from(self.has_gaps) * CLEANED
+            + u8::from(timeless) * NO_TIMESTAMPS
+            + u8::from(transactions) * TRANSACTIONS
+            + u8::from(self.is_copied()) * COPIED);
+        w.i64(self.log_start);
+        w.i64(self.tail_offset);
+        w.i64(self.end);
+        w.u32(count(self.segments.len()));
+        for segment in &self.segments {
+            w.i64(segment.base);
+            w.u64(segment.durable_len);
+            w.u64(segment.len);
+            w.i64(segment.max_timestamp);
+            w.i64(segment.created_ms);
+            w.u8(u8::from(segment.closed));
+        }
+        w.u32(count(self.epochs.len()));
+        for (epoch, start) in &self.epochs {
+            w.i32(*epoch);
+            w.i64(*start);
+        }
+        encode_producers(&self.producers, w);
+        match &self.corruption {
+            None => w.u8(0),
+            Some(corruption) => {
+                w.u8(1);
+                w.bytes(corruption.file.to_string_lossy().as_bytes());
+                w.u64(corruption.position);
+                w.bytes(corruption.what.as_bytes());
+            }
+        }
+        if self.has_gaps {
+            w.i64(self.cleaned_upto);
+            for segment in &self.segments {
+                w.u32(segment.version);
+            }
+        }
+        if timeless {
+            for segment in &self.segments {
+                w.i64(segment.modified_ms.unwrap_or(-1));
+            }
+        }
+        if transactions {
+            encode_transactions(&self.aborted, &self.producers.batches, w);
+        }
+        if self.is_copied() {
+            self.encode_copied(w);
+        }
+    }
+
+    fn is_copied(&self) -> bool {
+        self.timeline > Timeline::FIRST
+            || self.gaps_upto > 0
+            || self.segments.iter().any(|segment| segment.stable_end > 0)
+    }
+
+    fn encode_copied(&self, w: &mut Writer) {
+        w.u32(self.timeline.0);
+        w.i64(self.gaps_upto);
+        for segment in &self.segments {
+            w.u32(segment.timeline.0);
+            w.i64(segment.stable_end);
+        }
+    }
+
+    fn decode_copied(&mut self, r: &mut Reader<'_>) -> Option<()> {
+        self.timeline = Timeline(r.u32()?);
+        self.gaps_upto = r.i64()?;
+        for segment in &mut self.segments {
+            segment.timeline = Timeline(r.u32()?);
+            segment.stable_end = r.i64()?;
+        }
+        Some(())
+    }
+
+    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
+        let tp = TopicPartition {
+            topic: r.uuid()?,
+            partition: r.i32()?,
+        };
+        let bits = r.u8()?;
+        if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | COPIED) != 0 {
+            return None;
+        }
+        let log_start = r.i64()?;
+        let tail_offset = r.i64()?;
+        let end = r.i64()?;
+        let count = r.count(41)?;
+        let mut segments = Vec::with_capacity(count);
+        for _ in 0..count {
+            segments.push(SegmentMetadata::decode(r)?);
+        }
+        let count = r.count(12)?;
+        let mut epochs = Vec::with_capacity(count);
+        for _ in 0..count {
+            epochs.push((r.i32()?, r.i64()?));
+        }
+        let mut producers = decode_producers(r)?;
+        let corruption = match r.u8()? {
+            0 => None,
+            _ => Some(Corrupt {
+                file: String::from_utf8_lossy(r.bytes()?).into_owned().into(),
+                position: r.u62()?,
+                what: String::from_utf8_lossy(r.bytes()?).into_owned(),
+            }),
+        };
+        let mut cleaned_upto = 0;
+        if bits & CLEANED != 0 {
+            cleaned_upto = r.i64()?;
+            for segment in &mut segments {
+                segment.version = r.u32()?;
+            }
+        }
+        if bits & NO_TIMESTAMPS != 0 {
+            for segment in &mut segments {
+                segment.modified_ms = Some(r.i64()?).filter(|modified_ms| *modified_ms >= 0);
+            }
+        }
+        let mut aborted = Aborted::default();
+        if bits & TRANSACTIONS != 0 {
+            aborted = decode_transactions(&mut producers.batches, r)?;
+        }
+        let mut record = Self {
+            tp,
+            dropped: bits & DROPPED != 0,
+            log_start,
+            tail_offset,
+            end,
+            segments,
+            epochs,
+            producers,
+            aborted,
+            corruption,
+            cleaned_upto,
+            has_gaps: bits & CLEANED != 0,
+            gaps_upto: 0,
+            timeline: Timeline::FIRST,
+        };
+        if bits & COPIED != 0 {
+            record.decode_copied(r)?;
+        }
+        record.is_consistent().then_some(record)
+    }
+
+    /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below the start offset or
+    /// below later segments. The entry only preserves the reason why the log is offline, but an inconsistent entry
+    /// would make the whole checkpoint fail to decode.
+    fn normalized(mut self) -> Self {
+        self.log_start = self.log_start.max(0);
+        self.tail_offset = self.tail_offset.max(0);
+        let bases = self.segments.iter().map(|segment| segment.base);
+        let end = self.end.max(self.log_start).max(self.tail_offset);
+        self.end = bases.fold(end, i64::max);
+        self.segments.retain(|segment| segment.base >= 0);
+        self.segments.sort_unstable_by_key(|segment| segment.base);
+        let last = self.segments.len().saturating_sub(1);
+        for (index, segment) in self.segments.iter_mut().enumerate() {
+            segment.len = segment.len.max(segment.durable_len);
+            segment.closed |= index < last || segment.version > 0;
+            if segment.version > 0 {
+                segment.len = segment.durable_len;
+            }
+        }
+        self.cleaned_upto = self.cleaned_upto.clamp(0, self.tail_offset);
+        self
+    }
+
+    /// Returns whether the entry describes a possible log state. If not, the broker did not write it, even though its
+    /// checksum matches.
+    fn is_consistent(&self) -> bool {
+        let offsets = [0, self.log_start, self.end];
+        let bases = self.segments.iter().map(|segment| segment.base);
+        let before_last = self.segments.iter().rev().skip(1);
+        offsets.is_sorted()
+            && (0..=self.end).contains(&self.tail_offset)
+            && (0..=self.tail_offset).contains(&self.cleaned_upto)
+            && bases.is_sorted()
+            && self.segments.iter().all(|segment| {
+                let complete = segment.closed && segment.durable_len == segment.len;
+                (0..=self.end).contains(&segment.base)
+                    && segment.durable_len <= segment.len
+                    && (complete || segment.version == 0)
+            })
+            && before_last.into_iter().all(|segment| segment.closed)
+    }
+}
+
+fn count(len: usize) -> u32 {
+    u32::try_from(len).expect("bounded by memory")
+}
+
+fn encode_producers(producers: &RecoveredProducers, w: &mut Writer) {
+    match &producers.snapshot {
+        None => w.u8(0),
+        Some((upto, bytes)) => {
+            w.u8(1);
+            w.i64(*upto);
+            w.bytes(bytes);
+        }
+    }
+    w.u32(count(producers.batches.len()));
+    for batch in &producers.batches {
+        w.i64(batch.base_offset);
+        w.i64(batch.last_offset);
+        w.i64(batch.producer_id);
+        w.u16(batch.producer_epoch.cast_unsigned());
+        w.i32(batch.base_sequence);
+        w.i32(batch.last_sequence);
+        w.i64(batch.max_timestamp);
+    }
+}
+
+fn decode_producers(r: &mut Reader<'_>) -> Option<RecoveredProducers> {
+    let snapshot = match r.u8()? {
+        0 => None,
+        _ => Some((r.i64()?, r.owned_bytes()?)),
+    };
+    let mut batches = Vec::new();
+    for _ in 0..r.count(42)? {
+        batches.push(BatchSummary {
+            base_offset: r.i64()?,
+            last_offset: r.i64()?,
+            producer_id: r.i64()?,
+            producer_epoch: r.u16()?.cast_signed(),
+            base_sequence: r.i32()?,
+            last_sequence: r.i32()?,
+            max_timestamp: r.i64()?,
+            is_transactional: false,
+            marker: None,
+        });
+    }
+    Some(RecoveredProducers { snapshot, batches })
+}
+
+/// Codes for a batch's role in its transaction: data, abort marker or commit marker.
+const PART: u8 = 1;
+const ABORTS: u8 = 2;
+const COMMITS: u8 = 3;
+
+fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writer) {
+    w.u32(count(aborted.listed.len()));
+    for one in &aborted.listed {
+        w.i64(one.producer_id);
+        w.i64(one.first_offset);
+        w.i64(one.last_offset);
+    }
+    w.u32(count(aborted.filed.len()));
+    for (base, first) in &aborted.filed {
+        w.i64(*base);
+        w.i64(*first);
+    }
+    for batch in batches {
+        match batch.marker {
+            Some(marker) => {
+                w.u8(if marker.commits { COMMITS } else { ABORTS });
+                w.i32(marker.coordinator_epoch);
+            }
+            None => w.u8(u8::from(batch.is_transactional) * PART),
+        }
+    }
+}
+
+fn decode_transactions(batches: &mut [BatchSummary], r: &mut Reader<'_>) -> Option<Aborted> {
+    let mut aborted = Aborted::default();
+    for _ in 0..r.count(24)? {
+        aborted.listed.push(AbortedTransaction {
+            producer_id: r.i64()?,
+            first_offset: r.i64()?,
+            last_offset: r.i64()?,
+        });
+    }
+    for _ in 0..r.count(16)? {
+        aborted.filed.insert(r.i64()?, r.i64()?);
+    }
+    for batch in batches {
+        let kind = r.u8()?;
+        batch.is_transactional = kind != 0;
+        batch.marker = match kind {
+            0 | PART => None,
+            ABORTS | COMMITS => Some(EndTxnMarker {
+                commits: kind == COMMITS,
+                coordinator_epoch: r.i32()?,
+            }),
+            _ => return None,
+        };
+    }
+    aborted
+        .listed
+        .is_sorted_by_key(|one| one.last_offset)
+        .then_some(aborted)
+}
+
+impl Log {
+    /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
+    /// because its producer state is as of the log end offset.
+    pub(crate) fn record(&self) -> LogCheckpoint {
+        let inner = &self.inner;
+        let state = inner.state.borrow();
+        let appended = inner.appended.get();
+        let mut unflushed = state.tail.unflushed().next().map(|extent| extent.span.base);
+        if mutant::is(Mutant::CheckpointPassesTail) {
+            unflushed = None;
+        }
+        // With no unflushed extent, the tail starts at the durable offset: later data has no extent yet.
+        let tail_offset = unflushed.unwrap_or_else(|| inner.durable.get());
+        let segments = state.segments.iter().map(|segment| SegmentMetadata {
+            base: segment.base,
+            durable_len: segment.durable_len,
+            len: segment.len,
+            max_timestamp: segment.max_timestamp,
+            created_ms: segment.created_ms,
+            modified_ms: (segment.max_timestamp < 0).then_some(segment.modified_ms),
+            closed: segment.closed,
+            version: segment.version,
+            timeline: segment.timeline,
+            stable_end: segment.stable_end,
+        });
+        let log_start = mutant::mutate(
+            Mutant::LogStartLostAtCheckpoint,
+            inner.log_start.get(),
+            |_| state.segments.front().map_or(0, |first| first.base),
+        );
+        let record = LogCheckpoint {
+            tp: inner.tp,
+            dropped: inner.dropped.get(),
+            log_start,
+            tail_offset,
+            end: appended,
+            segments: segments.collect(),
+            epochs: state.epochs.entries().to_vec(),
+            producers: self.producers_now(),
+            aborted: inner.aborted.borrow().clone(),
+            corruption: inner.corruption.borrow().as_deref().cloned(),
+            cleaned_upto: inner.cleaned_upto.get(),
+            has_gaps: inner.has_gaps.get(),
+            gaps_upto: inner.gaps_upto.get(),
+            timeline: inner.timeline.get(),
+        };
+        match record.corruption {
+            None => record,
+            Some(_) => record.normalized(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,389 @@
+//! Transaction index: the aborted transactions of a log, whose records `read_committed` consumers skip.
+//!
+//! An aborted transaction belongs to the segment that contains its abort marker. For incomplete segments, the
+//! transactions are kept in an in-memory list that is part of every checkpoint. A complete segment has them in an
+//! `.aborted` file, which must be durable before the segment is considered complete. Compaction removes all aborted
+//! records, so compacted segments have no such file. The transactions of a truncated segment stay in the list.
+//!
+//! Limit: once [`LISTED_MAX`] transactions have aborted in the active segment, the next append rolls it. Entries of
+//! closed segments stay in the list until those are flushed, which the WAL size bounds.
+
+use std::collections::BTreeMap;
+use std::ops::RangeBounds;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use tailwater_shards::{BLOCK_BYTES, DmaBuf, IoClass, SharedBuf, dir};
+use uuid::Uuid;
+
+use super::{Log, Read};
+use crate::error::{Corrupt, ReadError, StorageError};
+use crate::fields::{Reader, Writer, blocks, crc};
+use crate::file_header::{FileHeader, FileKind};
+use crate::ids::Generation;
+use crate::read_retry::ReadRetry;
+use crate::segment::cache::Key;
+use crate::segment::writer::write_small;
+use crate::segment::{SegmentName, aborted_path};
+use crate::storage::StorageShard;
+
+/// Number of aborted transactions at which the active segment is rolled. They take about 100 KB of memory.
+pub(crate) const LISTED_MAX: usize = 4_096;
+
+const ENTRY_BYTES: usize = 24;
+
+/// An aborted transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AbortedTransaction {
+    /// ID of the transaction's producer.
+    pub producer_id: i64,
+    /// Offset of the transaction's first record.
+    pub first_offset: i64,
+    /// Offset of the abort marker.
+    pub last_offset: i64,
+}
+
+/// In-memory part of a log's transaction index.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Aborted {
+    /// Transactions not yet in an index file, ordered by marker offset.
+    pub(crate) listed: Vec<AbortedTransaction>,
+    /// Base offsets of the segments that have an index file, each mapped to the lowest first offset in that file.
+    pub(crate) filed: BTreeMap<i64, i64>,
+}
+
+impl Aborted {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.listed.is_empty() && self.filed.is_empty()
+    }
+
+    /// Returns the listed transactions whose markers are in `base..end`.
+    fn ended_in(&self, base: i64, end: i64) -> &[AbortedTransaction] {
+        let from = self.listed.partition_point(|one| one.last_offset < base);
+        let upto = self.listed.partition_point(|one| one.last_offset < end);
+        self.listed.get(from..upto).unwrap_or_default()
+    }
+
+    /// Records that the transactions with markers in `base..end` are now in an index file.
+    fn file(&mut self, base: i64, end: i64) {
+        let own = self.ended_in(base, end);
+        if let Some(from) = own.iter().map(|one| one.first_offset).min() {
+            self.filed.insert(base, from);
+            self.listed
+                .retain(|one| !(base..end).contains(&one.last_offset));
+        }
+    }
+
+    /// Drops the entries below `first`, the base offset of the first remaining segment.
+    pub(super) fn trim(&mut self, first: i64) {
+        self.filed.retain(|base, _| *base >= first);
+        self.listed.retain(|one| one.last_offset >= first);
+    }
+
+    /// Drops the transactions whose markers are in `ended`, which must span whole segments.
+    pub(super) fn forget(&mut self, ended: impl RangeBounds<i64>) {
+        self.filed.retain(|base, _| !ended.contains(base));
+        self.listed.retain(|one| !ended.contains(&one.last_offset));
+    }
+}
+
+/// Result of an index lookup: the matches in memory, and the segments whose index files must be read.
+struct AbortedLookup {
+    listed: Vec<AbortedTransaction>,
+    filed: Vec<SegmentName>,
+}
+
+impl Log {
+    /// Records an aborted transaction whose marker was just appended or was found during recovery.
+    pub fn record_aborted(&self, aborted: AbortedTransaction) {
+        let mut state = self.inner.aborted.borrow_mut();
+        let after = state.listed.last().map_or(-1, |last| last.last_offset);
+        let is_filed = self.is_filed(&state, aborted.last_offset);
+        if aborted.last_offset > after && !is_filed {
+            state.listed.push(aborted);
+            drop(state);
+            self.mark_changed();
+        }
+    }
+
+    /// Returns whether the marker's segment is complete and has an index file. Recovery may see such a marker again in
+    /// the WAL.
+    fn is_filed(&self, aborted: &Aborted, last_offset: i64) -> bool {
+        let state = self.inner.state.borrow();
+        let after = state
+            .segments
+            .partition_point(|segment| segment.base <= last_offset);
+        let segment = after.checked_sub(1).and_then(|at| state.segments.get(at));
+        segment.is_some_and(|segment| {
+            segment.is_complete() && aborted.filed.contains_key(&segment.base)
+        })
+    }
+
+    /// Returns whether the active segment, with base offset `active`, has so many aborted transactions that it must be
+    /// rolled.
+    pub(super) fn has_many_aborted(&self, active: i64) -> bool {
+        let aborted = self.inner.aborted.borrow();
+        aborted.listed.len() >= LISTED_MAX && aborted.ended_in(active, i64::MAX).len() >= LISTED_MAX
+    }
+
+    fn find_aborted(&self, from: i64, upto: i64) -> AbortedLookup {
+        let aborted = self.inner.aborted.borrow();
+        let reaches =
+            |one: &&AbortedTransaction| one.first_offset < upto && one.last_offset >= from;
+        let listed = aborted.listed.iter().filter(reaches).copied().collect();
+        let state = self.inner.state.borrow();
+        let mut filed = Vec::new();
+        for (base, first) in &aborted.filed {
+            let at = state
+                .segments
+                .partition_point(|segment| segment.base < *base);
+            let end = state
+                .segments
+                .get(at + 1)
+                .map_or(i64::MAX, |next| next.base);
+            let segment = state.segments.get(at).filter(|found| found.base == *base);
+            if let Some(segment) = segment
+                && *first < upto
+                && end > from
+            {
+                filed.push(segment.name());
+            }
+        }
+        AbortedLookup { listed, filed }
+    }
+
+    /// Returns the aborted transactions that overlap `from..upto`, or `None` if an index file would have to be read.
+    pub fn try_aborted(&self, from: i64, upto: i64) -> Option<Vec<AbortedTransaction>> {
+        if self.inner.aborted.borrow().is_empty() {
+            return Some(Vec::new());
+        }
+        let found = self.find_aborted(from, upto);
+        found.filed.is_empty().then_some(found.listed)
+    }
+
+    /// Returns the aborted transactions that overlap `from..upto`.
+    ///
+    /// # Errors
+    /// Fails if a transaction index file is corrupt or unreadable.
+    pub fn aborted(
+        &self,
+        from: i64,
+        upto: i64,
+    ) -> LocalBoxFuture<'_, Result<Vec<AbortedTransaction>, ReadError>> {
+        Box::pin(async move {
+            let AbortedLookup { mut listed, filed } = self.find_aborted(from, upto);
+            for name in filed {
+                let shared = self.shared().map_err(|_| ReadError::Dropped)?;
+                let key = Key::Aborted(self.inner.tp, name);
+                let entries = match shared.cache.bytes(key, 0) {
+                    Some(entries) => entries,
+                    None => {
+                        let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
+                        let read = read(&path, name.base).await;
+                        // The segment may have been deleted during the read.
+                        if read.is_err() && !self.has_segment(name) {
+                            continue;
+                        }
+                        shared.cache.keep_bytes(key, read?)
+                    }
+                };
+                let reaches =
+                    |one: &AbortedTransaction| one.first_offset < upto && one.last_offset >= from;
+                listed.extend(entries_of(&entries).filter(reaches));
+            }
+            Ok(listed)
+        })
+    }
+
+    pub(super) fn count_aborted_trim(&self) {
+        let trims = &self.inner.aborted_trims;
+        trims.set(trims.get() + 1);
+    }
+
+    /// Reads like [`Self::read`], and also returns the aborted transactions that overlap the returned batches.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`], or if a transaction index file is corrupt or unreadable.
+    pub async fn read_committed(
+        &self,
+        from: i64,
+        upto: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> Result<(Read, Vec<AbortedTransaction>), ReadError> {
+        let timeline = self.timeline();
+        loop {
+            let trims = self.inner.aborted_trims.get();
+            let read = self.read(from, upto, max_bytes, at_least_one).await?;
+            let aborted = self.aborted(from, read.next).await?;
+            self.check_timeline(timeline)?;
+            // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
+            // them.
+            if self.inner.aborted_trims.get() == trims {
+                return Ok((read, aborted));
+            }
+        }
+    }
+
+    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions.
+    pub(crate) async fn write_aborted(
+        &self,
+        shared: &StorageShard,
+        name: SegmentName,
+        end: i64,
+    ) -> Result<(), StorageError> {
+        let base = name.base;
+        let own = self.inner.aborted.borrow().ended_in(base, end).to_vec();
+        if own.is_empty() {
+            return Ok(());
+        }
+        let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
+        let file = encode(shared.cluster_id, shared.generation, base, &own);
+        write_small(&path, &file, IoClass::SegmentFlush)
+            .await
+            .map_err(StorageError::io("cannot write", &path))?;
+        // Make the directory entry durable too, because this file cannot be rebuilt.
+        let parent = path.parent().expect("file is in a partition directory");
+        dir::sync(parent)
+            .await
+            .map_err(StorageError::unsynced(parent))?;
+        self.inner.aborted.borrow_mut().file(base, end);
+        Ok(())
+    }
+}
+
+fn encode(
+    cluster_id: Uuid,
+    generation: Generation,
+    base: i64,
+    aborted: &[AbortedTransaction],
+) -> SharedBuf {
+    let mut entries = Writer(Vec::with_capacity(aborted.len() * ENTRY_BYTES));
+    for one in aborted {
+        entries.i64(one.producer_id);
+        entries.i64(one.first_offset);
+        entries.i64(one.last_offset);
+    }
+    let mut body = Writer::default();
+    body.i64(base);
+    body.u32(u32::try_from(aborted.len()).expect("bounded by the list"));
+    body.u32(crc(&entries.0));
+    let mut buf = DmaBuf::zeroed(BLOCK_BYTES + blocks(entries.len()));
+    FileHeader {
+        kind: FileKind::Aborted,
+        cluster_id,
+        generation,
+        body: body.0,
+    }
+    .encode_into(&mut buf);
+    let (_, rest) = buf.split_at_mut(BLOCK_BYTES);
+    let (into, _) = rest.split_at_mut(entries.len());
+    into.copy_from_slice(&entries.0);
+    buf.freeze()
+}
+
+/// Validates a transaction index file and returns its encoded entries.
+fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
+    let corrupted = |what: &str| Corrupt {
+        file: path.into(),
+        position: 0,
+        what: format!("invalid transaction index: {what}"),
+    };
+    let header = FileHeader::require(FileKind::Aborted, path, bytes);
+    let header = header.map_err(|error| corrupted(&error.to_string()))?;
+    let mut r = Reader(&header.body);
+    let short = || corrupted("unexpected end of file");
+    if r.i64() != Some(base) {
+        return Err(corrupted("file belongs to another segment"));
+    }
+    let count = usize::try_from(r.u32().ok_or_else(short)?).unwrap_or(usize::MAX);
+    let sum = r.u32().ok_or_else(short)?;
+    let end = count
+        .saturating_mul(ENTRY_BYTES)
+        .saturating_add(BLOCK_BYTES);
+    if end > bytes.len() {
+        return Err(short());
+    }
+    let entries = bytes.slice(BLOCK_BYTES..end);
+    if crc(&entries) != sum {
+        return Err(corrupted("checksum mismatch"));
+    }
+    Ok(entries)
+}
+
+fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransaction> {
+    entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
+        let mut r = Reader(entry);
+        Some(AbortedTransaction {
+            producer_id: r.i64()?,
+            first_offset: r.i64()?,
+            last_offset: r.i64()?,
+        })
+    })
+}
+
+/// Reads and validates the entries of a transaction index file.
+pub(crate) async fn read(path: &Path, base: i64) -> Result<Bytes, ReadError> {
+    let failed = |error: std::io::Error| ReadError::Io {
+        path: path.into(),
+        what: error.to_string(),
+    };
+    let options = tailwater_shards::OpenOptions::READ;
+    let file = tailwater_shards::File::open(path, options)
+        .await
+        .map_err(failed)?;
+    let size = file.size().await.map_err(failed)?;
+    let len = blocks(usize::try_from(size).unwrap_or(0));
+    let mut read_retry = ReadRetry::default();
+    let read = read_retry.read(&file, path, 0, len).await;
+    file.close().await;
+    let bytes = read.unwrap_or_default();
+    decode(path, &bytes, base).map_err(ReadError::Corrupt)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn aborted(first_offset: i64, last_offset: i64) -> AbortedTransaction {
+        AbortedTransaction {
+            producer_id: 7,
+            first_offset,
+            last_offset,
+        }
+    }
+
+    #[test]
+    fn txn_index_round_trips_and_rejects_corruption() {
+        let all: Vec<_> = (0..500).map(|n| aborted(2 * n, 2 * n + 1)).collect();
+        let file = encode(Uuid::from_u128(1), Generation(2), 5, &all).bytes();
+        let path = Path::new("f");
+        let entries = decode(path, &file, 5).unwrap();
+        assert_eq!(entries_of(&entries).collect::<Vec<_>>(), all);
+        assert!(decode(path, &file, 6).is_err());
+        for at in [0, 40, BLOCK_BYTES + 9_000] {
+            let mut corrupted = file.to_vec();
+            corrupted[at] ^= 1;
+            assert!(decode(path, &corrupted.into(), 5).is_err(), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn aborted_txn_is_tracked_with_segment_of_its_marker() {
+        let mut state = Aborted {
+            listed: vec![aborted(1, 5), aborted(3, 12), aborted(11, 14)],
+            ..Aborted::default()
+        };
+        state.file(0, 10);
+        assert_eq!(state.filed, BTreeMap::from([(0, 1)]));
+        state.file(10, 13);
+        assert_eq!(state.filed, BTreeMap::from([(0, 1), (10, 3)]));
+        assert_eq!(state.listed, [aborted(11, 14)]);
+        let mut cut = state.clone();
+        cut.forget(10..);
+        assert_eq!((cut.filed.len(), cut.listed.len()), (1, 0));
+        state.trim(13);
+        assert_eq!((state.filed.len(), state.listed.len()), (0, 1));
+    }
+}

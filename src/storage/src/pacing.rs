@@ -1,0 +1,112 @@
+//! Write pacing: background writes are issued in small steps with a pause after each.
+//!
+//! A WAL write completes only after the device has also stored everything submitted before it. A single 1 MiB
+//! background write therefore adds milliseconds to the concurrent acknowledgements; at 2,000 requests per second it
+//! determined the 99th percentile. Steps of [`STEP_BYTES`] are barely measurable.
+//!
+//! Steps grow with the backlog, so that background writes keep up at any append rate. Writes that appends will soon
+//! block on are issued without pauses.
+
+use std::time::Duration;
+
+use tailwater_shards::sleep;
+
+/// Minimum size of a step.
+const STEP_BYTES: u64 = 32 << 10;
+
+/// Maximum size of a step.
+const STEP_BYTES_MAX: u64 = 1 << 20;
+
+/// Longest pause after a step, during which the WAL has the device to itself.
+const PAUSE_MAX: Duration = Duration::from_millis(1);
+const PAUSE_MIN: Duration = Duration::from_micros(250);
+
+/// Target time for writing out a large backlog.
+const CATCH_UP: Duration = Duration::from_millis(64);
+
+/// WAL headroom below which pacing is disabled. A fast device fills this much in a few milliseconds.
+const AHEAD_BYTES_MIN: u64 = 2 << 20;
+
+/// Size of the next background write and the pause after it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct WriteStep {
+    /// Size of the write in bytes, a multiple of the block size.
+    pub(crate) bytes: u64,
+    rest: Duration,
+}
+
+impl WriteStep {
+    /// The largest write, with no pause.
+    pub(crate) const URGENT: Self = Self {
+        bytes: STEP_BYTES_MAX,
+        rest: Duration::ZERO,
+    };
+
+    /// Returns the step for a backlog of `behind` bytes, when `ahead` more bytes can be appended before appends block.
+    pub(crate) fn of(behind: u64, ahead: u64) -> Self {
+        match ahead < AHEAD_BYTES_MIN {
+            true => Self::URGENT,
+            false => Self::at(behind / CATCH_UP.as_millis() as u64),
+        }
+    }
+
+    /// Returns the step for writing `left` bytes before the WAL uses up its `ahead` bytes of headroom, at its recent
+    /// `pace` in bytes per millisecond. Aims for a quarter of the available time, because the writes themselves take
+    /// time too.
+    pub(crate) fn for_deadline(left: u64, ahead: u64, pace: u64) -> Self {
+        match ahead < AHEAD_BYTES_MIN {
+            true => Self::URGENT,
+            false => Self::at(left.saturating_mul(pace.saturating_mul(4)) / ahead),
+        }
+    }
+
+    /// Returns the step for `rate` bytes per millisecond. Higher rates first shorten the pause, then enlarge the write.
+    fn at(rate: u64) -> Self {
+        let shortest = (PAUSE_MAX.as_micros() / PAUSE_MIN.as_micros()) as u64;
+        let times = rate.div_ceil(STEP_BYTES).clamp(1, shortest);
+        let bytes = (rate / times).clamp(STEP_BYTES, STEP_BYTES_MAX);
+        Self {
+            bytes: bytes.next_power_of_two(),
+            rest: PAUSE_MAX / u32::try_from(times).expect("divisor is small"),
+        }
+    }
+
+    /// Sleeps for the pause that follows the write.
+    pub(crate) async fn rest(self) {
+        if !self.rest.is_zero() {
+            sleep(self.rest).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn pacing_scales_with_backlog() {
+        let calm = WriteStep::of(0, 9 * MIB);
+        assert_eq!((calm.bytes, calm.rest), (STEP_BYTES, PAUSE_MAX));
+        assert_eq!(WriteStep::of(2 * MIB, 9 * MIB), calm);
+        for behind in [4 * MIB, 9 * MIB, 20 * MIB, 60 * MIB] {
+            let step = WriteStep::of(behind, 9 * MIB);
+            let takes = step.rest * u32::try_from(behind / step.bytes).unwrap();
+            assert!(takes <= CATCH_UP, "{step:?}");
+        }
+        assert_eq!(WriteStep::of(0, MIB), WriteStep::URGENT);
+
+        assert_eq!(WriteStep::for_deadline(32 * MIB, 30 * MIB, 7 << 10), calm);
+        assert_eq!(
+            WriteStep::for_deadline(32 * MIB, 16 * MIB, 8 << 10),
+            WriteStep {
+                rest: PAUSE_MAX / 2,
+                ..calm
+            }
+        );
+        let hurried = WriteStep::for_deadline(32 * MIB, 16 * MIB, MIB);
+        assert_eq!((hurried.bytes, hurried.rest), (STEP_BYTES_MAX, PAUSE_MIN));
+        assert_eq!(WriteStep::for_deadline(MIB, MIB, 1), WriteStep::URGENT);
+    }
+}

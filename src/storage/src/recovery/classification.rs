@@ -1,0 +1,49 @@
+//! Recovery's handling of invalid data on disk. The modules in parentheses detect each case.
+//!
+//! | finding | result | reason |
+//! |---|---|---|
+//! | invalid WAL batch that is not proven durable (`scan`) | torn | it was in flight when the process stopped |
+//! | invalid WAL batch proven durable by a later batch, a checkpoint, a seal or the end marker (`scan`) | corrupt | it was acknowledged |
+//! | invalid checkpoint that no WAL batch references (`checkpoint_validation`) | torn | the WAL has its contents |
+//! | invalid checkpoint that a WAL batch references (`checkpoint_validation`) | corrupt | the WAL has its contents, but the disk has failed |
+//! | invalid checkpoint, and a WAL file or segment that the previous checkpoint needs is missing (`checkpoint_validation`, `missing_segments`) | fatal | its other contents cannot be reconstructed |
+//! | log that is missing records or the checkpoint of its truncation (`replay`) | corrupt: partition offline | a log with a hole must not be served |
+//! | missing metadata entries (`replay`) | fatal | records of unknown topics would be deleted |
+//! | needed, unsealed WAL file with an unreadable start (`open`) | fatal | its batches cannot be placed in the LSN sequence |
+//! | unreadable seals of a generation that served requests (`seal`) | fatal | discarded WAL batches would reappear |
+//! | files of another node, directory or generation, or a missing WAL (`dir_lock`, `open`) | fatal | the flags or mounts are wrong |
+//!
+//! The functions in this module decide the two cases that have more than one result. docs/guarantees.md lists the
+//! tests.
+
+/// Recovery's classification of invalid data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Classification {
+    /// The write never completed. It is skipped, and nothing is lost.
+    Torn,
+    /// The data was once valid. Recovery reports it, uses what is readable, and continues.
+    Corrupt,
+    /// Startup fails without modifying anything.
+    Fatal,
+}
+
+impl Classification {
+    /// Classifies the invalid batch at `lsn`. Every batch that starts below one of the `proofs` was durable; they are
+    /// the durable LSNs from later batches, from the checkpoint or end marker, and from the seal.
+    pub(super) fn for_wal_batch(lsn: u64, proofs: [u64; 3]) -> Self {
+        match proofs.iter().any(|durable| *durable > lsn) {
+            true => Self::Corrupt,
+            false => Self::Torn,
+        }
+    }
+
+    /// Classifies an invalid checkpoint by whether a WAL batch references it and whether files that it may have freed
+    /// are missing.
+    pub(super) fn for_checkpoint(is_named: bool, has_freed: bool) -> Self {
+        match (is_named, has_freed) {
+            (_, true) => Self::Fatal,
+            (true, false) => Self::Corrupt,
+            (false, false) => Self::Torn,
+        }
+    }
+}

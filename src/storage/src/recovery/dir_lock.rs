@@ -1,0 +1,275 @@
+//! First step of recovery: validates that the data directory belongs to this broker and locks it for the life of the
+//! process. Changes nothing except the lock file and what a new directory needs.
+#![deny(clippy::indexing_slicing)]
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, dir, now, sleep, spawn};
+use uuid::Uuid;
+
+use super::RecoveryReport;
+use super::handoff::StartupCoordination;
+use crate::checkpoint::reader;
+use crate::checkpoint::writer::directory;
+use crate::config::{BLOCK, StorageConfig};
+use crate::dir_meta::{self, DataDirMeta, LOCK_NAME};
+use crate::error::StorageError;
+use crate::ids::Generation;
+
+const LOCK_RETRY: Duration = Duration::from_millis(50);
+
+/// The file locks held during recovery.
+pub(super) struct DirLock {
+    pub(super) lock: File,
+    /// WAL and checkpoint files of previous generations.
+    pub(super) previous: Vec<File>,
+}
+
+/// Locks the data directory and loads its root file, or prepares one for a new directory.
+pub(super) async fn lock_and_load(
+    config: &StorageConfig,
+    node_id: i32,
+    report: &mut RecoveryReport,
+) -> Result<(DataDirMeta, DirLock), StorageError> {
+    // Validate before creating anything, so that a wrong directory is left untouched.
+    check_dir_meta(
+        config,
+        node_id,
+        DataDirMeta::load(&config.data_dir).await?.as_ref(),
+    )
+    .await?;
+    let lock = timed(&mut report.waited_ms, lock_directory(config)).await?;
+    let held = DirLock {
+        lock,
+        previous: Vec::new(),
+    };
+    // Validate again under the lock, because another process may have changed the directory in the meantime.
+    let dir_meta = DataDirMeta::load(&config.data_dir).await?;
+    check_dir_meta(config, node_id, dir_meta.as_ref()).await?;
+    report.new_directory = dir_meta.is_none();
+    let dir_meta = match dir_meta {
+        Some(dir_meta) => dir_meta,
+        None => new_dir_meta(config, node_id).await?,
+    };
+    Ok((dir_meta, held))
+}
+
+/// Awaits `waited_for` and adds the elapsed milliseconds to `sum_ms`.
+pub(super) async fn timed<T>(sum_ms: &mut u64, waited_for: impl Future<Output = T>) -> T {
+    let begun = now();
+    let outcome = waited_for.await;
+    *sum_ms += u64::try_from((now() - begun).as_millis()).unwrap_or(u64::MAX);
+    outcome
+}
+
+async fn check_dir_meta(
+    config: &StorageConfig,
+    node_id: i32,
+    dir_meta: Option<&DataDirMeta>,
+) -> Result<(), StorageError> {
+    let Some(dir_meta) = dir_meta else {
+        return dir_meta::require_empty(&config.data_dir).await;
+    };
+    if dir_meta.node_id != node_id {
+        return Err(StorageError::Foreign {
+            path: dir_meta::path(&config.data_dir),
+            what: format!(
+                "the data directory belongs to node {}, not {node_id}; check --node-id",
+                dir_meta.node_id
+            ),
+        });
+    }
+    check_wal_dir(config, dir_meta).await
+}
+
+/// Creates the metadata of a new data directory. Its generation is incremented before it is stored.
+async fn new_dir_meta(config: &StorageConfig, node_id: i32) -> Result<DataDirMeta, StorageError> {
+    let cluster_id = Uuid::from_bytes(tailwater_shards::random_uuid());
+    let mut wal_dir_id = Uuid::nil();
+    if let Some(wal_dir) = &config.wal_dir {
+        create_durably(wal_dir).await?;
+        let entries = dir::list(wal_dir)
+            .await
+            .map_err(StorageError::io("cannot list", wal_dir))?;
+        // An interrupted first startup leaves an identity file but no WAL file, which is acceptable.
+        if entries.iter().any(|entry| entry.name.ends_with(".wal")) {
+            let what =
+                "the WAL directory belongs to another data directory; check --wal-dir".to_owned();
+            return Err(StorageError::Foreign {
+                path: wal_dir.clone(),
+                what,
+            });
+        }
+        wal_dir_id = Uuid::from_bytes(tailwater_shards::random_uuid());
+        dir_meta::store_wal_dir_id(wal_dir, cluster_id, wal_dir_id).await?;
+    }
+    Ok(DataDirMeta {
+        cluster_id,
+        generation: Generation(0),
+        node_id,
+        shards: 0,
+        wal_dir_id,
+        has_wal: false,
+        staging: None,
+    })
+}
+
+/// Acquires the data directory's lock file, which stays locked for the life of the process.
+async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
+    let data_dir = &config.data_dir;
+    create_durably(data_dir).await?;
+    let path = data_dir.join(LOCK_NAME);
+    let file = File::open_or_create(&path).await;
+    let file = file.map_err(StorageError::io("cannot open", &path))?;
+    lock(&file, &path, config.lock_wait_ms).await?;
+    if file
+        .size()
+        .await
+        .map_err(StorageError::io("cannot get the size of", &path))?
+        < BLOCK
+    {
+        let block = DmaBuf::zeroed(tailwater_shards::BLOCK_BYTES).freeze();
+        let written = file.write(IoClass::Maintenance, 0, &block).await;
+        written.map_err(StorageError::io("cannot write", &path))?;
+    }
+    Ok(file)
+}
+
+/// Creates a directory and any missing parents, and makes their directory entries durable.
+pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
+    dir::create_all(path)
+        .await
+        .map_err(StorageError::io("cannot create", path))?;
+    // An interrupted startup may have created a directory without syncing its entry, so sync all ancestors regardless
+    // of who created them. Errors on higher ancestors are ignored, because the broker may lack permission for them.
+    for (index, made) in path.ancestors().enumerate() {
+        let Some(parent) = made.parent() else { break };
+        let parent = if parent.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            parent
+        };
+        match dir::sync(parent).await {
+            Err(error) if index == 0 => return Err(StorageError::io("cannot sync", parent)(error)),
+            Err(_) => break,
+            Ok(()) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Locks a file, retrying for `wait_ms`, because a killed process keeps its locks until its in-flight writes complete.
+pub(super) async fn lock(file: &File, path: &Path, wait_ms: u64) -> Result<(), StorageError> {
+    let until = now() + Duration::from_millis(wait_ms);
+    loop {
+        if file
+            .try_lock()
+            .map_err(StorageError::io("cannot lock", path))?
+        {
+            return Ok(());
+        }
+        if now() >= until {
+            return Err(StorageError::Locked { path: path.into() });
+        }
+        sleep(LOCK_RETRY).await;
+    }
+}
+
+/// Locks and fsyncs the existing checkpoint files, so that a killed process's in-flight writes have completed and
+/// everything read from the files is durable.
+pub(super) async fn lock_checkpoints(
+    config: &StorageConfig,
+    held: &mut DirLock,
+) -> Result<(), StorageError> {
+    let all = reader::list(&config.data_dir).await?;
+    if !all.is_empty() {
+        // Sync the directory entries too, because files are deleted on the strength of the last checkpoint.
+        let names = directory(&config.data_dir);
+        dir::sync(&names)
+            .await
+            .map_err(StorageError::io("cannot sync", &names))?;
+    }
+    for path in all.into_values().flatten() {
+        let file = File::open(&path, OpenOptions::WRITE)
+            .await
+            .map_err(StorageError::io("cannot open", &path))?;
+        lock(&file, &path, config.lock_wait_ms).await?;
+        file.sync(IoClass::Maintenance)
+            .await
+            .map_err(StorageError::io("cannot sync", &path))?;
+        held.previous.push(file);
+    }
+    Ok(())
+}
+
+/// Checks that the WAL directory is the one recorded in the root file.
+pub(super) async fn check_wal_dir(
+    config: &StorageConfig,
+    dir_meta: &DataDirMeta,
+) -> Result<(), StorageError> {
+    let wal_dir = config.wal_path();
+    let foreign = |what: &str| {
+        Err(StorageError::Foreign {
+            path: wal_dir.clone(),
+            what: what.to_owned(),
+        })
+    };
+    let exists = dir::exists(&wal_dir).await;
+    let exists = exists.map_err(StorageError::io("cannot check the existence of", &wal_dir))?;
+    match (&config.wal_dir, dir_meta.wal_dir_id.is_nil()) {
+        (None, false) => {
+            foreign("this data directory uses a separate WAL directory; set --wal-dir to its path")
+        }
+        (Some(_), true) => foreign("the WAL is stored inside the data directory; remove --wal-dir"),
+        // The WAL directory is created before the root file, so it must exist.
+        _ if !exists => {
+            foreign("the WAL directory is missing; check --wal-dir and that its disk is mounted")
+        }
+        (None, true) => Ok(()),
+        (Some(_), false) => match dir_meta::load_wal_dir_id(&wal_dir).await? {
+            Some(id) if id == dir_meta.wal_dir_id => Ok(()),
+            Some(_) => {
+                foreign("the WAL directory belongs to another data directory; check --wal-dir")
+            }
+            None => {
+                foreign("this is not the WAL directory of this data directory; check --wal-dir")
+            }
+        },
+    }
+}
+
+/// Durably creates the WAL, checkpoint and staging directories. The data directory's own entry is already durable.
+pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), StorageError> {
+    let data_dir = config.data_dir.as_path();
+    let staging = config.staging_dir.iter().map(|dir| data_dir.join(dir));
+    let staging = staging.filter(|dir| dir.parent() == Some(data_dir));
+    for path in [config.wal_path(), directory(data_dir)]
+        .into_iter()
+        .chain(staging)
+    {
+        if path.parent() == Some(data_dir) {
+            let made = dir::create_all(&path).await;
+            made.map_err(StorageError::io("cannot create", &path))?;
+        } else {
+            create_durably(&path).await?;
+        }
+    }
+    let synced = dir::sync(data_dir).await;
+    synced.map_err(StorageError::io("cannot sync", data_dir))
+}
+
+/// Holds the locks on previous generations' files until every shard has locked its own WAL, and the directory lock
+/// until the process exits.
+pub(super) fn hold_locks(held: DirLock, handoff: Arc<StartupCoordination>) {
+    spawn("storage-locks", async move {
+        handoff.all_started.triggered().await;
+        for file in held.previous {
+            file.close().await;
+        }
+        std::future::pending::<()>().await;
+        drop(held.lock);
+    })
+    .detach();
+}

@@ -1,0 +1,97 @@
+//! Detects segment files that were deleted on the strength of a checkpoint that is now invalid.
+//!
+//! Compaction deletes a segment file once a checkpoint references its replacement. If that checkpoint is lost, the
+//! previous one still references the deleted file, and the records are in an unreferenced file that the cleaner would
+//! delete as an orphan. Startup therefore fails while all the data still exists.
+#![deny(clippy::indexing_slicing)]
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use tailwater_shards::dir;
+
+use super::previous::Checkpoints;
+use super::{RecoveredLog, checkpoint_validation};
+use crate::config::StorageConfig;
+use crate::error::{Corrupt, StorageError};
+use crate::ids::TopicPartition;
+use crate::segment::SegmentName;
+
+/// Fails startup if a checkpoint is invalid and a log is missing a segment file. The error also lists `unknown`, the
+/// unattributed WAL corruption, which may hide the topic's deletion.
+pub(super) async fn check_replaced_segments(
+    config: &StorageConfig,
+    checkpoints: &Checkpoints,
+    logs: &[(TopicPartition, RecoveredLog)],
+    unknown: &[Corrupt],
+) -> Result<(), StorageError> {
+    let suspects = checkpoint_validation::suspects(&config.data_dir, checkpoints);
+    let Some((file, position)) = suspects.first() else {
+        return Ok(());
+    };
+    for (tp, log) in logs.iter().filter(|(_, log)| log.corruption.is_none()) {
+        if let Some(name) = missing(config, *tp, log).await? {
+            let paths = suspects.iter().map(|(path, _)| path.as_path());
+            let lost = unknown.iter().map(|corruption| corruption.file.as_path());
+            let why = reasons(paths.collect(), lost.collect());
+            let what = format!("{why}: segment {} of {tp} is missing", name.stem());
+            return Err(StorageError::corrupt(file.clone(), *position, what));
+        }
+    }
+    Ok(())
+}
+
+/// Formats the possible reasons why a referenced segment file is missing.
+fn reasons(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
+    let or = |paths: Vec<String>| paths.join(" or ");
+    let names = checkpoints.iter().map(|path| path.display().to_string());
+    let corrupted = or(names.collect());
+    let mut why = format!("a previously durable checkpoint is corrupt ({corrupted})");
+    if !wals.is_empty() {
+        let names = wals.iter().map(|path| path.display().to_string());
+        why += &format!(", or a topic deletion was lost ({})", or(names.collect()));
+    }
+    why
+}
+
+/// Returns a segment that has records at or after the log start offset but no file, if there is one.
+async fn missing(
+    config: &StorageConfig,
+    tp: TopicPartition,
+    log: &RecoveredLog,
+) -> Result<Option<SegmentName>, StorageError> {
+    let ends = log.segments.iter().skip(1).map(|next| next.base);
+    let ends = ends.chain(std::iter::once(log.end));
+    let wanted = log.segments.iter().zip(ends);
+    let mut wanted = wanted
+        .filter(|(segment, end)| segment.durable_len > 0 && *end > log.log_start)
+        .map(|(segment, _)| segment.name())
+        .peekable();
+    if wanted.peek().is_none() {
+        return Ok(None);
+    }
+    let directory = tp.directory(&config.data_dir);
+    let entries = match dir::list(&directory).await {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(StorageError::io("cannot list", &directory))?,
+    };
+    let there: BTreeSet<String> = entries.into_iter().map(|entry| entry.name).collect();
+    Ok(wanted.find(|name| !there.contains(&format!("{}.log", name.stem()))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_lists_all_possible_causes() {
+        let [one, two, wal] = ["/d/1.ckpt", "/d/2.ckpt", "/d/wal/1.wal"].map(Path::new);
+        let only = reasons(vec![one, two], BTreeSet::new());
+        assert_eq!(
+            only,
+            "a previously durable checkpoint is corrupt (/d/1.ckpt or /d/2.ckpt)"
+        );
+        let both = reasons(vec![one], BTreeSet::from([wal]));
+        assert!(both.ends_with("(/d/1.ckpt), or a topic deletion was lost (/d/wal/1.wal)"));
+    }
+}

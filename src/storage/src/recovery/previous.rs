@@ -1,0 +1,272 @@
+//! Reads the checkpoints and WALs of previous generations into the replay state.
+#![deny(clippy::indexing_slicing)]
+
+use std::collections::BTreeMap;
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use super::dir_lock::{self, DirLock, timed};
+use super::handoff::OldFileInfo;
+use super::open::{self, HeaderlessFile};
+use super::replay::Replay;
+use super::rewrite_tail::UnsyncedTail;
+use super::scan::{KnownBounds, OldWal};
+use super::{RecoveryReport, checkpoint_validation, seal, staging_replay};
+use crate::checkpoint::format::Seal;
+use crate::checkpoint::reader::{self, CheckpointFile, InvalidCheckpoint};
+use crate::config::StorageConfig;
+use crate::dir_meta::DataDirMeta;
+use crate::error::{Corrupt, StorageError};
+use crate::ids::Generation;
+use crate::wal::end_marker::{self, WalEndMarker};
+
+/// The shard whose WAL holds the metadata.
+const METADATA_SHARD: u16 = 0;
+
+/// The merged checkpoints of all generations.
+#[derive(Default)]
+pub(super) struct Checkpoints {
+    /// Known LSN bounds of each WAL, by generation and shard.
+    pub(super) known: BTreeMap<(Generation, u16), KnownBounds>,
+    pub(super) seals: BTreeMap<(Generation, u16), u64>,
+    pub(super) retired_below: Generation,
+    pub(super) end_markers: BTreeMap<(Generation, u16), WalEndMarker>,
+    pub(super) invalid_checkpoints: Vec<InvalidCheckpoint>,
+    /// Number of the last valid checkpoint of each generation and shard.
+    pub(super) read: BTreeMap<(Generation, u16), u64>,
+    /// Number of the last checkpoint that a WAL batch references as durable.
+    pub(super) referenced: BTreeMap<(Generation, u16), u64>,
+}
+
+/// Everything read from the previous generations' checkpoints and WALs.
+pub(super) struct PreviousState {
+    pub(super) replay: Replay,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) wals: Vec<OldWal>,
+    pub(super) previous: PreviousGenerations,
+    pub(super) has_checkpoints: bool,
+}
+
+/// Locks, syncs and reads checkpoints and WALs.
+pub(super) async fn read_previous_generations(
+    config: &StorageConfig,
+    dir_meta: &mut DataDirMeta,
+    held: &mut DirLock,
+    report: &mut RecoveryReport,
+) -> Result<PreviousState, StorageError> {
+    let mut replay = Replay::default();
+    timed(
+        &mut report.waited_ms,
+        dir_lock::lock_checkpoints(config, held),
+    )
+    .await?;
+    let (slots, invalid_checkpoints) =
+        reader::read_all(&config.data_dir, dir_meta.cluster_id).await?;
+    let has_checkpoints = !slots.is_empty();
+    let mut checkpoints = take_checkpoints(slots, &mut replay);
+    checkpoints.invalid_checkpoints = invalid_checkpoints;
+    let retired_below = checkpoints.retired_below;
+    let wal_dir = config.wal_path();
+    checkpoints.end_markers =
+        end_marker::read_all(&wal_dir, dir_meta.cluster_id, retired_below).await?;
+    let opened = open::open_wals(config, dir_meta, retired_below, Some(held));
+    let (mut wals, headerless) = timed(&mut report.waited_ms, Box::pin(opened)).await?;
+    report.staging_replayed_bytes =
+        staging_replay::replay_staging_rings(dir_meta, &mut wals).await?;
+    dir_meta.has_wal |= !wals.is_empty();
+    let previous = Box::pin(scan_all(
+        config,
+        &mut wals,
+        &headerless,
+        &mut checkpoints,
+        &mut replay,
+        report,
+    ))
+    .await?;
+    Ok(PreviousState {
+        replay,
+        checkpoints,
+        wals,
+        previous,
+        has_checkpoints,
+    })
+}
+
+/// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds of the WALs.
+pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) -> Checkpoints {
+    let mut all = Checkpoints::default();
+    for slot in &slots {
+        let newest = slot
+            .checkpoint_records
+            .iter()
+            .map(|checkpoint_record| checkpoint_record.retired_below)
+            .max();
+        all.retired_below = all.retired_below.max(newest.unwrap_or_default());
+    }
+    for slot in slots
+        .into_iter()
+        .filter(|slot| slot.generation >= all.retired_below)
+    {
+        all.read
+            .insert((slot.generation, slot.shard), slot.number());
+        let known = all.known.entry((slot.generation, slot.shard)).or_default();
+        for checkpoint_record in slot.checkpoint_records {
+            known.from_lsn = known.from_lsn.max(checkpoint_record.replay_lsn);
+            known.durable_lsn = known.durable_lsn.max(checkpoint_record.durable_lsn);
+            for seal in checkpoint_record.seals {
+                add_seal(&mut all.seals, seal);
+            }
+            if let Some((upto, bytes)) = checkpoint_record.metadata {
+                let newer = replay
+                    .metadata_snapshot
+                    .as_ref()
+                    .is_none_or(|(had, _)| *had <= upto);
+                if newer {
+                    replay.metadata_snapshot = Some((upto, bytes));
+                }
+            }
+            for record in checkpoint_record.partitions {
+                let tp = record.tp;
+                if record.dropped {
+                    replay.partitions.remove(&tp);
+                    replay.dropped.insert(tp);
+                } else {
+                    replay.dropped.remove(&tp);
+                    replay.partitions.entry(tp).or_default().record = Some(record);
+                }
+            }
+        }
+    }
+    all
+}
+
+/// Adds a seal. Two generations that sealed the same WAL should agree; if they do not, the lower LSN wins, because
+/// nothing beyond it was served.
+pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal) {
+    seals
+        .entry((seal.generation, seal.shard))
+        .and_modify(|end| *end = seal.end_lsn.min(*end))
+        .or_insert(seal.end_lsn);
+}
+
+impl Checkpoints {
+    /// Returns the LSN at which a later generation sealed the WAL, if one did.
+    pub(super) fn seal_of(&self, wal: &(Generation, u16)) -> Option<u64> {
+        let seal = self.seals.get(wal).copied();
+        seal.filter(|_| !mutant::is(Mutant::StaleBatchPastSeal))
+    }
+}
+
+/// Result of scanning the WALs of previous generations.
+#[derive(Default)]
+pub(super) struct PreviousGenerations {
+    pub(super) seals: Vec<Seal>,
+    pub(super) files: Vec<OldFileInfo>,
+    pub(super) unsynced_tails: Vec<UnsyncedTail>,
+}
+
+/// Scans all WALs, and classifies invalid WAL batches and checkpoints.
+pub(super) async fn scan_all(
+    config: &StorageConfig,
+    wals: &mut [OldWal],
+    headerless: &[HeaderlessFile],
+    checkpoints: &mut Checkpoints,
+    replay: &mut Replay,
+    report: &mut RecoveryReport,
+) -> Result<PreviousGenerations, StorageError> {
+    seal::read_seals(wals, checkpoints).await?;
+    open::reject_headerless(headerless, checkpoints)?;
+    let mut previous = PreviousGenerations::default();
+    for (index, wal) in wals.iter_mut().enumerate() {
+        previous.take(index, wal, checkpoints, replay, report).await;
+    }
+    report.corruption.append(&mut replay.harmless_corruption);
+    checkpoint_validation::classify(&config.data_dir, wals, checkpoints, replay, report)?;
+    replay
+        .fallback_location
+        .get_or_insert_with(|| (config.wal_path(), 0));
+    report_missing_wals(wals, checkpoints, replay);
+    Ok(previous)
+}
+
+impl PreviousGenerations {
+    /// Scans the WAL with this index.
+    async fn take(
+        &mut self,
+        index: usize,
+        wal: &mut OldWal,
+        checkpoints: &mut Checkpoints,
+        replay: &mut Replay,
+        report: &mut RecoveryReport,
+    ) {
+        let key = (wal.generation, wal.shard);
+        let mut known = checkpoints.known.get(&key).copied().unwrap_or_default();
+        known.seal = checkpoints.seal_of(&key);
+        let end_marker = checkpoints.end_markers.get(&key);
+        if let Some(end_marker) = end_marker {
+            known.durable_lsn = known.durable_lsn.max(end_marker.durable_lsn);
+            known.marker_coverage = Some(end_marker.reach());
+        }
+        let needed = wal.files.iter().filter(|f| f.end_lsn() > known.from_lsn);
+        let corrupted = needed.filter_map(|file| {
+            Some(Corrupt {
+                file: file.path.clone(),
+                position: 0,
+                what: file.header_corruption?.to_owned(),
+            })
+        });
+        report.corruption.extend(corrupted);
+        replay.file_base = self.files.len();
+        replay.has_metadata = wal.shard == METADATA_SHARD;
+        let scanned = wal.scan(known, replay).await;
+        replay.compare(end_marker, known.from_lsn);
+        self.unsynced_tails
+            .extend(scanned.unsynced_lsn.map(|from_lsn| UnsyncedTail {
+                wal: index,
+                file_base: replay.file_base,
+                from_lsn,
+                end_lsn: scanned.end_lsn,
+            }));
+        checkpoints.referenced.insert(key, scanned.checkpoint);
+        report.wal_batches += scanned.wal_batches;
+        report.torn_tails += usize::from(scanned.torn);
+        self.seals.push(Seal {
+            generation: wal.generation,
+            shard: wal.shard,
+            end_lsn: scanned.end_lsn,
+        });
+        self.files.extend(wal.files.iter().map(|file| OldFileInfo {
+            name: file.name,
+            bytes: file.bytes,
+            start_lsn: file.start_lsn,
+        }));
+    }
+}
+
+/// Reports WALs that have no files although a seal, checkpoint or end marker shows that they hold needed data.
+fn report_missing_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut Replay) {
+    let sealed = checkpoints.seals.iter().map(|(key, end)| (*key, *end));
+    let checked = checkpoints
+        .known
+        .iter()
+        .map(|(key, known)| (*key, known.durable_lsn));
+    let marker_coverage = checkpoints
+        .end_markers
+        .iter()
+        .map(|(key, end_marker)| (*key, end_marker.durable_lsn));
+    for (key, end) in sealed.chain(checked).chain(marker_coverage) {
+        let known = checkpoints.known.get(&key);
+        let is_needed = end > known.map_or(0, |known| known.from_lsn);
+        let is_there = wals.iter().any(|wal| (wal.generation, wal.shard) == key);
+        if !is_needed || is_there || key.0 < checkpoints.retired_below {
+            continue;
+        }
+        let (generation, shard) = key;
+        let what = "all files of a WAL that is still needed are missing".to_owned();
+        replay.unattributed_losses.push(Corrupt {
+            file: format!("WAL of generation {generation}, shard {shard}").into(),
+            position: end,
+            what,
+        });
+    }
+}

@@ -1,0 +1,70 @@
+//! Reconciles the extents found in the WAL with the segment metadata from a log's checkpoint.
+
+use crate::log::{RecoveredExtent, RecoveredLog, SegmentMetadata};
+
+/// Returns whether the last segment's length matches the end of its data. If not, the broker did not write the
+/// checkpoint, even though its checksum matches.
+pub(super) fn length_fits(log: &RecoveredLog) -> bool {
+    log.segments.last().is_none_or(|last| {
+        let extent = log.extents.last();
+        let extent = extent.filter(|extent| extent.span.segment == last.base);
+        last.len
+            == extent.map_or(last.durable_len, |extent| {
+                extent.span.position + u64::from(extent.len)
+            })
+    })
+}
+
+/// Returns whether the extent's segment position continues the log.
+pub(super) fn fits_segments(log: &RecoveredLog, extent: &RecoveredExtent) -> bool {
+    let Some(last) = log
+        .segments
+        .iter()
+        .find(|segment| segment.base == extent.span.segment)
+    else {
+        let newest = log
+            .segments
+            .last()
+            .is_none_or(|last| last.base < extent.span.segment);
+        let at_start = extent.span.position == 0 && extent.span.base == extent.span.segment;
+        return newest && at_start;
+    };
+    match log.extents.last() {
+        Some(before) if before.span.segment == extent.span.segment => {
+            before.span.position + u64::from(before.len) == extent.span.position
+        }
+        // The first unflushed extent starts at or before the end of the segment's durable part.
+        _ => extent.span.position <= last.durable_len,
+    }
+}
+
+/// Adds the extent to its segment's metadata, creating the segment if the extent is its first.
+pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, now_ms: i64) {
+    let appended_ms = extent.span.appended_or(now_ms);
+    let end = extent.span.position + u64::from(extent.len);
+    let found = log
+        .segments
+        .iter_mut()
+        .find(|segment| segment.base == extent.span.segment);
+    if let Some(segment) = found {
+        segment.len = segment.len.max(end);
+        segment.max_timestamp = segment.max_timestamp.max(extent.span.max_timestamp);
+        segment.modified_ms = Some(appended_ms);
+        return;
+    }
+    if let Some(last) = log.segments.last_mut() {
+        last.closed = true;
+    }
+    log.segments.push(SegmentMetadata {
+        base: extent.span.segment,
+        durable_len: 0,
+        len: end,
+        max_timestamp: extent.span.max_timestamp,
+        created_ms: appended_ms,
+        modified_ms: Some(appended_ms),
+        closed: false,
+        version: 0,
+        timeline: extent.span.timeline,
+        stable_end: 0,
+    });
+}

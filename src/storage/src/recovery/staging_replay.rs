@@ -1,0 +1,144 @@
+//! Replays the staging rings of a killed process into its WAL files.
+//!
+//! Each staged WAL batch is written to the file position of its LSN, unless the file already has it, and then fsynced.
+//! The WAL then looks as if the writes had completed before the kill, and recovery continues normally. Replay is
+//! idempotent and may be interrupted, because the rings are kept until the next generation starts.
+//!
+//! Invariants:
+//!
+//! - A block that is already on disk, including everything acknowledged as durable, is never rewritten.
+//! - A batch is replayed only if its predecessor is present. A data directory that is older than its ring, such as a
+//!   restored backup, therefore receives nothing.
+#![deny(clippy::indexing_slicing)]
+
+use std::path::Path;
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{BLOCK_BYTES, DmaBuf, IoClass, staging};
+
+use super::scan::OldWal;
+use crate::dir_meta::DataDirMeta;
+use crate::error::StorageError;
+use crate::wal::reader::OldFile;
+use crate::wal::staging::{Staged, StagingLocation, staged_batches};
+
+/// Maximum size of a staging ring. A larger file was not written by the broker.
+const RING_BYTES_MAX: u64 = 64 << 20;
+
+/// A WAL file position and the block that belongs there.
+type Block<'a> = (u64, &'a [u8]);
+
+/// Writes the staged WAL batches that are missing from the WAL files. Returns the number of bytes written.
+pub(super) async fn replay_staging_rings(
+    dir_meta: &DataDirMeta,
+    wals: &mut [OldWal],
+) -> Result<u64, StorageError> {
+    let Some(place) = &dir_meta.staging else {
+        return Ok(0);
+    };
+    let mut bytes = 0;
+    let last = |wal: &&mut OldWal| wal.generation == dir_meta.generation;
+    for wal in wals.iter_mut().filter(last) {
+        let ring = place.path(wal.shard);
+        let staged = retain_chained(wal, read_staged(place, wal).await?).await;
+        for file in &mut wal.files {
+            bytes += replay_into_file(file, &staged, &ring).await?;
+        }
+    }
+    Ok(bytes)
+}
+
+async fn read_staged(place: &StagingLocation, wal: &OldWal) -> Result<Vec<Staged>, StorageError> {
+    if mutant::is(Mutant::StagingNotReplayed) {
+        return Ok(Vec::new());
+    }
+    let path = place.path(wal.shard);
+    match staging::read(&path, RING_BYTES_MAX).await {
+        Ok(ring) => Ok(staged_batches(&ring, wal.generation, wal.shard)),
+        // The machine has rebooted since, or the process shut down cleanly.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(StorageError::io("cannot read", &path)(error)),
+    }
+}
+
+/// Keeps the staged batches whose predecessor is in the WAL, among the kept batches, or in an already freed file.
+async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
+    let mut taken: Vec<Staged> = Vec::new();
+    for wal_batch in staged {
+        let (lsn, crc) = (wal_batch.header.prev_lsn, wal_batch.header.prev_crc);
+        let is_first = lsn == wal_batch.header.lsn;
+        let is_next = taken
+            .last()
+            .is_some_and(|before| (before.header.lsn, before.crc) == (lsn, crc));
+        if is_first || is_next || is_batch_present(wal, lsn, crc).await {
+            taken.push(wal_batch);
+        }
+    }
+    taken
+}
+
+/// Returns whether the batch is or was in the WAL. A corrupt batch is treated as present, so that its successors are
+/// not lost with it.
+async fn is_batch_present(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
+    let Some(file) = wal.files.iter_mut().find(|file| file.covers(lsn)) else {
+        return true;
+    };
+    match file.header_at(lsn).await {
+        Some((_, sum)) => sum == crc,
+        None => !file.is_unused(lsn).await,
+    }
+}
+
+/// Writes the staged blocks that `file` is missing. Batches that no file covers are skipped: their data was durable
+/// elsewhere before their file was freed.
+async fn replay_into_file(
+    file: &mut OldFile,
+    staged: &[Staged],
+    ring: &Path,
+) -> Result<u64, StorageError> {
+    let own = staged.iter().filter(|staged| {
+        file.covers(staged.header.lsn) && staged.header.end_lsn() <= file.end_lsn()
+    });
+    let blocks = own.flat_map(|staged| {
+        let begin = file.position_of(staged.header.lsn);
+        (begin..)
+            .step_by(BLOCK_BYTES)
+            .zip(staged.bytes.chunks(BLOCK_BYTES))
+    });
+    let blocks: Vec<Block<'_>> = blocks.collect();
+    let mut missing = Vec::new();
+    for (position, block) in blocks {
+        let there = file.at(position, BLOCK_BYTES).await;
+        if there.is_none_or(|there| *there != *block) {
+            missing.push((position, block));
+        }
+    }
+    if missing.is_empty() {
+        return Ok(0);
+    }
+    let follows = |a: &Block<'_>, b: &Block<'_>| a.0 + BLOCK_BYTES as u64 == b.0;
+    for together in missing.chunk_by(follows) {
+        write(file, together).await.inspect_err(|_| {
+            tracing::error!(
+                ring = %ring.display(),
+                "failed to replay the staging ring, which holds the only copy of the latest acks=1 records; deleting it lets the broker start but loses them"
+            );
+        })?;
+    }
+    let synced = file.file.sync(IoClass::Maintenance).await;
+    synced.map_err(StorageError::io("cannot sync", &file.path))?;
+    Ok((missing.len() * BLOCK_BYTES) as u64)
+}
+
+/// Writes consecutive blocks.
+async fn write(file: &mut OldFile, blocks: &[Block<'_>]) -> Result<(), StorageError> {
+    let Some((position, _)) = blocks.first() else {
+        return Ok(());
+    };
+    let mut buf = DmaBuf::zeroed(blocks.len() * BLOCK_BYTES);
+    for (to, (_, block)) in buf.chunks_mut(BLOCK_BYTES).zip(blocks) {
+        to.copy_from_slice(block);
+    }
+    let written = file.write(*position, &buf.freeze()).await;
+    written.map_err(StorageError::io("cannot write", &file.path))
+}

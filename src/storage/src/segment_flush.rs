@@ -1,0 +1,316 @@
+//! The segment flush task, which frees WAL space. It flushes large unflushed ranges to their segments, relocates small
+//! ones to the head of the WAL, takes checkpoints, and returns files to the ring.
+//!
+//! Each shard has one such task. It works sequentially, except that it flushes up to four logs concurrently. As in the
+//! WAL, a failed write or fsync terminates the process, unless the cause is a write to a full disk.
+
+mod previous;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tailwater_shards::{fatal, yield_now};
+
+pub(crate) use self::previous::PreviousGenerations;
+use self::previous::{remove_previous_generations, retire_previous_generations};
+use crate::checkpoint::checkpointer::{checkpoint, covers_metadata};
+use crate::error::StorageError;
+use crate::ids::TopicPartition;
+use crate::log::{Log, WalExtent};
+use crate::segment::writer::{extent_bytes, flush_segments, remove_segment};
+use crate::storage::StorageShard;
+use crate::wal::file::WalFile;
+use crate::wal::format::ENTRY_HEADER_BYTES;
+use crate::wal::ring::{FREE_FROM_PERCENT, RESERVE_DIVISOR, URGENT_FROM_PERCENT};
+use crate::wal::write_queue::{LogSpan, Relocation, RelocationGroup};
+
+/// Maximum size to which relocated extents are merged.
+const RELOCATION_BYTES_MAX: u64 = 64 << 10;
+/// Bytes of relocations queued before waiting for them to be durable, which bounds their memory.
+const RELOCATION_ROUND_BYTES: u64 = 4 << 20;
+
+/// Number of logs flushed concurrently, so that one can wait for its fsync while others copy and write.
+pub(crate) const WRITERS: usize = 4;
+
+/// Delay before retrying after the disk was full.
+const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Runs the segment flush task until shutdown. On a full disk it waits for space: the data stays in the WAL, no WAL
+/// file is freed, and appends are rejected.
+pub(crate) async fn run_flush_task(shared: Rc<StorageShard>) {
+    loop {
+        match work(&shared).await {
+            Ok(()) | Err(StorageError::ShuttingDown) => return,
+            Err(error) if error.is_no_space() => {
+                if !shared.is_full() {
+                    tracing::warn!(%error, "not enough disk space to flush WAL data to segments; rejecting produce requests");
+                }
+                shared.set_full(true);
+                if !crate::background::pause(&shared, NO_SPACE_PAUSE).await {
+                    return;
+                }
+            }
+            Err(error) => fatal(&format!("segment flush failed: {error}")),
+        }
+    }
+}
+
+async fn work(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
+    while !shared.stopping.get() {
+        let notified = shared.wal.signals.needs_segment_flush.notified();
+        trim(shared).await?;
+        if shared.previous.is_needed.get() {
+            Box::pin(retire_previous_generations(shared)).await?;
+        }
+        if shared.previous.is_removable.get() {
+            Box::pin(remove_previous_generations(shared)).await?;
+        }
+        if !shared.needs_segment_flush.borrow().is_empty() {
+            write_large(shared).await?;
+        }
+        let mut freed = false;
+        if (shared.wal.used_percent() >= FREE_FROM_PERCENT || shared.wal.is_starved())
+            && let Some(oldest) = shared.wal.oldest_file()
+        {
+            freed = Box::pin(free(shared, &oldest)).await?;
+        }
+        if freed {
+            if shared.wal.used_percent() < URGENT_FROM_PERCENT {
+                yield_now().await;
+            }
+            continue;
+        }
+        let waits = shared.previous.is_needed.get() || shared.previous.is_removable.get();
+        shared.wal.signals.flush_task_idle.set(!waits);
+        notified.await;
+    }
+    Ok(())
+}
+
+/// Logs and ignores the error of an offline log. Other errors are disk failures and are returned.
+fn ignore_offline<T: Default>(result: Result<T, StorageError>) -> Result<T, StorageError> {
+    match result {
+        Err(StorageError::Offline(corruption)) => {
+            tracing::error!(%corruption, "skipping segment flush of corrupt log");
+            Ok(T::default())
+        }
+        other => other,
+    }
+}
+
+async fn write_log(shared: &Rc<StorageShard>, log: &Log) -> Result<u64, StorageError> {
+    let _one = shared.writer().await;
+    ignore_offline(flush_segments(shared, log).await)
+}
+
+/// Flushes the logs that have much unflushed data. Handles at most the number queued now, so that other work is not
+/// starved, and skips logs flushed since they were queued.
+async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
+    let mut left = shared.needs_segment_flush.borrow().len();
+    let next = |busy: &BTreeSet<TopicPartition>| {
+        let mut needs_segment_flush = shared.needs_segment_flush.borrow_mut();
+        let logs = shared.logs.borrow();
+        needs_segment_flush.retain(|tp| logs.get(tp).is_some_and(Log::needs_flush));
+        let next = needs_segment_flush
+            .iter()
+            .find(|tp| !busy.contains(tp))
+            .copied()?;
+        left = left.checked_sub(1)?;
+        needs_segment_flush.remove(&next);
+        Some(next)
+    };
+    let failed = |tp| {
+        shared.needs_segment_flush.borrow_mut().insert(tp);
+    };
+    write_logs(shared, next, failed).await
+}
+
+/// Flushes the logs that `next` returns, up to [`WRITERS`] at a time. `next` receives the logs being flushed and must
+/// not return one of them. `failed` is called for each log whose flush failed. Returns the first error after all
+/// started flushes have finished.
+async fn write_logs(
+    shared: &Rc<StorageShard>,
+    mut next: impl FnMut(&BTreeSet<TopicPartition>) -> Option<TopicPartition>,
+    failed: impl Fn(TopicPartition),
+) -> Result<(), StorageError> {
+    let (mut busy, mut writes) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut result = Ok(());
+    loop {
+        while result.is_ok() && !shared.stopping.get() && busy.len() < WRITERS {
+            let Some(tp) = next(&busy) else { break };
+            let log = shared.logs.borrow().get(&tp).cloned();
+            if let Some(log) = log {
+                busy.insert(tp);
+                writes.push(async move { (tp, write_log(shared, &log).await) });
+            }
+        }
+        let Some((tp, written)) = writes.next().await else {
+            return result;
+        };
+        busy.remove(&tp);
+        if let Err(error) = written {
+            failed(tp);
+            result = result.and(Err(error));
+        }
+    }
+}
+
+/// Deletes the segments below log start offsets that have become durable.
+async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
+    let wanted = std::mem::take(&mut *shared.trim_wanted.borrow_mut());
+    for tp in wanted {
+        let log = shared.logs.borrow().get(&tp).cloned();
+        let Some(log) = log else { continue };
+        let _alone = shared.lock_all_flushes().await;
+        for name in log.trim() {
+            remove_segment(shared, &log, name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Frees the oldest WAL file by moving its live data and taking a checkpoint. Returns `false` if the file cannot be
+/// freed yet.
+async fn free(shared: &Rc<StorageShard>, oldest: &Rc<WalFile>) -> Result<bool, StorageError> {
+    if !shared.wal.ensure_durable(oldest) {
+        return Ok(false);
+    }
+    if !covers_metadata(shared, oldest.metadata_end.get()) {
+        return Ok(false);
+    }
+    let logs: Vec<Log> = {
+        let all = shared.logs.borrow();
+        oldest
+            .noted()
+            .iter()
+            .filter_map(|tp| all.get(tp).cloned())
+            .collect()
+    };
+    let is_oldest = |file: &WalFile| std::ptr::eq(file, Rc::as_ptr(oldest));
+    Box::pin(clear(shared, &logs, false, is_oldest)).await?;
+    if any_log_depends_on(&logs, is_oldest) {
+        return Ok(false);
+    }
+    let replay_lsn = shared.wal.replay_lsn_without_oldest();
+    Box::pin(checkpoint(shared, Some(replay_lsn), false)).await?;
+    shared.wal.free_oldest();
+    Ok(true)
+}
+
+fn any_log_depends_on(logs: &[Log], is_old: impl Fn(&WalFile) -> bool) -> bool {
+    logs.iter()
+        .any(|log| !log.is_dropped() && log.health().is_ok() && log.has_extents_in(&is_old))
+}
+
+/// Flushes or relocates the extents that exist only in the WAL files matching `is_old`.
+///
+/// Large ranges are flushed to their segments and small ones are relocated, up to the WAL space reserved for that.
+/// Beyond that limit, logs have their active segment closed and flushed, or with `stop_at_limit` are left for a later
+/// call once something was relocated. Every call therefore makes progress.
+async fn clear(
+    shared: &Rc<StorageShard>,
+    logs: &[Log],
+    stop_at_limit: bool,
+    is_old: impl Fn(&WalFile) -> bool,
+) -> Result<(), StorageError> {
+    // If the reserved WAL files are already in use, relocate only what cannot be flushed.
+    let relocate_bytes_max = match shared.wal.has_reserve() {
+        true => shared.wal.file_bytes() / RESERVE_DIVISOR,
+        false => 0,
+    };
+    let mut large = logs.iter().filter(|log| {
+        log.unflushed() >= shared.config.relocate_below_bytes && log.has_extents_in(&is_old)
+    });
+    let next = |_: &BTreeSet<TopicPartition>| large.next().map(Log::topic_partition);
+    write_logs(shared, next, |_| {}).await?;
+    let (mut relocated, mut round) = (0, RelocationRound::default());
+    for log in logs {
+        if shared.stopping.get() {
+            return Err(StorageError::ShuttingDown);
+        }
+        if log.is_dropped() || log.health().is_err() || !log.has_extents_in(&is_old) {
+            continue;
+        }
+        if relocated >= relocate_bytes_max {
+            // Stop only after some progress. With a relocation limit of zero, the log would otherwise be skipped
+            // forever.
+            if stop_at_limit && relocated > 0 {
+                break;
+            }
+            log.close_active();
+        }
+        let unflushed = log.unflushed();
+        if unflushed >= shared.config.relocate_below_bytes || log.has_unflushed_closed_segment() {
+            write_log(shared, log).await?;
+        }
+        for extents in log.extents_only_in(&is_old, RELOCATION_BYTES_MAX) {
+            let bytes = extents
+                .iter()
+                .map(|extent| u64::from(extent.len))
+                .sum::<u64>();
+            let bytes = bytes + ENTRY_HEADER_BYTES as u64;
+            relocated += bytes;
+            round.bytes += bytes;
+            let item = ignore_offline(build_relocation(log, &extents, &round.group).await)?;
+            round.items.extend(item);
+        }
+        if round.bytes >= RELOCATION_ROUND_BYTES {
+            std::mem::take(&mut round).relocate(shared).await;
+        }
+    }
+    round.relocate(shared).await;
+    Ok(())
+}
+
+/// Relocations that are queued together. Queued one by one as they are read, each would get its own WAL batch and
+/// block, using many times the space reserved for relocation.
+#[derive(Default)]
+struct RelocationRound {
+    group: Rc<RelocationGroup>,
+    items: Vec<Relocation>,
+    bytes: u64,
+}
+
+impl RelocationRound {
+    async fn relocate(self, shared: &StorageShard) {
+        shared.wal.push_relocations(self.items);
+        self.group.finished().await;
+    }
+}
+
+/// Merges contiguous extents into one relocation.
+async fn build_relocation(
+    log: &Log,
+    extents: &[WalExtent],
+    group: &Rc<RelocationGroup>,
+) -> Result<Option<Relocation>, StorageError> {
+    let mut pieces = Vec::with_capacity(extents.len());
+    for extent in extents {
+        let Some(bytes) = extent_bytes(log, extent).await? else {
+            return Ok(None);
+        };
+        pieces.push(bytes);
+    }
+    let (Some(first), Some(last)) = (extents.first(), extents.last()) else {
+        return Ok(None);
+    };
+    let span = LogSpan {
+        end: last.span.end,
+        max_timestamp: extents
+            .iter()
+            .map(|extent| extent.span.max_timestamp)
+            .max()
+            .unwrap_or(-1),
+        appended_ms: last.span.appended_ms,
+        ..first.span
+    };
+    Ok(Some(Relocation {
+        log: log.wal_listener(),
+        span,
+        pieces,
+        group: Rc::clone(group),
+    }))
+}

@@ -1,0 +1,112 @@
+//! Moves a shard's data out of previous generations' files, and deletes those files.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_shards::dir;
+
+use super::{any_log_depends_on, clear};
+use crate::checkpoint::checkpointer::checkpoint;
+use crate::checkpoint::reader;
+use crate::error::StorageError;
+use crate::ids::Generation;
+use crate::log::Log;
+use crate::recovery::StartupCoordination;
+use crate::storage::StorageShard;
+use crate::wal::end_marker;
+use crate::wal::file::{WalFile, WalName};
+use crate::wal::ring::FREE_FROM_PERCENT;
+
+/// A shard's progress in retiring previous generations.
+pub(crate) struct PreviousGenerations {
+    /// Whether this shard still needs WAL or checkpoint files of previous generations.
+    pub(crate) is_needed: Cell<bool>,
+    /// Whether no shard needs those files, so that they can be deleted.
+    pub(super) is_removable: Cell<bool>,
+    handoff: Arc<StartupCoordination>,
+}
+
+impl PreviousGenerations {
+    pub(crate) fn new(is_needed: bool, handoff: Arc<StartupCoordination>) -> Self {
+        Self {
+            is_needed: Cell::new(is_needed),
+            is_removable: Cell::new(false),
+            handoff,
+        }
+    }
+}
+
+/// Removes this shard's dependence on previous generations' files. Once all shards have done so, shard 0 deletes the
+/// files.
+pub(super) async fn retire_previous_generations(
+    shared: &Rc<StorageShard>,
+) -> Result<(), StorageError> {
+    if shared.wal.shard == 0 && shared.checkpoints.metadata.borrow().snapshot.is_none() {
+        // The metadata exists only in the old WAL until a snapshot can be taken.
+        return Ok(());
+    }
+    let current = shared.generation;
+    let is_old = |file: &WalFile| file.name.generation < current;
+    let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
+    if shared.wal.is_starved() || shared.wal.used_percent() >= FREE_FROM_PERCENT {
+        // Relocation needs WAL space, so free some first.
+        return Ok(());
+    }
+    Box::pin(clear(shared, &logs, true, is_old)).await?;
+    if any_log_depends_on(&logs, is_old) {
+        shared.wal.signals.needs_segment_flush.notify_one();
+        return Ok(());
+    }
+    if !Box::pin(checkpoint(shared, None, false)).await? {
+        return Ok(());
+    }
+    shared.previous.is_needed.set(false);
+    shared.previous.handoff.retired();
+    if shared.wal.shard == 0 {
+        let shared = Rc::clone(shared);
+        tailwater_shards::spawn("retire-generations", async move {
+            shared.previous.handoff.all_retired.triggered().await;
+            shared.previous.is_removable.set(true);
+            shared.wal.signals.needs_segment_flush.notify_one();
+        })
+        .detach();
+    }
+    Ok(())
+}
+
+/// Takes a checkpoint that retires all previous generations, and then deletes their files in any order.
+pub(super) async fn remove_previous_generations(
+    shared: &Rc<StorageShard>,
+) -> Result<(), StorageError> {
+    if !Box::pin(checkpoint(shared, None, true)).await? {
+        return Ok(());
+    }
+    shared.previous.is_removable.set(false);
+    shared.checkpoints.seals.borrow_mut().clear();
+    let wal_dir = shared.config.wal_path();
+    let entries = dir::list(&wal_dir)
+        .await
+        .map_err(StorageError::io("cannot list", &wal_dir))?;
+    let mut old: Vec<_> = entries
+        .iter()
+        .filter(|entry| {
+            let file = WalName::parse(&entry.name).map(|name| name.generation);
+            let generation = file.or_else(|| Some(end_marker::parse_name(&entry.name)?.0));
+            generation.is_some_and(|generation| generation < shared.generation)
+        })
+        .map(|entry| wal_dir.join(&entry.name))
+        .collect();
+    let is_previous = |generation: &Generation| *generation < shared.generation;
+    for ((generation, _), paths) in reader::list(&shared.config.data_dir).await? {
+        if is_previous(&generation) {
+            old.extend(paths);
+        }
+    }
+    for path in old {
+        dir::remove_file(&path)
+            .await
+            .map_err(StorageError::io("cannot remove", &path))?;
+    }
+    Ok(())
+}

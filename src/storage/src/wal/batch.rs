@@ -1,0 +1,281 @@
+//! Builds a WAL batch from queued appends. Computes the exact size, allocates one buffer, and copies each record batch
+//! once, patching its base offset and leader epoch.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use smallvec::SmallVec;
+use tailwater_record::{set_base_offset, set_leader_epoch};
+use tailwater_shards::{BufferPool, SharedBuf};
+use uuid::Uuid;
+
+use super::format::{
+    ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
+};
+use super::listener::WalListener;
+use super::write_queue::{LogSpan, Mark, PendingEntry, Relocation};
+use crate::fields::{blocks, crc};
+use crate::ids::{Generation, TopicPartition};
+
+/// An entry of the WAL batch being built.
+pub(crate) struct PlannedEntry {
+    pub(crate) header: EntryHeader,
+    /// The log that the entry belongs to; `None` for metadata and seals.
+    pub(crate) log: Option<Rc<dyn WalListener>>,
+}
+
+/// Entry list that needs no heap allocation when a WAL batch has a single entry.
+type Entries = SmallVec<[PlannedEntry; 1]>;
+
+/// Per-append list that needs no heap allocation for the usual small WAL batch.
+type PerAppend<T> = SmallVec<[T; 16]>;
+
+/// The layout of a WAL batch: its entries and the positions of their bodies.
+pub(crate) struct BatchLayout {
+    pub(crate) entries: Entries,
+    /// For each queued item, the index of the entry that receives its body.
+    entry_of_item: PerAppend<usize>,
+    pub(crate) length: usize,
+}
+
+fn extent_header(kind: EntryKind, tp: TopicPartition, span: &LogSpan, len: usize) -> EntryHeader {
+    EntryHeader {
+        kind,
+        tp,
+        timeline: span.timeline,
+        base: span.base,
+        end: span.end,
+        segment: span.segment,
+        position: span.position,
+        max_timestamp: span.max_timestamp,
+        appended_ms: span.appended_ms,
+        body_offset: 0,
+        body_len: u32::try_from(len).expect("a WAL batch is far below 4 GiB"),
+        body_crc: 0,
+    }
+}
+
+/// Returns whether `header` is an extent that `span` directly continues.
+fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &LogSpan) -> bool {
+    header.kind == EntryKind::WalExtent
+        && header.tp == tp
+        && header.end == span.base
+        && header.segment == span.segment
+}
+
+fn mark_header(log: &dyn WalListener, mark: Mark, offset: i64) -> EntryHeader {
+    let (kind, segment) = match mark {
+        Mark::LogStart => (EntryKind::LogStart, 0),
+        Mark::Truncated => (EntryKind::Truncated, 0),
+        Mark::EpochStart(epoch) => (EntryKind::EpochStart, i64::from(epoch)),
+    };
+    EntryHeader {
+        timeline: log.timeline(),
+        segment,
+        ..EntryHeader::plain(kind, log.topic_partition(), offset, offset)
+    }
+}
+
+impl BatchLayout {
+    /// Lays out queued items, merging consecutive batches of the same partition and segment into one extent.
+    pub(crate) fn from_entries(items: &[PendingEntry]) -> Self {
+        let mut entries = Entries::new();
+        let mut entry_of_item = PerAppend::with_capacity(items.len());
+        for item in items {
+            let planned = match item {
+                PendingEntry::Batch {
+                    log, body, span, ..
+                } => {
+                    let (tp, last) = (log.topic_partition(), log.entry_in_plan());
+                    let open = entries.get_mut(last.get()).map(|entry| &mut entry.header);
+                    if let Some(header) = open.filter(|header| is_continued(header, tp, span)) {
+                        header.end = span.end;
+                        header.body_len +=
+                            u32::try_from(body.len()).expect("size is far below 4 GiB");
+                        header.max_timestamp = header.max_timestamp.max(span.max_timestamp);
+                        header.appended_ms = span.appended_ms;
+                        entry_of_item.push(last.get());
+                        continue;
+                    }
+                    last.set(entries.len());
+                    let header = extent_header(EntryKind::WalExtent, tp, span, body.len());
+                    PlannedEntry {
+                        header,
+                        log: Some(log.clone()),
+                    }
+                }
+                PendingEntry::Mark { log, mark, offset } => PlannedEntry {
+                    header: mark_header(&**log, *mark, *offset),
+                    log: Some(log.clone()),
+                },
+                PendingEntry::Metadata { number, body } => {
+                    let tp = TopicPartition::new(Uuid::nil(), 0);
+                    let number = i64::try_from(*number).expect("entry number is far below 2^63");
+                    let kind = EntryKind::Metadata;
+                    let mut header = EntryHeader::plain(kind, tp, number, number + 1);
+                    header.body_len = u32::try_from(body.len()).expect("size is far below 4 GiB");
+                    PlannedEntry { header, log: None }
+                }
+            };
+            entry_of_item.push(entries.len());
+            entries.push(planned);
+        }
+        Self::placed(entries, entry_of_item)
+    }
+
+    /// Lays out one entry per relocated extent.
+    pub(crate) fn from_relocations(items: &[Relocation]) -> Self {
+        let entries: Entries = items
+            .iter()
+            .map(|item| {
+                let tp = item.log.topic_partition();
+                let header = extent_header(EntryKind::Relocated, tp, &item.span, item.body_len());
+                PlannedEntry {
+                    header,
+                    log: Some(item.log.clone()),
+                }
+            })
+            .collect();
+        let entry_of_item = (0..entries.len()).collect();
+        Self::placed(entries, entry_of_item)
+    }
+
+    /// Lays out entries without bodies: seals, or no entries for a no-op batch.
+    pub(crate) fn from_headers(headers: Vec<EntryHeader>) -> Self {
+        let entries = headers
+            .into_iter()
+            .map(|header| PlannedEntry { header, log: None })
+            .collect();
+        Self::placed(entries, PerAppend::new())
+    }
+
+    /// Returns the byte range from the first extent's body to the end of the last. It is empty if there are no extents.
+    pub(crate) fn extents_range(&self) -> Range<usize> {
+        let headers = || self.entries.iter().map(|entry| &entry.header);
+        let mut extents = headers().filter(|header| header.kind.is_extent());
+        let Some(first) = extents.next() else {
+            return 0..0;
+        };
+        let last = extents.next_back().unwrap_or(first);
+        let begin = first.body_offset as usize;
+        begin..(last.body_offset + last.body_len) as usize
+    }
+
+    fn head_bytes(&self) -> usize {
+        head_bytes(self.entries.len())
+    }
+
+    fn placed(mut entries: Entries, entry_of_item: PerAppend<usize>) -> Self {
+        let mut at = head_bytes(entries.len());
+        for entry in &mut entries {
+            entry.header.body_offset = u32::try_from(at).expect("size is far below 4 GiB");
+            at += entry.header.body_len as usize;
+        }
+        Self {
+            entries,
+            entry_of_item,
+            length: blocks(at),
+        }
+    }
+}
+
+/// Returns the size of all headers of a WAL batch with this many entries. The bodies follow them.
+fn head_bytes(entries: usize) -> usize {
+    WAL_BATCH_HEADER_BYTES + entries * ENTRY_HEADER_BYTES
+}
+
+/// An encoded WAL batch, ready to be written.
+pub(crate) struct EncodedBatch {
+    pub(crate) buf: SharedBuf,
+    pub(crate) header_crc: u32,
+}
+
+/// A WAL batch's position in the stream, and its link to the previous batch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BatchChain {
+    pub(crate) generation: Generation,
+    pub(crate) shard: u16,
+    pub(crate) lsn: u64,
+    pub(crate) prev_lsn: u64,
+    pub(crate) prev_crc: u32,
+    pub(crate) durable_lsn: u64,
+    pub(crate) checkpoint: u64,
+}
+
+/// Encodes a WAL batch from queued items, patching offsets and epochs. This is the only copy of the records between the
+/// request frame and the WAL.
+pub(crate) fn build_append_batch(
+    plan: &mut BatchLayout,
+    items: &[PendingEntry],
+    chain: BatchChain,
+    spares: &mut BufferPool,
+) -> EncodedBatch {
+    // Bodies are ordered by entry, and within an entry by append order.
+    let mut placed: PerAppend<&PendingEntry> = items.iter().collect();
+    if !plan.entry_of_item.is_sorted() {
+        let mut order: PerAppend<_> = plan.entry_of_item.iter().copied().zip(items).collect();
+        order.sort_by_key(|(entry, _)| *entry);
+        placed = order.into_iter().map(|(_, item)| item).collect();
+    }
+    let bodies = placed.iter().filter_map(|item| item.body());
+    let (buf, header_crc) = spares.gathered(plan.length, plan.head_bytes(), bodies, |buf| {
+        let mut at = plan.head_bytes();
+        for item in &placed {
+            let len = item.body().map_or(0, <[u8]>::len);
+            if let PendingEntry::Batch { stamp, .. } = item {
+                let place = &mut buf[at..at + len];
+                set_base_offset(place, stamp.base_offset);
+                set_leader_epoch(place, stamp.epoch);
+            }
+            at += len;
+        }
+        finish(plan, buf, chain)
+    });
+    EncodedBatch { buf, header_crc }
+}
+
+/// Encodes a WAL batch of relocated extents, which are copied unchanged.
+pub(crate) fn build_relocation_batch(
+    plan: &mut BatchLayout,
+    items: &[Relocation],
+    chain: BatchChain,
+) -> EncodedBatch {
+    let pieces = items.iter().flat_map(|item| &item.pieces);
+    let pieces = pieces.map(|piece| &piece[..]);
+    let (buf, header_crc) =
+        BufferPool::default().gathered(plan.length, plan.head_bytes(), pieces, |buf| {
+            finish(plan, buf, chain)
+        });
+    EncodedBatch { buf, header_crc }
+}
+
+/// Encodes a WAL batch whose entries have no bodies.
+pub(crate) fn build_header_only_batch(plan: &mut BatchLayout, chain: BatchChain) -> EncodedBatch {
+    build_relocation_batch(plan, &[], chain)
+}
+
+/// Writes the entry headers and the batch header, and returns the batch header's checksum.
+fn finish(plan: &mut BatchLayout, buf: &mut [u8], chain: BatchChain) -> u32 {
+    for (index, entry) in plan.entries.iter_mut().enumerate() {
+        let begin = entry.header.body_offset as usize;
+        let body = &buf[begin..begin + entry.header.body_len as usize];
+        entry.header.body_crc = crc(body);
+        let at = WAL_BATCH_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
+        entry
+            .header
+            .encode_into(&mut buf[at..at + ENTRY_HEADER_BYTES]);
+    }
+    let header = WalBatchHeader {
+        generation: chain.generation,
+        shard: chain.shard,
+        lsn: chain.lsn,
+        prev_lsn: chain.prev_lsn,
+        prev_crc: chain.prev_crc,
+        length: u32::try_from(plan.length).expect("a WAL batch is far below 4 GiB"),
+        durable_lsn: chain.durable_lsn,
+        entries: u32::try_from(plan.entries.len())
+            .expect("entry count is bounded by the batch size"),
+        checkpoint: chain.checkpoint,
+    };
+    header.encode_into(buf)
+}

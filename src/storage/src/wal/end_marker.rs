@@ -1,0 +1,532 @@
+//! The WAL end marker: a small file beside a shard's WAL that records the durable LSN and each log's end offset at that
+//! LSN, away from the WAL's own blocks. It is similar to Kafka's recovery point checkpoint.
+//!
+//! Later WAL batches prove that a batch was durable. For the last batches the only such proof is the no-op batch in the
+//! next block, and one bad disk region can destroy both. The end marker is a second proof, and also identifies the
+//! partitions whose records a lost batch held. No acknowledgement waits for it, so it lags. An idle WAL writes it
+//! durably along with the no-op batch; a busy WAL writes it every `end_marker_interval_ms` without an fsync.
+//!
+//! Two slots are written alternately, so that a torn write leaves the other intact. Invariant: a slot describes only
+//! data that was durable before the slot was written, so any readable slot is correct, whatever happened to later ones.
+//! A slot lists at most [`ROWS_MAX`] logs, the most recently changed, and `complete_from` gives the first LSN that it
+//! fully covers.
+#![deny(clippy::indexing_slicing)]
+
+use std::cell::{Cell, RefCell};
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sync::{Notify, Semaphore};
+use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, Instant, IoClass, OpenOptions, dir, fatal, now};
+use uuid::Uuid;
+
+use super::progress::InFlightBatch;
+use crate::error::StorageError;
+use crate::fields::{Reader, Writer, blocks, crc};
+use crate::file_header::{FileHeader, FileKind, HeaderProblem};
+use crate::ids::{Generation, Timeline, TopicPartition};
+use crate::read_retry::read_whole;
+
+/// Maximum number of logs in a slot.
+const ROWS_MAX: usize = 680;
+/// Size of a row without its timeline. Timelines are stored after all rows, and early versions have none.
+const ROW_BYTES: usize = 44;
+pub(crate) const SLOT_BYTES: usize = 32 << 10;
+/// Size of a slot's prefix, which holds the length and checksum of the rest.
+const SUM_BYTES: usize = 8;
+const SLOT_MAGIC: u32 = 0x5457_6e64;
+
+/// A log's offsets, and the LSN of the last WAL batch that changed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LogEndEntry {
+    pub(crate) tp: TopicPartition,
+    pub(crate) timeline: Timeline,
+    pub(crate) end: i64,
+    pub(crate) log_start: i64,
+    pub(crate) lsn: u64,
+}
+
+/// The contents of one end marker slot.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct WalEndMarker {
+    seq: u64,
+    /// Every WAL batch that starts below this LSN was durable.
+    pub(crate) durable_lsn: u64,
+    /// The rows and `metadata_end` cover all batches from this LSN up to `durable_lsn`.
+    pub(crate) complete_from: u64,
+    /// Metadata entries below this number were durable.
+    pub(crate) metadata_end: u64,
+    pub(crate) rows: Vec<LogEndEntry>,
+}
+
+pub(crate) fn file_name(generation: Generation, shard: u16) -> String {
+    format!("{:010}-{shard:05}.ends", generation.0)
+}
+
+/// Returns the generation and shard of an end marker file name.
+pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
+    let (generation, shard) = name.strip_suffix(".ends")?.split_once('-')?;
+    let parsed = (Generation(generation.parse().ok()?), shard.parse().ok()?);
+    (file_name(parsed.0, parsed.1) == name).then_some(parsed)
+}
+
+/// The LSN range whose WAL batches an end marker fully covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LsnRange {
+    from: u64,
+    upto: u64,
+}
+
+impl LsnRange {
+    pub(crate) fn accounts_for(&self, from: u64, upto: u64) -> bool {
+        self.from <= from && upto <= self.upto
+    }
+}
+
+impl WalEndMarker {
+    pub(crate) fn reach(&self) -> LsnRange {
+        LsnRange {
+            from: self.complete_from,
+            upto: self.durable_lsn,
+        }
+    }
+
+    fn encode(&self, cluster_id: Uuid, key: (Generation, u16)) -> DmaBuf {
+        let mut w = Writer::default();
+        w.u32(SLOT_MAGIC);
+        w.uuid(cluster_id);
+        w.u64(key.0.0);
+        w.u16(key.1);
+        w.u64(self.seq);
+        w.u64(self.durable_lsn);
+        w.u64(self.complete_from);
+        w.u64(self.metadata_end);
+        w.u32(u32::try_from(self.rows.len()).expect("count is bounded"));
+        for row in &self.rows {
+            w.uuid(row.tp.topic);
+            w.i32(row.tp.partition);
+            w.i64(row.end);
+            w.i64(row.log_start);
+            w.u64(row.lsn);
+        }
+        self.rows.iter().for_each(|row| w.u32(row.timeline.0));
+        assert!(SUM_BYTES + w.len() <= SLOT_BYTES, "rows must fit in a slot");
+        let mut buf = DmaBuf::zeroed(blocks(SUM_BYTES + w.len()));
+        let (sum, rest) = buf.split_at_mut(SUM_BYTES);
+        let len = u32::try_from(w.len()).expect("slot size fits in u32");
+        sum.copy_from_slice(&(u64::from(crc(&w.0)) << 32 | u64::from(len)).to_le_bytes());
+        rest.split_at_mut(w.len()).0.copy_from_slice(&w.0);
+        buf
+    }
+
+    fn decode(slot: &[u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<Self> {
+        let mut r = Reader(slot);
+        let (len, sum) = (r.u32()?, r.u32()?);
+        let covered = r.raw(usize::try_from(len).ok()?)?;
+        if crc(covered) != sum {
+            return None;
+        }
+        let mut r = Reader(covered);
+        let is_own = r.u32()? == SLOT_MAGIC
+            && r.uuid()? == cluster_id
+            && Generation(r.u62()?) == key.0
+            && r.u16()? == key.1;
+        if !is_own {
+            return None;
+        }
+        let mut found = Self {
+            seq: r.u62()?,
+            durable_lsn: r.u62()?,
+            complete_from: r.u62()?,
+            metadata_end: r.u62()?,
+            rows: Vec::new(),
+        };
+        for _ in 0..r.count(ROW_BYTES)? {
+            let row = LogEndEntry {
+                tp: TopicPartition::new(r.uuid()?, r.i32()?),
+                timeline: Timeline::FIRST,
+                end: r.i64()?,
+                log_start: r.i64()?,
+                lsn: r.u62()?,
+            };
+            // The checksum matches, but the broker never writes such a row.
+            if row.log_start < 0 || row.log_start > row.end {
+                return None;
+            }
+            found.rows.push(row);
+        }
+        for row in &mut found.rows {
+            row.timeline = Timeline(r.u32().unwrap_or(0));
+        }
+        Some(found)
+    }
+}
+
+/// Fuzzing support: sets a slot's identity fields to match its file, and recomputes its checksum.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn forge_slot(slot: &mut [u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<()> {
+    let (sum, covered) = slot.split_at_mut_checked(SUM_BYTES)?;
+    let len = usize::try_from(Reader(sum).u32()?).ok()?;
+    let covered = covered.get_mut(..len)?;
+    let mut own = Writer::default();
+    own.u32(SLOT_MAGIC);
+    own.uuid(cluster_id);
+    own.u64(key.0.0);
+    own.u16(key.1);
+    covered.get_mut(..own.len())?.copy_from_slice(&own.0);
+    let right = u64::from(crc(covered)) << 32 | len as u64;
+    sum.copy_from_slice(&right.to_le_bytes());
+    Some(())
+}
+
+/// Reads the end markers of all unretired generations, skipping those without a valid slot.
+pub(crate) async fn read_all(
+    wal_dir: &Path,
+    cluster_id: Uuid,
+    retired_below: Generation,
+) -> Result<BTreeMap<(Generation, u16), WalEndMarker>, StorageError> {
+    let mut found = BTreeMap::new();
+    let exists = dir::exists(wal_dir).await;
+    if !exists.map_err(StorageError::io("cannot check the existence of", wal_dir))? {
+        return Ok(found);
+    }
+    let entries = dir::list(wal_dir).await;
+    for entry in entries.map_err(StorageError::io("cannot list", wal_dir))? {
+        let key = parse_name(&entry.name).filter(|key| key.0 >= retired_below);
+        let Some(key) = key else { continue };
+        let path = wal_dir.join(&entry.name);
+        let bytes = read_whole(&path).await?;
+        // An invalid file header does not invalidate the slots, which carry their own identity.
+        if let Err(HeaderProblem::Unsupported(error)) =
+            FileHeader::decode(FileKind::EndMarkerFile, &path, &bytes)
+        {
+            return Err(error);
+        }
+        let slots = bytes.get(BLOCK_BYTES..).unwrap_or_default();
+        let read = slots.chunks(SLOT_BYTES).take(2);
+        let newest = read
+            .filter_map(|slot| WalEndMarker::decode(slot, cluster_id, key))
+            .max_by_key(|marker| marker.seq);
+        found.extend(newest.map(|marker| (key, marker)));
+    }
+    Ok(found)
+}
+
+#[derive(Debug, Clone, Copy)]
+struct LogEnd {
+    timeline: Timeline,
+    end: i64,
+    log_start: i64,
+    lsn: u64,
+}
+
+/// The log offsets accumulated from this generation's durable WAL batches.
+#[derive(Debug, Default)]
+struct LogEnds {
+    rows: BTreeMap<TopicPartition, LogEnd>,
+    complete_from: u64,
+    metadata_end: u64,
+    durable_lsn: u64,
+    seq: u64,
+}
+
+impl LogEnds {
+    fn note(&mut self, flight: &InFlightBatch) {
+        for log_updates in &flight.log_updates {
+            let tp = log_updates.log.topic_partition();
+            self.note_log(
+                tp,
+                log_updates.log.timeline(),
+                log_updates.end,
+                log_updates.log_start,
+                flight.lsn,
+            );
+        }
+        for relocated in &flight.relocated {
+            let tp = relocated.item.log.topic_partition();
+            let span = &relocated.item.span;
+            self.note_log(tp, span.timeline, Some(span.end), None, flight.lsn);
+        }
+        self.metadata_end = self.metadata_end.max(flight.metadata_end);
+        self.durable_lsn = self.durable_lsn.max(flight.end_lsn);
+        if self.rows.len() > 2 * ROWS_MAX {
+            self.drop_oldest_rows();
+        }
+    }
+
+    fn note_log(
+        &mut self,
+        tp: TopicPartition,
+        timeline: Timeline,
+        end: Option<i64>,
+        log_start: Option<i64>,
+        lsn: u64,
+    ) {
+        let unknown = LogEnd {
+            timeline,
+            end: 0,
+            log_start: 0,
+            lsn,
+        };
+        let row = self.rows.entry(tp).or_insert(unknown);
+        match timeline.cmp(&row.timeline) {
+            Ordering::Less => return,
+            Ordering::Equal => {}
+            Ordering::Greater => *row = unknown,
+        }
+        row.log_start = row.log_start.max(log_start.unwrap_or(0));
+        // Records below a log start offset were appended before it, so the end offset is at least as high.
+        row.end = row.end.max(end.unwrap_or(0)).max(row.log_start);
+        row.lsn = row.lsn.max(lsn);
+    }
+
+    /// Keeps only the most recently changed rows that fit in a slot.
+    fn drop_oldest_rows(&mut self) {
+        if self.rows.len() <= ROWS_MAX {
+            return;
+        }
+        let mut lsns: Vec<u64> = self.rows.values().map(|row| row.lsn).collect();
+        lsns.sort_unstable_by(|a, b| b.cmp(a));
+        let Some(&last_out) = lsns.get(ROWS_MAX) else {
+            return;
+        };
+        self.rows.retain(|_, row| row.lsn > last_out);
+        self.complete_from = self.complete_from.max(last_out + 1);
+    }
+
+    /// Builds the next end marker. Rows below `replay_lsn` are dropped, because the checkpoint covers them.
+    fn marker(&mut self, replay_lsn: u64) -> WalEndMarker {
+        self.rows.retain(|_, row| row.lsn >= replay_lsn);
+        self.drop_oldest_rows();
+        self.seq += 1;
+        let row = |(tp, row): (&TopicPartition, &LogEnd)| LogEndEntry {
+            tp: *tp,
+            timeline: row.timeline,
+            end: row.end,
+            log_start: row.log_start,
+            lsn: row.lsn,
+        };
+        WalEndMarker {
+            seq: self.seq,
+            durable_lsn: self.durable_lsn,
+            complete_from: self.complete_from,
+            metadata_end: self.metadata_end,
+            rows: self.rows.iter().map(row).collect(),
+        }
+    }
+}
+
+/// Writer of a shard's end marker file for this generation.
+pub(super) struct EndMarkerFile {
+    key: (Generation, u16),
+    cluster_id: Uuid,
+    dir: PathBuf,
+    /// Created on the first write.
+    file: RefCell<Option<File>>,
+    ends: RefCell<LogEnds>,
+    /// Time of the oldest change that is not yet in the file.
+    pub(super) since: Cell<Option<Instant>>,
+    /// Whether the last slot was written without an fsync.
+    unsynced: Cell<bool>,
+    /// Whether an immediate durable write has been requested.
+    pub(super) now: Cell<bool>,
+    pub(super) notified: Notify,
+    writing: Semaphore,
+}
+
+impl EndMarkerFile {
+    pub(super) fn new(
+        wal_dir: &Path,
+        cluster_id: Uuid,
+        key: (Generation, u16),
+        durable_lsn: u64,
+    ) -> Self {
+        let ends = LogEnds {
+            durable_lsn,
+            complete_from: durable_lsn,
+            ..LogEnds::default()
+        };
+        Self {
+            key,
+            cluster_id,
+            dir: wal_dir.into(),
+            file: RefCell::new(None),
+            ends: RefCell::new(ends),
+            since: Cell::new(None),
+            unsynced: Cell::new(false),
+            now: Cell::new(false),
+            notified: Notify::new(),
+            writing: Semaphore::new(1),
+        }
+    }
+
+    /// Records that this WAL batch and all earlier ones are durable.
+    pub(super) fn note(&self, flight: &InFlightBatch) {
+        if flight.log_updates.is_empty() && flight.relocated.is_empty() && flight.metadata_end == 0
+        {
+            // No-op batches need no proof of durability.
+            return;
+        }
+        self.ends.borrow_mut().note(flight);
+        if self.since.get().is_none() {
+            self.since.set(Some(now()));
+            self.notified.notify_one();
+        }
+    }
+
+    /// Requests an immediate durable write, because the WAL has become idle.
+    pub(super) fn request_durable_write(&self) {
+        if self.since.get().is_some() || self.unsynced.get() {
+            self.now.set(true);
+            self.notified.notify_one();
+        }
+    }
+
+    /// Writes the end marker if it has changed, with an fsync if `durably` is set. Rows below `replay_lsn` are omitted.
+    pub(super) async fn persist(&self, replay_lsn: u64, durably: bool) {
+        let _one = self.writing.acquire(1).await;
+        self.now.set(false);
+        let is_new = self.since.take().is_some() || (durably && self.unsynced.get());
+        if !is_new || mutant::is(Mutant::EndMarkerNotWritten) {
+            return;
+        }
+        self.unsynced.set(!durably);
+        if let Err(error) = self.write(replay_lsn, durably).await {
+            if !error.is_no_space() {
+                fatal(&format!("failed to write the WAL end marker: {error}"));
+            }
+            tracing::warn!(%error, "not enough disk space for the WAL end marker file");
+            self.since.set(Some(now()));
+        }
+    }
+
+    async fn write(&self, replay_lsn: u64, durably: bool) -> Result<(), StorageError> {
+        let had = self.file.borrow().clone();
+        let file = match had {
+            Some(file) => file,
+            None => self.create().await?,
+        };
+        let marker = self.ends.borrow_mut().marker(replay_lsn);
+        let slot = BLOCK_BYTES as u64 + marker.seq % 2 * SLOT_BYTES as u64;
+        let buf = marker.encode(self.cluster_id, self.key).freeze();
+        let written = match durably {
+            true => file.write_durable(IoClass::Maintenance, slot, &buf).await,
+            false => file.write(IoClass::Maintenance, slot, &buf).await,
+        };
+        written.map_err(StorageError::io(
+            "cannot write the WAL end marker in",
+            &self.dir,
+        ))
+    }
+
+    /// Durably creates the file. This is deferred to the first write, so that startup on a full disk works without it.
+    async fn create(&self) -> Result<File, StorageError> {
+        let path = self.dir.join(file_name(self.key.0, self.key.1));
+        let file = File::open(&path, OpenOptions::CREATE)
+            .await
+            .map_err(StorageError::io("cannot create", &path))?;
+        let mut body = Writer::default();
+        body.u16(self.key.1);
+        let header = FileHeader {
+            kind: FileKind::EndMarkerFile,
+            cluster_id: self.cluster_id,
+            generation: self.key.0,
+            body: body.0,
+        };
+        // Write the whole file now, so that later fsyncs do not have to allocate blocks.
+        let mut buf = DmaBuf::zeroed(BLOCK_BYTES + 2 * SLOT_BYTES);
+        header.encode_into(&mut buf);
+        let buf = buf.freeze();
+        let written = file.write_durable(IoClass::Maintenance, 0, &buf).await;
+        if let Err(error) = written {
+            file.close().await;
+            // Remove the partial file, so that a retry can create it once space is available.
+            let removed = dir::remove_file(&path).await;
+            removed.map_err(StorageError::io("cannot remove", &path))?;
+            return Err(StorageError::io("cannot write", &path)(error));
+        }
+        dir::sync(&self.dir)
+            .await
+            .map_err(StorageError::io("cannot sync", &self.dir))?;
+        *self.file.borrow_mut() = Some(file.clone());
+        Ok(file)
+    }
+
+    pub(super) async fn close(&self) {
+        let _one = self.writing.acquire(1).await;
+        let file = self.file.borrow_mut().take();
+        if let Some(file) = file {
+            file.close().await;
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::indexing_slicing, reason = "tests")]
+mod tests {
+    use super::*;
+
+    const KEY: (Generation, u16) = (Generation(3), 1);
+
+    fn tp(partition: i32) -> TopicPartition {
+        TopicPartition::new(Uuid::from_u128(5), partition)
+    }
+
+    fn ends(logs: i32) -> LogEnds {
+        let mut ends = LogEnds::default();
+        for partition in 0..logs {
+            let lsn = u64::try_from(partition).unwrap() * 4096;
+            ends.note_log(tp(partition), Timeline(2), Some(7), None, lsn);
+            ends.durable_lsn = lsn + 4096;
+        }
+        ends
+    }
+
+    #[test]
+    fn slot_round_trips_and_detects_bit_flips() {
+        let id = Uuid::from_u128(9);
+        let said = ends(2).marker(0);
+        let slot = said.encode(id, KEY);
+        assert_eq!(WalEndMarker::decode(&slot, id, KEY), Some(said));
+        assert_eq!(WalEndMarker::decode(&slot, Uuid::nil(), KEY), None);
+        assert_eq!(WalEndMarker::decode(&slot, id, (Generation(4), 1)), None);
+        for at in 0..166 {
+            let mut corrupted = slot.to_vec();
+            corrupted[at] ^= 1;
+            assert_eq!(WalEndMarker::decode(&corrupted, id, KEY), None, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn full_slot_keeps_most_recently_changed_logs() {
+        let most = i32::try_from(ROWS_MAX).unwrap();
+        let all = ends(most).marker(0);
+        assert!(all.rows.len() == ROWS_MAX && all.reach().accounts_for(0, all.durable_lsn));
+        let said = ends(most + 1).marker(0);
+        assert_eq!(said.rows.len(), ROWS_MAX);
+        assert!(!said.reach().accounts_for(0, said.durable_lsn));
+        assert!(said.reach().accounts_for(4096, said.durable_lsn));
+        assert!(!said.reach().accounts_for(4096, said.durable_lsn + 1));
+        assert!(said.encode(Uuid::nil(), KEY).len() <= SLOT_BYTES);
+    }
+
+    #[test]
+    fn omits_rows_below_replay_lsn() {
+        let said = ends(3).marker(4096);
+        assert_eq!(said.rows.len(), 2);
+        assert_eq!(said.complete_from, 0);
+    }
+
+    #[test]
+    fn batch_with_too_many_logs_is_not_covered() {
+        let mut ends = LogEnds::default();
+        for partition in 0..i32::try_from(2 * ROWS_MAX).unwrap() {
+            ends.note_log(tp(partition), Timeline(2), Some(1), None, 8192);
+        }
+        ends.durable_lsn = 1 << 20;
+        let said = ends.marker(0);
+        assert!(said.rows.is_empty() && !said.reach().accounts_for(8192, 1 << 20));
+    }
+}

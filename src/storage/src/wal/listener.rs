@@ -1,0 +1,76 @@
+//! The WAL's interface to a log: its identity, and the callbacks that report the progress of its entries.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::WalSeq;
+use super::file::WalFile;
+use super::write_queue::LogSpan;
+use crate::ids::{Timeline, TopicPartition};
+
+/// Callbacks from the WAL to a log that has entries in it. Only [`WalListener::observe`] may call back into the WAL.
+pub(crate) trait WalListener {
+    fn topic_partition(&self) -> TopicPartition;
+
+    fn timeline(&self) -> Timeline;
+
+    /// Returns a cell that caches the index of the log's last entry in the batch being laid out, to avoid a search. The
+    /// value may be stale.
+    fn entry_in_plan(&self) -> &Cell<usize>;
+
+    /// Called when an extent has been placed in a WAL batch.
+    fn placed(&self, extent: WalExtent);
+
+    /// Called when all data below offset `end` survives a process crash.
+    fn written(&self, end: i64);
+
+    /// Called when all data below offset `end` is durable, which adds `bytes` durable bytes and reaches the given
+    /// sequence number.
+    fn durable(&self, end: i64, bytes: u64, wal_seq: WalSeq);
+
+    /// Called when a new log start offset is durable.
+    fn durable_log_start(&self, offset: i64);
+
+    /// Called when an extent has been durably relocated to the WAL batch at `lsn`.
+    fn relocated(&self, span: &LogSpan, position: WalPosition, lsn: u64, mem: Bytes);
+
+    /// Called when the tail cache evicts the WAL batch at `lsn`, which holds the extent that starts at offset `base`.
+    fn evicted(&self, base: i64, lsn: u64);
+
+    /// Called after a WAL batch has advanced the offsets of all its logs.
+    fn observe(&self);
+}
+
+/// Location of an extent in the WAL.
+#[derive(Debug, Clone)]
+pub(crate) struct WalPosition {
+    pub(crate) file: Rc<WalFile>,
+    pub(crate) position: u64,
+}
+
+impl WalPosition {
+    pub(crate) fn same(&self, other: &WalPosition) -> bool {
+        Rc::ptr_eq(&self.file, &other.file) && self.position == other.position
+    }
+}
+
+/// Consecutive record batches of one log and segment within one WAL batch.
+#[derive(Debug, Clone)]
+pub(crate) struct WalExtent {
+    pub(crate) span: LogSpan,
+    pub(crate) len: u32,
+    pub(crate) place: WalPosition,
+    /// LSN of the WAL batch whose memory `mem` references.
+    pub(crate) lsn: u64,
+    pub(crate) mem: Option<Bytes>,
+    /// Whether the extent is completely and durably flushed to its segment, so that its WAL copy is no longer needed.
+    pub(crate) in_segment: bool,
+}
+
+impl WalExtent {
+    pub(crate) fn end_position(&self) -> u64 {
+        self.span.position + u64::from(self.len)
+    }
+}

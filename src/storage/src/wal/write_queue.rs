@@ -1,0 +1,289 @@
+//! The queue of appends that are not yet in a WAL batch. Queueing fixes an append's order but copies nothing: the bytes
+//! stay in the request frame until the WAL batch's size is known.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tailwater_shards::sync::Notify;
+
+use super::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES};
+use super::listener::WalListener;
+use crate::ids::Timeline;
+
+const SPARE_ITEMS_MAX: usize = 256;
+
+/// The offsets and segment position of a record batch or extent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LogSpan {
+    pub(crate) timeline: Timeline,
+    /// The log end offset before the append. A gap before the first record batch is part of the span.
+    pub(crate) base: i64,
+    pub(crate) end: i64,
+    /// Base offset of the segment. `position` is the byte position within it.
+    pub(crate) segment: i64,
+    pub(crate) position: u64,
+    pub(crate) max_timestamp: i64,
+    /// Append time of the last record batch, in Unix milliseconds; 0 if unknown.
+    pub(crate) appended_ms: i64,
+}
+
+impl LogSpan {
+    /// Returns the span of an extent's entry.
+    pub(crate) fn of(header: &EntryHeader) -> Self {
+        Self {
+            timeline: header.timeline,
+            base: header.base,
+            end: header.end,
+            segment: header.segment,
+            position: header.position,
+            max_timestamp: header.max_timestamp,
+            appended_ms: header.appended_ms,
+        }
+    }
+
+    /// Returns the append time of the last record batch, or `now_ms` if it is unknown.
+    pub(crate) fn appended_or(&self, now_ms: i64) -> i64 {
+        match self.appended_ms {
+            0 => now_ms,
+            appended_ms => appended_ms,
+        }
+    }
+}
+
+/// The values patched into a record batch's header when it is copied into a WAL batch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BatchStamp {
+    pub(crate) base_offset: i64,
+    pub(crate) epoch: i32,
+}
+
+/// A change to a log at an offset that carries no records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Mark {
+    LogStart,
+    Truncated,
+    EpochStart(i32),
+}
+
+/// One queued append.
+pub(crate) enum PendingEntry {
+    Batch {
+        log: Rc<dyn WalListener>,
+        body: Bytes,
+        span: LogSpan,
+        stamp: BatchStamp,
+    },
+    Mark {
+        log: Rc<dyn WalListener>,
+        mark: Mark,
+        offset: i64,
+    },
+    Metadata {
+        number: u64,
+        body: Bytes,
+    },
+}
+
+impl PendingEntry {
+    /// Returns the entry's body, if it has one.
+    pub(crate) fn body(&self) -> Option<&[u8]> {
+        match self {
+            PendingEntry::Batch { body, .. } | PendingEntry::Metadata { body, .. } => Some(body),
+            PendingEntry::Mark { .. } => None,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        ENTRY_HEADER_BYTES + self.body().map_or(0, <[u8]>::len)
+    }
+}
+
+/// An extent to be rewritten at the head of the WAL. Its offsets and epochs are already patched.
+pub(crate) struct Relocation {
+    pub(crate) log: Rc<dyn WalListener>,
+    pub(crate) span: LogSpan,
+    /// The extent's bytes, as slices to be concatenated.
+    pub(crate) pieces: Vec<Bytes>,
+    pub(crate) group: Rc<RelocationGroup>,
+}
+
+impl Relocation {
+    pub(crate) fn body_len(&self) -> usize {
+        self.pieces.iter().map(Bytes::len).sum()
+    }
+}
+
+/// Counts the relocated extents that are not durable yet.
+#[derive(Default)]
+pub(crate) struct RelocationGroup {
+    left: Cell<usize>,
+    done: Notify,
+}
+
+impl RelocationGroup {
+    pub(crate) fn add(&self) {
+        self.left.set(self.left.get() + 1);
+    }
+
+    pub(crate) fn finish_one(&self) {
+        self.left.set(self.left.get() - 1);
+        if self.left.get() == 0 {
+            self.done.notify_one();
+        }
+    }
+
+    pub(crate) async fn finished(&self) {
+        while self.left.get() > 0 {
+            self.done.notified().await;
+        }
+    }
+}
+
+/// The durability that a queued item requires.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriteRequirement {
+    /// The item must be fsynced immediately.
+    pub(crate) urgent: bool,
+    /// The item becomes visible as soon as it survives a process crash.
+    pub(crate) cached: bool,
+}
+
+/// The queued items that will form one WAL batch.
+pub(crate) struct PendingBatch {
+    /// Sequence number of the WAL batch.
+    pub(crate) seq: u64,
+    pub(crate) items: Vec<PendingEntry>,
+    pub(crate) bytes: usize,
+    /// Whether some item must be fsynced immediately.
+    pub(crate) urgent: bool,
+    /// Whether some item becomes visible as soon as it survives a process crash.
+    pub(crate) cached: bool,
+}
+
+/// Pending WAL batches and extents waiting for relocation.
+#[derive(Default)]
+pub(crate) struct WriteQueue {
+    lists: VecDeque<PendingBatch>,
+    relocations: VecDeque<Relocation>,
+    /// Reused allocation for the next pending batch, capped at [`SPARE_ITEMS_MAX`] items.
+    spare: Vec<PendingEntry>,
+    next_seq: u64,
+    /// Batches up to this sequence number are fsynced as soon as they are written.
+    urgent_upto: u64,
+    bytes: usize,
+}
+
+impl WriteQueue {
+    /// Queues an item and returns the sequence number of its WAL batch. Starts a new batch if the current one would
+    /// exceed `list_bytes_max`.
+    pub(crate) fn push(
+        &mut self,
+        item: PendingEntry,
+        need: WriteRequirement,
+        list_bytes_max: usize,
+    ) -> u64 {
+        let bytes = item.bytes();
+        let fits = |list: &&mut PendingBatch| list.bytes + bytes <= list_bytes_max;
+        if self.lists.back_mut().filter(fits).is_none() {
+            self.next_seq += 1;
+            let seq = self.next_seq;
+            let list = PendingBatch {
+                seq,
+                items: std::mem::take(&mut self.spare),
+                bytes: WAL_BATCH_HEADER_BYTES,
+                urgent: false,
+                cached: false,
+            };
+            self.lists.push_back(list);
+        }
+        let list = self.lists.back_mut().expect("a pending batch exists");
+        list.items.push(item);
+        list.bytes += bytes;
+        list.urgent |= need.urgent;
+        list.cached |= need.cached;
+        self.bytes += bytes;
+        list.seq
+    }
+
+    /// Returns the next pending batch.
+    pub(crate) fn front(&self) -> Option<&PendingBatch> {
+        self.lists.front()
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<PendingBatch> {
+        let mut list = self.lists.pop_front()?;
+        list.urgent |= list.seq <= self.urgent_upto;
+        self.bytes -= list.bytes - WAL_BATCH_HEADER_BYTES;
+        Some(list)
+    }
+
+    /// Drops the items of a batch that has been encoded, and keeps the allocation for reuse.
+    pub(crate) fn recycle(&mut self, mut items: Vec<PendingEntry>) {
+        items.clear();
+        items.shrink_to(SPARE_ITEMS_MAX);
+        self.spare = items;
+    }
+
+    /// Requeues a batch that did not fit in the WAL.
+    pub(crate) fn put_back(&mut self, list: PendingBatch) {
+        self.bytes += list.bytes - WAL_BATCH_HEADER_BYTES;
+        self.lists.push_front(list);
+    }
+
+    pub(crate) fn push_relocation(&mut self, item: Relocation) {
+        item.group.add();
+        self.relocations.push_back(item);
+    }
+
+    /// Dequeues the relocations that fit in one WAL batch of `bytes_max`, and at least one if any are queued.
+    pub(crate) fn pop_relocations(&mut self, bytes_max: usize) -> Vec<Relocation> {
+        let mut bytes = WAL_BATCH_HEADER_BYTES;
+        let mut taken = Vec::new();
+        while let Some(next) = self.relocations.front() {
+            bytes += ENTRY_HEADER_BYTES + next.body_len();
+            if bytes > bytes_max && !taken.is_empty() {
+                break;
+            }
+            taken.extend(self.relocations.pop_front());
+        }
+        taken
+    }
+
+    /// Requeues relocations that did not fit in the WAL, preserving their order.
+    pub(crate) fn put_back_relocations(&mut self, items: Vec<Relocation>) {
+        for item in items.into_iter().rev() {
+            self.relocations.push_front(item);
+        }
+    }
+
+    pub(crate) fn has_relocations(&self) -> bool {
+        !self.relocations.is_empty()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lists.is_empty() && self.relocations.is_empty()
+    }
+
+    /// Returns the queued bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Requires an immediate fsync for all pending batches up to `seq`.
+    pub(crate) fn make_urgent(&mut self, seq: u64) {
+        self.urgent_upto = self.urgent_upto.max(seq.min(self.next_seq));
+    }
+
+    /// Returns the sequence number of the latest batch, whether still pending or not.
+    pub(crate) fn last_seq(&self) -> u64 {
+        self.next_seq
+    }
+
+    /// Drops all queued items at shutdown, so that they do not keep their logs alive.
+    pub(crate) fn clear(&mut self) {
+        self.lists.clear();
+        self.relocations.clear();
+    }
+}

@@ -1,0 +1,241 @@
+//! The coordinator runtime's interface to the transaction state machine: log replay, requests and timers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_coordinator::{
+    CoordinatorShard, Record, RecordError, ReplyTo, StepContext, Timers, Topics,
+};
+
+use super::{
+    CoordinatorResult, ScanPosition, Timer, TransactionCoordinatorShard, TxnEntry,
+    concurrent_txn_reply, estimated_bytes,
+};
+use crate::error::TransactionError;
+use crate::metadata::State;
+use crate::records;
+use crate::request::{Reply, Request, TransactionConfig, TxnMarkerRequest};
+
+impl CoordinatorShard for TransactionCoordinatorShard {
+    type Request = Request;
+    type Reply = Reply;
+    type Work = TxnMarkerRequest;
+    type Config = TransactionConfig;
+    type Cursor = Arc<str>;
+
+    fn new(config: Arc<TransactionConfig>) -> Self {
+        Self {
+            config,
+            ids: BTreeMap::new(),
+            timers: Timers::default(),
+            ids_with_deferred: BTreeSet::new(),
+            ending: Vec::new(),
+            expiry: None,
+            scan_position: ScanPosition::None,
+            last_txn_guard: 0,
+            bytes: 0,
+        }
+    }
+
+    fn batch_and_snapshot_bytes(&self) -> (u64, u64) {
+        (self.config.batch_bytes_max, self.config.snapshot_bytes_min)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn may_write(request: &Request) -> bool {
+        matches!(
+            request,
+            Request::Init(_) | Request::Add(_) | Request::End(_)
+        )
+    }
+
+    fn reply_bytes(reply: &Reply) -> usize {
+        /// The estimates for one topic without its name, and for one partition.
+        const TOPIC_BYTES: usize = 256;
+        const PARTITION_BYTES: usize = 16;
+        let Reply::Described(Ok(described)) = reply else {
+            return 0;
+        };
+        let topics = described.partitions.iter();
+        topics
+            .map(|(name, partitions)| TOPIC_BYTES + name.len() + PARTITION_BYTES * partitions.len())
+            .sum()
+    }
+
+    fn is_at_limit(reply: &Reply) -> bool {
+        matches!(
+            reply,
+            Reply::Initialised(Err(TransactionError::LimitReached))
+                | Reply::Added(Err(TransactionError::LimitReached))
+        )
+    }
+
+    fn replay(&mut self, record: &Record, _transaction: Option<i64>) -> Result<(), RecordError> {
+        let Some(id) = records::id_of(&record.key)? else {
+            return Ok(());
+        };
+        match &record.value {
+            Some(value) => self.insert(&id, TxnEntry::new(records::decode(value)?)),
+            None => self.remove(&id),
+        }
+        Ok(())
+    }
+
+    fn replay_txn_marker(&mut self, _producer_id: i64, _commits: bool) {}
+
+    fn prepare(&mut self, inputs: &StepContext, _topics: &dyn Topics) -> bool {
+        if self.scan_position == ScanPosition::All {
+            return false;
+        }
+        let (ids, scan_position) = self.next_scan_slice();
+        self.scan_position = scan_position;
+        for id in ids {
+            let txn_guard = self.next_txn_guard(inputs);
+            let Some(entry) = self.ids.get_mut(&id) else {
+                continue;
+            };
+            entry.txn_guard = txn_guard;
+            if entry.metadata.state == State::Ongoing {
+                let metadata = &entry.metadata;
+                let timeout_ms = i64::from(metadata.timeout_ms);
+                // The wall clock may have moved backwards since the transaction started.
+                let open_ms = inputs.wall_ms.saturating_sub(metadata.started_ms).max(0);
+                let left_ms = u64::try_from(timeout_ms - open_ms).unwrap_or(0);
+                let at = inputs.now + Duration::from_millis(left_ms);
+                entry.timeout = Some(self.timers.set(at, Timer::Timeout(id)));
+            } else if entry.metadata.state.is_ending() {
+                self.ending.push(id);
+            }
+        }
+        self.scan_position != ScanPosition::All
+    }
+
+    fn loaded(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
+        while self.prepare(inputs, topics) {}
+        let mut outcome = CoordinatorResult::default();
+        for id in std::mem::take(&mut self.ending) {
+            outcome.work.extend(self.pending_markers(&id));
+        }
+        self.set_expiry(inputs, self.config.expiration_check_ms.max(1));
+        outcome
+    }
+
+    fn handle(
+        &mut self,
+        inputs: &StepContext,
+        _topics: &dyn Topics,
+        to: ReplyTo,
+        request: Request,
+    ) -> CoordinatorResult {
+        let mut outcome = CoordinatorResult::default();
+        self.handle_request(&mut outcome, inputs, to, request);
+        outcome
+    }
+
+    fn cancel(&mut self, to: ReplyTo) {
+        for id in &self.ids_with_deferred {
+            if let Some(entry) = self.ids.get_mut(id) {
+                entry.deferred.retain(|(deferred, _)| *deferred != to);
+            }
+        }
+    }
+
+    fn tick(&mut self, inputs: &StepContext, _topics: &dyn Topics) -> CoordinatorResult {
+        let mut outcome = CoordinatorResult::default();
+        let newest = self.timers.newest();
+        while let Some((timer_id, timer)) = self.timers.pop_due(inputs.now, newest) {
+            match timer {
+                Timer::Timeout(id) => {
+                    let entry = self.ids.get_mut(&id);
+                    if let Some(entry) = entry.filter(|entry| entry.timeout == Some(timer_id)) {
+                        entry.timeout = None;
+                        let version = crate::metadata::COORDINATOR_TXN_VERSION;
+                        self.decide(&mut outcome, inputs, &id, false, version, -1);
+                    }
+                }
+                Timer::DeferTimeout(id) => {
+                    self.ids_with_deferred.remove(&id);
+                    let entry = self.ids.get_mut(&id);
+                    if let Some(entry) = entry.filter(|entry| entry.defer == Some(timer_id)) {
+                        entry.defer = None;
+                        let deferred = std::mem::take(&mut entry.deferred).into_iter();
+                        let rejections =
+                            deferred.map(|(to, request)| (to, concurrent_txn_reply(&request)));
+                        outcome.replies.extend(rejections);
+                    }
+                }
+                Timer::Expiry => self.expire(&mut outcome, inputs),
+            }
+        }
+        outcome
+    }
+
+    fn next_deadline(&self) -> Option<Duration> {
+        self.timers.next()
+    }
+
+    fn topics_deleted(&mut self, _moment: &StepContext, _topics: &dyn Topics) -> CoordinatorResult {
+        // Nothing to do: the marker writer skips deleted topics.
+        CoordinatorResult::default()
+    }
+
+    fn snapshot_after(
+        &self,
+        after: Option<&Arc<str>>,
+        bytes: usize,
+    ) -> (Vec<Record>, Option<Arc<str>>) {
+        use std::ops::Bound;
+        let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&**after));
+        let (mut taken, mut records) = (0, Vec::new());
+        for (id, entry) in self.ids.range::<str, _>((from, Bound::Unbounded)) {
+            let record = records::record(id, &entry.metadata);
+            taken += record.bytes();
+            records.push(record);
+            if taken >= bytes {
+                return (records, Some(id.clone()));
+            }
+        }
+        (records, None)
+    }
+
+    fn check_invariants(&self) {
+        let (mut bytes, mut timers) = (0, usize::from(self.expiry.is_some()));
+        for (id, entry) in &self.ids {
+            bytes += estimated_bytes(id, &entry.metadata);
+            timers += usize::from(entry.timeout.is_some()) + usize::from(entry.defer.is_some());
+            let state = entry.metadata.state;
+            assert!(
+                entry.deferred.is_empty() || state.is_ending(),
+                "{id}: requests are deferred although the transaction is not completing"
+            );
+            assert!(
+                entry.deferred.is_empty() || self.ids_with_deferred.contains(id),
+                "{id}: deferred requests are missing from the cancellation index"
+            );
+            assert!(
+                entry.timeout.is_none() || state == State::Ongoing,
+                "{id}: timeout is set without an open transaction"
+            );
+            assert!(
+                !matches!(
+                    state,
+                    State::Empty | State::CompleteAbort | State::CompleteCommit
+                ) || entry.metadata.partitions.is_empty(),
+                "{id}: empty or completed transaction still has partitions"
+            );
+        }
+        assert_eq!(
+            bytes, self.bytes,
+            "memory accounting of transactional IDs is wrong"
+        );
+        assert_eq!(
+            timers,
+            self.timers.len(),
+            "timer queue contains orphaned timers"
+        );
+    }
+}

@@ -1,0 +1,92 @@
+//! EndTxn handling, including the detection of retries.
+//!
+//! With `transaction.version` 2, every commit or abort bumps the producer epoch, so a request whose epoch is one too
+//! low is a retry:
+//!
+//! | state | retried abort | abort | retried commit | commit |
+//! |---|---|---|---|---|
+//! | Empty | fenced | epoch bump | fenced | invalid |
+//! | CompleteAbort | success | epoch bump | invalid | invalid |
+//! | CompleteCommit | invalid | epoch bump | success | invalid |
+//!
+//! With older versions, a request is a retry if the last transaction completed with the same result.
+
+use tailwater_coordinator::StepContext;
+
+use crate::coordinator::{CoordinatorResult, TransactionCoordinatorShard, check_producer};
+use crate::error::TransactionError;
+use crate::metadata::{EPOCH_BUMP_MIN_VERSION, NONE, State, TransactionMetadata};
+use crate::request::EndRequest;
+
+/// The producer ID and epoch returned to clients below `transaction.version` 2, which keep their current ones.
+const UNCHANGED_PRODUCER: (i64, i16) = (-1, NONE);
+
+impl TransactionCoordinatorShard {
+    pub(crate) fn end(
+        &mut self,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
+        end: &EndRequest,
+    ) -> Result<(i64, i16), TransactionError> {
+        if end.id.is_empty() {
+            return Err(TransactionError::InvalidRequest);
+        }
+        let entry = self.ids.get(&end.id);
+        let metadata = &entry
+            .ok_or(TransactionError::InvalidProducerIdMapping)?
+            .metadata;
+        let bumps_epoch = end.version >= EPOCH_BUMP_MIN_VERSION;
+        let is_retry = match bumps_epoch {
+            true => is_retry(metadata, end)?,
+            false => {
+                check_producer(metadata, end.producer_id, end.epoch)?;
+                is_retry_without_epoch_bump(metadata.state, end.commits)?
+            }
+        };
+        if is_retry {
+            let now = (metadata.producer_id, metadata.epoch);
+            return Ok(if bumps_epoch { now } else { UNCHANGED_PRODUCER });
+        }
+        let next_id = match bumps_epoch && TransactionMetadata::is_exhausted(metadata.epoch) {
+            true => end.new_producer_id,
+            false => NONE.into(),
+        };
+        let (epoch, producer_id) = (metadata.epoch, metadata.producer_id);
+        self.decide(outcome, inputs, &end.id, end.commits, end.version, next_id);
+        Ok(match (bumps_epoch, next_id >= 0) {
+            (false, _) => UNCHANGED_PRODUCER,
+            (true, true) => (next_id, 0),
+            (true, false) => (producer_id, epoch + 1),
+        })
+    }
+}
+
+/// Returns whether an EndTxn below `transaction.version` 2 is a retry, or an error if the state does not allow it.
+fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, TransactionError> {
+    match (state, commits) {
+        (State::Ongoing, _) => Ok(false),
+        (State::CompleteCommit, true) | (State::CompleteAbort, false) => Ok(true),
+        _ => Err(TransactionError::InvalidTxnState),
+    }
+}
+
+/// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the module documentation.
+fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, TransactionError> {
+    let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
+    let is_of_last_id =
+        metadata.previous_id == end.producer_id && end.epoch == i16::MAX - 1 && metadata.epoch == 0;
+    let is_retry_epoch =
+        has_ended && (is_of_last_id || i32::from(metadata.epoch) == i32::from(end.epoch) + 1);
+    if !is_of_last_id && metadata.producer_id != end.producer_id {
+        return Err(TransactionError::InvalidProducerIdMapping);
+    }
+    if !is_retry_epoch && metadata.epoch != end.epoch {
+        return Err(TransactionError::ProducerFenced);
+    }
+    match (metadata.state, end.commits) {
+        (State::Ongoing, _) => Ok(false),
+        (State::CompleteCommit, true) | (State::CompleteAbort, false) if is_retry_epoch => Ok(true),
+        (_, false) if !is_retry_epoch => Ok(false),
+        _ => Err(TransactionError::InvalidTxnState),
+    }
+}

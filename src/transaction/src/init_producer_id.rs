@@ -1,0 +1,111 @@
+//! InitProducerId handling: a producer takes over a transactional ID, or bumps its epoch to recover from an error.
+
+use tailwater_coordinator::StepContext;
+
+use crate::coordinator::{
+    CoordinatorResult, TransactionCoordinatorShard, TxnEntry, estimated_bytes,
+};
+use crate::error::TransactionError;
+use crate::metadata::{COORDINATOR_TXN_VERSION, NONE, State, TransactionMetadata};
+use crate::request::Init;
+
+impl TransactionCoordinatorShard {
+    /// Returns the producer ID and epoch to use. Returns `None` if an open transaction is being aborted first; the
+    /// request must then be resubmitted.
+    pub(crate) fn init(
+        &mut self,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
+        init: &Init,
+    ) -> Option<Result<(i64, i16), TransactionError>> {
+        if init.id.is_empty() {
+            return Some(Err(TransactionError::InvalidRequest));
+        }
+        if init.timeout_ms <= 0 || init.timeout_ms > self.config.timeout_max_ms {
+            return Some(Err(TransactionError::InvalidTransactionTimeout));
+        }
+        let Some(entry) = self.ids.get(&init.id) else {
+            return Some(self.create(outcome, inputs, init));
+        };
+        let metadata = &entry.metadata;
+        if !is_owner(metadata, init.expected) {
+            return Some(Err(TransactionError::ProducerFenced));
+        }
+        if metadata.state == State::Ongoing {
+            let next_id = match TransactionMetadata::is_exhausted(metadata.epoch) {
+                true => init.new_producer_id,
+                false => NONE.into(),
+            };
+            self.decide(
+                outcome,
+                inputs,
+                &init.id,
+                false,
+                COORDINATOR_TXN_VERSION,
+                next_id,
+            );
+            return None;
+        }
+        let next_producer = match next_producer(metadata, init) {
+            Ok(next_producer) => next_producer,
+            Err(error) => return Some(Err(error)),
+        };
+        let (producer_id, epoch) = next_producer;
+        self.change(outcome, &init.id, |metadata| {
+            metadata.begin(producer_id, epoch, init.timeout_ms, inputs.wall_ms);
+        });
+        Some(Ok((producer_id, epoch.1)))
+    }
+
+    fn create(
+        &mut self,
+        outcome: &mut CoordinatorResult,
+        inputs: &StepContext,
+        init: &Init,
+    ) -> Result<(i64, i16), TransactionError> {
+        let metadata = TransactionMetadata::new(init.new_producer_id, init.timeout_ms);
+        let mut memory_budget = inputs.memory_budget;
+        memory_budget.reserve_new(estimated_bytes(&init.id, &metadata))?;
+        self.insert(&init.id, TxnEntry::new(metadata));
+        self.change(outcome, &init.id, |metadata| {
+            metadata.begin(
+                init.new_producer_id,
+                (NONE, 0),
+                init.timeout_ms,
+                inputs.wall_ms,
+            );
+        });
+        Ok((init.new_producer_id, 0))
+    }
+}
+
+/// Returns whether a recovering producer owns the transactional ID. The previous producer ID is accepted for a retry
+/// after epoch exhaustion.
+fn is_owner(metadata: &TransactionMetadata, expected: Option<(i64, i16)>) -> bool {
+    expected.is_none_or(|(producer_id, epoch)| {
+        producer_id == metadata.producer_id
+            || (producer_id == metadata.previous_id && TransactionMetadata::is_exhausted(epoch))
+    })
+}
+
+/// Returns the next producer ID with the previous and the new epoch.
+fn next_producer(
+    metadata: &TransactionMetadata,
+    init: &Init,
+) -> Result<(i64, (i16, i16)), TransactionError> {
+    let (producer_id, epoch, last_epoch) =
+        (metadata.producer_id, metadata.epoch, metadata.last_epoch);
+    let is_own = |expected: i16| expected == epoch || expected == last_epoch;
+    let expected = init.expected.map(|(_, epoch)| epoch);
+    if TransactionMetadata::is_exhausted(epoch) && expected.is_none_or(is_own) {
+        let before = if expected.is_some() { epoch } else { NONE };
+        return Ok((init.new_producer_id, (before, 0)));
+    }
+    match expected {
+        None => Ok((producer_id, (NONE, epoch + 1))),
+        Some(expected) if expected == epoch => Ok((producer_id, (epoch, epoch + 1))),
+        // A retry of a request whose response was lost.
+        Some(expected) if expected == last_epoch => Ok((producer_id, (last_epoch, epoch))),
+        Some(_) => Err(TransactionError::ProducerFenced),
+    }
+}

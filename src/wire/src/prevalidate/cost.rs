@@ -1,0 +1,155 @@
+//! Estimates the memory that handling a request takes, from its encoded body and without allocating.
+//!
+//! An array element of one byte on the wire becomes a decoded structure, an entry in the handler's work lists and
+//! a result in the response. The estimate covers all of these, and is also a measure of CPU time.
+
+use super::REQUEST_SCHEMAS;
+use super::schema::{Schema, Struct};
+use crate::api::ApiKey;
+use crate::error::{MalformedReason, WireError};
+use crate::primitives::Reader;
+
+/// The estimate for one array element, in bytes.
+const ELEMENT_BYTES: usize = 512;
+
+/// Copies of a string that can exist at once: in the work list, an error message and the response.
+const STRING_COPIES: usize = 4;
+
+/// Bytes of a string that [`ELEMENT_BYTES`] already allows for in each element nested below it.
+const INHERITED_STRING_BYTES_FREE: usize = 128;
+
+/// Returns the estimated working memory of a request in bytes, not counting the frame itself.
+///
+/// # Errors
+/// [`WireError::RequestTooLarge`] as soon as the estimate exceeds `bytes_max`, so the time taken is proportional
+/// to `bytes_max` at most. [`WireError::Malformed`] if a length or count exceeds the body.
+pub fn working_bytes(
+    api: ApiKey,
+    version: i16,
+    body: &[u8],
+    bytes_max: usize,
+) -> Result<usize, WireError> {
+    let schema = REQUEST_SCHEMAS
+        .schema(api, version)
+        .ok_or(WireError::UnsupportedVersion { api, version })?;
+    let mut reader = Reader::new(body, bytes_max);
+    match walk(api, schema, &mut reader, 0) {
+        Ok(_) => Ok(reader.decoded_bytes()),
+        Err(WireError::Malformed {
+            problem: MalformedReason::DecodedTooLarge { limit },
+            ..
+        }) => Err(WireError::RequestTooLarge { api, limit }),
+        Err(error) => Err(error),
+    }
+}
+
+/// Charges one field to `reader`. Handlers repeat the strings of the enclosing structures for each element (a topic
+/// name in each partition's error, a group id in each offset record), so each element also costs `inherited` bytes.
+/// Returns what this field adds to that cost for the fields after it.
+fn walk(
+    api: ApiKey,
+    schema: &Schema,
+    reader: &mut Reader<'_>,
+    inherited: usize,
+) -> Result<usize, WireError> {
+    match schema {
+        Schema::Fixed(bytes) => _ = reader.take(*bytes)?,
+        Schema::Str { lengths, .. } => {
+            let text = reader.nullable_str_bytes(*lengths)?.unwrap_or_default();
+            // Each invalid byte may become a replacement character of three.
+            let bytes = text.len() * str::from_utf8(text).map_or(3, |_| 1);
+            reader.charge(STRING_COPIES * bytes)?;
+            return Ok(STRING_COPIES * bytes.saturating_sub(INHERITED_STRING_BYTES_FREE));
+        }
+        Schema::Bytes { lengths, .. } => {
+            let bytes = reader.nullable_bytes(*lengths)?.unwrap_or_default();
+            // Record batches stay in the frame. Other byte fields are copied.
+            if api != ApiKey::Produce {
+                reader.charge(bytes.len())?;
+            }
+        }
+        Schema::Array(array) => {
+            let count = reader.nullable_count(
+                array.lengths,
+                array.element_bytes_min,
+                ELEMENT_BYTES + inherited,
+            )?;
+            for _ in 0..count.unwrap_or(0) {
+                walk(api, &array.element, reader, inherited)?;
+            }
+        }
+        Schema::Struct(fields) => walk_struct(api, fields, reader, inherited)?,
+    }
+    Ok(0)
+}
+
+fn walk_struct(
+    api: ApiKey,
+    fields: &Struct,
+    reader: &mut Reader<'_>,
+    mut inherited: usize,
+) -> Result<(), WireError> {
+    if fields.nullable && reader.i8()? < 0 {
+        return Ok(());
+    }
+    for field in &fields.fields {
+        inherited += walk(api, field, reader, inherited)?;
+    }
+    let Some(known) = &fields.tagged else {
+        return Ok(());
+    };
+    reader.tagged(|reader, tag| {
+        let schema = known.iter().find(|(known, _)| *known == tag);
+        let walked = schema.map(|(_, schema)| walk(api, schema, reader, inherited));
+        Ok(walked.transpose()?.is_some())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BufMut;
+
+    use super::*;
+
+    /// A DescribeProducers v0 body with one topic.
+    fn describe_producers(name_bytes: u8, partitions: u8) -> Vec<u8> {
+        let mut body = vec![2];
+        match name_bytes.checked_add(1) {
+            Some(length @ ..0x80) => body.push(length),
+            _ => body.extend([name_bytes.wrapping_add(1) | 0x80, 1]),
+        }
+        body.put_bytes(b't', name_bytes.into());
+        body.push(partitions + 1);
+        body.put_bytes(0, 4 * usize::from(partitions) + 2);
+        body
+    }
+
+    #[test]
+    fn counts_elements_and_strings() {
+        let cost = working_bytes(
+            ApiKey::DescribeProducers,
+            0,
+            &describe_producers(10, 3),
+            9999,
+        );
+        assert_eq!(cost, Ok(4 * ELEMENT_BYTES + 40));
+    }
+
+    #[test]
+    fn long_name_is_charged_for_each_nested_element() {
+        let cost = working_bytes(
+            ApiKey::DescribeProducers,
+            0,
+            &describe_producers(228, 3),
+            9999,
+        );
+        assert_eq!(cost, Ok(4 * ELEMENT_BYTES + 4 * 228 + 3 * 4 * 100));
+    }
+
+    #[test]
+    fn rejects_request_above_limit() {
+        let (api, limit) = (ApiKey::DescribeProducers, 4 * ELEMENT_BYTES);
+        let cost = working_bytes(api, 0, &describe_producers(10, 3), limit);
+        assert_eq!(cost, Err(WireError::RequestTooLarge { api, limit }));
+    }
+}

@@ -1,0 +1,240 @@
+//! Parser for the schema notation of `messages.txt` and `responses.txt`.
+//!
+//! `## KEY NAME` starts an API, `FIRST-LAST (...)` gives the schema for a range of its versions, and `#` starts a
+//! comment. The files are compiled in, so a parse error is a bug, which a test catches.
+
+use kafka_protocol::protocol::StrBytes;
+
+use super::schema::{Array, Schema, SchemaTable, Struct, element_bytes};
+use crate::api::ApiKey;
+use crate::primitives::LengthEncoding;
+
+/// An error in a schema file.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("messages.txt line {line}, at {rest:?}: {what}")]
+pub(super) struct ParseError {
+    /// The line number, starting at 1.
+    pub(super) line: usize,
+    /// The unparsed remainder of the line.
+    pub(super) rest: String,
+    /// The error message.
+    pub(super) what: &'static str,
+}
+
+/// A lookup of the size in memory of an array's structure, by API and field path.
+type ElementBytes = fn(ApiKey, &str) -> Option<usize>;
+
+impl SchemaTable {
+    /// Parses request schemas from `text`.
+    pub(super) fn parse(text: &str) -> Result<SchemaTable, ParseError> {
+        SchemaTable::parse_with(text, element_bytes)
+    }
+
+    /// Parses `text`, taking the sizes of its arrays' structures from `element_bytes`.
+    pub(super) fn parse_with(
+        text: &str,
+        element_bytes: ElementBytes,
+    ) -> Result<SchemaTable, ParseError> {
+        let mut table = SchemaTable::default();
+        let mut api = None;
+        for (index, line) in text.lines().enumerate() {
+            let error = |rest: &str, what| ParseError {
+                line: index + 1,
+                rest: rest.to_owned(),
+                what,
+            };
+            if let Some(heading) = line.strip_prefix("## ") {
+                api = Some(
+                    heading_api(heading)
+                        .ok_or_else(|| error(line, "unsupported API in heading"))?,
+                );
+            } else if !line.is_empty() && !line.starts_with('#') {
+                let api = api.ok_or_else(|| error(line, "schema before the first API heading"))?;
+                let (versions, schema) = versions(line)
+                    .ok_or_else(|| error(line, "missing FIRST-LAST version range"))?;
+                let mut parser = Parser {
+                    api,
+                    element_bytes,
+                    rest: schema,
+                    path: Vec::new(),
+                };
+                let schema = parser
+                    .schema()
+                    .and_then(|schema| parser.end().map(|()| schema))
+                    .map_err(|what| error(parser.rest, what))?;
+                if !table.insert(api, versions, schema) {
+                    return Err(error(line, "duplicate schema for a version"));
+                }
+            }
+        }
+        Ok(table)
+    }
+}
+
+fn heading_api(heading: &str) -> Option<ApiKey> {
+    let (key, name) = heading.split_once(' ')?;
+    ApiKey::from_key(key.parse().ok()?).filter(|api| api.name() == name)
+}
+
+fn versions(line: &str) -> Option<(std::ops::RangeInclusive<i16>, &str)> {
+    let (versions, schema) = line.split_once(' ')?;
+    let (first, last) = versions.split_once('-')?;
+    Some((first.parse().ok()?..=last.parse().ok()?, schema))
+}
+
+struct Parser<'a> {
+    api: ApiKey,
+    element_bytes: ElementBytes,
+    rest: &'a str,
+    /// The names of the enclosing fields, outermost first.
+    path: Vec<&'a str>,
+}
+
+type Parsed<T> = Result<T, &'static str>;
+
+impl<'a> Parser<'a> {
+    fn eat(&mut self, token: &str) -> bool {
+        match self.rest.strip_prefix(token) {
+            Some(rest) => {
+                self.rest = rest;
+                true
+            }
+            None => false,
+        }
+    }
+
+    fn word(&mut self) -> &'a str {
+        let end = self
+            .rest
+            .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
+            .unwrap_or(self.rest.len());
+        let (word, rest) = self.rest.split_at(end);
+        self.rest = rest;
+        word
+    }
+
+    fn end(&self) -> Parsed<()> {
+        if self.rest.is_empty() {
+            Ok(())
+        } else {
+            Err("trailing text after the schema")
+        }
+    }
+
+    fn schema(&mut self) -> Parsed<Schema> {
+        if self.eat("(") {
+            return self.fields();
+        }
+        if self.eat("c[") {
+            return self.array(LengthEncoding::Compact);
+        }
+        if self.eat("[") {
+            return self.array(LengthEncoding::Fixed);
+        }
+        let schema = match self.word() {
+            "i8" | "bool" => Schema::Fixed(1),
+            "i16" => Schema::Fixed(2),
+            "i32" => Schema::Fixed(4),
+            "i64" => Schema::Fixed(8),
+            "uuid" => Schema::Fixed(16),
+            "str" => Schema::Str {
+                lengths: LengthEncoding::Fixed,
+                nullable: self.eat("?"),
+            },
+            "cstr" => Schema::Str {
+                lengths: LengthEncoding::Compact,
+                nullable: self.eat("?"),
+            },
+            "records" => Schema::Bytes {
+                lengths: LengthEncoding::Fixed,
+                nullable: self.eat("?"),
+            },
+            "crecords" => Schema::Bytes {
+                lengths: LengthEncoding::Compact,
+                nullable: self.eat("?"),
+            },
+            _ => return Err("unknown field type"),
+        };
+        Ok(schema)
+    }
+
+    fn array(&mut self, lengths: LengthEncoding) -> Parsed<Schema> {
+        let element = self.schema()?;
+        if !self.eat("]") {
+            return Err("unterminated array");
+        }
+        let element_bytes = match &element {
+            Schema::Fixed(bytes) => *bytes,
+            Schema::Str { .. } => size_of::<StrBytes>(),
+            Schema::Struct(_) => (self.element_bytes)(self.api, &self.path.join("."))
+                .ok_or("unknown in-memory size of array element")?,
+            Schema::Bytes { .. } | Schema::Array(_) => {
+                return Err("arrays of bytes or arrays are not supported");
+            }
+        };
+        let element_bytes_min = element.bytes_min();
+        if element_bytes_min == 0 {
+            return Err("array of zero-size elements");
+        }
+        let nullable = self.eat("?");
+        Ok(Schema::Array(Box::new(Array {
+            lengths,
+            nullable,
+            element,
+            element_bytes_min,
+            element_bytes,
+        })))
+    }
+
+    /// Parses the fields of a struct, between `(` and `)`.
+    fn fields(&mut self) -> Parsed<Schema> {
+        let mut fields = Vec::new();
+        let mut tagged = None;
+        while !self.eat(")") {
+            if self.eat("~") {
+                tagged = Some(self.known_tags()?);
+            } else {
+                let field = self.named()?;
+                match (fields.last_mut(), &field) {
+                    (Some(Schema::Fixed(before)), Schema::Fixed(bytes)) => *before += bytes,
+                    _ => fields.push(field),
+                }
+            }
+            if !self.eat(" ") && !self.rest.starts_with(')') {
+                return Err("missing space between fields");
+            }
+        }
+        let nullable = self.eat("?");
+        Ok(Schema::Struct(Struct {
+            nullable,
+            fields: fields.into(),
+            tagged,
+        }))
+    }
+
+    fn named(&mut self) -> Parsed<Schema> {
+        let name = self.word();
+        if name.is_empty() || !self.eat(":") {
+            return Err("missing field name");
+        }
+        self.path.push(name);
+        let schema = self.schema();
+        self.path.pop();
+        schema
+    }
+
+    fn known_tags(&mut self) -> Parsed<Box<[(u32, Schema)]>> {
+        let mut known = Vec::new();
+        if self.eat("{") {
+            while !self.eat("}") {
+                let tag = self.word().parse().map_err(|_| "tag is not a number")?;
+                if !self.eat("=") {
+                    return Err("missing field after tag");
+                }
+                known.push((tag, self.named()?));
+                self.eat(" ");
+            }
+        }
+        Ok(known.into())
+    }
+}

@@ -1,0 +1,100 @@
+//! Validates a message body against its schema and detects whether it is in canonical form.
+
+use super::schema::{Array, Schema, Struct};
+use crate::error::{MalformedReason, WireError};
+use crate::primitives::{LengthEncoding, Reader};
+
+/// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol` decodes it.
+pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<bool, WireError> {
+    match schema {
+        Schema::Fixed(bytes) => reader.take(*bytes).map(|_| true),
+        Schema::Str { lengths, nullable } => str_is_canonical(reader, *lengths, *nullable),
+        Schema::Bytes { lengths, nullable } => {
+            let (start, before) = (reader.at(), reader.rest());
+            match reader.nullable_bytes(*lengths)? {
+                Some(_) => Ok(true),
+                None if *nullable => Ok(null_is_canonical(before, *lengths, 4)),
+                None => Err(MalformedReason::UnexpectedNull.at(start)),
+            }
+        }
+        Schema::Array(array) => array_is_canonical(array, reader),
+        Schema::Struct(fields) => struct_is_canonical(fields, reader),
+    }
+}
+
+fn str_is_canonical(
+    reader: &mut Reader<'_>,
+    lengths: LengthEncoding,
+    nullable: bool,
+) -> Result<bool, WireError> {
+    let (start, before) = (reader.at(), reader.rest());
+    match reader.nullable_str_bytes(lengths)? {
+        Some(bytes) => {
+            let canonical = std::str::from_utf8(bytes).is_ok();
+            if !canonical {
+                // Each invalid byte may expand to a three-byte replacement character, and the buffer may be
+                // reallocated.
+                reader.charge(8 * bytes.len())?;
+            }
+            Ok(canonical)
+        }
+        None if nullable => Ok(null_is_canonical(before, lengths, 2)),
+        None => Err(MalformedReason::UnexpectedNull.at(start)),
+    }
+}
+
+/// Returns whether the null at the start of `bytes` has the encoding that `kafka-protocol` expects. `length_bytes` is
+/// the width of a non-compact length.
+fn null_is_canonical(bytes: &[u8], lengths: LengthEncoding, length_bytes: usize) -> bool {
+    match lengths {
+        LengthEncoding::Fixed => bytes.iter().take(length_bytes).all(|byte| *byte == 0xff),
+        LengthEncoding::Compact => true,
+    }
+}
+
+fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, WireError> {
+    let (start, before) = (reader.at(), reader.rest());
+    let count =
+        reader.nullable_count(array.lengths, array.element_bytes_min, array.element_bytes)?;
+    let Some(count) = count else {
+        return if array.nullable {
+            Ok(null_is_canonical(before, array.lengths, 4))
+        } else {
+            Err(MalformedReason::UnexpectedNull.at(start))
+        };
+    };
+    if let Some(bytes) = array.element.bytes_fixed() {
+        // Cannot overflow: the count was already checked against the body size.
+        return reader.take(count * bytes).map(|_| true);
+    }
+    let mut canonical = true;
+    for _ in 0..count {
+        canonical &= is_canonical(&array.element, reader)?;
+    }
+    Ok(canonical)
+}
+
+fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool, WireError> {
+    let mut canonical = true;
+    if fields.nullable {
+        let marker = reader.i8()?;
+        canonical &= matches!(marker, 1 | -1);
+        if marker < 0 {
+            return Ok(canonical);
+        }
+    }
+    for field in &fields.fields {
+        canonical &= is_canonical(field, reader)?;
+    }
+    if let Some(known) = &fields.tagged {
+        reader.tagged(|reader, tag| {
+            let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
+                canonical = false;
+                return Ok(false);
+            };
+            canonical &= is_canonical(schema, reader)?;
+            Ok(true)
+        })?;
+    }
+    Ok(canonical)
+}

@@ -1,0 +1,81 @@
+//! Property: a long-polling fetch completes soon after a matching record is acknowledged with acks=all, and never long
+//! after its maximum wait time.
+
+use std::collections::BTreeMap;
+
+use super::Property;
+use crate::event::{Event, Tp};
+use crate::model::Model;
+
+/// The allowed response delay without disk faults. Includes waiting for slow readers that hold response memory.
+const SLACK_NS: u64 = 100_000_000;
+
+struct Parked {
+    wants: Vec<(Tp, i64)>,
+    /// The deadline for the response.
+    due_ns: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct FetchWakeup {
+    parked: BTreeMap<u64, Parked>,
+}
+
+impl Property for FetchWakeup {
+    fn name(&self) -> &'static str {
+        "fetch_wakeup"
+    }
+
+    fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
+        match event {
+            Event::FetchBegan {
+                fetch,
+                wants,
+                wait_ms,
+            } => {
+                let due_ns = model.now_ns + u64::from(*wait_ms) * 1_000_000 + SLACK_NS;
+                let wants = wants.clone();
+                self.parked.insert(*fetch, Parked { wants, due_ns });
+            }
+            Event::Answered {
+                batch,
+                result: Ok(base),
+            } => {
+                let sent = &model.batches[*batch];
+                let wanted = |parked: &Parked| {
+                    parked
+                        .wants
+                        .iter()
+                        .any(|(tp, from)| *tp == sent.tp && base >= from)
+                };
+                for parked in self.parked.values_mut().filter(|parked| wanted(parked)) {
+                    if sent.acks == -1 {
+                        parked.due_ns = parked.due_ns.min(model.now_ns + SLACK_NS);
+                    }
+                }
+            }
+            Event::FetchEnded { fetch, .. } => {
+                let parked = self.parked.remove(fetch);
+                if let Some(parked) = parked
+                    && model.now_ns > parked.due_ns
+                    && !model.was_slow_lately()
+                {
+                    return Err(format!(
+                        "a fetch completed {} ms late",
+                        (model.now_ns - parked.due_ns) / 1_000_000
+                    ));
+                }
+            }
+            // Extend the deadlines: after a restart, a full scan takes hundreds of WAL reads and may hold all response
+            // memory.
+            Event::PartitionScanned { took_ns } => {
+                for parked in self.parked.values_mut() {
+                    parked.due_ns += took_ns;
+                }
+            }
+            Event::Ended { .. } => self.parked.clear(),
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,272 @@
+//! Failure scenarios, one per test. Each failure must be reported in the shadow's status and must not lose or change
+//! records.
+
+use std::num::NonZeroU64;
+
+use tailwater_client::{ConfigChange, Error, NewTopic, Producer, ProducerConfig, Record};
+use tailwater_record::{BatchBuilder, NewRecord};
+use tailwater_shadow::TopicState;
+use tailwater_shards::sim::{CutKind, CutMoment};
+
+use crate::fixture::{Fixture, committed, connect};
+use crate::source::{Source, TOPIC};
+
+/// Returns a shadow that has copied three records.
+fn caught_up() -> Fixture {
+    let mut lab = Fixture::new(1);
+    lab.change(|source| source.partitions[0].produce(3, 8, None));
+    lab.restart();
+    lab.catch_up().unwrap();
+    lab
+}
+
+/// Asserts that the status reports a problem containing `says` and that the three records are still served.
+fn assert_stalled(lab: &mut Fixture, says: &str) {
+    lab.wait(10);
+    let problem = lab.status().problem.unwrap();
+    assert!(problem.contains(says), "{problem}");
+    assert_eq!(lab.sim.run(committed(0, 0)).unwrap(), [0, 1, 2]);
+}
+
+async fn produce() -> Result<(), Error> {
+    let mut producer = Producer::new(connect().await?, ProducerConfig::default());
+    producer
+        .send(&TOPIC.into(), Some(0), &Record::default())
+        .await?;
+    producer.flush().await.map(drop)
+}
+
+#[test]
+fn deletes_topic_only_when_source_deletion_is_confirmed() {
+    let mut lab = caught_up();
+    let mut seems_deleted = |change: fn(&mut Source), says| {
+        lab.change(change);
+        assert_stalled(&mut lab, says);
+        lab.change(|source| {
+            (source.denies, source.is_stale, source.cluster) = (false, false, "first")
+        });
+    };
+    seems_deleted(|source| source.denies = true, "READ permission");
+    seems_deleted(|source| source.is_stale = true, "disagree");
+    seems_deleted(
+        |source| (source.cluster, source.partitions) = ("second", Vec::new()),
+        "cluster second",
+    );
+    lab.wait(10);
+    assert_eq!(lab.status().state, TopicState::Rejected);
+}
+
+#[test]
+fn backs_off_during_source_outage_and_resumes() {
+    let mut lab = caught_up();
+    lab.config.cpus = vec![0];
+    lab.config.shadow.as_mut().unwrap().refresh *= 30;
+    lab.restart();
+    lab.catch_up().unwrap();
+    lab.change(|source| source.is_down = true);
+    lab.wait(86_400);
+    assert_stalled(&mut lab, "127.0.0.1:7000");
+    assert!(lab.status().lag_ms.unwrap() > 86_400_000);
+    assert!(lab.source.borrow().connections < 86_400 / 2);
+    lab.change(|source| {
+        source.is_down = false;
+        source.partitions[0].produce(1, 8, None);
+    });
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn compacted_abort_marker_does_not_become_commit() {
+    let mut lab = caught_up();
+    lab.change(|source| source.partitions[0].produce(2, 8, Some(7)));
+    lab.catch_up().unwrap();
+    lab.sim.power_cut();
+    lab.sim.jump_wall_clock(2 * 86_400_000);
+    lab.change(|source| {
+        let of = &mut source.partitions[0];
+        of.end_transaction(7, false);
+        of.batches.truncate(1);
+        of.produce(2, 8, Some(7));
+        of.end_transaction(7, true);
+    });
+    lab.restart();
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn oversized_batch_stalls_until_wal_is_enlarged() {
+    let mut lab = caught_up();
+    lab.change(|source| source.partitions[0].produce(1, 1_300_000, None));
+    assert_stalled(&mut lab, "--wal-size");
+    lab.config.wal_bytes *= 2;
+    lab.restart();
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn reports_corrupt_batches_and_legacy_formats() {
+    let mut lab = caught_up();
+    lab.change(|source| {
+        source.damages = u32::MAX;
+        source.partitions[0].produce(1, 8, None);
+    });
+    assert_stalled(&mut lab, "; fetching");
+    lab.change(|source| {
+        let batch = &mut source.partitions[0].batches[1].1;
+        *batch = [&batch[..16], &[1], &batch[17..]].concat().into();
+        source.damages = 0;
+    });
+    assert_stalled(&mut lab, "message format v1");
+}
+
+#[test]
+fn full_disk_pauses_copying_until_space_is_freed() {
+    let mut lab = caught_up();
+    lab.sim
+        .faults()
+        .disk_bytes(lab.sim.disk_used_bytes() + 100_000);
+    lab.wait(2);
+    lab.change(|source| source.partitions[0].produce(1, 8, None));
+    assert_stalled(&mut lab, "free space");
+    lab.sim.faults().disk_bytes(1 << 30);
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn does_not_overwrite_local_topic_with_same_name() {
+    let mut lab = Fixture::new(1);
+    let shadow = lab.config.shadow.take();
+    lab.restart();
+    lab.wait(1);
+    lab.sim
+        .run(async {
+            connect()
+                .await?
+                .create_topic(
+                    &NewTopic {
+                        name: TOPIC.to_owned(),
+                        ..NewTopic::default()
+                    },
+                    false,
+                )
+                .await
+        })
+        .unwrap();
+    (0..3).for_each(|_| lab.sim.run(produce()).unwrap());
+    lab.config.shadow = shadow;
+    lab.restart();
+    assert_stalled(&mut lab, "already exists");
+    lab.sim
+        .run(async { connect().await?.delete_topic(TOPIC).await })
+        .unwrap();
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn respects_rate_limit_and_source_throttling() {
+    let mut lab = Fixture::new(1);
+    lab.change(|source| {
+        (0..400).for_each(|count| source.partitions[count % 2].produce(1, 5_000, None))
+    });
+    lab.config.shadow.as_mut().unwrap().bytes_per_s = NonZeroU64::new(50_000);
+    lab.restart();
+    lab.wait(20);
+    let status = lab.status();
+    assert!(
+        (190..260).contains(&status.lag_records.unwrap()) && status.lag_ms.unwrap() > 19_000,
+        "{status:?}"
+    );
+    lab.change(|source| (source.throttle_ms, source.fetches) = (5_000, 0));
+    lab.wait(20);
+    assert!((4..=10).contains(&lab.source.borrow().fetches));
+}
+
+#[test]
+fn shadow_topic_is_read_only_even_when_not_copying() {
+    let mut lab = caught_up();
+    lab.config.shadow = None;
+    lab.restart();
+    assert_stalled(&mut lab, "--topics");
+    let refusals = lab.sim.run(async {
+        let mut client = connect().await.unwrap();
+        let change = [ConfigChange::Set("retention.ms".to_owned(), "1".to_owned())];
+        assert!(client.trim(TOPIC, 0, 1).await.is_err());
+        [
+            produce().await,
+            client.add_partitions(TOPIC, 9, false).await,
+            client.alter_configs(TOPIC, &change, false).await,
+        ]
+    });
+    for refusal in refusals {
+        assert!(
+            refusal
+                .unwrap_err()
+                .to_string()
+                .contains("a shadow of the cluster at 127.0.0.1:7000")
+        );
+    }
+    lab.promote().unwrap();
+    lab.sim.run(produce()).unwrap();
+}
+
+#[test]
+fn promotion_with_open_transaction_survives_power_loss_at_any_point() {
+    for nth in 1.. {
+        let mut lab = caught_up();
+        lab.change(|source| {
+            let of = &mut source.partitions[0];
+            of.elect(0);
+            of.produce(2, 8, Some(7));
+            // The first producer IDs that the shadow allocates in its first two generations collide with these.
+            for generation in [1, 2] {
+                let record = NewRecord {
+                    timestamp: 1,
+                    key: None,
+                    value: None,
+                    headers: &[],
+                };
+                of.push(
+                    &BatchBuilder::new()
+                        .producer(generation << 40, 0, 0)
+                        .record(record)
+                        .build(),
+                );
+            }
+        });
+        lab.catch_up().unwrap();
+        lab.sim
+            .cut_at_io(nth, CutMoment::Completed, CutKind::PowerCut);
+        let was_answered = lab.promote().is_ok() && lab.is_running();
+        lab.sim.cancel_cut();
+        if !was_answered {
+            lab.restart();
+            lab.wait(1);
+            lab.promote().unwrap();
+        }
+        lab.sim.run(produce()).unwrap();
+        // After promotion, changes at the source have no effect.
+        lab.change(|source| source.partitions[0].elect(3));
+        lab.wait(3);
+        lab.change(|source| source.partitions.clear());
+        lab.wait(3);
+        assert_eq!(lab.sim.run(committed(0, 0)).unwrap(), [0, 1, 2, 5, 6, 8]);
+        assert_eq!(lab.status().promoted_at[0].0, 7);
+        if was_answered {
+            let topic = lab
+                .sim
+                .run(async { connect().await?.topic(TOPIC).await })
+                .unwrap();
+            assert_eq!(
+                (
+                    topic.partitions[0].leader_epoch,
+                    topic.partitions[1].leader_epoch
+                ),
+                (2, 1)
+            );
+            return assert!(
+                nth > 5,
+                "promotion should take more than five disk operations"
+            );
+        }
+    }
+}

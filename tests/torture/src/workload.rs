@@ -1,0 +1,210 @@
+//! A workload: a set of topics and clients that lasts for several rounds and is then replaced.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::admin::Admin;
+use crate::check::Checker;
+use crate::failure::{Failure, fail};
+use crate::java::Java;
+use crate::ledger::Ledger;
+use crate::load::{Reader, Writer};
+use crate::rng::Rng;
+
+/// Timeout for the clients to receive all responses once the broker stays up.
+const FINISH_MAX: Duration = Duration::from_secs(90);
+const PAUSE: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Topic {
+    pub(crate) number: u32,
+    pub(crate) partitions: i32,
+    segment_bytes: u64,
+    /// With `write.caching`, acks=all guarantees only what acks=1 does: records survive a process crash.
+    write_caching: bool,
+}
+
+impl Topic {
+    pub(crate) fn name(self) -> String {
+        format!("torture-{}", self.number)
+    }
+}
+
+/// The configuration of one producer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriterSpec {
+    pub(crate) id: u32,
+    pub(crate) topic: Topic,
+    /// Every record must appear exactly once and in order, despite any failures.
+    pub(crate) idempotent: bool,
+    /// The producer has one request in flight, so the first occurrences of its records must be in order.
+    pub(crate) ordered: bool,
+    pub(crate) codec: &'static str,
+    /// The `acks` setting, in librdkafka's syntax.
+    pub(crate) acks: &'static str,
+    pub(crate) java: bool,
+    pub(crate) in_flight_max: u64,
+}
+
+impl WriterSpec {
+    pub(crate) fn partition(&self, number: u64) -> i32 {
+        i32::try_from(number % self.stride()).expect("few partitions")
+    }
+
+    /// Returns the difference between consecutive record numbers within one partition.
+    pub(crate) fn stride(&self) -> u64 {
+        u64::try_from(self.topic.partitions).expect("positive")
+    }
+}
+
+/// The topics and writers of a workload, determined by the seed.
+#[derive(Debug)]
+pub(crate) struct WorkloadPlan {
+    pub(crate) topics: Vec<Topic>,
+    pub(crate) writers: Vec<WriterSpec>,
+}
+
+impl WorkloadPlan {
+    /// Generates a random plan. Topics and writers are numbered from `first`.
+    pub(crate) fn random(rng: &mut Rng, first: u32, java: bool) -> Self {
+        let topics: Vec<Topic> = (0..3)
+            .map(|index| Topic {
+                number: first + index,
+                partitions: i32::try_from(rng.between(1, 6)).expect("few"),
+                segment_bytes: *rng.pick(&[1 << 20, 4 << 20, 64 << 20]),
+                write_caching: false,
+            })
+            .collect();
+        // Each entry is (topic index, uses Java, idempotent). Two idempotent producers share one topic's partitions.
+        let kinds = [
+            (0, false, true),
+            (1, false, true),
+            (1, java, true),
+            (1, false, false),
+            (2, java, false),
+            (2, java, true),
+        ];
+        let writers = kinds.iter().zip(first..).map(|(kind, id)| {
+            let (topic, java, idempotent) = *kind;
+            WriterSpec {
+                id,
+                topic: topics[topic],
+                idempotent,
+                ordered: !java,
+                codec: rng.pick::<&str>(&["none", "none", "lz4", "zstd", "gzip", "snappy"]),
+                acks: "all",
+                java,
+                in_flight_max: *rng.pick(&[1, 20, 100, 400]),
+            }
+        });
+        let writers = writers.collect();
+        Self { topics, writers }
+    }
+
+    /// Enables `write.caching` on one topic and sets acks=1 for non-idempotent librdkafka writers. Such writes survive
+    /// kill -9 but not a power cut.
+    pub(crate) fn with_relaxed_durability(mut self) -> Self {
+        let plain = |writer: &&mut WriterSpec| !writer.java && !writer.idempotent;
+        for writer in self.writers.iter_mut().filter(plain) {
+            writer.acks = "1";
+        }
+        if let Some(topic) = self.topics.last_mut() {
+            topic.write_caching = true;
+        }
+        self
+    }
+}
+
+/// A running workload.
+pub(crate) struct Workload {
+    pub(crate) plan: Arc<WorkloadPlan>,
+    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) checker: Checker,
+    writers: Vec<Writer>,
+    reader: Reader,
+}
+
+impl Workload {
+    /// Creates the topics and starts the clients, paused.
+    pub(crate) fn begin(
+        bootstrap: &str,
+        seed: u64,
+        plan: WorkloadPlan,
+        java: Option<&mut Java>,
+    ) -> Result<Self, Failure> {
+        let (plan, ledger) = (Arc::new(plan), Arc::new(Ledger::default()));
+        let admin = Admin::new(bootstrap)?;
+        for topic in &plan.topics {
+            let segment_bytes = topic.segment_bytes.to_string();
+            let write_caching = topic.write_caching.to_string();
+            let configs = [
+                ("segment.bytes", segment_bytes.as_str()),
+                ("write.caching", &write_caching),
+            ];
+            admin.create(&topic.name(), topic.partitions, &configs)?;
+        }
+        let natives = plan.writers.iter().filter(|writer| !writer.java);
+        let writers = natives
+            .map(|spec| Writer::start(bootstrap, seed, *spec, &ledger))
+            .collect::<Result<_, _>>()?;
+        if let Some(java) = java {
+            java.serve(&plan, &ledger)?;
+        }
+        Ok(Self {
+            checker: Checker::new(seed, &plan),
+            writers,
+            reader: Reader::start(bootstrap, seed, &plan, &ledger)?,
+            plan,
+            ledger,
+        })
+    }
+
+    pub(crate) fn pause(&self, paused: bool) {
+        for writer in &self.writers {
+            writer.pause(paused);
+        }
+    }
+
+    /// Stops sending and waits for the responses to all sent records. Returns each writer's record count.
+    fn finish(&mut self, java: Option<&mut Java>) -> Result<Vec<(u32, u64)>, Failure> {
+        let mut sent = Vec::new();
+        for writer in &self.writers {
+            writer.finish();
+        }
+        let deadline = Instant::now() + FINISH_MAX;
+        for writer in self.writers.drain(..) {
+            let id = writer.id();
+            while !writer.is_done() {
+                if Instant::now() > deadline {
+                    return fail(format!(
+                        "writer {id} received no response for {} of its records within {FINISH_MAX:?}",
+                        writer.outstanding()
+                    ));
+                }
+                std::thread::park_timeout(PAUSE);
+            }
+            sent.push((id, writer.join()));
+        }
+        if let Some(java) = java {
+            sent.extend(java.finish(&self.plan, FINISH_MAX)?);
+        }
+        Ok(sent)
+    }
+
+    /// Stops the clients, checks all records again from offset 0, and deletes the topics if `delete` is set.
+    pub(crate) fn end(
+        mut self,
+        bootstrap: &str,
+        java: Option<&mut Java>,
+        delete: bool,
+    ) -> Result<u64, Failure> {
+        let sent = self.finish(java)?;
+        self.reader.stop();
+        let checked = self.checker.check_all(bootstrap, &self.ledger, &sent)?;
+        let admin = Admin::new(bootstrap)?;
+        for topic in self.plan.topics.iter().filter(|_| delete) {
+            admin.delete(&topic.name())?;
+        }
+        Ok(checked)
+    }
+}
