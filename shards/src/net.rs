@@ -224,8 +224,8 @@ impl Stream {
 
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
     /// Makes a system call.
-    pub fn is_peer_closed(&self) -> io::Result<bool> {
-        dispatch!(self, stream => stream.descriptor().is_peer_closed())
+    pub fn peer_has_closed(&self) -> io::Result<bool> {
+        dispatch!(self, stream => stream.descriptor().peer_has_closed())
     }
 
     /// Returns the peer's address.

@@ -165,7 +165,7 @@ impl Stream {
         Ok(shared.world(|world| world.net_unread(*conn, *side)))
     }
 
-    pub(crate) fn is_peer_closed(&self) -> io::Result<bool> {
+    pub(crate) fn peer_has_closed(&self) -> io::Result<bool> {
         let Socket { shared, conn, side } = &self.socket;
         Ok(shared.world(|world| world.net_has_ended(*conn, *side)))
     }

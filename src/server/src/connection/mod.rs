@@ -322,7 +322,7 @@ impl<S: Service> Connection<'_, S> {
             if timer.poll_unpin(cx).is_pending() {
                 break;
             }
-            if self.transport.is_peer_closed() {
+            if self.transport.peer_has_closed() {
                 return true;
             }
             *look = None;

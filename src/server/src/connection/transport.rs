@@ -103,8 +103,8 @@ impl Transport {
 
     /// Returns whether the peer has closed its side or the connection has failed, even if unread data remains. Makes a
     /// system call.
-    pub(crate) fn is_peer_closed(&self) -> bool {
-        self.stream.is_peer_closed().unwrap_or(true)
+    pub(crate) fn peer_has_closed(&self) -> bool {
+        self.stream.peer_has_closed().unwrap_or(true)
     }
 }
 

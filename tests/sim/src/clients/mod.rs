@@ -274,7 +274,7 @@ pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
             Command::Produce(produce) => producer::produce(&broker, &client, produce).await,
             Command::SendAgain => producer::send_again(&broker, &client).await,
             Command::RequestProducerId => {
-                drop(producer::request_producer_id(&broker, &client).await)
+                let _id = producer::request_producer_id(&broker, &client).await;
             }
             Command::LeaveGap { topic, partition } => {
                 producer::leave_gap(&broker, &client, *topic, *partition).await;
