@@ -233,8 +233,8 @@ fn echo(cpu: usize, poll: PollMode) -> Vec<Duration> {
             shards::spawn("echo", async move {
                 let mut buf = [0; MESSAGE_BYTES];
                 while let Ok(count @ 1..) = stream.read(&mut buf).await {
-                    let answer = [Bytes::copy_from_slice(&buf[..count])];
-                    stream.write_vectored_all(&answer).await.unwrap();
+                    let response = [Bytes::copy_from_slice(&buf[..count])];
+                    stream.write_vectored_all(&response).await.unwrap();
                 }
             })
             .detach();

@@ -66,12 +66,12 @@ impl Target {
     fn counted(&self, name: &str) -> u64 {
         fs::write(&self.log, "").expect("emptied");
         kill_process(self.broker.pid(), Signal::USR1).expect("the broker is running");
-        let told = eventually("the counters", || {
+        let reported = eventually("the counters", || {
             let text = fs::read_to_string(&self.log).ok()?;
-            let (_, told) = text.split_once("counters since startup:\n")?;
-            told.contains("wal_writes").then(|| told.to_owned())
+            let (_, reported) = text.split_once("counters since startup:\n")?;
+            reported.contains("wal_writes").then(|| reported.to_owned())
         });
-        let mut lines = told.lines().filter_map(|line| line.split_once(' '));
+        let mut lines = reported.lines().filter_map(|line| line.split_once(' '));
         let line = lines.find(|(said, _)| *said == name);
         line.and_then(|(_, number)| number.parse().ok())
             .unwrap_or(0)
@@ -84,7 +84,8 @@ impl Target {
         assert_eq!(raw::produce_error(&response, topic), 0);
     }
 
-    /// Asserts that `peak` exceeds the resident memory at startup by at most `--memory` plus `more`.
+    /// Asserts that the peak resident memory `peak` exceeds the resident memory at startup by at most `--memory` plus
+    /// `more` bytes.
     fn bounded(&self, what: &str, peak: u64, more: u64) {
         let bound = self.at_start + MEMORY_BYTES + more;
         let (peak, bound) = (peak / MIB, bound / MIB);
@@ -350,7 +351,7 @@ fn ten_thousand_partitions_stay_within_documented_memory() {
 fn flood(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
     let requests = raw::request(raw::API_VERSIONS, 0, 1, &[]).repeat(100);
     let mut sent = vec![0; streams.len()];
-    let mut answers = vec![0; 64 * 1024];
+    let mut responses = vec![0; 64 * 1024];
     for stream in &streams {
         stream
             .set_nonblocking(true)
@@ -360,13 +361,13 @@ fn flood(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
         for (stream, sent) in streams.iter_mut().zip(&mut sent) {
             *sent += stream.write(&requests[*sent..]).unwrap_or(0);
             *sent %= requests.len();
-            let _ = stream.read(&mut answers);
+            let _ = stream.read(&mut responses);
         }
     }
 }
 
 /// Regression test. The executor polls for I/O when its tasks are idle, or else every 100 ms. A connection task that
-/// kept waking itself delayed every I/O step of all other clients by that long.
+/// kept waking itself used to delay every I/O step of all other clients by 100 ms.
 #[test]
 fn request_flood_does_not_starve_io_polling() {
     let target = Target::new(|options| options);
@@ -393,7 +394,8 @@ fn request_flood_does_not_starve_io_polling() {
         "fastest, median, slowest: {:?}, {:?}, {:?}",
         times[0], times[15], times[29]
     );
-    // A produce needs several I/O polls, so with the bug even the fastest took at least 300 ms on an idle machine.
+    // A produce needs several I/O polls, so when polling was starved even the fastest produce took at least 300 ms on
+    // an idle machine.
     assert!(times[0] < Duration::from_millis(100), "{times:?}");
     target.broker.stop_cleanly();
 }
@@ -407,12 +409,12 @@ fn connections_cannot_exhaust_descriptors_reserved_for_logs() {
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
     let request = raw::request(raw::API_VERSIONS, 0, 1, &[]);
     let mut open = Vec::new();
-    let mut refused = 0;
+    let mut rejected = 0;
     for _ in 0..300 {
         let mut stream = target.broker.connect();
         match raw::call(&mut stream, &request) {
             Ok(_) => open.push(stream),
-            Err(_) => refused += 1,
+            Err(_) => rejected += 1,
         }
     }
     // With two shards, the broker reserves 450 file descriptors for itself.
@@ -421,7 +423,7 @@ fn connections_cannot_exhaust_descriptors_reserved_for_logs() {
         "{} connections accepted",
         open.len()
     );
-    assert!(refused >= 150);
+    assert!(rejected >= 150);
     assert!(target.broker.descriptors() < 300);
     // Accepted connections are served while others are rejected, and closing some frees their slots.
     let produce = raw::produce("t", 0, -1, &raw::batch(b"a value"));

@@ -196,7 +196,8 @@ fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchInFligh
         .set("bootstrap.servers", bootstrap)
         .set("group.id", "unused")
         .set("enable.auto.commit", "false")
-        // Longer than any test timeout, so only a wakeup can deliver the record.
+        // The fetch wait is longer than any test timeout, so the record arrives in time only if the append wakes the
+        // fetch.
         .set("fetch.wait.max.ms", "250000")
         .set("socket.timeout.ms", "300000")
         .set("statistics.interval.ms", "5")
@@ -402,7 +403,7 @@ fn time_and_size_retention_advance_log_start_offset() {
         (watermarks(&bootstrap, "by-time", 0).0 == 100).then_some(())
     });
     let (start, end) = eventually("size-based retention deletes the oldest records", || {
-        // Retention leaves less than one segment above the limit.
+        // After retention, the log exceeds its size limit by less than one segment.
         Some(watermarks(&bootstrap, "by-size", 0)).filter(|(start, _)| *start > 190)
     });
     assert_eq!(end, 500);
@@ -515,25 +516,28 @@ fn rejects_invalid_requests_with_kafka_error_codes() {
     let bootstrap = broker.bootstrap();
     let admin = Admin::new(&bootstrap);
     admin.create("t", 1, &[]);
-    let refused = |topic: &str, partitions, configs: &[(&str, &str)]| {
+    let rejected = |topic: &str, partitions, configs: &[(&str, &str)]| {
         admin
             .try_create(topic, partitions, configs)
             .expect_err("refused")
     };
-    assert_eq!(refused("t", 1, &[]), RDKafkaErrorCode::TopicAlreadyExists);
-    assert_eq!(refused("no/slash", 1, &[]), RDKafkaErrorCode::InvalidTopic);
-    assert_eq!(refused("..", 1, &[]), RDKafkaErrorCode::InvalidTopic);
-    assert_eq!(refused("zero", 0, &[]), RDKafkaErrorCode::InvalidPartitions);
+    assert_eq!(rejected("t", 1, &[]), RDKafkaErrorCode::TopicAlreadyExists);
+    assert_eq!(rejected("no/slash", 1, &[]), RDKafkaErrorCode::InvalidTopic);
+    assert_eq!(rejected("..", 1, &[]), RDKafkaErrorCode::InvalidTopic);
     assert_eq!(
-        refused("c", 1, &[("no.such.key", "1")]),
+        rejected("zero", 0, &[]),
+        RDKafkaErrorCode::InvalidPartitions
+    );
+    assert_eq!(
+        rejected("c", 1, &[("no.such.key", "1")]),
         RDKafkaErrorCode::InvalidConfig
     );
     assert_eq!(
-        refused("c", 1, &[("retention.ms", "soon")]),
+        rejected("c", 1, &[("retention.ms", "soon")]),
         RDKafkaErrorCode::InvalidConfig
     );
     assert_eq!(
-        refused("c", 1, &[("remote.storage.enable", "true")]),
+        rejected("c", 1, &[("remote.storage.enable", "true")]),
         RDKafkaErrorCode::InvalidConfig
     );
 
@@ -576,10 +580,10 @@ fn starts_with_kafka_default_properties_and_kubernetes_env() {
     options.environment.extend(of_service);
     let broker = options.start();
     let lines = broker.block.lines();
-    let told: Vec<&str> = lines
+    let reported: Vec<&str> = lines
         .filter(|line| line.contains("num.io.threads"))
         .collect();
-    assert!(matches!(told[..], [line] if line.starts_with("  no effect ")));
+    assert!(matches!(reported[..], [line] if line.starts_with("  no effect ")));
     // The topic configuration that Kafka Streams 2.2 uses.
     let configs = [
         ("segment.index.bytes", "52428800"),

@@ -13,7 +13,7 @@ use common::clients::produce_one;
 use common::{Broker, Options, binary, finish, raw, scratch};
 use tempfile::TempDir;
 
-/// Appears in inputs only, and must never appear in any output.
+/// A secret that the tests put in the broker's input. It must never appear in any output.
 const SECRET: &str = "Hunter2Hunter2";
 const SASL: &str = "SASL_PLAINTEXT://127.0.0.1:0";
 const JAVA: &str = "org.apache.kafka.common.security";
@@ -145,7 +145,7 @@ fn placeholders_are_never_taken_literally() {
 fn errors_never_contain_secrets() {
     let misplaced_key = format!("-----BEGIN PRIVATE KEY----- {SECRET} -----END PRIVATE KEY-----");
     for properties in [
-        // The backslash after the first line is missing.
+        // A continuation backslash is deliberately missing, so the secret is parsed as a separate property.
         format!("ssl.keystore.key=-----BEGIN PRIVATE KEY----- \\\n AAAA\n {SECRET}\n"),
         format!("ssl.keystore.password=\n{SECRET}"),
         format!("admin-token={SECRET}"),

@@ -171,7 +171,7 @@ fn pid_1_handles_sigterm_during_startup() {
 fn warns_when_wildcard_listener_advertises_localhost() {
     let dir = scratch();
     let options = Options::new(&dir.path().join("data"));
-    let told = |listen, advertise| {
+    let reported = |listen, advertise| {
         let broker = options
             .clone()
             .flag("--advertise", advertise)
@@ -180,7 +180,7 @@ fn warns_when_wildcard_listener_advertises_localhost() {
         broker.stop_cleanly();
         block.contains("on this machine only")
     };
-    assert!(told("0.0.0.0:0", "localhost:9092"));
-    assert!(!told("0.0.0.0:0", "broker.example.com:9092"));
-    assert!(!told("127.0.0.1:0", "localhost:9092"));
+    assert!(reported("0.0.0.0:0", "localhost:9092"));
+    assert!(!reported("0.0.0.0:0", "broker.example.com:9092"));
+    assert!(!reported("127.0.0.1:0", "localhost:9092"));
 }

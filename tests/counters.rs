@@ -46,13 +46,17 @@ fn logs_counters_on_sigusr1_and_at_shutdown() {
     let of_stop = || counted(&read(), "connections_rejected_max_connections");
     eventually("refusals", || {
         kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
-        of_stop().filter(|refused| *refused >= 10)
+        of_stop().filter(|rejected| *rejected >= 10)
     });
     drop(many);
     fs::write(&log, "").expect("emptied");
     drop(producer);
     broker.stop_cleanly();
-    assert!(of_stop().is_some_and(|refused| refused >= 10), "{}", read());
+    assert!(
+        of_stop().is_some_and(|rejected| rejected >= 10),
+        "{}",
+        read()
+    );
     assert!(counted(&read(), "wal_writes").expect("some") >= commits);
 }
 

@@ -28,15 +28,15 @@ fn doctor_reports_problems_without_changing_files() {
         space.is_some_and(|line| line.starts_with("problem")),
         "{said}"
     );
-    let sentence = String::from_utf8_lossy(&output.stderr);
-    assert!(sentence.contains("found"), "{sentence}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(message.contains("found"), "{message}");
     disk::assert_unaltered(dir.path(), &before);
 }
 
 #[test]
 fn json_output_lists_all_checks_and_matches_exit_code() {
     let dir = scratch();
-    // A missing directory is not created; the checks apply to the location where it would be.
+    // `doctor` does not create a missing data directory; it checks the location where the directory would be.
     let missing = dir.path().join("not/there");
     let missing = missing.to_str().expect("a path");
     let output = doctor(&["--json", "--data-dir", missing, "--shards", "1"]);

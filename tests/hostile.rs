@@ -279,7 +279,7 @@ fn partial_frame_uses_memory_only_for_received_bytes() {
         stream.write_all(&vec![0; sent]).expect("sent");
         stream
     };
-    // Declare 6 GB of frames in total.
+    // The frames' length prefixes announce 6 GB in total.
     let open: Vec<TcpStream> = (0..64)
         .map(|_| half(&target.broker, 100_000_000, 1_000))
         .collect();
@@ -537,7 +537,8 @@ fn closes_idle_connections_but_not_waiting_fetches() {
     for mut idle in [broker.connect(), half] {
         assert_eq!(raw::read_to_close(&mut idle), b"");
     }
-    // The waiting fetch is older than the idle connections that were closed, and must still be open.
+    // The connection with the waiting fetch is older than the idle connections that were closed, and must still be
+    // open.
     let mut stream = broker.connect();
     let request = raw::produce("t", 0, -1, &raw::batch(b"a value"));
     raw::call(&mut stream, &request).expect("acknowledged");

@@ -180,10 +180,10 @@ fn rejects_mismatched_wal_directory() {
     // A data directory with an internal WAL cannot be started with an external one.
     let inside = UsedDataDir::new();
     let outside = inside.dir.path().join("outside");
-    let told = inside
+    let reported = inside
         .options()
         .flag("--wal-dir", outside.to_str().expect("text"));
-    inside.assert_startup_fails(&told, &["outside"]);
+    inside.assert_startup_fails(&reported, &["outside"]);
     inside.still_serves();
 }
 

@@ -1,5 +1,6 @@
-//! Shard-direct routing with librdkafka: clients reach the right shard by themselves, also across restarts with a
-//! different shard count. Also covers invalid shard-direct settings.
+//! Tests shard-direct routing, in which each shard is advertised as a separate broker on its own port. librdkafka
+//! clients must reach the right shard by themselves, also across restarts with a different shard count. Also covers
+//! invalid shard-direct settings.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -96,12 +97,12 @@ fn counted_after_use(options: Options, dir: &Path) -> impl Fn(&str) -> Option<u6
         read_in_group(&bootstrap, protocol, 90);
     }
     kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
-    let told = eventually("the counters", || {
-        let told = fs::read_to_string(&log).expect("a log");
-        counted(&told, "wal_writes").map(|_| told)
+    let reported = eventually("the counters", || {
+        let reported = fs::read_to_string(&log).expect("a log");
+        counted(&reported, "wal_writes").map(|_| reported)
     });
     broker.stop_cleanly();
-    move |name| counted(&told, name)
+    move |name| counted(&reported, name)
 }
 
 #[test]

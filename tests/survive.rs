@@ -142,11 +142,11 @@ fn produce(dir: &Path, lines: &[&[u8]], kills: usize) -> (Vec<Acknowledged>, Bro
             broker.kill();
             killed += 1;
             next_kill = lines.len() * (killed + 1) / (kills + 1);
-            let asked = Instant::now();
+            let requested = Instant::now();
             broker = options.start_on(&listen);
             println!(
                 "kill {killed}: serving again after {} ms",
-                asked.elapsed().as_millis()
+                requested.elapsed().as_millis()
             );
         }
     }

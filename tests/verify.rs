@@ -1,5 +1,5 @@
-//! `tailwater verify` must report the file and position of every flipped bit in live data, and find no problems after a
-//! clean shutdown or a kill.
+//! `tailwater verify` must report the file and position of every flipped bit in data that is still in use, and find no
+//! problems after a clean shutdown or a kill.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -51,7 +51,7 @@ fn is_found(data: &Path, file: &Path, position: usize) {
             .ok()
     });
     let named = named.unwrap_or_else(|| panic!("no position: {line}"));
-    // The reported position is the start of the enclosing header, WAL batch, record batch or entry.
+    // The reported position is the start of the enclosing header, WAL batch, record batch, or WAL or index entry.
     assert!(
         named <= position,
         "byte {position} was reported at {named}: {line}"
@@ -140,7 +140,8 @@ fn reports_bit_flips_in_non_final_checkpoint() {
     let long: Vec<_> = long.collect();
     assert!(!long.is_empty(), "several checkpoints in a file");
     for checkpoint in long {
-        // Corrupt the first checkpoint's header and body. Corruption in the last one would look like a torn write.
+        // Corrupt the first checkpoint's header and body. Corruption in the last checkpoint would look like a torn
+        // write.
         is_found(data, checkpoint, 4_100);
         is_found(data, checkpoint, 4_200);
     }

@@ -1,4 +1,4 @@
-//! Measures the CPU time of a write with and without registered files and buffers.
+//! Measures the CPU time of a write with and without io_uring's registered files and buffers.
 
 use std::fs::{OpenOptions, write};
 use std::os::fd::AsRawFd;

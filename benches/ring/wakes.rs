@@ -28,7 +28,7 @@ pub(crate) fn compare() {
         woken_nanos: AtomicU64::new(0),
         is_over: AtomicBool::new(false),
     };
-    let (tell, told) = std::sync::mpsc::channel();
+    let (tell, reported) = std::sync::mpsc::channel();
     thread::scope(|scope| {
         scope.spawn(|| {
             pin(0);
@@ -36,7 +36,7 @@ pub(crate) fn compare() {
             tell.send(ring.as_raw_fd()).unwrap();
             sleep(ring, &wake_fd, &state);
         });
-        let sleeper = told.recv().unwrap();
+        let sleeper = reported.recv().unwrap();
         pin(1);
         let mut own = ring();
         let variants = [

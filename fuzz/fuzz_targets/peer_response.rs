@@ -1,6 +1,6 @@
-//! Any bytes as a broker's response, and as the `ConsumerProtocol` messages inside one: decoding
-//! stays within its memory limit, and kafka-protocol accepts whatever prevalidation does. The first
-//! four bytes select the API and version; the rest is the frame without its length.
+//! Fuzzes the decoding of another broker's responses and of the `ConsumerProtocol` messages inside them. Decoding must
+//! stay within its memory limit, and kafka-protocol must accept every input that passes prevalidation (the schema check
+//! before decoding). The first four bytes select the API and version; the rest is the frame without its length prefix.
 #![no_main]
 
 use bytes::Bytes;
@@ -80,7 +80,7 @@ fn decode_all(api: ApiKey, version: i16, frame: &Bytes) -> [Result<(), WireError
 }
 
 fuzz_target!(init: {
-    // Parses the schemas, so that no input is charged for them.
+    // Parse the schemas up front, so that their memory does not count against an input's limit.
     let _ = decode_all(ApiKey::ApiVersions, 0, &Bytes::from_static(&[0; 4]));
 }, |input: &[u8]| {
     let &[k, l, v, w, ref frame @ ..] = input else {

@@ -1,5 +1,6 @@
-//! Fuzzes recovery with arbitrary segment and index files. Verification and two consecutive startups must finish within
-//! the memory limit, and the second startup must find the logs that the first left. See `directory`.
+//! Fuzzes recovery with arbitrary segment and index files. Offline verification and two consecutive startups must
+//! finish within the memory limit, and the second startup must find the partition logs that the first left. The harness
+//! is in the `directory` module.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,5 +1,6 @@
-//! Fuzzes request prevalidation for every API and version. It must finish within its memory limit, and its output must
-//! pass again unchanged. The first four bytes select the API and version.
+//! Fuzzes request prevalidation (the schema check before decoding) for every API and version. Prevalidation must finish
+//! within its memory limit, and running it again on its own output must succeed and change nothing. The first four
+//! bytes select the API and version.
 #![no_main]
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use tailwater_fuzz::request::row;
 use tailwater_wire::prevalidate::{check, decoded_bytes_max};
 
 fuzz_target!(init: {
-    // Builds the schema table, so that no input is charged for it.
+    // Build the schema table up front, so that its memory does not count against an input's limit.
     let _ = check(tailwater_wire::ApiKey::ApiVersions, 0, Bytes::new());
 }, |input: &[u8]| {
     let &[k, l, v, w, ref body @ ..] = input else {

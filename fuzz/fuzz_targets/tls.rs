@@ -86,7 +86,7 @@ fuzz_target!(|input: &[u8]| {
     let mut server = TlsRecords::new(Arc::clone(server));
     let mut text = Vec::new();
     while client.is_handshaking() {
-        // After a corrupted length, the server waits for bytes that never arrive.
+        // If a TLS record's length field was corrupted, the server waits for bytes that never arrive.
         if !client.wants_write() {
             assert!(is_damaged, "handshake stalled without corruption");
             return;

@@ -1,9 +1,9 @@
 //! The harness for recovery targets: replaces files in a simulated data directory with fuzz input and checks startup on
 //! the result.
 //!
-//! The base directory is always the same: two generations of a small broker, the second of which was killed. Input
-//! flags: 1 repairs the headers and checksums of the input's files, 2 also chains their WAL batches and checkpoint
-//! records, and 4 removes all other files of the same type.
+//! The base directory is always the same: the files left by two runs of a small broker, the second of which was killed.
+//! The input's first byte holds flags: 1 repairs the headers and checksums of the input's files, 2 also links their WAL
+//! batches and checkpoint records into valid chains, and 4 removes all other files of the same type.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,13 +31,14 @@ const NODE: i32 = 7;
 const PARTITIONS: i32 = 2;
 /// The peak memory allowed for a run, including the simulated disk and its copies.
 const BYTES_MAX: usize = 64 << 20;
-/// The maximum number of additional topics taken from an input's WAL file.
+/// The maximum number of topics found in an input's WAL file that are added to the known topics at startup.
 const TOPICS_MAX: usize = 4;
 
 /// The type of file that a target replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// `wal/*.wal` and `wal/*.ends`, and the root file.
+    /// The WAL files (`wal/*.wal`), the files that record how far each WAL was durable (`wal/*.ends`), and the `root`
+    /// file.
     Wal,
     /// `checkpoint/*`.
     Checkpoint,
@@ -342,8 +343,8 @@ impl Template {
         names
     }
 
-    /// Writes the template's files as seed inputs into the directory named by `SEEDS_INTO`. They are generated at run
-    /// time because stored copies would go stale when the file format changes.
+    /// Writes the base directory's files as seed inputs into the directory named by `SEEDS_INTO`. The seeds are
+    /// generated at run time because stored copies would go stale when the file format changes.
     pub fn offer(&self, kind: Kind) {
         let Some(folder) = std::env::var_os("SEEDS_INTO") else {
             return;
@@ -354,7 +355,7 @@ impl Template {
         }
     }
 
-    /// Encodes the template's files of one type as inputs, with and without the repair flags.
+    /// Encodes the base directory's files of one type as fuzz inputs, with and without the flags that repair checksums.
     fn seeds(&self, kind: Kind) -> Vec<Vec<u8>> {
         let mut seeds = Vec::new();
         for flags in [0, 1, 3] {
@@ -373,7 +374,8 @@ impl Template {
         seeds
     }
 
-    /// Returns the path for an input's file: one of the template's files, or another name that recovery would read.
+    /// Returns the path for an input's file: one of the base directory's files, or another name that recovery would
+    /// read.
     fn name(&self, kind: Kind, image: &Image) -> PathBuf {
         let names = self.names(kind);
         let pick = image.name;
@@ -392,7 +394,7 @@ impl Template {
         }
     }
 
-    /// Adds the input's files to the directory, starts on it, uses every log, and restarts.
+    /// Adds the input's files to the base directory, starts the storage layer there, uses every log, and restarts.
     pub fn run(&self, kind: Kind, input: &[u8]) {
         let Some((&flags, rest)) = input.split_first() else {
             return;

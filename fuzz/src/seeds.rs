@@ -58,7 +58,8 @@ impl Corpora {
         Ok(())
     }
 
-    /// Adds the first blocks of a data directory's files as inputs, with the repair and chaining flags set.
+    /// Adds the first blocks of a data directory's files as seed inputs, with the input flags set that repair checksums
+    /// and chains.
     fn data(&self, data: &Path) -> Result<(), Box<dyn Error>> {
         self.files("wal", 0x80, &files_in(&data.join("wal"))?)?;
         self.files("checkpoint", 0x80, &files_in(&data.join("checkpoint"))?)?;
@@ -70,7 +71,7 @@ impl Corpora {
         }
         segments.retain(|file| file.extension().is_some_and(|it| it == "log"));
         segments.truncate(SEGMENTS_MAX);
-        // In the template, name 1 is a segment and name 0 is its index.
+        // In the fuzz harness's base directory, file selector 1 is a segment and selector 0 is that segment's index.
         self.files("segment", 1, &segments)
     }
 

@@ -76,8 +76,8 @@ pub(crate) fn run(
         .context("cannot run taskset")?;
     peers::set_running(child.id(), true);
     let mut process = Process(child);
-    let told = process.listen(at);
-    match told {
+    let reported = process.listen(at);
+    match reported {
         Ok(reached) => Ok(reached),
         Err(error) => bail!("{client:?}: {error:#}{}", process.error_output()),
     }

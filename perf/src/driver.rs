@@ -115,7 +115,7 @@ pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures one scenario. `knee` records whether a rate in this round was not sustained.
+/// Measures one scenario. `knee` tracks whether the broker has failed to sustain an offered rate in this round.
 fn measure(testbed: &mut Testbed, row: &Scenario, knee: &mut bool) -> anyhow::Result<Measured> {
     let is_rate = row.suite == "rate";
     ensure!(!(is_rate && *knee), "a lower rate was not sustained");

@@ -156,8 +156,8 @@ fn stamps_of(batch: &[u8]) -> anyhow::Result<Vec<usize>> {
         .collect()
 }
 
-/// Calls `stamp` with the timestamp of each record in the complete batches of `records`. Returns the offset after the
-/// last complete batch, if there is one.
+/// Calls `stamp` with the scheduled send time stored in each record of the complete batches in `records`. Returns the
+/// offset after the last complete batch, if there is one.
 pub(crate) fn read_stamps(
     records: &[u8],
     mut stamp: impl FnMut(u64),

@@ -15,7 +15,7 @@ use crate::schedule::Window;
 
 /// Sleep time of a watcher thread. A pause may start up to this long before it is observed.
 const TICK_NS: u64 = 4_000_000;
-/// Minimum delay that counts as a late wakeup. Shorter delays may be scheduling on a busy core.
+/// Minimum delay that counts as a late wakeup. Shorter delays may be caused by normal scheduling on a busy core.
 const LATE_NS: u64 = 4_000_000;
 /// Maximum difference between the cores' wakeup times. The host resumes all cores together, so wakeups further apart
 /// have another cause.
@@ -77,8 +77,8 @@ impl HostPauses {
         (near >= 3 && 2 * near > apart.len()).then_some(median as f64 / 1e6)
     }
 
-    /// Returns the latencies of the requests that overlap no pause. These include requests that queued behind a pause's
-    /// backlog.
+    /// Returns the latencies of the requests that overlap no host pause. Requests delayed only by the backlog that a
+    /// pause left are included.
     pub(crate) fn between(&self, requests: &[Range<u64>]) -> LatencyHistogram {
         let mut times = LatencyHistogram::default();
         for request in requests

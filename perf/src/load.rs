@@ -32,7 +32,7 @@ pub(crate) enum LoadMode {
 pub(crate) struct Load {
     pub(crate) addr: SocketAddr,
     pub(crate) security: ClientSecurity,
-    /// Must be a new topic, because tail consumers start at offset 0.
+    /// The topic to produce to. It must be new, because the consumers that follow the producers start at offset 0.
     pub(crate) topic: String,
     pub(crate) partitions: usize,
     pub(crate) acks: i16,
@@ -125,7 +125,7 @@ struct Worker {
     threads: usize,
     warm_up_ns: u64,
     duration_ns: u64,
-    /// Whether any thread has a tail consumer.
+    /// Whether any thread has a tail consumer, which reads records as they are produced.
     reads_tail: bool,
     expects_responses: bool,
     shared: Arc<Shared>,

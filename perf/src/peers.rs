@@ -29,7 +29,7 @@ pub(crate) struct Peer {
 #[derive(PartialEq, Eq)]
 enum Stop {
     Kill,
-    /// Close its standard input.
+    /// Close the server's standard input.
     Hangup,
 }
 
@@ -39,8 +39,8 @@ const START_MAX: Duration = Duration::from_secs(120);
 /// Ids of the running child processes. There are only a few at a time.
 static RUNNING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
-/// Installs handlers that kill all child processes on SIGINT and SIGTERM, because a paused child cannot exit by itself.
-/// Also kills them on a panic if panics abort and so run no destructors.
+/// Installs handlers that kill all child processes on SIGINT and SIGTERM, because a child paused with SIGSTOP cannot
+/// exit by itself. In builds where a panic aborts without running destructors, also kills the children on a panic.
 pub(crate) fn install_cleanup_handlers() -> anyhow::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {

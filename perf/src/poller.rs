@@ -19,7 +19,7 @@ pub(crate) enum WaitMode {
     Park,
 }
 
-/// Up to this many sockets, a busy-polling thread reads each directly instead of calling epoll.
+/// The maximum socket count at which a busy-polling thread reads each socket directly instead of calling epoll.
 const READ_ALL_MAX: usize = 2;
 const EVENTS: usize = 256;
 /// Maximum time that a thread blocks in one call.

@@ -89,8 +89,8 @@ impl Producer {
         }
     }
 
-    /// Processes received responses. Calls `responded` with the arrival time of each; if it returns a time, queues
-    /// another request for that time.
+    /// Processes received responses. Calls `responded` with each response's arrival time; if the callback returns a
+    /// time, schedules another request for that time.
     pub(crate) fn receive(
         &mut self,
         recorder: &mut LoadRecorder,

@@ -16,7 +16,7 @@ pub(crate) enum ReadMode {
     Tail,
     /// Reads from start to end repeatedly, as fast as possible.
     Repeat,
-    /// Reads from start to end once, then follows the end.
+    /// Reads the topic from start to end once, then keeps reading new records.
     Backlog,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Reader {
     written: usize,
     sent: i32,
     reads: ReadMode,
-    /// Records received so far. Counted only by tail consumers.
+    /// Records received so far. Counted only with the `Tail` access pattern.
     pub(crate) records: u64,
     /// For each partition, whether a backlog consumer has reached the high watermark.
     seen_end: Vec<bool>,

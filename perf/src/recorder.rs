@@ -16,18 +16,18 @@ pub(crate) struct LoadResult {
     pub(crate) latency: LatencyHistogram,
     /// Time from a request's scheduled send time to the start of its write: the client's own delay.
     pub(crate) send_delay: LatencyHistogram,
-    /// Time from a record's scheduled send time until a tail consumer received it.
+    /// Time from a record's scheduled send time until a tail consumer (one that follows the log end) received it.
     pub(crate) consume: LatencyHistogram,
     /// Records acknowledged within the measurement window.
     pub(crate) records: u64,
     /// Records acknowledged, or sent with acks=0, at any time including warm-up.
     pub(crate) handled: u64,
-    /// Requests that received no response. They count in `latency` with the age that they reached.
+    /// Requests that received no response. Each is recorded in `latency` with its age when the client stopped waiting.
     pub(crate) outstanding: u64,
-    /// Records that a tail consumer never received, counted once per consumer. They count in `consume` with the age
-    /// that they reached.
+    /// Records that a tail consumer never received, counted once per consumer. Each is recorded in `consume` with its
+    /// age when the client stopped waiting.
     pub(crate) unread: u64,
-    /// Bytes of batches that backfill and backlog consumers received within the measurement window.
+    /// Bytes of batches that consumers of old data (backfill and backlog) received within the measurement window.
     pub(crate) read_bytes: u64,
     /// Time from the start of the load until a backlog consumer reached the end.
     pub(crate) caught_up_ns: Option<u64>,
@@ -76,8 +76,8 @@ impl LoadResult {
         self.spans.extend_from_slice(&other.spans);
     }
 
-    /// Records every record that the `readers` tail consumers have not received by `now_ns`, with its age as a lower
-    /// bound on its latency. Call this on the merged results of all threads.
+    /// Adds a latency sample for every record that the `readers` tail consumers have not received by `now_ns`, using
+    /// the record's age as a lower bound. Call this on the merged results of all threads.
     pub(crate) fn give_up_reading(&mut self, readers: u64, window: Window, now_ns: u64) {
         let (sent, read) = (&self.sent.0, &self.read.0);
         for (at, sent) in sent.iter().enumerate() {
@@ -93,10 +93,11 @@ impl LoadResult {
     }
 }
 
-/// Maximum number of request spans per thread (64 MiB). Later requests count only in `latency`.
+/// Maximum number of request start and end times kept per thread (64 MiB). Later requests count only in `latency`.
 const SPANS_MAX: usize = 4 << 20;
 
-/// Resolution of the scheduled send time of records that were never received.
+/// The bucket width for counting records by scheduled send time. It limits how precisely the age of a record that was
+/// never received is known.
 const BUCKET_NS: u64 = SECOND_NS / 1000;
 
 /// Record counts by scheduled send time, in buckets of `BUCKET_NS` over the measurement window.
@@ -170,7 +171,7 @@ impl LoadRecorder {
         }
     }
 
-    /// Starts recording the span of each request.
+    /// Starts recording each request's scheduled send time and completion time.
     pub(crate) fn keep_spans(&mut self) {
         self.outcome.spans.reserve_exact(SPANS_MAX);
     }

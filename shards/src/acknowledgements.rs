@@ -1,7 +1,8 @@
-//! Counts durable acknowledgements against a latency target, and publishes the resulting background I/O share.
+//! Counts the durable acknowledgements that meet or miss a latency target, and publishes each shard's background I/O
+//! share (the fraction of time in which background I/O may run).
 //!
-//! Like the counters, each shard has one row that only it writes and any thread may read. Nothing is counted without a
-//! target. The share is computed elsewhere.
+//! Each shard has one row of counts that only it writes and any thread may read. Nothing is counted without a target.
+//! The share is computed from these counts outside this module.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -114,7 +115,8 @@ impl AckLatencyStats {
         })
     }
 
-    /// Publishes the shard's background I/O share, in thousandths. Only `shard` itself may call this.
+    /// Publishes the fraction of time in which the shard's background I/O may run, in thousandths. Only `shard` itself
+    /// may call this.
     pub fn set_share(&self, shard: ShardId, thousandths: u32) {
         self.row(shard).share.store(thousandths, Ordering::Relaxed);
     }

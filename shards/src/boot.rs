@@ -46,8 +46,8 @@ impl Engine {
         }
     }
 
-    /// Returns the minimum kernel version, and the recommended version from which the kernel no longer interrupts
-    /// shards unnecessarily. (0, 0) means any version.
+    /// Returns two kernel versions: the minimum that the engine needs, and the recommended one, from which the kernel
+    /// no longer interrupts shards unnecessarily. (0, 0) means any version.
     pub fn kernels(self) -> (Release, Release) {
         match self {
             Engine::Glommio => ((5, 8), (5, 15)),
@@ -161,9 +161,9 @@ pub enum BootError {
          required: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
     )]
     LockedMemory {
-        /// The hard limit.
+        /// The hard RLIMIT_MEMLOCK, in bytes.
         hard_bytes: u64,
-        /// The minimum required limit.
+        /// The lowest RLIMIT_MEMLOCK that the shards need, in bytes.
         needed_bytes: u64,
     },
     /// RLIMIT_MEMLOCK is high enough, but this user's processes have exhausted it (ENOMEM).
@@ -310,8 +310,8 @@ where
     };
     let mut fallback_reason = None;
     for &engine in candidates {
-        // glommio helps only if the kernel lacks a feature that `uring` needs. Any other io_uring failure affects both
-        // engines.
+        // Falling back to glommio helps only if the kernel lacks a feature that `uring` needs. Any other io_uring
+        // failure affects both engines.
         let is_kept_too = |why: &BootError| !matches!(why, BootError::UringLacks { .. });
         if engine == Engine::Glommio && fallback_reason.as_ref().is_some_and(is_kept_too) {
             continue;

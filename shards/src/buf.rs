@@ -143,8 +143,8 @@ impl fmt::Debug for DmaBuf {
     }
 }
 
-/// Returns the address and length of the allocation that contains `bytes`, if it belongs to this shard: a buffer frozen
-/// or read here, or a chunk of a [`Arena`]. Any slice keeps the whole allocation alive.
+/// Returns the address and length of the allocation that contains `bytes`, if it belongs to this shard: a buffer that
+/// this shard froze or read from a file, or a chunk of an [`Arena`]. Any slice keeps the whole allocation alive.
 pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
     match BufferOwner::current() {
         BufferOwner::Shard(owner) => owner.allocation_of(bytes),
@@ -162,7 +162,8 @@ pub struct SharedBuf {
 struct Frozen {
     /// The now immutable contents of `buffer`.
     data: NonNull<[u8]>,
-    /// `Some` until dropped. Accessed only on the owning shard, except to pass it to `owner`.
+    /// The underlying buffer, `Some` until dropped. Only the owning shard uses it; other threads only hand it back
+    /// through `owner`.
     buffer: Option<Rc<DmaBuffer>>,
     owner: BufferOwner,
 }

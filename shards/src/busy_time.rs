@@ -17,7 +17,8 @@ use crate::context::{self, ShardId};
 struct Row {
     /// The id of the shard's thread, or 0 if it is not running.
     thread: AtomicI32,
-    /// The summed poll times or, after a parking shard has exited, its thread's final CPU time.
+    /// The summed task poll times of a busy-polling shard. For a shard that sleeps when idle, its thread's final CPU
+    /// time once it has exited.
     nanos: AtomicU64,
     /// A heartbeat counter that advances while the shard polls tasks.
     beats: AtomicU64,

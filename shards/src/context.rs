@@ -56,8 +56,8 @@ impl ShardContext {
 }
 
 thread_local! {
-    // `ManuallyDrop` avoids a destructor, whose state every access would have to check. The guards always leave the
-    // slot empty.
+    // `ManuallyDrop` avoids a thread-local destructor, whose state every access would have to check. Nothing leaks,
+    // because dropping the outermost `ContextGuard` empties the slot.
     static CURRENT: ManuallyDrop<RefCell<Option<Rc<ShardContext>>>> =
         const { ManuallyDrop::new(RefCell::new(None)) };
 }

@@ -195,8 +195,8 @@ impl File {
         Box::pin(async move { dispatch!(self, file => file.descriptor().truncate(len).await) })
     }
 
-    /// Allocates disk space for the first `len` bytes without changing the file's length. The extents are unwritten, so
-    /// the first write to them costs more than an overwrite.
+    /// Allocates disk space for the first `len` bytes without changing the file's length. The file system marks that
+    /// space as unwritten, so the first write to it costs more than an overwrite.
     pub fn preallocate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
         Box::pin(async move { dispatch!(self, file => file.descriptor().preallocate(len).await) })
     }

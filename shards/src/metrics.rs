@@ -1,6 +1,6 @@
 //! The metrics that the shards of a process record: counters, latencies and busy time.
 //!
-//! Each shard receives this bundle at startup. Every cell is written only by its shard, and any thread may read it,
+//! Each shard receives these metrics at startup. Every value is written only by its shard, and any thread may read it,
 //! even after the shards exit.
 
 use crate::acknowledgements::AckLatencyStats;

@@ -24,161 +24,175 @@ macro_rules! mutant {
 }
 
 mutant! {
-    /// WAL: a batch that needs an fsync is only written, but is treated as durable.
+    /// Injected bug (WAL): a batch that needs an fsync is only written, but is treated as durable.
     AckBeforeSync,
-    /// WAL: an fsync is treated as covering writes that completed while it was in flight.
+    /// Injected bug (WAL): an fsync is treated as covering writes that completed while it was in flight.
     SyncCoversLaterWrites,
-    /// WAL: a checkpoint that frees the oldest file makes replay start one file too late.
+    /// Injected bug (WAL): a checkpoint that frees the oldest WAL file makes replay start one file too late.
     WalFreedTooEarly,
-    /// WAL: the file header that records the file's position in the WAL is not fsynced.
+    /// Injected bug (WAL): the file header that records the file's position in the WAL is not fsynced.
     WalHeaderNotSynced,
-    /// WAL: a new file's directory entry is not fsynced.
+    /// Injected bug (WAL): a new file's directory entry is not fsynced.
     WalDirectoryNotSynced,
-    /// WAL: a batch is written to a region that is still being zero-filled.
+    /// Injected bug (WAL): a batch is written to a region that is still being zero-filled.
     WalFilledOver,
-    /// WAL: a log is treated as no longer needing a file when its last extent is elsewhere, so its other extents are
-    /// not relocated.
+    /// Injected bug (WAL): only a log's last unflushed extent (run of batches in the WAL) is checked for being in an
+    /// old WAL file, so its earlier extents are not copied forward before that file is freed.
     RelocationLost,
-    /// WAL: the end marker is not written, so only later batches prove that a batch was durable.
+    /// Injected bug (WAL): the end marker, a side file that records the WAL's durable position, is not written. Only
+    /// later WAL batches then prove that a batch was durable.
     EndMarkerNotWritten,
-    /// WAL: the end marker records data as durable that has only been written.
+    /// Injected bug (WAL): the end marker, a side file that records the WAL's durable position, includes data that is
+    /// written but not fsynced.
     EndMarkerAhead,
-    /// Staging ring: an entry is overwritten before its WAL batch has been written.
+    /// Injected bug (staging ring): an entry of the staging ring (shared memory that survives a process kill) is
+    /// overwritten before its WAL batch has been written.
     StagingOverwritten,
-    /// Recovery: a killed process's staging ring is ignored.
+    /// Injected bug (recovery): the staging ring, the shared memory in which a killed process left its unwritten WAL
+    /// entries, is ignored.
     StagingNotReplayed,
-    /// Recovery: an entry's body is accepted without verifying its checksum.
+    /// Injected bug (recovery): a WAL entry's body is accepted without verifying its checksum.
     TornTailAccepted,
-    /// Recovery: durable data that has become corrupt is silently truncated as a torn tail.
+    /// Injected bug (recovery): durable data that has become corrupt is mistaken for an interrupted last write (a torn
+    /// tail) and silently truncated.
     CorruptionTreatedAsTornTail,
-    /// Recovery: a WAL is replayed to its physical end instead of stopping at its seal.
+    /// Injected bug (recovery): a previous run's WAL is replayed to its physical end instead of stopping at the seal
+    /// record that ends it.
     StaleBatchPastSeal,
-    /// Recovery: the WALs of previous generations are read and served without first being fsynced.
+    /// Injected bug (recovery): the WALs of the broker's previous runs are read and served without first being fsynced.
     TailServedBeforeSync,
-    /// Recovery: the directory entry of the new data directory metadata file is not fsynced.
+    /// Injected bug (recovery): the directory is not fsynced after replacing the metadata file that holds the broker's
+    /// generation (its run number).
     GenerationNotDurable,
-    /// Recovery: logs are assigned to the shards that owned them before the restart.
+    /// Injected bug (recovery): logs are assigned to the shards that owned them before the restart.
     WrongOwnerAfterReshard,
-    /// Recovery: a deleted topic's WAL entries are replayed into a live topic that has none.
+    /// Injected bug (recovery): a deleted topic's WAL entries are replayed into a live topic that has no WAL entries of
+    /// its own.
     DeletedTopicReplayed,
-    /// Segments: the directories of a new file are not fsynced.
+    /// Injected bug (segments): the directories of a new file are not fsynced.
     SegmentDirectoryNotSynced,
-    /// Segments: a written chunk is treated as durable without an fsync.
+    /// Injected bug (segments): a written chunk is treated as durable without an fsync.
     SegmentNotSynced,
-    /// Segments: an extent is treated as written when only its beginning is.
+    /// Injected bug (segments): an extent (a run of a log's batches in the WAL) is treated as written to its segment
+    /// when only its beginning is.
     PartialExtentInSegment,
-    /// Segments: a closed segment's file is truncated to its last full block.
+    /// Injected bug (segments): a closed segment's file is truncated to its last full block.
     RecordLostAtRoll,
-    /// Segments: a segment's first record is looked up in the previous segment.
+    /// Injected bug (segments): a segment's first record is looked up in the previous segment.
     ReadStuckAtRoll,
-    /// Segments: a segment is deleted although its last record must be retained.
+    /// Injected bug (segments): a segment is deleted although its last record must be retained.
     TrimmedOneTooFar,
-    /// Segments: segments below a new log start offset are deleted before that offset is durable.
+    /// Injected bug (segments): segments below a new log start offset are deleted before that offset is durable.
     TrimmedBeforeLogStartDurable,
-    /// Segments: an index file is accepted without verifying its checksum.
+    /// Injected bug (segments): an index file is accepted without verifying its checksum.
     CorruptIndexTrusted,
-    /// Segments: a lookup by timestamp skips the records with exactly that timestamp.
+    /// Injected bug (segments): a lookup by timestamp skips the records with exactly that timestamp.
     TimeIndexOffByOne,
-    /// Compaction: the source segments are deleted before their replacement is durable.
+    /// Injected bug (compaction): the source segments are deleted before their replacement is durable.
     OldSegmentUnlinkedFirst,
-    /// Compaction: a tombstone is removed by the first cleaning that sees it.
+    /// Injected bug (compaction): a tombstone is removed by the first cleaning that sees it.
     TombstoneRemovedTooEarly,
-    /// Compaction: a key's newest record is treated as superseded by itself.
+    /// Injected bug (compaction): a key's newest record is treated as superseded by itself.
     NewestRecordDropped,
-    /// Compaction: the flushed part of the active segment is cleaned.
+    /// Injected bug (compaction): the flushed part of the active segment is cleaned.
     ActiveSegmentCleaned,
-    /// Compaction: a producer's last batch is removed together with its last record.
+    /// Injected bug (compaction): a producer's last batch is removed together with its last record.
     LastSequenceCleaned,
-    /// Checkpoints: a checkpoint takes effect before it is fsynced.
+    /// Injected bug (checkpoints): a checkpoint takes effect before it is fsynced.
     CheckpointNotSynced,
-    /// Checkpoints: a checkpoint claims that a log's unflushed tail is in segments.
+    /// Injected bug (checkpoints): a checkpoint claims that a log's newest records are in segment files, although they
+    /// are still only in the WAL.
     CheckpointPassesTail,
-    /// Checkpoints: a checkpoint records the first segment's base offset as the log start offset.
+    /// Injected bug (checkpoints): a checkpoint records the first segment's base offset as the log start offset.
     LogStartLostAtCheckpoint,
-    /// Checkpoints: the metadata snapshot claims to include the next entry.
+    /// Injected bug (checkpoints): the metadata snapshot claims to include the next metadata entry, which it does not
+    /// contain.
     SnapshotSkipsMetadata,
-    /// Log snapshots: a snapshot claims to include records appended while it was being taken.
+    /// Injected bug (log snapshots): a snapshot claims to include records appended while it was being taken.
     SnapshotSkipsRecords,
-    /// Log snapshots: a chunk is accepted without verifying its checksum.
+    /// Injected bug (log snapshots): a snapshot chunk is accepted without verifying its checksum.
     CorruptSnapshotTrusted,
-    /// Log snapshots: a snapshot takes effect before the records in it are durable.
+    /// Injected bug (log snapshots): a snapshot takes effect before the records in it are durable.
     SnapshotAheadOfLog,
-    /// Retention: data with a timestamp ahead of the clock is treated as expired.
+    /// Injected bug (retention): data with a timestamp ahead of the clock is treated as expired.
     RetentionByClockJump,
-    /// `write.caching`: unsynced bytes are never scheduled for a flush.
+    /// Injected bug (`write.caching`): unsynced bytes are never scheduled for a flush.
     CachedNeverFlushed,
-    /// Produce: acks=1 is acknowledged as soon as the batch is appended in memory.
+    /// Injected bug (Produce): acks=1 is acknowledged as soon as the batch is appended in memory.
     AckOneBeforeWrite,
-    /// The high watermark is one past the durable offset.
+    /// Injected bug: the high watermark is one past the durable offset.
     HighWatermarkTooFar,
-    /// The high watermark follows the written offset instead of the durable one.
+    /// Injected bug: the high watermark follows the written offset instead of the durable one.
     HighWatermarkFollowsWritten,
-    /// A fetch reads up to the log end offset instead of the high watermark.
+    /// Injected bug: a fetch reads up to the log end offset instead of the high watermark.
     FetchPassesHighWatermark,
-    /// A delayed fetch is not woken when the high watermark advances.
+    /// Injected bug: a delayed fetch is not woken when the high watermark advances.
     FetchNotWoken,
-    /// Producer state keeps the last four batches instead of five.
+    /// Injected bug: producer state keeps the last four batches instead of five.
     DedupWindowOffByOne,
-    /// A duplicate batch is acknowledged before the original is durable.
+    /// Injected bug: a duplicate batch is acknowledged before the original is durable.
     DuplicateAckedEarly,
-    /// A gap in a producer's sequence numbers is accepted.
+    /// Injected bug: a gap in a producer's sequence numbers is accepted.
     SequenceGapAccepted,
-    /// Recovered producer state is discarded.
+    /// Injected bug: recovered producer state is discarded.
     ProducersForgotten,
-    /// A block of producer ids is handed out before its allocation is durable.
+    /// Injected bug: a block of producer ids is handed out before its allocation is durable.
     ProducerIdsReused,
-    /// The leader epoch is not incremented with the generation.
+    /// Injected bug: a partition's leader epoch is not incremented when the broker restarts.
     EpochNotRaised,
-    /// A new topic reuses the id of a deleted topic with the same name.
+    /// Injected bug: a new topic reuses the id of a deleted topic with the same name.
     TopicIdReused,
-    /// CreateTopics responds before the change is durable.
+    /// Injected bug: CreateTopics responds before the change is durable.
     CreateAckedEarly,
-    /// DeleteTopics responds before the change is durable.
+    /// Injected bug: DeleteTopics responds before the change is durable.
     DeleteAckedEarly,
-    /// CreatePartitions responds before the change is durable.
+    /// Injected bug: CreatePartitions responds before the change is durable.
     PartitionsAckedEarly,
-    /// Configuration changes are acknowledged before they are durable.
+    /// Injected bug: configuration changes are acknowledged before they are durable.
     ConfigAckedEarly,
-    /// DeleteRecords responds before the change is durable.
+    /// Injected bug: DeleteRecords responds before the change is durable.
     LogStartAckedEarly,
-    /// Groups: responses are sent before the records that they depend on are durable.
+    /// Injected bug (groups): responses are sent before the records that they depend on are durable.
     GroupAckedEarly,
-    /// Groups: the record of a group's generation or epoch is not written.
+    /// Injected bug (groups): the record of a group's generation or epoch is not written.
     GroupEpochNotWritten,
-    /// Groups: an offset commit from a stale generation gets a success response.
+    /// Injected bug (groups): an offset commit from a stale generation gets a success response.
     StaleOffsetCommitAcked,
-    /// Transactions: EndTxn responds before the decision is durable.
+    /// Injected bug (transactions): EndTxn responds before the decision is durable.
     EndTxnAckedEarly,
-    /// Transactions: partitions on other shards receive markers before the decision is durable.
+    /// Injected bug (transactions): partitions on other shards receive markers before the decision is durable.
     MarkersBeforeDecision,
-    /// Transactions: a restart does not complete transactions that were already decided.
+    /// Injected bug (transactions): a restart does not complete transactions that were already decided.
     DecisionForgotten,
-    /// Transactions: other shards accept records before the coordinator's log has added the partition to the
-    /// transaction.
+    /// Injected bug (transactions): other shards accept records before the coordinator's log has added the partition to
+    /// the transaction.
     AppendedBeforeAddPartitions,
-    /// Transactions: a partition accepts records of a transaction that has already ended there.
+    /// Injected bug (transactions): a partition accepts records of a transaction that has already ended in that
+    /// partition.
     LateRecordAccepted,
-    /// Transactions: a restart does not recover the aborted transactions.
+    /// Injected bug (transactions): a restart does not recover the aborted transactions.
     AbortedForgotten,
-    /// Transactions: read_committed consumers also see records of open transactions.
+    /// Injected bug (transactions): read_committed consumers also see records of open transactions.
     OpenTransactionRead,
-    /// Transactions: transactional offsets take effect even if the transaction aborts.
+    /// Injected bug (transactions): transactional offsets take effect even if the transaction aborts.
     AbortedOffsetsCount,
-    /// Transactions: a transaction commits before its records buffered by `write.caching` are written.
+    /// Injected bug (transactions): a transaction commits before its records buffered by `write.caching` are written.
     CachedNotFlushedBeforeCommit,
-    /// Transactions: a new producer with the same transactional id does not fence the old one from its transaction.
+    /// Injected bug (transactions): a new producer with the same transactional id does not fence the old producer,
+    /// which can continue its transaction.
     ZombieNotFenced,
-    /// Truncation: it is acknowledged without writing its checkpoint.
+    /// Injected bug (truncation): a log truncation is acknowledged without writing its checkpoint.
     TruncationNotCheckpointed,
-    /// Truncation: a restart replays WAL entries from before the truncation.
+    /// Injected bug (truncation): a restart replays WAL entries from before the truncation.
     OldTimelineReplayed,
-    /// Truncation: a read that overlaps the truncation continues into the new records.
+    /// Injected bug (truncation): a read that overlaps the truncation continues into the new records.
     ReadCrossesTruncation,
-    /// Truncation: a transaction whose marker was truncated is not reopened.
+    /// Injected bug (truncation): a transaction whose marker was truncated is not reopened.
     ProducerStateNotTruncated,
-    /// Shadow: the source log is not checked for divergence.
+    /// Injected bug (shadow topics): a mirrored partition is not checked for divergence from the source cluster's log.
     DivergenceIgnored,
-    /// Shadow: a batch is accepted without verifying its checksum.
+    /// Injected bug (shadow topics): a batch fetched from the source cluster is accepted without verifying its
+    /// checksum.
     CorruptBatchCopied,
 }
 
@@ -218,10 +232,11 @@ mod switch {
 mod switch {
     use super::Mutant;
 
-    /// Does nothing, because no mutants are compiled in.
+    /// Does nothing, because no mutants (injected bugs) are compiled in.
     ///
     /// # Panics
-    /// If a mutant is requested. Otherwise a test would fail to detect it for the wrong reason.
+    /// If a mutant is requested. Ignoring the request would make a test report the mutant as undetected, although it
+    /// was never active.
     pub fn set(mutant: Option<Mutant>) {
         assert!(
             mutant.is_none(),
@@ -238,7 +253,7 @@ mod switch {
 
 pub use switch::{is, set};
 
-/// Returns `wrong(value)` if the mutant is active, and `value` otherwise.
+/// Returns `wrong(value)` if the mutant (an injected bug) is active, and `value` otherwise.
 #[inline]
 pub fn mutate<T>(mutant: Mutant, value: T, wrong: impl FnOnce(T) -> T) -> T {
     if is(mutant) { wrong(value) } else { value }

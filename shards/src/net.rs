@@ -169,7 +169,8 @@ impl Stream {
     }
 
     /// Returns `Ready` when there may be data to read. If the engine has already received all available data (at most 2
-    /// KiB), returns it in a buffer that is at least half full. On `None`, call [`Stream::poll_read`].
+    /// KiB), returns that data in a buffer that is at least half full. Otherwise the result is `None`, and the caller
+    /// reads with [`Stream::poll_read`].
     #[inline]
     pub fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         match &self.inner {

@@ -124,8 +124,8 @@ pub fn is_slow(nanos: u64, at: Instant) -> bool {
     context::with(|context| context.metrics.slowest.row(context.id).is_slow(nanos, at))
 }
 
-/// Records a request on the current shard that [`is_slow`] or, with `explains`, whose client asked for a latency
-/// breakdown.
+/// Records a request on the current shard, either because it [`is_slow`] or, with `explains`, because its client asked
+/// for a latency breakdown.
 pub fn record_slow(
     kind: usize,
     times: StageTimes,

@@ -14,10 +14,11 @@ use bytes::Bytes;
 use tailwater_shards::{Arena, DmaBuf, RunConfig, SharedBuf, footprint, run, usable_cpus};
 
 const TOTAL: usize = 24 << 20;
-/// The tolerance for the process's other pages and for glibc's fragmentation of buffers below 128 KiB (up to a sixth).
-/// Doubling the cost of a block would exceed it.
+/// The tolerance, in bytes, for the process's other pages and for glibc's fragmentation of buffers below 128 KiB (up to
+/// a sixth). A regression that doubled the memory used per block would still exceed it.
 const NOISE: usize = 5 << 20;
-/// The size of a small, long-lived allocation made with each buffer, such as an extent's metadata.
+/// The size of a small, long-lived allocation made with each buffer, like the metadata that the broker keeps for cached
+/// WAL data.
 const BESIDE: usize = 100;
 
 fn resident() -> usize {
@@ -115,8 +116,8 @@ fn resident_memory_stays_within_accounted_size() {
         let done = command.env(CASE, case).output().unwrap();
         let said = String::from_utf8_lossy(&done.stdout);
         println!("{case}: {said}");
-        let told = said.contains("took ") && done.status.success();
+        let reported = said.contains("took ") && done.status.success();
         let why = String::from_utf8_lossy(&done.stderr);
-        assert!(told, "{case}: {said} {why}");
+        assert!(reported, "{case}: {said} {why}");
     }
 }

@@ -13,9 +13,9 @@ use crate::{Flip, FlipCounts, flip};
 const TOPIC: &str = "t";
 const PARTITIONS: i32 = 4;
 const GROUPS: usize = 40;
-/// Enough offset commits to trigger a snapshot, with some more after it.
+/// The number of offset commits: enough to trigger a group snapshot, with some commits after the snapshot.
 const COMMITS: usize = 90;
-/// Just below the broker's limit of 4,096 bytes.
+/// The size of each committed offset's metadata, just below the broker's limit of 4,096 bytes.
 const METADATA_BYTES: usize = 4_000;
 
 const OFFSET_COMMIT: i16 = 8;

@@ -1,7 +1,7 @@
 //! Locates the live bytes in a killed broker's data directory: those whose corruption must be detected.
 //!
-//! Excluded are padding, WAL files and batches from before the last checkpoint, active segments, and any WAL batch or
-//! checkpoint not proven durable, whose corruption is indistinguishable from a torn write.
+//! The following are not live: padding; WAL files and batches from before the last checkpoint; active segments; and any
+//! WAL batch or checkpoint not proven durable, because its corruption is indistinguishable from a torn write.
 
 use std::fs;
 use std::ops::Range;
@@ -27,7 +27,8 @@ fn range(begin: usize, end: usize) -> Range<u64> {
     begin as u64..end as u64
 }
 
-/// A WAL batch whose position matches its LSN.
+/// A WAL batch whose header LSN matches its position in the file, so it is not left over from before the file was
+/// recycled.
 struct WalBatch {
     file: PathBuf,
     at: usize,
@@ -84,7 +85,7 @@ fn groups(file: &Path) -> (u64, Vec<(Range<u64>, u64)>) {
 }
 
 /// Returns the live ranges for each type of file. Includes only the segments that belong to `indexes`. The broker had
-/// one shard, so the last file name gives the latest generation.
+/// one shard, so the last file name in sort order identifies the latest broker run (generation).
 pub(crate) fn live(data: &Path, indexes: &[PathBuf]) -> Vec<(&'static str, Live)> {
     let in_dir = |dir: &str| -> Vec<PathBuf> {
         let all: Vec<PathBuf> = disk::files(data)

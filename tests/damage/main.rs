@@ -231,7 +231,7 @@ struct Flip<'a> {
     relative: &'a Path,
     position: u64,
     mask: u8,
-    /// Whether the flip targets a live byte.
+    /// Whether the flip targets a live byte, whose corruption must be detected.
     aimed: bool,
 }
 
@@ -296,8 +296,8 @@ impl Flip<'_> {
             }
         }
         tally.named += 1;
-        // Each produce had its own WAL batch, so a corrupt record batch, WAL entry or WAL batch affects at most one
-        // partition.
+        // Each produce had its own WAL batch, so corruption of a record batch, a WAL batch or an entry in a WAL batch
+        // affects at most one partition.
         let most = match kind {
             "root" | "checkpoint" => usize::try_from(PARTITIONS).expect("value fits"),
             "index" => 0,
@@ -312,8 +312,9 @@ impl Flip<'_> {
         Ok(())
     }
 
-    /// Returns whether the output reports the corrupted file with the position of the enclosing WAL batch, record
-    /// batch, entry or checkpoint record: at or before the flip, and less than `reach` bytes away.
+    /// Returns whether the output names the corrupted file and a position that is at or before the flip and less than
+    /// `reach` bytes from it. That position is the start of the enclosing WAL batch, record batch, WAL or index entry,
+    /// or checkpoint record.
     fn is_reported(&self, output: &str, damaged: &Path, reach: u64) -> bool {
         let name = format!("{} is corrupt at byte ", damaged.display());
         output.match_indices(&name).any(|(at, name)| {

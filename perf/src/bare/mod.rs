@@ -41,9 +41,9 @@ impl RuntimeBenchmark {
         LatencyHistogram::decode(said.trim())
     }
 
-    /// Runs the JSON-encoded benchmark `asked` in this process. Called by the subprocess.
-    pub(crate) fn measure(asked: &str, duration_ns: u64) -> anyhow::Result<LatencyHistogram> {
-        match serde_json::from_str(asked)? {
+    /// Runs the JSON-encoded benchmark `requested` in this process. Called by the subprocess.
+    pub(crate) fn measure(requested: &str, duration_ns: u64) -> anyhow::Result<LatencyHistogram> {
+        match serde_json::from_str(requested)? {
             RuntimeBenchmark::Hop { from_cpu, to_cpu } => {
                 hop::measure([from_cpu, to_cpu], duration_ns)
             }

@@ -1,4 +1,5 @@
-//! Finds the highest request rate that Kafka sustains with `flush.messages=1`. Both brokers are compared at that rate.
+//! Finds the highest request rate that Kafka sustains with `flush.messages=1`. Tailwater and Kafka are then compared at
+//! that rate.
 
 use crate::driver;
 use crate::machine;
@@ -21,8 +22,8 @@ pub(super) fn found(store: &ResultStore) -> anyhow::Result<Option<u64>> {
     Ok(rate.map(|rate| *rate as u64))
 }
 
-/// Tries increasing rates and returns the highest one sustained. Returns the lowest rate if Kafka is unavailable; its
-/// scenarios are then skipped.
+/// Tries increasing rates and returns the highest one that Kafka sustains. If Kafka is unavailable, returns the lowest
+/// rate; the Kafka scenarios are then skipped.
 pub(super) fn search(store: &ResultStore, testbed: &mut Testbed) -> anyhow::Result<u64> {
     let mut best = RATES[0];
     for rate in RATES {

@@ -17,7 +17,7 @@ pub(crate) struct Side {
     pub(crate) work: ScenarioKind,
 }
 
-/// A metric of a side.
+/// A metric measured in one of the compared scenarios.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Metric {
     /// A percentile of the named histogram, in microseconds.

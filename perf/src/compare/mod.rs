@@ -1,5 +1,5 @@
-//! The `compare` subcommand: measures both sides of every goal in interleaved rounds and reports their ratios with
-//! confidence intervals.
+//! The `compare` subcommand: measures the two scenarios ("sides") of every performance goal in interleaved rounds and
+//! reports their ratios with confidence intervals.
 //!
 //! The side under test is measured twice per round, before and after the others. The difference between those two
 //! measurements (an A/A test) is the noise floor for the ratios.
@@ -116,7 +116,8 @@ fn testbed_plan(plan: &ComparePlan, scratch: PathBuf) -> anyhow::Result<TestbedP
     })
 }
 
-/// Returns the order of one round: all sides, then the sides under test a second time. Odd rounds run in reverse order.
+/// Returns the order of one round: all scenarios, then the scenarios under test a second time. Odd rounds run in
+/// reverse order.
 fn round_order<'a>(
     sides: &'a [Side],
     pairs: &[Comparison],
@@ -135,7 +136,7 @@ fn round_order<'a>(
     order
 }
 
-/// Returns the id of a side's second measurement in a round.
+/// Returns the result id of a scenario's second measurement in a round.
 fn again(name: &str) -> String {
     format!("{name}-again")
 }
@@ -173,7 +174,7 @@ fn value(
     })
 }
 
-/// Returns the values of both sides for the rounds in which both were measured.
+/// Returns the values of two compared scenarios, for the rounds in which both were measured.
 fn both(
     records: &[ScenarioResult],
     rounds: usize,

@@ -8,7 +8,7 @@ const RESAMPLES: usize = 4000;
 /// Quantiles that delimit the 95% confidence interval.
 const INTERVAL: (f64, f64) = (0.025, 0.975);
 
-/// The ratio of two medians over rounds.
+/// The ratio between two scenarios' medians, each taken over all rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Ratio {
     pub(crate) median: f64,

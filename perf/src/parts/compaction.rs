@@ -24,8 +24,8 @@ const BESIDE: &str = "beside";
 const BESIDE_BYTES: usize = 1024;
 /// Timeout for compaction to start. The cleaner checks each log every 15 s.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
-/// Disk reads above which compaction counts as started. Smaller amounts may be file system metadata or pages of the
-/// staging buffer.
+/// The bytes that the broker must read from disk before compaction counts as started. Smaller amounts may be file
+/// system metadata or pages of the WAL's staging buffer.
 const BEGUN_READ_BYTES: u64 = 8 << 20;
 const END_MAX: Duration = Duration::from_secs(300);
 /// Interval between scans of the segment files, checked after each request.
@@ -105,7 +105,8 @@ fn segments(data: &Path) -> (u64, u64) {
     (made, all)
 }
 
-/// Triggers compaction and produces in a closed loop. Returns the latencies before, during and after it, and a summary.
+/// Triggers compaction and produces in a closed loop. Returns the produce latencies before, during and after
+/// compaction, and a summary.
 fn watch(plan: &PartsPlan, target: &mut Target) -> ([LatencyHistogram; 3], String) {
     let (data, id) = (target.data(), target.id());
     let line = BlockingConnection::open(target.broker.addr)

@@ -1,5 +1,5 @@
 //! Measures device flushes per produce request as the partition count grows. One WAL batch serves all partitions of a
-//! shard, so it should cost one flush. The device's counter includes other processes' flushes.
+//! shard, so a request should cost one flush. The device's counter includes other processes' flushes.
 
 use std::fs;
 use std::time::{Duration, Instant};

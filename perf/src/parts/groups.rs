@@ -189,7 +189,7 @@ pub fn make_topic(addr: SocketAddr, name: &str, partitions: usize) -> String {
     name
 }
 
-/// Waits until FindCoordinator succeeds. The first such request makes the broker create the offsets topic.
+/// Waits until FindCoordinator succeeds. The first FindCoordinator request makes the broker create the offsets topic.
 pub fn await_coordinator(addr: SocketAddr) {
     let began = Instant::now();
     let mut line =

@@ -52,11 +52,11 @@ pub fn measure(plan: &PartsPlan) {
         let names: Vec<String> = (0..count).map(|at| format!("load-{at}")).collect();
         commit(broker.addr, &names);
         // Querying one group per coordinator shows when that coordinator has loaded.
-        let asked: BTreeMap<i32, &String> = names
+        let requested: BTreeMap<i32, &String> = names
             .iter()
             .map(|name| (coordinator(name, coordinators), name))
             .collect();
-        let asked: Vec<&String> = asked.into_values().collect();
+        let requested: Vec<&String> = requested.into_values().collect();
         let mut running = broker;
         for clean in [true, false] {
             let (mut listens, mut served) =
@@ -67,7 +67,7 @@ pub fn measure(plan: &PartsPlan) {
                 let began = Instant::now();
                 running = options.start();
                 listens.record(ns(began.elapsed()));
-                await_all(running.addr, &asked);
+                await_all(running.addr, &requested);
                 served.record(ns(began.elapsed()));
                 let pid = running.pid().as_raw_nonzero().get().unsigned_abs();
                 cpu.record(machine::cpu_ns(pid));

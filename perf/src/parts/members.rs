@@ -131,9 +131,9 @@ impl SimulatedMembers {
         }
     }
 
-    /// Runs until all members are stable and own `partitions` partitions in total. If they form `one` group, they must
-    /// also have the same epoch and assignments that differ in size by at most one. Returns the time since `began`, or
-    /// `None` on timeout.
+    /// Runs until all members are stable and own `partitions` partitions in total. If `one` is set, the members form a
+    /// single group and must also have the same member epoch and assignments that differ in size by at most one.
+    /// Returns the time since `began`, or `None` on timeout.
     pub fn wait_until_stable(
         &mut self,
         began: Instant,

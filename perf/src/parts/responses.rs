@@ -40,7 +40,7 @@ impl<'a> ResponseReader<'a> {
         i64::from_be_bytes(self.take(8).try_into().expect("eight bytes"))
     }
 
-    /// Reads a count or length, which must fit the remaining bytes: callers allocate by it.
+    /// Reads a count or length. It must not exceed the remaining bytes, because callers use it to size allocations.
     pub fn count(&mut self) -> usize {
         let count = usize::try_from(self.i32()).unwrap_or(0);
         assert!(count <= self.0.len(), "count {count} exceeds the response");

@@ -8,7 +8,7 @@ const TIMEOUT_MS: i32 = 60_000;
 const WAIT_MS: i32 = 10_000;
 const BYTES_MAX: i32 = 1 << 20;
 
-/// Encodes a FindCoordinator request. The first one makes the broker create the transaction state topic.
+/// Encodes a FindCoordinator request. The first such request makes the broker create the transaction state topic.
 pub fn find_coordinator(id: &str) -> Vec<u8> {
     request(10, 1).text(id).i8(1).end()
 }

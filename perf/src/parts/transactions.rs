@@ -128,9 +128,9 @@ fn rate(side: &Side, producers: usize, records: usize, duration: Duration) -> Me
                 let mut ends = LatencyHistogram::default();
                 while began.elapsed() < duration {
                     producer.produce(partition, records);
-                    let asked = Instant::now();
+                    let requested = Instant::now();
                     producer.commit();
-                    ends.record(ns(asked.elapsed()));
+                    ends.record(ns(requested.elapsed()));
                 }
                 ends
             })

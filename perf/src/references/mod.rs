@@ -18,8 +18,8 @@ pub(crate) use disk::RawDisk;
 /// Number of warm-up operations before measuring.
 const WARM_UP: usize = 200;
 
-/// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. A sleeping core would
-/// handle interrupts later.
+/// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. If the client's core
+/// slept instead, it would be slower to handle interrupts.
 pub(crate) fn with_spinning_client(
     cpu: usize,
     client_cpu: usize,
@@ -48,7 +48,7 @@ pub(crate) fn with_spinning_client(
 pub(crate) struct RoundTripSpec {
     pub(crate) request_bytes: usize,
     pub(crate) response_bytes: usize,
-    /// Applies to both client and server.
+    /// The wait mode of both client and server.
     pub(crate) wait: WaitMode,
 }
 

@@ -19,7 +19,8 @@ pub(crate) use rows::rows;
 pub(crate) enum SuiteSize {
     /// At most 8 minutes: every scenario twice, for a few seconds.
     Quick,
-    /// At most an hour: every scenario on both cores, with busy-polling and blocking clients.
+    /// At most an hour: every scenario with the broker on each of the two cores, and with busy-polling and blocking
+    /// clients.
     Full,
 }
 
@@ -54,13 +55,13 @@ pub(crate) struct CpuLayout {
 }
 
 impl CpuLayout {
-    /// The layout shown in charts.
+    /// The CPU layout whose results the charts show.
     pub(crate) const DEFAULT: CpuLayout = CpuLayout {
         on: CpuRole::Broker,
         wait: WaitMode::Spin,
     };
 
-    /// Returns the layout of a round. A broker that the run did not start is never moved to the other core.
+    /// Returns the CPU layout of a round. A broker that the run did not start stays on the same core in every round.
     pub(crate) fn of_round(size: SuiteSize, starts_broker: bool, round: usize) -> Self {
         if size == SuiteSize::Quick {
             return Self::DEFAULT;
@@ -248,7 +249,7 @@ pub(crate) enum BackgroundLoad {
     /// A consumer repeatedly reads a separate topic of `mib` MiB from the start, as fast as possible.
     Backfill {
         mib: u64,
-        /// The data exceeds the broker's cache and must be read from disk. The scenario fails if it is not.
+        /// Whether the data exceeds the broker's cache. If so, the scenario fails unless the broker reads it from disk.
         from_disk: bool,
     },
     /// The main topic starts with a backlog of `mib` MiB, which a consumer drains.

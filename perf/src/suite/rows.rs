@@ -13,7 +13,8 @@ use crate::poller::WaitMode;
 pub(super) const POWER: &str = "power loss";
 pub(super) const NOTHING: &str = "n/a (nothing is stored)";
 
-/// Returns all scenarios in round order. Those that start their own broker are included only if `starts_broker` is set.
+/// Returns all scenarios in the order they run in a round. Those that start their own broker are included only if
+/// `starts_broker` is set.
 pub(crate) fn rows(size: SuiteSize, kind: BrokerKind, starts_broker: bool) -> Vec<Scenario> {
     let mut rows = references::disk(size);
     rows.extend(references::others());

@@ -34,7 +34,7 @@ pub(crate) struct TestbedPlan {
     /// Broker flags in addition to those that the testbed sets.
     pub(crate) broker_flags: Vec<String>,
     pub(crate) scratch: PathBuf,
-    /// A single shard runs on the first CPU. Multiple shards are assigned round-robin to all of them.
+    /// The broker's CPUs. A single shard runs on the first; multiple shards are assigned round-robin to all of them.
     pub(crate) broker_cpus: Vec<usize>,
     pub(crate) client_cpus: Vec<usize>,
     /// Duration of each measurement.
@@ -50,7 +50,7 @@ pub(crate) struct Testbed {
     broker: Option<Peer>,
     /// A second broker with `--poll spin`, started on first use.
     spinner: Option<Peer>,
-    /// Started on first use. An error holds the reason why it is unavailable.
+    /// The Kafka broker, started on first use, or the reason why it is unavailable.
     kafka: Option<Result<Peer, String>>,
     redis: Option<Result<Peer, String>>,
     topics: usize,
@@ -58,7 +58,8 @@ pub(crate) struct Testbed {
 
 /// Duration of the load that warms up Kafka's JIT compiler before measurements start.
 const KAFKA_WARM_UP_NS: u64 = 15 * SECOND_NS;
-/// Checks retention every second, because scenarios are shorter than the default interval of five minutes.
+/// Broker flags that check retention every second, because scenarios are shorter than the default interval of five
+/// minutes.
 const RETENTION_EACH_SECOND: &[&str] = &["--set", "log.retention.check.interval.ms=1000"];
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
@@ -132,8 +133,8 @@ impl Testbed {
         })
     }
 
-    /// Pauses every managed broker except `but`, and flushes the dirty pages of Kafka and Redis, so that they do not
-    /// disturb the measurement.
+    /// Pauses every server that the testbed started except the one given by `but`, and flushes the dirty pages of Kafka
+    /// and Redis, so that none of them disturbs the measurement.
     fn quiet(&self, but: ActivePeer) -> anyhow::Result<Vec<Paused>> {
         let started = |peer: &'_ Option<Result<Peer, String>>| matches!(peer, Some(Ok(_)));
         let peers = [

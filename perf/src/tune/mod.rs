@@ -19,7 +19,7 @@ pub(crate) struct TunePlan {
     pub(crate) broker: PathBuf,
     pub(crate) broker_flags: Vec<String>,
     pub(crate) out: PathBuf,
-    /// A single shard runs on the first CPU. Multiple shards are assigned round-robin to all of them.
+    /// The broker's CPUs. A single shard runs on the first; multiple shards are assigned round-robin to all of them.
     pub(crate) broker_cpus: Vec<usize>,
     pub(crate) client_cpus: Vec<usize>,
     pub(crate) rounds: usize,

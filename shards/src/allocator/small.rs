@@ -33,7 +33,7 @@ struct FreeList {
 }
 
 thread_local! {
-    // Has no destructor, so it stays usable during thread exit.
+    // The cache has no destructor, so it stays usable during thread exit.
     static CACHE: UnsafeCell<FreeList> = const {
         UnsafeCell::new(FreeList {
             capacity_left: 0,

@@ -1,6 +1,6 @@
-//! An arena that stores many small copies in shared chunks.
+//! An arena that stores copies of many small byte strings in shared chunks.
 //!
-//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. A [`Arena`] instead
+//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. An [`Arena`] instead
 //! copies the useful bytes back to back into chunks that have no such overhead.
 //!
 //! Invariants: a chunk never grows, so its bytes never move. A chunk is freed, on any shard, once all its slices are
@@ -14,11 +14,12 @@ use bytes::{Bytes, BytesMut};
 
 use super::remote_free::BufferOwner;
 
-/// One entry may use at most 1/`PART_DIVISOR` of a chunk, which also limits the space wasted at the chunk's end.
+/// One copied byte string may use at most 1/`PART_DIVISOR` of a chunk, which also limits the space wasted at the
+/// chunk's end.
 const PART_DIVISOR: usize = 4;
 
-/// Up to this length the C library copies with vector instructions, and beyond it with `rep movsb`. The latter is
-/// slower on recently written memory, and valgrind counts it per byte: see docs/decisions/small-requests.md.
+/// The largest length that the C library copies with vector instructions. Longer copies use `rep movsb`, which is
+/// slower on recently written memory and which valgrind counts per byte: see docs/decisions/small-requests.md.
 const COPY_STEP_BYTES: usize = 2048;
 
 /// An arena of small byte strings, stored in fixed-size chunks.
@@ -27,14 +28,15 @@ pub struct Arena {
     open: Option<Chunk>,
 }
 
-/// The chunk being filled. As in [`Part`], the registration must be dropped before the bytes.
+/// The chunk being filled. As in [`Part`], the chunk's address must be unregistered from its shard before its memory is
+/// freed.
 struct Chunk {
     registration: Arc<ChunkRegistration>,
     /// The unused remainder of the chunk.
     rest: BytesMut,
 }
 
-/// The result of copying bytes into a [`Arena`].
+/// The result of copying bytes into an [`Arena`].
 pub struct ArenaSlice {
     /// The copied bytes.
     pub bytes: Bytes,
@@ -42,14 +44,14 @@ pub struct ArenaSlice {
     pub is_first: bool,
 }
 
-/// Keeps a chunk registered with its owning shard until all its slices are dropped.
+/// A guard that keeps a chunk in its owning shard's index of live allocations until all its slices are dropped.
 struct ChunkRegistration {
     address: usize,
     owner: BufferOwner,
 }
 
-/// A slice of a chunk. The registration is dropped before the bytes, so an address is never reused while it is still
-/// registered.
+/// A slice of a chunk. Its fields drop in an order that unregisters the chunk's address before freeing the memory, so
+/// an address is never reused while it is still registered.
 struct Part {
     _registration: Arc<ChunkRegistration>,
     bytes: Bytes,
@@ -75,7 +77,7 @@ impl Arena {
         self.chunk_bytes
     }
 
-    /// Returns the maximum size of one entry.
+    /// Returns the maximum length of a byte string that can be copied into the arena.
     #[must_use]
     pub fn part_bytes_max(&self) -> usize {
         self.chunk_bytes / PART_DIVISOR

@@ -1,6 +1,7 @@
 //! A pool of small write buffers that are reused once their last write has completed.
 //!
-//! Invariant: a pooled buffer is all zeros after its last contents, so reuse has little to clear.
+//! Invariant: in a pooled buffer, every byte past the end of its most recent contents is zero, so reuse has little to
+//! clear.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ pub struct BufferPool {
 }
 
 impl BufferPool {
-    /// Like [`DmaBuf::gathered`], but reuses a buffer if possible. Calls `finish` on the head and the pieces, then
-    /// freezes the buffer.
+    /// Like [`DmaBuf::gathered`], but reuses a pooled buffer if possible. Before freezing the buffer, calls `finish` on
+    /// its filled part: the `head` zero bytes followed by the pieces.
     pub fn gathered<'a, T>(
         &mut self,
         len: usize,

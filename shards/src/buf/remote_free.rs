@@ -20,7 +20,7 @@ use crate::engine::thread_id::ShardThreadId;
 /// The list size, in bytes, at which the owning shard is woken to free it.
 const WAKE_BYTES: usize = 1 << 20;
 
-/// Memory that must be freed on its owning shard.
+/// A buffer that must be freed on its owning shard.
 pub(crate) enum Payload {
     /// A frozen buffer, also referenced by its in-flight writes.
     Written(Rc<DmaBuffer>),
@@ -55,7 +55,7 @@ pub(crate) struct RemoteFreeList {
     thread: ShardThreadId,
     /// Bytes on the list. Lets the shard see that the list is empty without locking.
     waiting_bytes: AtomicUsize,
-    /// `None` after the shard has exited. Bounded by what the shard has allocated.
+    /// The buffers waiting to be freed, or `None` after the shard has exited. Bounded by what the shard has allocated.
     list: Mutex<Option<List>>,
     /// The address and length of every shared payload and of every [`Arena`](super::Arena) chunk. Other threads lock it
     /// only briefly, to remove an entry.
@@ -79,7 +79,7 @@ impl RemoteFreeList {
         })
     }
 
-    /// Registers a payload whose bytes may now be shared.
+    /// Adds a buffer whose bytes may now be shared to the index of live allocations.
     fn register_buffer(&self, payload: &[u8]) {
         self.register_range(payload.as_ptr().addr(), payload.len());
     }
@@ -181,12 +181,13 @@ impl RemoteFreeList {
     }
 }
 
-/// The owner of a payload.
+/// The shard, if any, on which a buffer must be freed.
 #[derive(Clone)]
 pub(crate) enum BufferOwner {
     /// A non-simulated shard.
     Shard(Arc<RemoteFreeList>),
-    /// No owner: the buffer was frozen outside such a shard, so io_uring never sees it and its `Rc` is never cloned.
+    /// No owner: the buffer was frozen in the simulator or outside any shard, so io_uring never sees it and its `Rc` is
+    /// never cloned.
     Unowned,
 }
 
@@ -204,14 +205,14 @@ impl BufferOwner {
         }
     }
 
-    /// Registers the payload as shared until it is released.
+    /// Adds the buffer to its owner's index of live allocations, until it is released.
     pub(crate) fn register_buffer(&self, payload: &[u8]) {
         if let BufferOwner::Shard(owner) = self {
             owner.register_buffer(payload);
         }
     }
 
-    /// Registers `bytes` bytes at `address` as shared until they are unregistered.
+    /// Adds `bytes` bytes at `address` to the owner's index of live allocations, until they are unregistered.
     pub(crate) fn register_range(&self, address: usize, bytes: usize) {
         if let BufferOwner::Shard(owner) = self {
             owner.register_range(address, bytes);

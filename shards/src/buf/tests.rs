@@ -76,10 +76,10 @@ fn buffer_dropped_after_shard_exit_is_leaked() {
 fn unowned_buffer_is_freed_anywhere_and_cannot_be_written() {
     let buf = DmaBuf::zeroed(4096).freeze();
     let other = buf.clone();
-    let refused = thread::spawn(move || {
+    let rejected = thread::spawn(move || {
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| other.write_source())).is_err()
     });
-    assert!(refused.join().unwrap());
+    assert!(rejected.join().unwrap());
     thread::spawn(move || drop(buf)).join().unwrap();
 }
 

@@ -65,9 +65,9 @@ pub(super) fn check_full_write(written: usize, pos: u64, buf: &[u8]) -> io::Resu
     if written == buf.len() {
         return Ok(());
     }
-    let sentence = format!(
+    let message = format!(
         "short write: {written} of {} bytes written at position {pos}",
         buf.len()
     );
-    Err(io::Error::new(io::ErrorKind::StorageFull, sentence))
+    Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }

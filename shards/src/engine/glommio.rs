@@ -134,8 +134,9 @@ impl Shard {
 
     /// Starts the shard's internal background tasks.
     fn begin(&self) -> TaskHandle<()> {
-        // This task is not in the task table. It forwards wakeups to the others and uses glommio's own waker. Other
-        // threads may use that waker, because the task lives until the table is empty.
+        // This task forwards wakeups from other threads to the shard's tasks. It is not in the task table and uses
+        // glommio's own waker. Other threads may safely use that waker, because this task lives until the table is
+        // empty.
         let hub = glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
             .expect("the default queue is always there");
         let free_list = Arc::clone(&self.inner.free_list);
@@ -167,9 +168,9 @@ impl Shard {
         self.inner.free_list.free();
     }
 
-    /// Waits for the blocking thread, which panics if the executor is gone when a call finishes. Calls run in order, so
-    /// once a final no-op completes, all abandoned calls have too. If a call hangs, the wait times out and the executor
-    /// is leaked.
+    /// Waits for glommio's blocking thread to finish its calls, because that thread panics if a call finishes after the
+    /// executor is gone. Calls run in order, so once a final no-op completes, all abandoned calls have too. If a call
+    /// hangs, the wait times out and the executor is leaked.
     async fn end_blocking_calls(&self) {
         let last = super::fs_ops::run_blocking(|| Ok(()));
         if crate::time::timeout(BLOCKING_END_MAX, last).await.is_err() {
@@ -200,7 +201,7 @@ impl Shard {
 /// end connects, so this uses a channel whose other end never connects.
 #[derive(Default)]
 struct IoPollWaker {
-    /// Created on first use, because it needs a running executor.
+    /// The future that waits for the channel to connect. Created on first use, because it needs a running executor.
     waits: RefCell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }
 
@@ -249,7 +250,7 @@ impl Drop for InFlight {
 }
 
 pub(crate) struct Sleep {
-    /// `None` if the deadline has passed.
+    /// The timer, or `None` if the deadline has passed.
     timer: Option<Timer>,
 }
 
@@ -267,7 +268,7 @@ impl Future for Sleep {
 }
 
 pub(crate) struct TaskHandle<T> {
-    /// `None` only during `detach`.
+    /// The glommio task. `None` only during `detach`.
     task: Option<glommio::Task<T>>,
 }
 

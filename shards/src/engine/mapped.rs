@@ -1,4 +1,5 @@
-//! Staging memory for the non-simulated engines: memory-mapped files backed by the page cache.
+//! Staging memory (memory that survives a process kill) for the non-simulated engines: memory-mapped files backed by
+//! the page cache.
 
 use std::ffi::c_void;
 use std::fs;
@@ -48,7 +49,8 @@ impl Mapped {
         // SAFETY: the range lies within the writable mapping. The mapping is never read here and no reference to it
         // exists, so `from` cannot overlap it.
         unsafe { to.copy_from_nonoverlapping(NonNull::from(from).cast(), from.len()) };
-        // Keep stores in program order, because the next process reads them after a kill.
+        // Keep stores in program order, because if this process is killed, its successor reads whatever was stored so
+        // far.
         compiler_fence(Ordering::SeqCst);
     }
 }
@@ -126,7 +128,7 @@ mod tests {
     #[test]
     fn rejects_file_system_without_in_place_writes() {
         let file = fs::File::open("/proc/self/status").unwrap();
-        let refused = require_in_place_writes(&file).unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::Unsupported);
+        let rejected = require_in_place_writes(&file).unwrap_err();
+        assert_eq!(rejected.kind(), io::ErrorKind::Unsupported);
     }
 }

@@ -7,7 +7,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::boot::BootError;
 
-/// glommio does not start with a lower limit, even for root, to whom the limit does not apply.
+/// The lowest RLIMIT_MEMLOCK with which glommio starts. It checks this even for root, to whom the limit does not apply.
 const FLOOR_BYTES: u64 = 512 * 1024;
 
 /// Locked memory per shard: three rings of 128 entries, each with 64 KiB of registered memory.

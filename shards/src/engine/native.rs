@@ -71,8 +71,8 @@ struct Inner {
     /// Tasks to wake after the next I/O poll.
     after_io_poll: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
-    /// Set just after a wakeup: the time until which sends and cross-shard wakeups are deferred, to submit them with
-    /// the system call for the next sleep.
+    /// The time until which socket sends and wakeups of other shards are deferred, so that the system call for the next
+    /// sleep also submits them. Set just after this shard wakes up.
     defers_until_nanos: Cell<Option<u64>>,
     free_list: Arc<RemoteFreeList>,
     watch: StallDetector,

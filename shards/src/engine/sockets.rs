@@ -77,9 +77,9 @@ impl Descriptor<'_> {
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
     pub(crate) fn peer_has_closed(self) -> io::Result<bool> {
         let ended = PollFlags::RDHUP | PollFlags::ERR | PollFlags::HUP;
-        let mut asked = [PollFd::from_borrowed_fd(self.0, PollFlags::RDHUP)];
-        rustix::event::poll(&mut asked, Some(&Timespec::default()))?;
-        let [reported] = asked;
+        let mut requested = [PollFd::from_borrowed_fd(self.0, PollFlags::RDHUP)];
+        rustix::event::poll(&mut requested, Some(&Timespec::default()))?;
+        let [reported] = requested;
         Ok(reported.revents().intersects(ended))
     }
 

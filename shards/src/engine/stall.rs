@@ -17,15 +17,15 @@ use crate::counters::{Counter, count};
 /// acknowledgements.
 const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 
-/// The maximum number of stalls logged per second; exceeding it means that a fifth of the time is lost. Further stalls
-/// are counted and reported in the next log line.
+/// The maximum number of stalls logged per second. At that rate, stalls already take a fifth of the shard's time.
+/// Further stalls are counted and reported in the next log line.
 const LOGS_PER_SECOND_MAX: u32 = 20;
 
 /// The awake time between two samples of the thread's CPU time. A poll at least this long also triggers a sample, to
 /// detect preemption.
 const SAMPLE_INTERVAL_NANOS: u64 = 1_000_000;
 
-/// The CPU time that a parking shard is assumed to spend in the kernel between two event loop iterations.
+/// The CPU time that a shard that sleeps when idle is assumed to spend in the kernel between two event loop iterations.
 const KERNEL_WORK_NANOS: u64 = 20_000;
 
 /// The most recent sample of the thread's CPU time, and when it was taken.
@@ -35,7 +35,7 @@ struct CpuSample {
     ran_nanos: u64,
     /// Time since the sample that was not spent polling tasks.
     idle_nanos: u64,
-    /// The part of that time during which the thread is assumed to have slept.
+    /// The part of `idle_nanos` during which the thread is assumed to have slept.
     slept_nanos: u64,
 }
 

@@ -55,7 +55,7 @@ impl Running {
         let (started_tx, started) = channel();
         let (end_tx, ends) = channel();
         let mut threads = Vec::with_capacity(cfg.cpus.len());
-        let mut refused = None;
+        let mut rejected = None;
         let shard_count = u16::try_from(cfg.cpus.len()).expect("checked by `run`");
         let metrics = ShardMetrics::new(shard_count, cfg.poll);
         for (index, &cpu) in cfg.cpus.iter().enumerate() {
@@ -77,7 +77,7 @@ impl Running {
             match spawned {
                 Ok(thread) => threads.push(thread),
                 Err(error) => {
-                    refused = Some(BootError::Thread(error));
+                    rejected = Some(BootError::Thread(error));
                     break;
                 }
             }
@@ -86,10 +86,10 @@ impl Running {
         for _ in 0..threads.len() {
             // Every thread reports exactly once, even if it panics.
             if let Ok(Err(error)) = started.recv() {
-                refused.get_or_insert(error);
+                rejected.get_or_insert(error);
             }
         }
-        let Some(error) = refused else {
+        let Some(error) = rejected else {
             gate.decide(true);
             return Ok(Running {
                 threads,

@@ -1,4 +1,4 @@
-//! Schedules cold reads in the gaps between WAL writes.
+//! Schedules cold reads (reads of old data) in the gaps between WAL writes.
 //!
 //! A device finishes its pending reads before a WAL write, and again before the fsync. So a cold read does not start
 //! while this shard has a WAL write in flight. If no gap comes, the read waits only as long as the previous read took,
@@ -14,7 +14,7 @@ use crate::time::{Instant, now, poll_began, timeout};
 /// Cold reads run in parallel again after this long without a WAL write.
 pub(super) const WAL_IDLE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The maximum time that a read waits for a gap, however slow the previous read was.
+/// The maximum time that a cold read waits for a gap between WAL writes, however slow the previous read was.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// One shard's gate that delays cold reads while WAL writes are in flight.

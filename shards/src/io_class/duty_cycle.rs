@@ -16,7 +16,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The maximum accumulated pause.
 const TOTAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The interval at which a paused operation rechecks its share, which may have been raised.
+/// The interval at which a paused operation rechecks its class's allowed share of the time, which may have been raised.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The duty-cycle state of one I/O class.

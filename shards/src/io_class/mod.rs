@@ -22,7 +22,7 @@ use crate::sync::{Permit, Semaphore};
 /// The purpose of a file operation, which determines its limits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum IoClass {
-    /// WAL writes, which acknowledgements wait for. Unlimited.
+    /// WAL writes, which acknowledgements wait for. This class has no concurrency limit.
     Wal,
     /// Reads near the end of a log, for consumers that are caught up.
     TailRead,
@@ -30,7 +30,7 @@ pub enum IoClass {
     ColdRead,
     /// Flushes of data from the WAL to segment files.
     SegmentFlush,
-    /// Everything else: checkpoints, recovery, zeroing, deletion.
+    /// All other file I/O: checkpoints, recovery, zeroing and deletion.
     Maintenance,
 }
 
@@ -69,8 +69,9 @@ impl IoClass {
         }
     }
 
-    /// Returns the class's minimum share in thousandths, however late acknowledgements are. The WAL must still be
-    /// freed, and consumers that are nearly caught up must not fall behind.
+    /// Returns the minimum fraction of time, in thousandths, that the class may run when it is throttled because
+    /// acknowledgements are late. WAL space must still be freed, and consumers that are nearly caught up must not fall
+    /// behind.
     const fn share_min(self) -> u32 {
         match self {
             IoClass::Wal => FULL_SHARE,
@@ -134,7 +135,7 @@ impl IoStats {
     }
 }
 
-/// The share that means no throttling, in thousandths.
+/// The background I/O share that means no throttling: all of the time, in thousandths.
 pub const FULL_SHARE: u32 = 1000;
 
 /// Limits the current shard's background I/O to `thousandths` of the time, subject to each class's minimum. With
@@ -158,12 +159,12 @@ pub(crate) struct Admitted<'a> {
     _permit: Option<Permit>,
 }
 
-/// A shard's part of the device budget, and its counters.
+/// A shard's part of the device's limits on in-flight operations, and its I/O counters.
 pub(crate) struct ClassBudget {
     limits: [Option<Semaphore>; IoClass::ALL.len()],
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
     gate: ColdReadGate,
-    /// The background I/O share, in thousandths.
+    /// The fraction of time in which background I/O may run, in thousandths.
     share: Cell<u32>,
     is_freeing: Cell<bool>,
     stats: std::cell::RefCell<IoStats>,
@@ -240,9 +241,9 @@ mod tests {
             let (budget, ms) = (ClassBudget::new(1), Duration::from_millis);
             // Runs one operation and returns how long it waited for admission.
             let operation = async |class, takes| {
-                let asked = now();
+                let requested = now();
                 let _admitted = budget.admit(class).await;
-                let waited = now() - asked;
+                let waited = now() - requested;
                 sleep(takes).await;
                 waited.as_millis()
             };

@@ -1,10 +1,11 @@
 //! Per-shard histograms of request latency, in total and by stage.
 //!
-//! As with the counters, each cell is written only by its shard and may be read by any thread. Recording is a few plain
-//! adds, and reading costs the shard nothing. Request kinds are opaque numbers here; the reader maps them to names.
+//! Each histogram cell is an atomic counter that only its shard writes and any thread may read. Recording is a few
+//! plain adds, and reading costs the shard nothing. Request kinds are opaque numbers here; the reader maps them to
+//! names.
 //!
-//! Limits: a kind's cells (about 40 KiB) are allocated on its first use, and there are at most [`KINDS_MAX`] kinds.
-//! Memory does not grow after that.
+//! Limits: a kind's histograms (about 40 KiB) are allocated on its first use, and there are at most [`KINDS_MAX`]
+//! kinds. Memory does not grow after that.
 
 mod buckets;
 mod packed;
@@ -58,7 +59,7 @@ stages! {
     RequestQueue => "request_queue",
     /// Decoding the request and, for Produce, validating its record batches.
     Validate => "validate",
-    /// The round trip to the owning shard.
+    /// The round trip to the shard that owns the requested data.
     CrossShard => "cross_shard",
     /// Appending in memory, including any wait for WAL capacity.
     Append => "append",
@@ -125,8 +126,8 @@ fn zeros<const N: usize>() -> [AtomicU64; N] {
     std::array::from_fn(|_| AtomicU64::new(0))
 }
 
-/// Adds to a cell. Only the owning shard may call this; with a single writer, a separate load and store cannot lose an
-/// update.
+/// Adds to one atomic counter of a histogram. Only the owning shard may call this; with a single writer, a separate
+/// load and store cannot lose an update.
 fn add(cell: &AtomicU64, count: u64) {
     cell.store(
         cell.load(Ordering::Relaxed).wrapping_add(count),

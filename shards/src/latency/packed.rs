@@ -1,4 +1,4 @@
-//! A compact encoding of latency snapshots, whose cells are nearly all zero.
+//! A compact encoding of latency snapshots, in which nearly all histogram values are zero.
 
 use super::buckets::BUCKETS;
 use super::{Histogram, STAGES, Snapshot};

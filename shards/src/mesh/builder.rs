@@ -1,4 +1,4 @@
-//! Creates the endpoints of a mesh, which are then moved to their shards.
+//! Creates the endpoints of a mesh (request-reply messaging between shards), which are then moved to their shards.
 
 use std::fmt;
 use std::rc::Rc;
@@ -40,7 +40,8 @@ impl<Q: Send + 'static, A: Send + 'static> UnattachedMesh<Q, A> {
         self.me
     }
 
-    /// Attaches the endpoint and starts its drain task. Panics if called on another shard.
+    /// Attaches the endpoint and starts the task that drains its inbound messages. Panics unless called on the
+    /// endpoint's own shard.
     pub fn attach(self) -> Mesh<Q, A> {
         assert_eq!(
             self.me,

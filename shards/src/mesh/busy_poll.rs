@@ -1,9 +1,9 @@
-//! Busy-polling for the drain task of a spinning shard.
+//! Busy-polling for the drain task, which reads a spinning shard's messages from other shards.
 //!
 //! Instead of sleeping, the task stays ready, and every other ready task runs between two of its polls. This is many
-//! times cheaper for both sides: no wakeup is needed, and the engine does not poll for I/O in between. To delay I/O by
-//! no more than a few microseconds, the task allows an I/O poll after every [`POLLS_PER_IO_POLL`] polls, which together take about
-//! as long as one I/O poll.
+//! times cheaper for both the sending and the receiving shard: no wakeup is needed, and the engine does not poll for
+//! I/O in between. To delay I/O by no more than a few microseconds, the task allows an I/O poll after every
+//! [`POLLS_PER_IO_POLL`] polls, which together take about as long as one I/O poll.
 
 use std::task::Context;
 use std::time::Duration;

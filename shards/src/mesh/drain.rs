@@ -1,4 +1,4 @@
-//! The task that drains a shard's inbound rings, even while its outbound rings are full.
+//! The task that drains a shard's inbound message rings, even while its outbound rings are full.
 //!
 //! It waits only for messages. A request that cannot be completed immediately continues in its own task, and every
 //! reply has a reserved slot. So two shards that fill each other's rings cannot deadlock.
@@ -70,7 +70,7 @@ impl<Q, A> Drain<Q, A> {
         })
     }
 
-    /// Busy-polls or prepares to sleep after finding no messages. Returns false if one has arrived meanwhile.
+    /// Busy-polls or prepares to sleep after finding no messages. Returns false if a message has arrived meanwhile.
     fn idle(&mut self, cx: &mut Context<'_>) -> bool {
         if self.busy_poll.poll_again(cx) {
             return true;

@@ -35,7 +35,8 @@ pub struct MeshStats {
     pub messages_sent: u64,
     /// Number of sent messages that had to wake the receiving shard.
     pub wakes: u64,
-    /// Number of requests that had to wait for a credit.
+    /// Number of requests that had to wait for a flow-control credit, because too many were in flight to the same
+    /// shard.
     pub credit_waits: u64,
 }
 
@@ -48,7 +49,7 @@ pub(super) struct Endpoint<Q, A> {
     wake_cell: SharedWakeCell,
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
-    /// Requests that arrived before a handler was set. Bounded by the peers' credits.
+    /// Requests that arrived before a handler was set. Bounded by the peers' limits on in-flight requests.
     early_requests: RefCell<VecDeque<(ShardId, ReplySlot, Q)>>,
     messages_sent: Cell<u64>,
     wakes: Cell<u64>,

@@ -52,8 +52,9 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         }
     }
 
-    /// Sends `q` to shard `to` and returns once it is queued. If no credit is free, waits for one, in the order of the
-    /// first polls. A request to this shard calls the handler directly and needs no credit.
+    /// Sends `q` to shard `to` and returns once it is queued. Each in-flight request holds a flow-control credit; if
+    /// none is free, senders wait for one in the order in which they were first polled. A request to this shard calls
+    /// the handler directly and needs no credit.
     ///
     /// The reply is [`MeshClosed`] if the target has left the mesh. Panics if there is no such shard.
     pub async fn send(&self, to: ShardId, q: Q) -> PendingReply<A> {

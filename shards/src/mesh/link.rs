@@ -1,4 +1,4 @@
-//! A link to one peer shard: an outbound ring, an inbound ring and the peer's wake cell.
+//! A link to one peer shard: an outbound message ring, an inbound message ring, and the `WakeCell` that wakes the peer.
 
 use super::cache_line::CacheLine;
 use super::reply::ReplySlot;
@@ -15,7 +15,7 @@ pub(super) enum Message<Q, A> {
     NoReply(ReplySlot),
 }
 
-/// The wake cell of a shard.
+/// A shared handle through which other shards wake a shard's sleeping drain task.
 pub(super) type SharedWakeCell = Arc<CacheLine<WakeCell>>;
 
 /// One shard's side of a link to a peer. Closed when dropped.
@@ -42,7 +42,8 @@ impl<Q, A> Link<Q, A> {
         }
     }
 
-    /// Sends a message, and returns true if that woke the peer. Panics if the ring is full, which the credits prevent.
+    /// Sends a message, and returns true if that woke the peer. Panics if the ring is full, which credit-based flow
+    /// control prevents.
     pub(super) fn push(&self, message: Message<Q, A>) -> bool {
         if self.out.push(message).is_err() {
             unreachable!("a credit reserves a slot for a request and one for its reply");
@@ -79,7 +80,7 @@ impl<Q, A> Drop for Link<Q, A> {
     }
 }
 
-/// One shard's links and wake cell.
+/// One shard's links to its peers, and the `WakeCell` through which they wake it.
 pub(super) struct Links<Q, A> {
     /// The cell through which peers wake this shard.
     pub(super) wake_cell: SharedWakeCell,

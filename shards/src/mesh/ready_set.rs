@@ -1,8 +1,8 @@
-//! Cross-shard readiness flags: which sources have new data, and how many bytes in total.
+//! Cross-shard readiness flags: which partitions have new data, and how many bytes in total.
 //!
-//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's owner a [`ReadyMarker`].
-//! Marks coalesce: any number of them before the next [`ReadySet::take`] become one bit and one byte total. The waiter
-//! is woken only when the total reaches its threshold.
+//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's owning shard a
+//! [`ReadyMarker`], with which it marks its slot when data arrives. Marks coalesce: any number of them before the next
+//! [`ReadySet::take`] become one bit and one byte total. The waiter is woken only when the total reaches its threshold.
 //!
 //! No mark is lost. A marker sets its bit before adding its bytes, and `take` reads the total before clearing the bits.
 //! So `reset_total` subtracts only bytes whose bits `take` has visited, and the others stay in the total.
@@ -23,7 +23,7 @@ struct Shared {
     total: AtomicU64,
     /// The waiter is woken when `total` reaches this.
     needed: AtomicU64,
-    /// Wakes the waiter regardless of `total`.
+    /// Whether to wake the waiter even if `total` is below the threshold.
     urgent: AtomicBool,
     /// Whether the set has been dropped, so that marking it has no effect.
     dead: AtomicBool,
@@ -39,7 +39,7 @@ pub struct ReadySet {
     /// The part of `total` that the last `take` accounted for.
     taken: Cell<u64>,
     waiting: Cell<bool>,
-    /// Makes the type `!Send`, so that the waker in the cell is dropped on its own thread.
+    /// Makes the type `!Send`, so that the waiter's stored waker is dropped on its own thread.
     _shard: PhantomData<*const ()>,
 }
 
@@ -83,7 +83,8 @@ impl ReadySet {
     /// Clears the marks and visits each marked slot in ascending order. A slot that is marked concurrently is visited
     /// by this call or the next.
     pub fn take(&self, mut visit: impl FnMut(usize)) {
-        // Swap instead of storing, to acquire the bit that was set before the flag.
+        // Swap instead of storing, so that this also acquires the slot's bit, which `mark_urgent` sets before the
+        // urgent flag.
         self.shared.urgent.swap(false, Ordering::AcqRel);
         self.taken.set(self.shared.total.load(Ordering::Acquire));
         for (index, word) in self.shared.words.iter().enumerate() {
@@ -186,7 +187,8 @@ impl ReadyMarker {
             && self.shared.waiter.notify_after_fence()
     }
 
-    /// Marks the slot and wakes the waiter regardless of the threshold. Used for errors and removed sources.
+    /// Marks the slot and wakes the waiter regardless of the byte threshold. Used when the slot's partition has an
+    /// error or is removed.
     pub fn mark_urgent(&self) -> bool {
         self.set_bit();
         // Swap, as in `take`, so that whichever runs second synchronizes with the first.

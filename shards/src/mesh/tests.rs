@@ -332,9 +332,9 @@ fn calls_fail_when_peer_leaves() {
         serve_sums(&mesh);
         let awaiting = mesh.send(ONE, 1).await;
         let waiting = mesh.send(ONE, 2);
-        let (reply, refused) = futures_util::join!(awaiting, waiting);
+        let (reply, rejected) = futures_util::join!(awaiting, waiting);
         assert_eq!(reply, Err(MeshClosed));
-        assert_eq!(refused.await, Err(MeshClosed));
+        assert_eq!(rejected.await, Err(MeshClosed));
         assert_eq!(mesh.call(ONE, 3).await, Err(MeshClosed));
         let tried = mesh
             .try_send(ONE, 4)

@@ -77,8 +77,8 @@ impl WakeCell {
         // SAFETY: the caller guarantees that it is the only sleeper.
         unsafe { self.cancel_sleep() };
         if self.state.load(Ordering::Acquire) != AWAKE {
-            // A notifier is still in `WAKING`, and may be the reason that this task is running. It has one instruction
-            // left, unless it was preempted there.
+            // A notifier is still in `WAKING`, and its wakeup may be the reason that this task is running. The notifier
+            // is one instruction from finishing, unless it was preempted there.
             relax();
             if self.state.load(Ordering::Acquire) != AWAKE {
                 // Do not block the shard's other tasks. Retry after they have run.

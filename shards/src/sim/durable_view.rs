@@ -41,9 +41,9 @@ mod tests {
     fn bytes_are_durable_after_file_and_directory_sync_until_overwritten() {
         let mut sim = Simulation::new(1);
         let disk = sim.durable_view();
-        let asked = disk.clone();
+        let requested = disk.clone();
         let process = sim.boot(1, move |_: ShardId| {
-            let disk = asked.clone();
+            let disk = requested.clone();
             async move {
                 let holds = || disk.any_run(|run| run.starts_with(b"sure"));
                 let options = OpenOptions {

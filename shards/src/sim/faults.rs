@@ -20,9 +20,9 @@ pub const ENOSPC: i32 = Errno::NOSPC.raw_os_error();
 /// A filter that selects the operations affected by a fault. The default matches all.
 #[derive(Clone, Default, Debug)]
 pub struct Matching {
-    /// Only operations of this kind.
+    /// If set, only operations of this kind match.
     pub kind: Option<IoKind>,
-    /// Only paths that contain this text.
+    /// If set, only paths that contain this text match.
     pub path_contains: Option<String>,
 }
 
@@ -215,13 +215,14 @@ impl Faults {
         }
     }
 
-    /// Makes syncs succeed without making anything durable. A durability test that still passes is ineffective.
+    /// Injects a fault: syncs report success without making anything durable. A durability test that still passes with
+    /// this fault is ineffective.
     pub fn fake_syncs(&self, lie: bool) {
         self.shared.world(|world| world.faults.fake_syncs = lie);
     }
 
     /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all earlier writes to the
-    /// file. An engine may do either.
+    /// file. A real engine may behave either way.
     pub fn durable_write_covers_itself_only(&self, only: bool) {
         self.shared
             .world(|world| world.faults.durable_write_covers_itself_only = only);

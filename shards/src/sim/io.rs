@@ -24,9 +24,9 @@ const ORPHAN_DELAY_MAX: Duration = Duration::from_secs(4);
 /// The point in an operation at which an injected crash happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutMoment {
-    /// Just after submission. The operation may take effect fully, partly or not at all.
+    /// The crash happens just after submission. The operation may take effect fully, partly or not at all.
     Submitted,
-    /// Just after the operation takes effect, before its task is woken.
+    /// The crash happens just after the operation takes effect, before its task is woken.
     Completed,
 }
 
@@ -275,7 +275,7 @@ impl World {
                 },
                 Some(errno),
             ) => {
-                // A prefix may have been written before the error.
+                // Simulate a partial write: some leading blocks may reach the disk before the injected error.
                 let blocks = data.len() / BLOCK_BYTES;
                 let written = self.rng.disk.index(blocks + 1) * BLOCK_BYTES;
                 if written > 0 {

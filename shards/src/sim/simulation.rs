@@ -184,7 +184,7 @@ impl Simulation {
         self.step(u64::MAX)
     }
 
-    /// Makes later panics in a process's tasks only be counted. By default they fail the test.
+    /// From now on, only counts panics in the tasks of simulated processes. By default such a panic fails the test.
     pub fn expect_panics(&mut self) {
         self.panics_expected = true;
     }

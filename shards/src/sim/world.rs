@@ -72,7 +72,7 @@ pub(crate) struct World {
     pub(crate) net: Net,
     pub(crate) trace: Trace,
     pub(crate) rng: Streams,
-    /// Staging memory, which outlives processes, by path.
+    /// The staging memory regions, by path. They survive a process kill.
     pub(crate) staging: BTreeMap<PathBuf, Memory>,
 }
 
@@ -258,7 +258,7 @@ impl Shared {
         })
     }
 
-    /// Runs `act` on the world, then wakes the tasks that it made ready.
+    /// Runs `act` on the simulation state, then wakes the tasks that `act` made ready.
     pub(crate) fn world<R>(&self, act: impl FnOnce(&mut World) -> R) -> R {
         let mut world = self.world.lock().unwrap_or_else(PoisonError::into_inner);
         let result = act(&mut world);

@@ -19,8 +19,8 @@ pub struct Semaphore {
     inner: Rc<Inner>,
 }
 
-/// In smallest-first mode, the oldest request gets priority once newer requests have been granted this many times its
-/// size.
+/// In smallest-first mode, the oldest waiter gets priority once the permits granted to newer waiters reach this
+/// multiple of its own request.
 const PASSED_TIMES_MAX: u64 = 8;
 
 struct Inner {

@@ -83,7 +83,7 @@ fn read_is_short_only_at_eof() {
         assert_eq!(read[..], buf[4096..9000]);
         let beyond = file.read(IoClass::ColdRead, 12288, 4096).await.unwrap();
         assert!(beyond.is_empty());
-        // The same holds when the file ends on a block boundary.
+        // A read past the end also returns just the file's bytes when the file ends on a block boundary.
         file.truncate(8192).await.unwrap();
         let read = file.read(IoClass::ColdRead, 0, 1 << 20).await.unwrap();
         assert_eq!(read[..], buf[..8192]);
@@ -227,6 +227,6 @@ fn abandoned_directory_call_finishes_before_shard_exits() {
         }
     })
     .unwrap();
-    // Shutdown must wait for the call, or glommio's blocking thread would panic.
+    // Shard shutdown must wait for the abandoned blocking call, or glommio's blocking thread would panic.
     assert!(!doomed.exists());
 }

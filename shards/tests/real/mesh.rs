@@ -32,7 +32,7 @@ fn all_to_all_calls(shards: u16, poll: PollMode) {
         let ends = Arc::clone(&ends);
         async move {
             let mesh = attach(&ends, id);
-            let (told, finished) = (mesh.clone(), std::rc::Rc::new(std::cell::Cell::new(0)));
+            let (reported, finished) = (mesh.clone(), std::rc::Rc::new(std::cell::Cell::new(0)));
             let heard = std::rc::Rc::clone(&finished);
             mesh.serve(move |from, q| {
                 if q == END {
@@ -50,7 +50,7 @@ fn all_to_all_calls(shards: u16, poll: PollMode) {
                 }
                 .boxed_local()
             });
-            let (mesh, me) = (&told, u64::from(id.0));
+            let (mesh, me) = (&reported, u64::from(id.0));
             for round in 0..ROUNDS {
                 join_all((0..CALLS).map(|call| async move {
                     let to = (me + 1 + call % u64::from(shards - 1)) % u64::from(shards);
@@ -92,8 +92,8 @@ fn slow_messages_yield_to_other_tasks() {
                 std::future::ready(0).boxed_local()
             });
             if id == ShardId(0) {
-                let asked = (0..MESSAGES).map(|q| mesh.call(ShardId(1), q));
-                assert!(join_all(asked).await.iter().all(Result::is_ok));
+                let requested = (0..MESSAGES).map(|q| mesh.call(ShardId(1), q));
+                assert!(join_all(requested).await.iter().all(Result::is_ok));
             } else {
                 let mut turns = 0;
                 while handled.get() < MESSAGES {

@@ -58,15 +58,15 @@ fn sleeps() -> u64 {
 
 /// Returns how often an idle shard's thread sleeps while waiting for 20 timers.
 fn sleeps_while_idle(poll: PollMode) -> u64 {
-    let (told, hear) = std::sync::mpsc::channel();
+    let (reported, hear) = std::sync::mpsc::channel();
     on_polling_shards(1, poll, move |_| {
-        let told = told.clone();
+        let reported = reported.clone();
         async move {
             let before = sleeps();
             for _ in 0..20 {
                 shards::sleep(Duration::from_millis(1)).await;
             }
-            told.send(sleeps() - before).unwrap();
+            reported.send(sleeps() - before).unwrap();
         }
     })
     .unwrap();

@@ -343,7 +343,7 @@ fn reads_more_concurrent_arrivals_than_provided_buffers() {
         let mut ends = Vec::new();
         for index in 0..200 {
             let (client, server) = pair().await;
-            // Use sizes around that of a provided buffer.
+            // Use sizes around that of an io_uring provided receive buffer.
             let bytes: Bytes = (0..1950 + index).map(|at| (at * index) as u8).collect();
             let mut got = vec![0; bytes.len()];
             let reader = shards::spawn("reader", async move {
@@ -388,7 +388,7 @@ fn received_buffer_is_at_least_half_full() {
 #[test]
 fn sockets_work_without_provided_buffers() {
     const IORING_REGISTER_PBUF_RING: u32 = 22;
-    let refused = std::thread::spawn(|| {
+    let rejected = std::thread::spawn(|| {
         forbid(
             libc::SYS_io_uring_register,
             Some(IORING_REGISTER_PBUF_RING),
@@ -406,5 +406,5 @@ fn sockets_work_without_provided_buffers() {
         small_writes_that_fill_socket_are_delivered_without_flush();
         reads_more_concurrent_arrivals_than_provided_buffers();
     });
-    refused.join().unwrap();
+    rejected.join().unwrap();
 }

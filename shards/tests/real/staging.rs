@@ -45,8 +45,8 @@ fn rejects_foreign_files_and_cleans_up_failed_create() {
         let (link, large, path) = (link.clone(), large.clone(), path.clone());
         async move {
             assert!(staging::read(&link, BYTES_MAX).await.is_err());
-            let refused = staging::read(&large, BYTES_MAX).await.unwrap_err();
-            assert_eq!(refused.kind(), ErrorKind::NotFound);
+            let rejected = staging::read(&large, BYTES_MAX).await.unwrap_err();
+            assert_eq!(rejected.kind(), ErrorKind::NotFound);
             assert!(StagingMemory::create(&path, 1 << 50).await.is_err());
         }
     })

@@ -33,8 +33,8 @@ fn panic_ends_only_its_task_and_is_reported() {
     on_shards(1, |_| async {
         let bad = shards::spawn("bad", async { panic!("broke {}", 7) });
         let good = shards::spawn("good", async { 5 });
-        let told = bad.await.unwrap_err();
-        assert_eq!((told.task, &*told.message), ("bad", "broke 7"));
+        let reported = bad.await.unwrap_err();
+        assert_eq!((reported.task, &*reported.message), ("bad", "broke 7"));
         assert_eq!(good.await, Ok(5));
         assert_eq!(shards::caught_panics(), 1);
     })
@@ -139,7 +139,7 @@ fn shard_exit_drops_remaining_tasks() {
         }
     })
     .unwrap();
-    // `on_shards` has dropped `main`, so ours is the only one left.
+    // `on_shards` has dropped `main`, so the test holds the only remaining reference.
     assert_eq!(Arc::strong_count(&held), 1);
 }
 
@@ -228,8 +228,8 @@ fn yielding_task_does_not_starve_timers_or_sockets() {
             let stream = listener.accept().await.unwrap().into_stream().unwrap();
             let mut byte = [0];
             while stream.read(&mut byte).await.unwrap() == 1 {
-                let answer = [Bytes::copy_from_slice(&byte)];
-                stream.write_vectored_all(&answer).await.unwrap();
+                let response = [Bytes::copy_from_slice(&byte)];
+                stream.write_vectored_all(&response).await.unwrap();
             }
         });
         let client = Stream::connect(addr).await.unwrap();

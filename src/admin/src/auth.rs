@@ -66,7 +66,7 @@ mod tests {
         headers.insert(header::AUTHORIZATION, presented.parse().unwrap());
         guard
             .rejection(path, &headers)
-            .map(|refused| refused.status())
+            .map(|rejected| rejected.status())
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
             );
             assert_eq!(status(&guard, "/readyz", presented), None);
         }
-        // If no token is configured, none is accepted.
+        // If no token is configured, every token is rejected, including an empty one.
         assert!(status(&AdminAuth::default(), "/", "Bearer ").is_some());
     }
 }

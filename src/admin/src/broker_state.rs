@@ -54,9 +54,9 @@ pub(crate) struct ServingState {
     pub(crate) history: History,
     /// Per shard, the busy fraction of the last second, in millionths.
     utilisation: Box<[AtomicU64]>,
-    /// Per shard, the number of samples since it last polled a task.
+    /// Per shard, the number of consecutive samples in which the shard has polled no task.
     stalled_samples: Box<[AtomicU32]>,
-    /// The remaining error budget, as the bits of an `f64`.
+    /// The unspent fraction of the latency error budget, stored as the bits of an `f64`.
     budget: AtomicU64,
 }
 
@@ -153,7 +153,7 @@ impl BrokerState {
     pub(crate) fn set_serving(&self, figures: ShardMetrics) {
         let shards = figures.latencies.shards();
         let utilisation = (0..shards).map(|_| AtomicU64::new(0)).collect();
-        // Only the first call has an effect.
+        // The serving state is set once; later calls have no effect.
         let _first = self.serving.set(ServingState {
             figures,
             history: History::default(),
@@ -196,7 +196,7 @@ impl ServingState {
         cell.map_or(0.0, |cell| cell.load(Ordering::Relaxed) as f64 / 1e6)
     }
 
-    /// Returns the unspent fraction of the error budget: at most 1, and negative if overspent.
+    /// Returns the unspent fraction of the latency error budget: at most 1, and negative if overspent.
     pub(crate) fn budget_remaining(&self) -> f64 {
         f64::from_bits(self.budget.load(Ordering::Relaxed))
     }
@@ -247,7 +247,8 @@ impl ShardSampler {
     }
 }
 
-/// Updates the count of consecutive samples without progress, given the shard's current and previous heartbeat.
+/// Returns a shard's new count of consecutive samples without progress, given its current heartbeat (`now`), its
+/// previous heartbeat (`then`) and the previous count (`before`).
 fn stalled_samples(now: u64, then: u64, before: u32) -> u32 {
     match now == then {
         true => before.saturating_add(1),
@@ -268,7 +269,7 @@ mod tests {
         simulation.boot(1, move |_| {
             let cached_metrics = cached_metrics.clone();
             async move {
-                // The receiver outlives the simulation.
+                // The send cannot fail, because the receiver outlives the simulation.
                 let _sent = cached_metrics.send(tailwater_shards::metrics());
             }
         });

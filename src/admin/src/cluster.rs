@@ -62,7 +62,7 @@ impl Cluster {
         // Failing to lower the priority only affects latency.
         let _ = tailwater_shards::lower_thread_priority();
         let config = self.client.clone();
-        let answered = block_on(async {
+        let responded = block_on(async {
             let mut client = Client::connect(Thread::default(), config).await?;
             match query {
                 ConsoleQuery::Topics => topics(&mut client).await,
@@ -70,7 +70,7 @@ impl Cluster {
                 ConsoleQuery::Messages(topic) => messages(client, topic).await,
             }
         });
-        answered.map_err(|error| error.to_string())
+        responded.map_err(|error| error.to_string())
     }
 }
 

@@ -1,9 +1,10 @@
 //! Request latency history for the last hour, in fixed intervals.
 //!
-//! Stores each interval's histogram delta per API and shard. The shards are not involved.
+//! For each interval, API and shard, it stores how much the cumulative histogram grew. This takes no work on the
+//! shards.
 //!
-//! The oldest intervals are dropped beyond [`HISTORY_MAX`] of age or [`HISTORY_BYTES_MAX`] of memory. Query results
-//! state the period that they cover.
+//! The oldest intervals are dropped when they are older than [`HISTORY_MAX`] or the history uses more memory than
+//! [`HISTORY_BYTES_MAX`]. Query results state the period that they cover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -111,7 +112,7 @@ impl History {
                 .sum()
         };
         let events: Vec<u64> = EVENTS.map(all).to_vec();
-        // The deltas belong to the interval that is being closed.
+        // The counts added since the previous sample belong to the interval that is being closed, not to the new one.
         if let Some(ends) = kept.intervals.back_mut() {
             kept.bytes += bytes_of(&added);
             ends.added = added;
@@ -133,7 +134,8 @@ impl History {
         }
     }
 
-    /// Returns the merged histogram of `api` on `shards` for about the `last` period, and the period actually covered.
+    /// Returns the merged histogram of `api` on `shards` over roughly the most recent period of length `last`, and the
+    /// length of the period actually covered.
     pub(crate) fn since(
         &self,
         serving: &ServingState,

@@ -140,7 +140,7 @@ async fn serve_http(
             true => None,
             false => guard.rejection(request.uri().path(), request.headers()),
         };
-        let (answered, asks) = (service.call(request), Arc::clone(&asks));
+        let (responded, asks) = (service.call(request), Arc::clone(&asks));
         async move {
             if let Some(rejection) = rejection {
                 return Ok(rejection);
@@ -148,7 +148,7 @@ async fn serve_http(
             if is_foreign {
                 return Ok((StatusCode::FORBIDDEN, INVALID_HOST_MESSAGE).into_response());
             }
-            let response = answered.await;
+            let response = responded.await;
             asks.touch(Instant::now());
             response
         }
@@ -212,7 +212,7 @@ async fn messages_json(State(state): State<Arc<BrokerState>>, uri: axum::http::U
     console_response(state, ConsoleQuery::Messages(topic.unwrap_or_default())).await
 }
 
-/// Limits the number of threads that block on the broker.
+/// Limits the number of threads that are blocked in a query to the broker.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Runs a blocking query on another thread once a permit is free. The query is skipped if the client disconnects first.

@@ -33,7 +33,7 @@ pub(crate) fn name_of(api: ApiKey) -> String {
 impl LatencyQuery {
     /// Parses a query string. The error is a one-line message.
     pub(crate) fn parse(query: &str) -> Result<Self, String> {
-        let mut asked = Self {
+        let mut requested = Self {
             apis: ApiKey::ALL.to_vec(),
             percentiles: PERCENTILES_DEFAULT.to_vec(),
             shard: None,
@@ -42,17 +42,17 @@ impl LatencyQuery {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             match name {
-                "api" => asked.apis = vec![api(value)?],
-                "percentile" => asked.percentiles = percentiles(value)?,
+                "api" => requested.apis = vec![api(value)?],
+                "percentile" => requested.percentiles = percentiles(value)?,
                 "shard" => {
                     let shard = value.parse();
-                    asked.shard = Some(
+                    requested.shard = Some(
                         shard.map_err(|_| format!("invalid shard `{value}`: expected a number"))?,
                     );
                 }
                 "last" => {
                     let seconds = value.parse().map(Duration::from_secs);
-                    asked.last = Some(seconds.map_err(|_| {
+                    requested.last = Some(seconds.map_err(|_| {
                         format!("invalid value `{value}` for `last`: expected a number of seconds")
                     })?);
                 }
@@ -63,7 +63,7 @@ impl LatencyQuery {
                 }
             }
         }
-        Ok(asked)
+        Ok(requested)
     }
 }
 
@@ -88,8 +88,8 @@ fn percentiles(text: &str) -> Result<Vec<f64>, String> {
 }
 
 /// Builds the JSON response. The error is a one-line message.
-pub(crate) fn response(serving: &ServingState, asked: &LatencyQuery) -> Result<Value, String> {
-    let shards: Vec<ShardId> = match asked.shard {
+pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Result<Value, String> {
+    let shards: Vec<ShardId> = match requested.shard {
         None => serving.shards().collect(),
         Some(shard) => vec![
             serving
@@ -100,8 +100,8 @@ pub(crate) fn response(serving: &ServingState, asked: &LatencyQuery) -> Result<V
     };
     let mut apis = Vec::new();
     let mut since = None;
-    for api in &asked.apis {
-        let all = match asked.last {
+    for api in &requested.apis {
+        let all = match requested.last {
             None => snapshot(serving, *api, &shards),
             Some(last) => {
                 let found = serving.history.since(serving, *api, &shards, last);
@@ -112,7 +112,7 @@ pub(crate) fn response(serving: &ServingState, asked: &LatencyQuery) -> Result<V
         let Some(all) = all else {
             continue;
         };
-        let at = asked.percentiles.iter();
+        let at = requested.percentiles.iter();
         let at: Vec<_> = at.filter_map(|percent| row(&all, *percent)).collect();
         apis.push(json!({
             "api": name_of(*api),
@@ -120,8 +120,8 @@ pub(crate) fn response(serving: &ServingState, asked: &LatencyQuery) -> Result<V
             "percentiles": at,
         }));
     }
-    let shard = asked.shard.map_or(json!("all"), |shard| json!(shard));
-    let since = match asked.last {
+    let shard = requested.shard.map_or(json!("all"), |shard| json!(shard));
+    let since = match requested.last {
         None => json!("start"),
         Some(last) => json!({"seconds": since.unwrap_or(last.as_secs())}),
     };

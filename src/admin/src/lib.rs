@@ -133,7 +133,7 @@ impl Drop for Admin {
     fn drop(&mut self) {
         self.stop.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic on that thread has already been printed.
+            // Ignore the join error: if the admin thread panicked, the panic has already been printed.
             drop(thread.join());
         }
     }

@@ -43,7 +43,8 @@ impl RateSubject {
         }
     }
 
-    /// Returns the fields that join slow requests to objects: the slow request's field, then the object's.
+    /// Returns the two JSON fields that must be equal for a slow request to count toward a connection or partition:
+    /// first the field of the slow request, then that of the connection or partition.
     fn in_slow(self) -> (&'static str, &'static str) {
         match self {
             Self::Connections => ("client", "client"),
@@ -86,7 +87,7 @@ fn with_rates(
                 .saturating_sub(earlier[*name].as_u64()?);
             Some(((*name).to_owned(), json!(grown)))
         };
-        // An object that appeared during the measurement has no rates yet.
+        // A connection or partition that appeared during the measurement has no rates yet.
         let per_second: Map<String, Value> = of.counts().iter().filter_map(count).collect();
         // The list is sorted slowest first.
         let own: Vec<&Value> = slowest

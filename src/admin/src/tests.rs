@@ -44,23 +44,23 @@ fn two_shard_metrics() -> ShardMetrics {
         }
     });
     simulation.run(tailwater_shards::sleep(Duration::from_secs(1)));
-    let figures = seen.borrow_mut().take();
-    figures.expect("the shard has started")
+    let stats = seen.borrow_mut().take();
+    stats.expect("the shard has started")
 }
 
 /// Returns the state of a one-shard broker, and a function that records a given number of produce requests on it.
 pub(crate) fn serving_with() -> (BrokerState, impl Fn(u64)) {
     let simulation = Rc::new(RefCell::new(Simulation::new(1)));
     let (todo, done) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(None)));
-    let (asked, slot) = (Rc::clone(&todo), Rc::clone(&done));
+    let (requested, slot) = (Rc::clone(&todo), Rc::clone(&done));
     simulation.borrow_mut().boot(1, move |_| {
         *slot.borrow_mut() = Some(shard_metrics());
-        let asked = Rc::clone(&asked);
+        let requested = Rc::clone(&requested);
         async move {
             let mut times = StageTimes::default();
             times.add(Stage::WalFsync, 1_000);
             loop {
-                (0..asked.take()).for_each(|_| record_latency(PRODUCE, &times));
+                (0..requested.take()).for_each(|_| record_latency(PRODUCE, &times));
                 tailwater_shards::sleep(Duration::from_millis(1)).await;
             }
         }
@@ -207,12 +207,12 @@ fn assert_well_formed(text: &str) {
 #[test]
 fn latency_reports_stages_per_percentile() {
     let (admin, _status) = serving();
-    let asked = |query: &str| {
+    let requested = |query: &str| {
         let (code, body) = get(&admin, &format!("/v1/latency{query}"));
         assert_eq!(code, 200, "{body}");
         serde_json::from_str::<serde_json::Value>(&body).expect("JSON")
     };
-    let both = asked("?api=Produce&percentile=50,99.9");
+    let both = requested("?api=Produce&percentile=50,99.9");
     assert_eq!(both["apis"][0]["requests"], 101);
     let rows = &both["apis"][0]["percentiles"];
     assert_eq!(rows[0]["stages"]["validate"], 2_000);
@@ -220,14 +220,14 @@ fn latency_reports_stages_per_percentile() {
     assert_eq!(rows[1]["percentile"], 99.9);
     assert_eq!(rows[1]["stages"]["wal_fsync"], 50_000_000);
     assert_eq!(rows[1]["requests"], 1);
-    let first = asked("?shard=0");
+    let first = requested("?shard=0");
     assert_eq!(first["apis"][0]["requests"], 100);
     assert_eq!(
         first["apis"][0]["percentiles"].as_array().map(Vec::len),
         Some(3)
     );
     assert_eq!(
-        asked("?api=Fetch")["apis"].as_array().map(Vec::len),
+        requested("?api=Fetch")["apis"].as_array().map(Vec::len),
         Some(0)
     );
 }
@@ -307,9 +307,9 @@ fn idle_connections_are_evicted_and_time_out() {
 fn bind_fails_while_address_is_in_use_and_drop_frees_it() {
     let admin = started();
     let addr = admin.addr();
-    let refused =
+    let rejected =
         Admin::start(addr, "1.2.3", AdminAuth::default()).expect_err("the address is in use");
-    assert_eq!(refused.kind(), ErrorKind::AddrInUse);
+    assert_eq!(rejected.kind(), ErrorKind::AddrInUse);
     drop(admin);
     assert!(TcpStream::connect(addr).is_err(), "the listener is closed");
 }

@@ -17,16 +17,17 @@ use tailwater_storage::{WalBatchTimes, WalSeq, WalWait};
 
 /// A log position that must satisfy `acks` before a response is sent.
 pub(crate) enum RequiredOffset {
-    /// A partition's records below this offset.
+    /// Requires the partition's records below this offset.
     Records(Rc<Partition>, i64),
-    /// A partition's log start offset being at least this offset. Always awaited until durable.
+    /// Requires the partition's log start offset to be at least this offset. The wait always lasts until that is
+    /// durable.
     LogStart(Rc<Partition>, i64),
-    /// The metadata log's entries below this index. Always awaited until durable.
+    /// Requires the metadata log's entries below this index. The wait always lasts until they are durable.
     Metadata(u64),
 }
 
 impl Partition {
-    /// Returns the position that covers this partition's records below `offset`.
+    /// Returns the log position to wait for before this partition's records below `offset` are acknowledged.
     pub(crate) fn required_offset(self: &Rc<Self>, offset: i64) -> RequiredOffset {
         RequiredOffset::Records(Rc::clone(self), offset)
     }
@@ -69,7 +70,7 @@ impl AckWaiter {
         ack_waiter
     }
 
-    /// Creates a waiter with no positions and no deadline, which requires durability.
+    /// Creates a waiter that requires durability and initially has no log positions and no deadline.
     #[inline]
     pub(crate) fn new(broker: &Rc<BrokerShard>) -> Self {
         Self {

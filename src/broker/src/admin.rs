@@ -29,9 +29,9 @@ impl Broker {
 /// Waits at most `wait_max` for the controller. A change that has started still completes after the timeout.
 async fn within<T>(
     wait_max: Duration,
-    asked: impl Future<Output = Result<T, BrokerError>>,
+    requested: impl Future<Output = Result<T, BrokerError>>,
 ) -> Result<T, BrokerError> {
-    timeout(wait_max, asked)
+    timeout(wait_max, requested)
         .await
         .unwrap_or(Err(BrokerError::RequestTimedOut))
 }
@@ -75,15 +75,15 @@ impl Broker {
     ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
         let broker = &self.inner;
         let enabled = broker.settings().auto_create_topics;
-        let mut refused = BTreeMap::new();
+        let mut rejected = BTreeMap::new();
         let mut topics = Vec::new();
         let (mut seen, mut work) = (BTreeSet::new(), YieldBudget::default());
         for name in &names {
             work.spend(1).await;
             if let Err(error) = check_topic_name(name) {
-                refused.insert(name.to_string(), error);
+                rejected.insert(name.to_string(), error);
             } else if !enabled {
-                refused.insert(name.to_string(), BrokerError::UnknownTopicOrPartition);
+                rejected.insert(name.to_string(), BrokerError::UnknownTopicOrPartition);
             } else if seen.insert(name) {
                 let own = INTERNAL_TOPICS.iter().find(|own| *own.name == **name);
                 topics.push(match own {
@@ -106,14 +106,14 @@ impl Broker {
                     // Another client may have created the topic concurrently.
                     Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
                     Err(error) => {
-                        refused.insert(name, error);
+                        rejected.insert(name, error);
                     }
                 }
             }
         }
         let outcome = |name: Arc<str>| {
-            let refusal = refused.get(&*name).cloned();
-            (name, refusal.map_or(Ok(()), Err))
+            let rejection = rejected.get(&*name).cloned();
+            (name, rejection.map_or(Ok(()), Err))
         };
         names.into_iter().map(outcome).collect_yielding().await
     }
@@ -126,13 +126,13 @@ impl Broker {
         wait_max: Duration,
     ) -> Vec<DeletedTopic> {
         let broker = &self.inner;
-        let asked: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
+        let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
         let items = keys.len();
         let decide = move |it: &mut Controller| it.delete_topics(&keys);
         let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
         outcomes.unwrap_or_else(|error| {
             let failed = |key| DeletedTopic::from_key(key, Err(error.clone()));
-            asked.into_iter().map(failed).collect()
+            requested.into_iter().map(failed).collect()
         })
     }
 
@@ -240,8 +240,8 @@ fn entries_of(
     }
 }
 
-/// Adapts the process-wide `entries` to broker `id` by substituting the per-shard values. On its own port a shard
-/// describes only itself, as a Kafka broker does.
+/// Adapts the process-wide configuration `entries` to broker `id` by substituting the per-shard values. When queried on
+/// its own port, a shard describes only itself, as a Kafka broker does.
 fn of_node(
     broker: &BrokerShard,
     routing: Routing,

@@ -14,8 +14,8 @@ use crate::partition::{Partition, log_config};
 use crate::{BrokerError, coordinator};
 
 impl BrokerShard {
-    /// Applies new metadata. The image and everything that depends on it change without an await in between; only
-    /// opening new partitions comes before that, and deleting the files of deleted topics after it.
+    /// Applies new metadata. The metadata image and everything that depends on it change in one step, without an await.
+    /// New partitions are opened before that step, and the files of deleted topics are removed after it.
     pub(crate) async fn apply_metadata(self: &Rc<Self>, delta: Arc<MetadataDelta>) {
         self.open_new_partitions(&delta).await;
         let before = self.image.replace(delta.image.clone());
@@ -55,7 +55,7 @@ impl BrokerShard {
         }
     }
 
-    /// Opens the partitions that `delta` adds, yielding between slices: one request can add thousands.
+    /// Opens the partitions that `delta` adds. Yields periodically, because one request can add thousands.
     async fn open_new_partitions(&self, delta: &MetadataDelta) {
         let mut work = YieldBudget::default();
         for change in &delta.changes {
@@ -69,7 +69,7 @@ impl BrokerShard {
             };
             let config = Rc::new(log_config(topic));
             for tp in self.own_partitions(topic) {
-                // The caller tries a failed partition again, and logs the error.
+                // If a partition fails to open, the caller retries it and logs the error.
                 if self.is_stopping() || self.open_partition(topic, tp, &config).is_err() {
                     return;
                 }
@@ -101,7 +101,7 @@ impl BrokerShard {
         if self.partitions.borrow().contains(tp) {
             return Ok(());
         }
-        // A shadow partition does not start a leader epoch of its own.
+        // A shadow (mirrored) partition uses the source cluster's leader epoch instead of starting its own.
         let epoch = match topic.followed() {
             Some(_) => -1,
             None => self.leader_epoch(topic, tp.partition),

@@ -37,11 +37,12 @@ pub type BrokerMeshEnds = UnattachedMesh<ShardRequest, ShardReply>;
 /// Limit on requests in flight from one shard to another. Further requests wait, which applies backpressure to their
 /// connections.
 const MESH_CREDITS: usize = 256;
-/// Limit on metadata changes that a shard has in flight to the controller. Changes run serially and each holds a mesh
-/// credit until it is durable, so further changes wait locally instead of taking credits from produce requests.
+/// Limit on metadata changes that a shard has in flight to the controller. Changes run serially, and each holds a mesh
+/// credit (a slot for one cross-shard request) until it is durable. Further changes wait locally, so that they do not
+/// take credits from produce requests.
 pub(crate) const CHANGES_MAX: u64 = 16;
 /// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups, DeleteRecords), so that they
-/// cannot take all mesh credits.
+/// cannot take all mesh credits (the slots for cross-shard requests).
 pub(crate) const DISK_REQUESTS_MAX: u64 = 64;
 
 /// Creates the mesh for `shards` shards and returns the endpoints of each shard.
@@ -61,7 +62,7 @@ pub struct BrokerConfig {
 /// State recovered at startup, the same for every shard's broker.
 #[derive(Clone, Debug)]
 pub struct RecoveredMetadata {
-    /// The generation of this process run.
+    /// The generation: a number that identifies this run of the process and increases with each restart.
     pub generation: Generation,
     /// The data directory's cluster id.
     pub cluster_id: Uuid,
@@ -69,8 +70,8 @@ pub struct RecoveredMetadata {
     pub metadata: MetadataState,
 }
 
-/// Handle to one shard's broker; cheap to clone. Methods must be called on that shard, and forward work for other
-/// shards' partitions through the mesh.
+/// Handle to one shard's broker; cheap to clone. Methods must be called on that shard. They forward work for other
+/// shards' partitions through the cross-shard channels (the mesh).
 #[derive(Clone)]
 pub struct Broker {
     pub(crate) inner: Rc<BrokerShard>,
@@ -182,9 +183,9 @@ impl Broker {
         self.inner.cluster_id
     }
 
-    /// Returns a handle for the shard's own port. It rejects partitions and groups of other shards with
-    /// NOT_LEADER_OR_FOLLOWER and NOT_COORDINATOR, and listings cover this shard only. Metadata and administrative
-    /// changes still apply to the whole process.
+    /// Returns a handle for connections to this shard's own port. The handle rejects partitions and groups of other
+    /// shards with NOT_LEADER_OR_FOLLOWER and NOT_COORDINATOR, and its listings cover this shard only. Metadata and
+    /// administrative changes still apply to the whole process.
     pub fn direct(&self) -> Self {
         Self {
             inner: Rc::clone(&self.inner),
@@ -249,8 +250,8 @@ impl Broker {
         fetch::fetch(&self.inner, self.routing, request, lags).await
     }
 
-    /// Sets this shard's memory limit for fetched records; fetch sessions are limited to a sixteenth of it. Must be
-    /// called before the first fetch.
+    /// Sets this shard's memory limit for fetched records. The fetch session cache gets a sixteenth of that limit. Must
+    /// be called before the first fetch.
     pub fn set_response_memory_limit(&self, bytes_max: u64) -> ResponseMemory {
         self.inner.fetches.set_limit(bytes_max);
         self.inner.fetches.memory()
@@ -364,7 +365,8 @@ impl BrokerShard {
         i32::try_from(epoch).unwrap_or(i32::MAX)
     }
 
-    /// Unregisters the watch set `set` from the given partitions.
+    /// Unregisters the watches (requests to be notified of new records) that the fetch with watch set ID `set` has on
+    /// the given partitions.
     pub(crate) fn unwatch(&self, set: u64, tps: &[TopicPartition]) {
         let partitions = self.partitions.borrow();
         for partition in tps.iter().filter_map(|tp| partitions.find(*tp).ok()) {

@@ -287,7 +287,7 @@ impl BrokerError {
             Self::InvalidProducerEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
             Self::InvalidTxnState(_) => code::INVALID_TXN_STATE,
             Self::Transaction(error) => error.code(),
-            Self::Security(refusal) => refusal.code(),
+            Self::Security(rejection) => rejection.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
             Self::NotVerified(_) => code::NOT_ENOUGH_REPLICAS,
             Self::TransactionCoordinatorFenced { .. } => code::TRANSACTION_COORDINATOR_FENCED,

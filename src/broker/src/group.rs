@@ -56,15 +56,15 @@ impl CoordinatorKind for GroupCoordinatorShard {
         };
         let of = commit.transaction?;
         let is_open = partition.may_extend(of.producer_id, of.epoch, of.txn_guard);
-        let refused = |_| Err(GroupError::TransactionEnded);
-        (!is_open).then(|| Reply::Committed(commit.offsets.iter().map(refused).collect()))
+        let rejected = |_| Err(GroupError::TransactionEnded);
+        (!is_open).then(|| Reply::Committed(commit.offsets.iter().map(rejected).collect()))
     }
 
     fn mutate_records(records: Vec<Record>) -> Vec<Record> {
         if !mutant::is(Mutant::GroupEpochNotWritten) {
             return records;
         }
-        // Keys of committed offsets begin with 0 or 1.
+        // Deliberate bug for mutation tests: write only committed offsets, whose keys have version 0 or 1.
         let is_offset = |record: &Record| record.key.get(1).is_some_and(|kind| *kind < 2);
         records.into_iter().filter(is_offset).collect()
     }
@@ -91,21 +91,22 @@ impl Broker {
         asks: impl IntoIterator<Item = (Arc<str>, Request)>,
         budget: &ResponseBudget,
     ) -> Vec<GroupResult> {
-        let answers =
+        let responses =
             ask::<GroupCoordinatorShard>(&self.inner, self.routing, asks.into_iter(), budget).await;
         let convert =
             |answer: Result<Reply, CoordinatorError>| answer.map_err(CoordinatorError::into);
-        answers.into_iter().map(convert).collect()
+        responses.into_iter().map(convert).collect()
     }
 
-    /// Sends a request to the coordinator of one group and returns its reply as soon as that is durable.
+    /// Sends a request to the coordinator of one group, and returns the reply once the records that it depends on are
+    /// durable.
     pub async fn call_group_coordinator(&self, group: Arc<str>, request: Request) -> GroupResult {
         Ok(call_one::<GroupCoordinatorShard>(&self.inner, self.routing, &group, request).await?)
     }
 
     /// Sends a request that may wait for other group members (JoinGroup, SyncGroup). Calls `taken` as soon as the
-    /// coordinator has received it, after which its memory is charged to the coordinator. Dropping the future cancels
-    /// the request.
+    /// coordinator has received the request; from then on, the request's memory is charged to the coordinator. Dropping
+    /// the future cancels the request.
     pub async fn call_group_coordinator_parked(
         &self,
         group: &str,

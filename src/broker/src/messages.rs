@@ -24,9 +24,9 @@ use uuid::Uuid;
 pub enum ShardRequest {
     /// Appends batches; the reply is sent when `acks` is satisfied.
     Append(Box<ShardAppend>),
-    /// Reads partitions, first registering any requested watches.
+    /// Reads partitions, first registering any requested watches for new records.
     Read(Box<ReadRequest>),
-    /// Unregisters the watch set with this ID from these partitions.
+    /// Removes the watches of one fetch, identified by its watch set ID, from these partitions.
     Unwatch(u64, Vec<TopicPartition>),
     /// A fetch whose session is on the receiving shard.
     Fetch(Box<FetchRequest>),
@@ -99,9 +99,9 @@ pub enum ShardReply {
     LowWatermarks(Vec<Result<i64, BrokerError>>),
     /// The reply to `LogSizes`; -1 for a partition that is not on the shard.
     LogSizes(Vec<i64>),
-    /// The reply to `GroupCoordinatorShard`.
+    /// The reply to `Groups`.
     Groups(Box<CoordinatorResponse<GroupCoordinatorShard>>),
-    /// The reply to `TransactionCoordinatorShard`.
+    /// The reply to `Transactions`.
     Transactions(Box<CoordinatorResponse<TransactionCoordinatorShard>>),
     /// The reply to `TxnMarkerRequest`: each partition's result.
     TransactionEnded(Vec<Result<(), BrokerError>>),

@@ -14,7 +14,7 @@ pub type ShardConfigs = Vec<(String, String)>;
 #[derive(Clone, Debug)]
 pub struct Nodes {
     node_id: i32,
-    /// One for each shard; empty when the process is one broker.
+    /// The configuration differences of each shard's broker. Empty when the process is advertised as a single broker.
     shards: Vec<ShardConfigs>,
 }
 

@@ -96,7 +96,7 @@ pub(crate) fn visible(ends: LogOffsets, write_caching: bool) -> HighWatermark {
     }
 }
 
-/// Mutation testing hook: returns `ends` unchanged unless a mutant is enabled.
+/// Fault injection hook for mutation tests: returns `ends` unchanged unless a test has enabled a deliberate bug.
 fn mutated(ends: LogOffsets) -> LogOffsets {
     let end = mutant::mutate(Mutant::HighWatermarkFollowsWritten, ends.durable.0, |_| {
         ends.written.0
@@ -112,7 +112,7 @@ fn mutated(ends: LogOffsets) -> LogOffsets {
 
 /// A fetch that waits for the high watermark or log start offset to advance, or for the partition to close.
 struct Watcher {
-    /// The watch set ID; see [`Partition::watch`].
+    /// The watch set ID, which identifies the waiting fetch; see [`Partition::watch`].
     set: u64,
     marker: ReadyMarker,
 }
@@ -144,7 +144,7 @@ enum PartitionState {
     Stopping,
 }
 
-/// The minimum watcher count at which dead watchers are swept.
+/// The minimum watcher count at which the watchers of finished fetches are removed.
 const WATCHERS_SWEEP_MIN: usize = 8;
 
 /// A partition on the shard that owns it.
@@ -164,9 +164,10 @@ pub(crate) struct Partition {
     in_flight: RefCell<VecDeque<(i64, usize)>>,
     producers: RefCell<ProducerStates>,
     watchers: RefCell<Vec<Watcher>>,
-    /// The tail snapshot, created when another shard first watches. It is updated only while a fetch holds a reference.
+    /// The tail snapshot: a copy of the offsets and newest batches that other shards can read. It is created when
+    /// another shard first watches the partition, and updated only while a fetch holds a reference.
     tail_snapshot: OnceCell<Arc<TailSnapshotCell>>,
-    /// The watcher count at which dead watchers are swept next.
+    /// The watcher count at which the watchers of finished fetches are next removed.
     sweep_at: Cell<usize>,
     service: Cell<PartitionState>,
 }
@@ -379,8 +380,8 @@ impl Partition {
         self.advance();
     }
 
-    /// Adds a watcher for watch set `set`. A fetch session (`in_session`) watches a partition only once, so its previous
-    /// watcher is replaced.
+    /// Adds a watcher, which signals new records to the fetch with watch set ID `set`. A fetch session (`in_session`)
+    /// watches a partition only once, so its previous watcher is replaced.
     pub(crate) fn watch(&self, set: u64, marker: ReadyMarker, in_session: bool) {
         let mut watchers = self.watchers.borrow_mut();
         if in_session {
@@ -393,19 +394,21 @@ impl Partition {
         watchers.push(Watcher { set, marker });
     }
 
-    /// Returns the tail snapshot for a fetch on another shard. It is first published at the next change.
+    /// Returns the tail snapshot (the partition's offsets and newest batches) for a fetch on another shard. Its
+    /// contents are first published at the partition's next change.
     pub(crate) fn tail_snapshot(&self) -> Arc<TailSnapshotCell> {
         Arc::clone(self.tail_snapshot.get_or_init(Arc::default))
     }
 
-    /// Invalidates the tail snapshot, so that other shards send their reads here until the high watermark advances.
+    /// Invalidates the tail snapshot (the shared copy of the newest batches), so that other shards send their reads
+    /// here until the high watermark advances.
     pub(crate) fn invalidate_tail_snapshot(&self) {
         if let Some(tail_snapshot) = self.tail_snapshot.get() {
             tail_snapshot.invalidate();
         }
     }
 
-    /// Removes the watchers of watch set `set`.
+    /// Removes the watchers of the fetch with watch set ID `set`.
     pub(crate) fn unwatch(&self, set: u64) {
         self.watchers
             .borrow_mut()
@@ -559,7 +562,7 @@ impl LogObserver for Observer {
         Some(self.0.upgrade()?.producers.borrow().last_batches())
     }
 
-    /// Returns 0 once the partition is dropped, which stops compaction.
+    /// Returns the last stable offset, or 0 once the partition is dropped, which stops compaction.
     fn stable_end(&self) -> i64 {
         let partition = self.0.upgrade();
         partition.map_or(0, |partition| partition.last_stable_offset().0)
@@ -572,7 +575,7 @@ pub(crate) fn log_config(topic: &Topic) -> LogConfig {
     LogConfig {
         segment_bytes: u64::try_from(config.segment_bytes).expect("config minimum is positive"),
         segment_ms: config.segment_ms,
-        // Retention is disabled for a shadow topic, whose log start offset follows the source.
+        // Retention is disabled for a shadow topic, whose log start offset follows that of the source cluster.
         delete: config.delete && topic.shadow().is_none(),
         compact: config.compact.then(|| compaction(config)),
         retention_ms: config.retention_ms,

@@ -36,7 +36,7 @@ pub(crate) use transactions::TxnMarker;
 
 /// The most producers that one partition tracks.
 pub(crate) const PRODUCERS_MAX: usize = 8192;
-/// At the limit, this fraction of the producers (as a divisor) is evicted at once, longest idle first.
+/// At the producer limit, 1/`EVICTED_PART` of the producers are evicted at once, longest idle first.
 const EVICTED_PART: usize = 8;
 /// The minimum producer count at which expired producers are swept.
 const SWEEP_MIN: usize = 64;
@@ -73,7 +73,8 @@ struct Producer {
     last_marker: LastMarker,
 }
 
-/// An unknown producer's rejected first batch, with which it must start.
+/// An unknown producer's first batch, rejected with a transient error. The producer must retry this batch before any
+/// other is accepted.
 #[derive(Clone, Copy, Debug)]
 struct RejectedFirstBatch {
     id: i64,
@@ -233,8 +234,8 @@ impl ProducerStates {
         }
     }
 
-    /// Returns the last offset of each producer's last batch, or of its marker if it has no batch. Compaction retains
-    /// these.
+    /// Returns the last offset of each producer's last batch, or of its last transaction marker if it has no batch.
+    /// Compaction retains the batches at these offsets.
     pub(crate) fn last_batches(&self) -> BTreeMap<i64, i64> {
         let last = |producer: &Producer| match producer.batches.last() {
             Some(batch) => batch.last_offset,

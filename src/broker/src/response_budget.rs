@@ -35,7 +35,8 @@ impl ResponseBudget {
         }))
     }
 
-    /// Charges `bytes` and returns whether they fit. After the first failure only empty charges succeed.
+    /// Charges `bytes` and returns whether they fit in the budget. After the first failure, only charges of zero bytes
+    /// succeed.
     pub fn try_charge(&self, bytes: usize) -> bool {
         let before = self.0.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let fits = bytes == 0 || before + bytes <= self.0.bytes_max;

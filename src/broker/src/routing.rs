@@ -58,26 +58,26 @@ pub(crate) async fn scatter_gather<Q, A, E: Clone>(
     questions: impl Iterator<Item = Result<(ShardId, Q), E>>,
     ask: impl AsyncFn(ShardId, Vec<Q>) -> Result<Vec<Result<A, E>>, E>,
 ) -> Vec<Result<A, E>> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut by_shard: BTreeMap<ShardId, (Vec<usize>, Vec<Q>)> = BTreeMap::new();
     let mut work = YieldBudget::default();
     for (place, question) in questions.enumerate() {
         work.spend(1).await;
         match question {
-            Err(error) => answers.push(Some(Err(error))),
+            Err(error) => responses.push(Some(Err(error))),
             Ok((owner, question)) => {
                 let (places, share) = by_shard.entry(owner).or_default();
                 places.push(place);
                 share.push(question);
-                answers.push(None);
+                responses.push(None);
             }
         }
     }
-    let (places, asked): (Vec<_>, Vec<_>) = by_shard
+    let (places, requested): (Vec<_>, Vec<_>) = by_shard
         .into_iter()
         .map(|(owner, (places, share))| (places, ask(owner, share)))
         .unzip();
-    for (places, share) in places.into_iter().zip(join_all(asked).await) {
+    for (places, share) in places.into_iter().zip(join_all(requested).await) {
         let failed = |error: E| places.iter().map(|_| Err(error.clone())).collect();
         let share = share.unwrap_or_else(failed);
         assert_eq!(
@@ -85,10 +85,10 @@ pub(crate) async fn scatter_gather<Q, A, E: Clone>(
             share.len(),
             "a shard must return one result per item"
         );
-        for (place, answer) in places.into_iter().zip(share) {
-            answers[place] = Some(answer);
+        for (place, response) in places.into_iter().zip(share) {
+            responses[place] = Some(response);
         }
     }
-    let answer = |answer: Option<_>| answer.expect("every item has a result");
-    answers.into_iter().map(answer).collect()
+    let response = |response: Option<_>| response.expect("every item has a result");
+    responses.into_iter().map(response).collect()
 }

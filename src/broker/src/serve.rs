@@ -75,13 +75,13 @@ fn answer(broker: &Rc<BrokerShard>, from: ShardId, request: ShardRequest) -> Mes
 
 /// Wraps a coordinator response in a cross-shard reply.
 fn coordinators<M: CoordinatorKind>(
-    answered: Either<CoordinatorResponse<M>, LocalBoxFuture<'static, CoordinatorResponse<M>>>,
+    responded: Either<CoordinatorResponse<M>, LocalBoxFuture<'static, CoordinatorResponse<M>>>,
     reply: fn(Box<CoordinatorResponse<M>>) -> ShardReply,
 ) -> MeshReply<ShardReply> {
-    match answered {
-        Either::Left(answered) => MeshReply::Now(reply(Box::new(answered))),
+    match responded {
+        Either::Left(responded) => MeshReply::Now(reply(Box::new(responded))),
         Either::Right(later) => {
-            let later = later.map(move |answered| reply(Box::new(answered)));
+            let later = later.map(move |responded| reply(Box::new(responded)));
             MeshReply::Later(later.boxed_local())
         }
     }

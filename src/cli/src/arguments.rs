@@ -138,7 +138,8 @@ pub(crate) fn command() -> Command {
     command
 }
 
-/// Makes `shadow` without a subcommand accept the flags of `serve` and those of the source cluster.
+/// Lets `shadow`, when run without a subcommand, accept the flags of `serve` and the flags that describe the source
+/// cluster.
 #[cfg(feature = "tools")]
 fn shadow(command: Command) -> Command {
     let command = <crate::commands::Source as clap::Args>::augment_args(command);

@@ -9,11 +9,12 @@ use tailwater_shards::BootError;
 
 use crate::version::version;
 
-/// Maximum time the banner waits for a shadow's source cluster. Clients are served in the meantime.
+/// Maximum time that the startup banner waits for the source cluster of shadow (mirrored) topics. Clients are served in
+/// the meantime.
 const SOURCE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Formats the banner: listeners, shards and their CPUs, engine, poll mode, memory, data directory, admin API address,
-/// keys without effect, and the recovery summary.
+/// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data directory, admin API
+/// address, configuration keys that have no effect, and the recovery summary.
 pub(crate) fn startup_banner(
     running: &RunningServer,
     admin: Option<String>,
@@ -62,7 +63,7 @@ pub(crate) fn startup_banner(
     )
 }
 
-/// Formats the shadow's source and one line per topic with its lag.
+/// Formats the cluster that the shadow topics are copied from, and one line per topic with its lag.
 fn shadow(shadow: &Shadow) -> String {
     let due = Instant::now() + SOURCE_WAIT_TIMEOUT;
     while !shadow.status().is_complete() && Instant::now() < due {
@@ -96,7 +97,7 @@ fn shadow(shadow: &Shadow) -> String {
     )
 }
 
-/// Explains why the preferred engine is unavailable, what that costs and how to fix it.
+/// Explains why the preferred I/O engine is unavailable, what the fallback engine costs and how to fix the cause.
 fn fallback_reason(engine: Engine, error: &BootError) -> String {
     let cost = match engine {
         // Measured in docs/decisions/epoll-engine.md.
@@ -107,7 +108,8 @@ fn fallback_reason(engine: Engine, error: &BootError) -> String {
     format!("uring     not used: {error}{cost}\n            to enable it: {remedy}\n  ")
 }
 
-/// Formats a listener's address, advertised address and protocol, and one line per shard-direct port.
+/// Formats a listener's address, advertised address and protocol, and one line for each shard's own port
+/// (`shard-direct`).
 fn listener(own: &ListenerInfo) -> String {
     let advertised = match &own.advertised {
         Some(advertised) => format!("advertised as {advertised}"),

@@ -140,7 +140,7 @@ fn serve(
     let counters = running.counters();
     let status = admin.as_ref().map(Admin::status);
     if playground.is_some() {
-        // Only a playground stops on SIGHUP. Other brokers may be meant to outlive their terminal.
+        // Only `serve --playground` stops on SIGHUP, because a regular broker may be meant to outlive its terminal.
         signals.handle().add_signal(SIGHUP).map_err(to_message)?;
     }
     let listening = listen(signals, running.shutdown_handle(), counters.clone(), status);
@@ -187,9 +187,9 @@ fn to_message(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// Makes SIGTERM and SIGINT exit immediately while the returned flag is set, that is, during startup; the next startup
-/// replays the WAL. A handler is needed because the kernel applies no default action to PID 1, which the broker is in a
-/// container.
+/// Makes SIGTERM and SIGINT exit the process immediately while the returned flag is set, that is, during startup. The
+/// next startup replays the WAL. An explicit handler is needed because in a container the broker runs as PID 1, for
+/// which the kernel applies no default signal action.
 fn exit_on_signal_during_startup() -> std::io::Result<Arc<AtomicBool>> {
     let is_starting = Arc::new(AtomicBool::new(true));
     for signal in [SIGTERM, SIGINT] {

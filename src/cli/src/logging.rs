@@ -11,7 +11,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::escape::one_line;
 
-/// The log target of the counters. They contain no untrusted text, and are the only multi-line event.
+/// The log target of the event that lists the broker's counters. It is the only multi-line event, and contains no
+/// untrusted text.
 pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
 
 /// The log filter if `TAILWATER_LOG` is not set.

@@ -44,7 +44,8 @@ pub(crate) fn memory_bytes_default() -> u64 {
     })
 }
 
-/// File descriptors reserved for the broker as a whole, such as rings and the data directory's `root` file.
+/// File descriptors reserved for the broker as a whole, such as for io_uring rings and the data directory's `root`
+/// file.
 const BROKER_RESERVED_FILES: u64 = 64;
 
 /// File descriptors reserved per shard: up to 128 for the read cache, plus files being written.
@@ -53,8 +54,8 @@ const SHARD_RESERVED_FILES: u64 = 192;
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.
 const WAL_FILE_BYTES: u64 = 64 << 20;
 
-/// Raises the open file limit as far as permitted. Returns the number of connections that it allows, and the limit.
-/// Connections must not use up the descriptors that the logs need.
+/// Raises the open file limit as far as permitted. Returns the number of connections that the new limit allows, and the
+/// limit itself. That number leaves enough file descriptors for the logs.
 pub(crate) fn connections_max(shards: usize, wal_bytes: u64) -> (usize, u64) {
     let limit = shards::raise_open_files().unwrap_or(u64::MAX);
     (connections_within(limit, shards, wal_bytes), limit)

@@ -28,7 +28,7 @@ mod tests {
 
     use signal_hook::consts::SIGABRT;
 
-    /// Set in the copy of this test that runs as a child process.
+    /// The environment variable that tells this test that it is running as the child process.
     const IS_CHILD: &str = "PANIC_HOOK_TEST_CHILD";
 
     #[test]
@@ -42,7 +42,7 @@ mod tests {
         let child = Command::new(std::env::current_exe().unwrap())
             .arg("panic_aborts_even_where_it_would_be_caught")
             .env(IS_CHILD, "1")
-            // A core file would be written here.
+            // Run in a temporary directory, because the abort may write a core file to the working directory.
             .current_dir(directory.path())
             .output()
             .unwrap();

@@ -221,7 +221,8 @@ impl<R: Runtime> Client<R> {
         self.invalidate_on_error(response)
     }
 
-    /// Drops the connections after a failure, because a late response would be mistaken for that of another request.
+    /// Drops the connections if `response` is an error, because a late response would be mistaken for the response to a
+    /// later request.
     fn invalidate_on_error<T>(&mut self, response: Result<T, Error>) -> Result<T, Error> {
         if let Err(error) = &response {
             self.invalidate(error);

@@ -151,7 +151,8 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    /// Maps a closed connection or a malformed response to the first request to [`Error::NotKafka`].
+    /// Converts the error of a connection's first request to [`Error::NotKafka`] if the peer closed the connection or
+    /// sent a malformed response.
     fn classify_first_error(&self, error: Error) -> Error {
         let why = match &error {
             Error::Broken { .. } => "the connection was closed after the first request".to_owned(),

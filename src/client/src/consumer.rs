@@ -56,8 +56,8 @@ pub struct Consumer<R: Runtime> {
     pub reset: Option<Start>,
     /// A counter that rotates the partition order between fetches, for fairness.
     turn: usize,
-    /// When a partition first became unavailable. The others are still read, until the client's timeout makes it an
-    /// error.
+    /// When an assigned partition first became unavailable. The other partitions are still read, and polls fail only
+    /// once this has lasted for the client's timeout.
     unserved_since: Option<Duration>,
     workspace: Workspace,
 }
@@ -111,10 +111,10 @@ impl<R: Runtime> Consumer<R> {
             return Ok(Vec::new());
         }
         let (positions, turn) = (&self.positions, self.turn);
-        let asked = self
+        let requested = self
             .client
             .retry(async |client| fetch(client, positions, turn, wait).await);
-        let (partition_responses, unserved) = asked.await?;
+        let (partition_responses, unserved) = requested.await?;
         self.turn = self.turn.wrapping_add(1);
         self.unserved_since = match unserved {
             None => None,
@@ -239,11 +239,11 @@ async fn fetch<R: Runtime>(
     turn: usize,
     wait: Duration,
 ) -> Result<(Vec<PartitionResponse>, Option<Error>), Error> {
-    let (asked, mut moved) = group_by_leader(client, positions, turn).await?;
+    let (requested, mut moved) = group_by_leader(client, positions, turn).await?;
     let wait_ms = i32::try_from(wait.as_millis()).unwrap_or(i32::MAX);
     let isolation = i8::from(!client.config.reads_uncommitted);
-    let leaders: Vec<i32> = asked.keys().copied().collect();
-    for (leader, topics) in asked {
+    let leaders: Vec<i32> = requested.keys().copied().collect();
+    for (leader, topics) in requested {
         let request = FetchRequest::default()
             .with_replica_id(BrokerId(-1))
             .with_max_wait_ms(wait_ms)
@@ -297,7 +297,7 @@ async fn group_by_leader<R: Runtime>(
 ) -> Result<(FetchesByLeader, Result<(), Error>), Error> {
     let first = turn % positions.len();
     let in_turn = positions.iter().cycle().skip(first).take(positions.len());
-    let (mut asked, mut without) = (FetchesByLeader::new(), Ok(()));
+    let (mut requested, mut without) = (FetchesByLeader::new(), Ok(()));
     for ((topic, partition), offset) in in_turn {
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,
@@ -311,7 +311,7 @@ async fn group_by_leader<R: Runtime>(
             .with_partition(*partition)
             .with_fetch_offset(*offset)
             .with_partition_max_bytes(PARTITION_BYTES);
-        let topics = asked.entry(leader).or_default();
+        let topics = requested.entry(leader).or_default();
         match topics.last_mut() {
             Some(last) if *last.topic.0 == **topic => last.partitions.push(wanted),
             _ => topics.push(
@@ -321,14 +321,14 @@ async fn group_by_leader<R: Runtime>(
             ),
         }
     }
-    Ok((asked, without))
+    Ok((requested, without))
 }
 
 /// The records decoded so far for one partition.
 struct PartitionReader {
     records: Vec<Record>,
     next_offset: i64,
-    /// The rest of [`POLL_BYTES_MAX`].
+    /// The number of bytes of [`POLL_BYTES_MAX`] that this poll has not used yet.
     bytes_left: usize,
     aborted: Aborted,
 }
@@ -389,7 +389,8 @@ impl PartitionReader {
             if self.bytes_left == 0 {
                 return Ok(false);
             }
-            // A header takes two bytes on the wire and far more in memory.
+            // Count the record headers too: each can take as little as two bytes on the wire, but takes far more in
+            // memory.
             let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
             if headers_bytes > limits.record_bytes_max {
                 return Err(RecordError::RecordTooLarge {
@@ -451,7 +452,8 @@ impl Aborted {
             self.begin.pop();
         }
         if header.attributes.is_control() {
-            // For a commit marker the producer is not in the set, so nothing is removed.
+            // A control batch ends its producer's aborted transaction. For a commit marker the producer is not in
+            // `open`, so nothing is removed.
             return self.open.remove(&header.producer_id);
         }
         header.attributes.is_transactional() && self.open.contains(&header.producer_id)

@@ -289,8 +289,8 @@ impl<R: Runtime> Member<R> {
             };
             let client = self.consumer.client();
             let joined = client.retry(async |client| {
-                let asked = client.request_coordinator_with_wait(&group, 5, REBALANCE, request);
-                let joined = asked.await?;
+                let requested = client.request_coordinator_with_wait(&group, 5, REBALANCE, request);
+                let joined = requested.await?;
                 match joined.error_code {
                     MEMBER_ID_REQUIRED => Ok(joined),
                     code => Error::check(code, None, || format!("joining group {group}"))

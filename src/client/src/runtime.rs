@@ -37,8 +37,8 @@ pub trait Stream {
         at_most: Duration,
     ) -> impl Future<Output = io::Result<usize>>;
 
-    /// Runs CPU-heavy work whose cost the peer chooses, such as SCRAM's key derivation. A runtime that
-    /// shares its thread with other tasks runs it elsewhere.
+    /// Runs CPU-heavy work whose cost is set by the remote broker, such as SCRAM's key derivation. A runtime that
+    /// shares its thread with other tasks runs the work on another thread.
     fn offload<T: Send + 'static>(
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> {

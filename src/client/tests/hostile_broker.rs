@@ -18,7 +18,7 @@ const FIND_COORDINATOR: i16 = 10;
 const DESCRIBE_GROUPS: i16 = 15;
 const API_VERSIONS: i16 = 18;
 
-/// A broker with one fixed response body for each API, and its connections.
+/// A fake broker with one fixed response body for each API. The same type also serves as a connection to that broker.
 #[derive(Debug, Clone, Default)]
 struct ScriptedBroker {
     bodies: BTreeMap<i16, Vec<u8>>,

@@ -119,7 +119,7 @@ pub trait CoordinatorShard: Sized + 'static {
     /// Returns whether `reply` rejects all or part of its request because of a memory limit.
     fn is_at_limit(reply: &Self::Reply) -> bool;
 
-    /// Estimates the bytes of coordinator state that `reply` and the response made from it hold.
+    /// Estimates the memory in bytes for the coordinator state copied into `reply` and into the response built from it.
     fn reply_bytes(reply: &Self::Reply) -> usize;
 
     /// Applies the next record of the log. `transaction` is the producer ID of the open transaction that the record
@@ -172,7 +172,7 @@ pub trait CoordinatorShard: Sized + 'static {
     ) -> CoordinatorResult<Self::Reply, Self::Work>;
 
     /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
-    /// chunk ends with the record that brings it to `bytes`. Records of open transactions are excluded.
+    /// chunk ends as soon as its size reaches `bytes`. Records of open transactions are excluded.
     fn snapshot_after(
         &self,
         after: Option<&Self::Cursor>,

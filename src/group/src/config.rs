@@ -78,8 +78,8 @@ pub struct GroupConfig {
     /// The maximum number of bytes that one request may write, for a group's members or a commit's offsets. Larger
     /// requests are rejected, because their records must fit in one batch.
     pub batch_bytes_max: u64,
-    /// A snapshot is due when the log has grown by at least this many bytes, and by at least the size of the last
-    /// snapshot. Loading reads that much in addition to the snapshot.
+    /// The minimum log growth, in bytes, between snapshots. A snapshot is due once the log has grown by both this much
+    /// and the size of the last snapshot. Loading replays the snapshot plus that growth.
     pub snapshot_bytes_min: u64,
     /// The maximum number of groups per coordinator partition.
     pub groups_max: usize,

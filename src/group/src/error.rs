@@ -84,8 +84,8 @@ pub enum GroupError {
     /// The regular expression does not compile, or is too large.
     #[error("{0}")]
     InvalidRegularExpression(String),
-    /// The member's regular expression has no current matches. The caller computes them and repeats
-    /// the heartbeat with [`crate::ConsumerHeartbeat::regex_matches`].
+    /// The topics that match the member's regular expression are unknown or out of date. The caller computes them and
+    /// repeats the heartbeat with [`crate::ConsumerHeartbeat::regex_matches`].
     #[error("The subscription's regular expression has not been resolved yet.")]
     UnresolvedRegex(Arc<str>),
     /// A consumer-protocol member used an OffsetCommit version without member epochs.

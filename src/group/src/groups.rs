@@ -23,8 +23,8 @@ use crate::timers::Timer;
 /// The maximum number of protocols in a JoinGroup request, because they are compared pairwise.
 const PROTOCOLS_MAX: usize = 100;
 
-/// The approximate number of groups and sessions started in one loading step, which takes under a millisecond. A
-/// group's sessions are never split across steps.
+/// The approximate number of groups and member sessions whose timers are started in one step of loading, which keeps
+/// the step under a millisecond. A group's sessions are never split across steps.
 const SESSIONS_PER_STEP_MAX: usize = 1_000;
 
 /// The maximum length of a string in a record.
@@ -331,7 +331,7 @@ impl Groups {
         }
     }
 
-    /// A member has committed.
+    /// Treats an offset commit by a classic group member as a heartbeat that extends its session.
     pub(crate) fn touch_session_on_commit(
         &mut self,
         step: &mut Step<'_>,

@@ -142,14 +142,15 @@ impl World {
     }
 
     fn deliver(&mut self, to: ReplyTo, reply: Reply) {
-        let waits = |client: &&mut Client| client.waits.is_some_and(|(asked, _)| asked == to);
+        let waits =
+            |client: &&mut Client| client.waits.is_some_and(|(requested, _)| requested == to);
         let Some(client) = self.clients.iter_mut().find(waits) else {
             return;
         };
-        let Some((_, asked)) = client.waits.take() else {
+        let Some((_, requested)) = client.waits.take() else {
             return;
         };
-        let error = match (asked, reply) {
+        let error = match (requested, reply) {
             (RequestKind::Join, Reply::Joined(Ok(joined))) => {
                 client.id = joined.member.clone();
                 let leads = joined.leader == joined.member && !joined.skip_assignment;
@@ -192,7 +193,7 @@ impl World {
             }
             (_, Reply::Synced(Err(error)) | Reply::Heartbeat(Err(error))) => error,
             (_, Reply::Committed(results)) => results[0].clone().unwrap_err(),
-            (asked, reply) => panic!("unexpected reply to {asked:?}: {reply:?}"),
+            (requested, reply) => panic!("unexpected reply to {requested:?}: {reply:?}"),
         };
         match error {
             GroupError::RebalanceInProgress | GroupError::IllegalGeneration => client.joined = None,
@@ -200,7 +201,7 @@ impl World {
                 client.id = "".into();
                 client.joined = None;
             }
-            error => panic!("{asked:?} was rejected: {error:?}"),
+            error => panic!("{requested:?} was rejected: {error:?}"),
         }
         client.owned = None;
     }
@@ -211,7 +212,7 @@ impl World {
         if client.waits.is_some() {
             return;
         }
-        let (request, asked) = match (&client.joined, &client.owned) {
+        let (request, requested) = match (&client.joined, &client.owned) {
             (None, _) => (self.join(client), RequestKind::Join),
             (Some((generation, members)), None) => {
                 (self.sync(client, *generation, members), RequestKind::Sync)
@@ -222,7 +223,7 @@ impl World {
             }
         };
         let to = self.harness.send(request);
-        self.clients[at].waits = Some((to, asked));
+        self.clients[at].waits = Some((to, requested));
         self.collect();
     }
 

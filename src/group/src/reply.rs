@@ -37,11 +37,13 @@ pub enum Reply {
     ConsumerDescribed(Result<ConsumerDescription, GroupError>),
 }
 
-/// The estimate for one member, topic or offset in a reply and in the response made from it, without its strings.
+/// The estimated memory for one member, topic or offset, excluding its strings. It covers both the coordinator's reply
+/// and the Kafka response built from that reply.
 const ENTRY_BYTES: usize = 160;
 
 impl Reply {
-    /// Estimates the bytes of group state that a read-only reply and the response made from it hold.
+    /// Estimates the memory taken by the group state that is copied into a read-only reply and into the Kafka response
+    /// built from it.
     pub fn state_bytes(&self) -> usize {
         match self {
             Reply::Fetched(Ok(fetched)) => fetched.bytes(),
@@ -55,7 +57,8 @@ impl Reply {
             Reply::Fetched(Err(_))
             | Reply::Described(Err(_))
             | Reply::ConsumerDescribed(Err(_)) => 0,
-            // These cannot be repeated within one request, or are no larger than their request.
+            // These replies need no accounting: each either occurs only once per request, or is no larger than its
+            // request.
             Reply::Joined(_)
             | Reply::Synced(_)
             | Reply::Heartbeat(_)
@@ -171,7 +174,7 @@ pub struct Listed {
 }
 
 impl Listed {
-    /// Every value of [`Self::state`] and [`Self::kind`].
+    /// All possible values of [`Self::state`] and [`Self::kind`].
     pub const STATES_AND_TYPES: &[&str] = &[
         "Empty",
         "PreparingRebalance",

@@ -36,8 +36,8 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns whether the request is treated as a write. ConsumerGroupHeartbeat is not, because it skips its writes
-    /// while the disk is full ([`tailwater_coordinator::StepContext::is_disk_full`]).
+    /// Returns whether the request is treated as a write to the log. ConsumerGroupHeartbeat is not treated as one,
+    /// because it skips its writes while the disk is full ([`tailwater_coordinator::StepContext::is_disk_full`]).
     pub const fn may_write(&self) -> bool {
         match self {
             Request::Join(_)
@@ -90,8 +90,9 @@ pub struct JoinGroup {
     pub can_skip_assignment: bool,
     /// The reason for joining, for logging.
     pub reason: Option<Arc<str>>,
-    /// Whether its subscription names a topic that the requester may not describe. Irrelevant to a
-    /// classic group, but a consumer group's assignments would reveal whether the topic exists.
+    /// Whether the member's subscription names a topic that the requester is not authorized to describe. This does not
+    /// matter in a classic group, but the assignments of a consumer-protocol group would reveal whether the topic
+    /// exists.
     pub has_denied_topics: bool,
 }
 
@@ -184,7 +185,8 @@ pub struct CommitTransaction {
     pub producer_id: i64,
     /// The producer epoch.
     pub epoch: i16,
-    /// The guard value with which the transaction coordinator identifies the transaction.
+    /// The number that the transaction coordinator gave this transaction, used to reject writes that arrive after the
+    /// transaction has ended.
     pub txn_guard: u64,
 }
 
@@ -272,10 +274,11 @@ pub struct ConsumerHeartbeat {
     pub owned: Option<Vec<(Uuid, Vec<i32>)>>,
     /// Whether the member ID may be empty on a join (version 0).
     pub allows_empty_member_id: bool,
-    /// Identifies the requester's permissions; `None` if it may describe every topic. Members share
-    /// the matches of a regular expression only if they have the same scope.
+    /// An identifier of the requester's permissions, or `None` if the requester may describe every topic. Members share
+    /// the list of topics that match a regular expression only if this value is the same.
     pub access_scope: Option<Arc<str>>,
-    /// Set when the request is repeated after [`crate::GroupError::UnresolvedRegex`].
+    /// The topics that match the member's regular expression. The caller sets this when it repeats the request after
+    /// [`crate::GroupError::UnresolvedRegex`].
     pub regex_matches: Option<RegexMatches>,
 }
 

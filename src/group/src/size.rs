@@ -64,7 +64,8 @@ impl Groups {
         request: &Request,
     ) -> bool {
         let max = step.config.batch_bytes_max;
-        // Checks whether `new` bytes overflow the batch together with the other members. Zero new bytes always fit.
+        // Checks whether a member's `new` bytes, added to the size of the group's other members, exceed the maximum
+        // batch size. A request that adds no bytes is never too large.
         let too_large = |new: u64, group: &str, member: &str, instance: &Option<Arc<str>>| {
             let group = self.find(group);
             let beside = group.map_or(0, |group| group.bytes_excluding(member, instance.as_ref()));

@@ -23,7 +23,8 @@ pub struct BatchFilter<'a> {
     records: RecordStream<'a>,
     out: Compressor<'a>,
     horizon: Option<i64>,
-    /// The record being compressed. The next field counts its bytes already passed to the compressor.
+    /// The encoded record being compressed. The field below counts how many of its bytes the compressor has already
+    /// received.
     staged: Vec<u8>,
     compressed: usize,
     kept: i32,
@@ -153,7 +154,7 @@ pub struct FilteredBatch {
 }
 
 impl FilteredBatch {
-    /// Writes the header into the space reserved for it in `out`, and returns it.
+    /// Writes the batch header into the space reserved for it in `out`, and returns the header.
     ///
     /// # Panics
     /// If `out` is not the buffer that [`BatchFilter`] wrote.

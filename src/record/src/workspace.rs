@@ -32,8 +32,9 @@ pub(crate) struct Encoding {
     pub(crate) zstd: Option<CCtx<'static>>,
 }
 
-/// The largest buffer and codec context kept for the next batch. The buffer limit fits the largest lz4 block, and the
-/// context limit is twice an 8 MiB zstd window, to leave space for its overhead.
+/// The size limits for a buffer and for a codec context that are kept for the next batch. The buffer limit fits the
+/// largest lz4 block. The context limit is twice the size of an 8 MiB zstd window, to leave space for the context's
+/// overhead.
 const KEPT_BUFFER_BYTES_MAX: usize = 4 << 20;
 const KEPT_CONTEXT_BYTES_MAX: usize = 16 << 20;
 

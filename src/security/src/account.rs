@@ -20,14 +20,14 @@ pub enum Account {
 /// The public SCRAM parameters that are sent for an unknown name, so that names cannot be enumerated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decoy {
-    /// The same for every attempt with one name.
+    /// The decoy salt, which is the same for every attempt with a given name.
     pub salt: Arc<[u8]>,
     /// The PBKDF2 iteration count.
     pub iterations: i32,
 }
 
 impl Decoy {
-    /// Derives a decoy of the given shape from the name and the cluster's secret.
+    /// Derives a decoy from the name and the cluster's secret. `shape` gives its iteration count and salt format.
     pub fn new(mechanism: Scram, name: &str, secret: &[u8], shape: &Shape) -> Self {
         const LETTERS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
         let mut salt = Vec::new();
@@ -76,7 +76,7 @@ impl Account {
         }
     }
 
-    /// Returns the stored key, or for an unknown account as many zero bytes.
+    /// Returns the SCRAM stored key. For an unknown account, returns zero bytes of the same length.
     pub(crate) fn stored_key(&self, mechanism: Scram) -> &[u8] {
         match (self, mechanism) {
             (Self::Known(_, credential), _) => &credential.stored_key,

@@ -122,7 +122,7 @@ pub struct Acls {
     of_principals: Map<Arc<str>, PrincipalRules>,
     /// The number of ACLs for each resource name, across all principals.
     named: ByResource<usize>,
-    /// The number of topic entries that name each host address.
+    /// The number of topic ACLs that name each host address.
     topic_hosts: Map<IpAddr, usize>,
     count: usize,
 }
@@ -229,7 +229,7 @@ impl Acls {
         }
     }
 
-    /// Returns whether a topic entry names this host address.
+    /// Returns whether any topic ACL names this host address.
     pub(crate) fn has_topic_host(&self, host: IpAddr) -> bool {
         self.topic_hosts.contains_key(&host)
     }

@@ -129,9 +129,9 @@ impl CachingAuthorizer {
             || self.may(version, (rules, acls), operation, resource, "hardcode")
     }
 
-    /// Returns a digest of everything about the requester that topic decisions depend on: its
-    /// principal, its roles, and its host if an ACL names that. Requesters with equal digests get
-    /// equal decisions. `None` for a super user.
+    /// Returns a digest of everything that topic authorization depends on: the requester's principal, its roles, and
+    /// its host if a topic ACL names that host. Requesters with equal digests get equal decisions. Returns `None` for a
+    /// super user.
     pub fn topic_scope(
         &mut self,
         version: u64,

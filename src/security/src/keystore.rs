@@ -53,7 +53,8 @@ pub(crate) struct Entries {
 /// A private key entry.
 pub(crate) struct KeyEntry {
     key: StoredKey,
-    /// The key's own certificate first. Empty in PEM, which does not link keys to certificates.
+    /// The certificate chain, starting with the key's own certificate. Empty for PEM, which does not link keys to
+    /// certificates.
     pub(crate) chain: Vec<CertificateDer<'static>>,
 }
 
@@ -96,7 +97,7 @@ impl Keystore {
             return "the inline PEM value".to_owned();
         };
         let name = path.display().to_string();
-        // The prefixes are those of DER and of PEM in Base64.
+        // Base64-encoded DER or PEM starts with one of these prefixes.
         let is_base64 = name.len() >= 64
             && ["MI", "MH", "MC", "ME", "LS0t"]
                 .iter()

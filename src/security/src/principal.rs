@@ -28,7 +28,7 @@ impl Principal {
         (!name.is_empty() && name != ANY_NAME).then(|| Self::named(name))
     }
 
-    /// Parses `User:NAME`. Returns `None` for other principal types, and where [`Principal::user`] does.
+    /// Parses `User:NAME`. Returns `None` for other principal types, and for names that [`Principal::user`] rejects.
     pub fn parse(full: &str) -> Option<Self> {
         Self::user(full.strip_prefix(USER)?)
     }

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use crate::quota_table::{Entity, QuotaKey};
 
-/// The number of buckets from which unused ones without debt are evicted.
+/// The bucket count at which unused buckets are evicted, unless they are in debt (have usage not yet paid off at the
+/// quota's rate).
 const STALE_MAX: usize = 1024;
-/// The number of buckets from which unused ones are evicted even if they are in debt.
+/// The bucket count at which all unused buckets are evicted, even those with usage not yet paid off.
 const IN_DEBT_MAX: usize = 100_000;
 
 /// The cap on a cost or debt in nanoseconds: 31 years, far from overflowing the clock.
@@ -43,7 +44,7 @@ impl Bucket {
         Duration::from_nanos(paid_at.saturating_sub(now_ns).saturating_sub(window))
     }
 
-    /// Multiplies the time needed to pay off the outstanding debt by `factor`.
+    /// Multiplies the time needed to pay off the recorded usage by `factor`.
     fn stretch(&self, factor: f64, now_ns: u64) {
         let stretch = |paid_at: u64| {
             let owed = paid_at.checked_sub(now_ns).filter(|owed| *owed > 0)? as f64 * factor;
@@ -72,13 +73,14 @@ pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), BucketEntry>>);
 #[derive(Debug)]
 struct BucketEntry {
     bucket: Arc<Bucket>,
-    /// The rate at which the bucket's debt was computed.
+    /// The quota rate that was used to convert the bucket's recorded usage into time.
     rate: f64,
 }
 
 impl Buckets {
-    /// Returns the entity's shared bucket. The bucket is kept until its debt is paid off, so reconnecting does not
-    /// reset a client's throttling. If `rate` differs from the last caller's, the debt is rescaled to it, as in Kafka.
+    /// Returns the entity's shared token bucket. The bucket is kept until its debt (recorded usage) is paid off, so
+    /// reconnecting does not reset a client's throttling. If `rate` has changed since the last call, the debt is
+    /// rescaled to the new rate, as in Kafka.
     pub fn of(&self, key: QuotaKey, entity: &Entity, rate: f64, now_ns: u64) -> Arc<Bucket> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(kept) = all.get_mut(&(key, entity.clone())) {

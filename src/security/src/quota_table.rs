@@ -112,8 +112,8 @@ impl QuotaTable {
         }
     }
 
-    /// Returns the most specific quota that applies to this user and client ID, with the entity whose connections share
-    /// it.
+    /// Returns the most specific quota that applies to this user and client ID, and the entity that its usage is
+    /// accounted to. All connections of that entity share the quota.
     pub fn of_client(&self, key: QuotaKey, user: &str, client: &str) -> Option<(Entity, f64)> {
         if self.is_empty() {
             return None;

@@ -103,7 +103,7 @@ pub struct Shape {
 }
 
 impl Default for Shape {
-    /// Returns the shape of the credentials that this crate generates.
+    /// Returns the iteration count and salt format of the credentials that this crate generates.
     fn default() -> Self {
         Self {
             iterations: ITERATIONS_DEFAULT,

@@ -66,14 +66,15 @@ fn java_name(suite: &rustls::SupportedCipherSuite) -> String {
     format!("{:?}", suite.suite()).replacen("TLS13_", "TLS_", 1)
 }
 
-/// Builds the crypto provider, restricted to the cipher suites with these Java names unless there are none.
+/// Builds the crypto provider, restricted to the cipher suites with these Java names. An empty list allows all suites.
 pub(crate) fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
     #[expect(
         deprecated,
         reason = "see docs/decisions/security.md for why it is ring"
     )]
     let mut crypto = provider::default_provider();
-    // Every client supports one of these. P-384 would let an unauthenticated peer cause ten times the CPU time.
+    // Every client supports one of these key exchange groups. P-384 is omitted because it would let an unauthenticated
+    // peer consume ten times the CPU time.
     crypto.kx_groups = vec![provider::kx_group::X25519, provider::kx_group::SECP256R1];
     // AES-128 is the cheapest per byte.
     crypto
@@ -253,8 +254,9 @@ impl ClientTls {
         })
     }
 
-    /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is not set.
-    /// An unreadable `SSL_CERT_FILE` gives none: it may have been set to exclude the public CAs.
+    /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is not set. If the file
+    /// is unreadable, returns no anchors instead of falling back, because the variable may have been set to exclude the
+    /// public CAs.
     pub(crate) fn system_certificates() -> Vec<CertificateDer<'static>> {
         let paths = match std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()) {
             Some(path) => vec![PathBuf::from(path)],

@@ -23,7 +23,7 @@ use crate::program::{ListenerIndex, Message, ShardMain, ShardResponse};
 
 /// A shard's listening sockets and connection quotas.
 pub(crate) struct Acceptor {
-    /// Used only on shard 0.
+    /// Connection counts and limits for all ports. Used only on shard 0.
     connection_quotas: RefCell<ConnectionQuotas>,
     /// The shard's own sockets, one per listener, held between binding and the start of accepting.
     own: RefCell<Vec<Listener>>,
@@ -57,14 +57,14 @@ pub(crate) async fn listen_at_shards(
     mesh: &Mesh<Message, ShardResponse>,
     addrs: Vec<Vec<SocketAddr>>,
 ) -> Result<Vec<Vec<SocketAddr>>, StartError> {
-    let mut asked = Vec::with_capacity(addrs.len());
+    let mut requested = Vec::with_capacity(addrs.len());
     for (index, addrs) in (0..).zip(addrs) {
-        let answer = mesh.send(ShardId(index), Message::Listen(addrs)).await;
-        asked.push(answer);
+        let response = mesh.send(ShardId(index), Message::Listen(addrs)).await;
+        requested.push(response);
     }
-    let mut listening = Vec::with_capacity(asked.len());
-    for answer in asked {
-        match answer.await {
+    let mut listening = Vec::with_capacity(requested.len());
+    for response in requested {
+        match response.await {
             Ok(ShardResponse::Listening(Ok(at))) => listening.push(at),
             Ok(ShardResponse::Listening(Err((addr, error)))) => {
                 return Err(StartError::Listen { addr, error });
@@ -179,8 +179,8 @@ impl ShardMain {
         match admitted {
             Err(rejected) => reject_connection(peer, rejected),
             Ok((ShardId(0), permit)) => self.serve(accepted, permit, listener),
-            // Connections need no ordering, so the response is not awaited. If the cross-shard queue is full, the next
-            // connection waits in the listener's backlog.
+            // Connections need no ordering, so the target shard's reply is not awaited. If the cross-shard queue is
+            // full, the next connection waits in the listener's backlog.
             Ok((shard, permit)) => {
                 drop(
                     mesh.send(shard, Message::Accepted(accepted, permit, listener))

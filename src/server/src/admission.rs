@@ -32,7 +32,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Creates the admission of a request whose frame has been read.
+    /// Starts tracking the resources of a request whose frame has been read.
     pub(crate) fn new(frame: Charge) -> Self {
         Self {
             frame: Some(frame),
@@ -56,12 +56,12 @@ impl Admission {
         self.frame = None;
     }
 
-    /// Releases the frame and the working memory: a coordinator has taken the request over.
+    /// Releases the frame's memory and the working memory, once a coordinator has taken over the request.
     pub(crate) fn release_request(&mut self) {
         (self.frame, self.working) = (None, None);
     }
 
-    /// Records the permit for a large request of a client that lags.
+    /// Records the permit for a large request from a lagging client (one that is slow to read its responses).
     pub(crate) fn take_lagging_permit(&mut self, permit: Permit) {
         self.lagging_permit = Some(permit);
     }
@@ -86,7 +86,7 @@ impl Admission {
     }
 
     /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
-    pub(crate) fn answered(&mut self, answer: Option<ResponseReservation>) {
+    pub(crate) fn responded(&mut self, answer: Option<ResponseReservation>) {
         (self.frame, self.lagging_permit, self.turn) = (None, None, None);
         self.answer = answer;
     }
@@ -120,12 +120,12 @@ mod tests {
                     replies.held(),
                 )
             };
-            for is_answered in [false, true] {
+            for has_response in [false, true] {
                 let mut admission = Admission::new(requests.charge(100, &Rc::default()).await);
                 admission.take_turn(line.acquire(1).await);
                 assert_eq!(taken(), (100, 1, 0));
-                if is_answered {
-                    admission.answered(Some(replies.reserve(5000, false).await));
+                if has_response {
+                    admission.responded(Some(replies.reserve(5000, false).await));
                     assert_eq!(taken(), (0, 0, 5000));
                 }
                 drop(admission);

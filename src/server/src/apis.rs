@@ -28,16 +28,17 @@ pub(crate) type RequiredPermissions = &'static [(Operation, ResourceType)];
 /// The size class of a response, which decides whether building it needs a permit from `large_replies`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResponseClass {
-    /// No larger than the request.
+    /// The response is no larger than the request.
     Small,
-    /// Large, built from this shard's metadata image.
+    /// The response may be large, and is built from this shard's metadata image.
     FromImage,
-    /// Large, and may need data from other shards or the disk.
+    /// The response may be large, and may need data from other shards or the disk.
     FromOthers,
-    /// Can be far larger than both the request and the broker's state, because the request can name the same item
-    /// many times. The handler reads state through a [`ResponseBudget`](tailwater_broker::ResponseBudget).
+    /// The response can be far larger than both the request and the broker's state, because the request can name the
+    /// same item many times. The handler reads state through a [`ResponseBudget`](tailwater_broker::ResponseBudget).
     Budgeted,
-    /// The size is unknown until other group members arrive, so the permit is acquired afterwards.
+    /// The response size is unknown until the other group members have sent their requests, so the large-response
+    /// permit is acquired only after that wait.
     FromMembers,
     /// The handler does its own memory accounting.
     Charged,
@@ -46,14 +47,14 @@ pub(crate) enum ResponseClass {
 /// Defines the API table. Each row gives the ordering, response class, required permissions and handler.
 macro_rules! api_table {
     (
-        by the router { $($own:ident: $own_begins:ident, $own_answer:ident, $own_needs:tt;)* }
+        by the router { $($own:ident: $own_begins:ident, $own_response:ident, $own_needs:tt;)* }
         by a handler { $($name:ident: $ordering:ident, $answer:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
     ) => {
         impl Api {
             /// Returns the table row of `api`.
             pub(crate) const fn of(api: ApiKey) -> Api {
                 match api {
-                    $(ApiKey::$own => api_table!($own_begins, $own_answer, $own_needs),)*
+                    $(ApiKey::$own => api_table!($own_begins, $own_response, $own_needs),)*
                     $(ApiKey::$name => api_table!($ordering, $answer, $needs),)*
                 }
             }
@@ -87,7 +88,7 @@ api_table! {
     }
     by a handler {
         ListOffsets: Exclusive, Small, [Describe Topic] => list_offsets::handle.await;
-        // A Metadata request that auto-creates topics is `FromOthers`.
+        // The router reclassifies a Metadata request that auto-creates topics as `FromOthers`.
         Metadata: Exclusive, FromImage, [Describe Topic, Create Topic, Create Cluster, Describe Cluster]
             => metadata::handle.await;
         OffsetCommit: Exclusive, Small, [Read Group, Read Topic] => offset_commit::handle.await;

@@ -139,8 +139,8 @@ pub struct ServerConfig {
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log; `None` is inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Directory of the shards' staging buffers, relative to the data directory. With `None`, acks=1 waits for the WAL
-    /// write.
+    /// Directory of the shards' staging buffers, which let acks=1 produces be acknowledged before the WAL write.
+    /// Relative to the data directory. With `None`, acks=1 waits for the WAL write.
     pub staging_dir: Option<PathBuf>,
     /// Size of each shard's write-ahead log, in bytes.
     pub wal_bytes: u64,
@@ -187,7 +187,7 @@ impl ServerConfig {
         let listeners = self.listeners.iter();
         let listeners = listeners.map(|own| format!("{}://{}", own.name, own.listen));
         put("listeners", listeners.collect::<Vec<_>>().join(","));
-        // A shard's memory may allow less than the default.
+        // A shard's memory may cap the request size below the default, so report the effective limit.
         let request = self.request_bytes_max();
         if request < self.limits.request_bytes_max {
             put(REQUEST_BYTES_MAX, request.to_string());
@@ -197,7 +197,8 @@ impl ServerConfig {
             Some(format!("{}://{}", own.name, host_and_port(host, *port)))
         });
         let advertised_listeners = advertised_listeners.collect::<Vec<_>>().join(",");
-        // With shard-direct routing the key must count as set; each shard supplies its own value.
+        // With shard-direct routing, `advertised.listeners` must be present even if empty; each shard supplies its own
+        // value.
         if !advertised_listeners.is_empty() || self.has_shard_ports() {
             put("advertised.listeners", advertised_listeners);
         }
@@ -234,7 +235,7 @@ impl ServerConfig {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn config(memory_bytes: u64, asked: Option<usize>) -> ServerConfig {
+    pub(crate) fn config(memory_bytes: u64, requested: Option<usize>) -> ServerConfig {
         let mut config = ServerConfig {
             shadow: None,
             listeners: vec![ListenerConfig::plaintext(([127, 0, 0, 1], 0).into())],
@@ -255,11 +256,11 @@ pub(crate) mod tests {
             limits: ConnectionLimits::default(),
             broker: BTreeMap::new(),
         };
-        if let Some(asked) = asked {
-            config.limits.request_bytes_max = asked;
+        if let Some(requested) = requested {
+            config.limits.request_bytes_max = requested;
             config
                 .broker
-                .insert(REQUEST_BYTES_MAX.to_owned(), asked.to_string());
+                .insert(REQUEST_BYTES_MAX.to_owned(), requested.to_string());
         }
         config
     }

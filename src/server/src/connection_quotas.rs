@@ -135,7 +135,7 @@ impl ConnectionQuotas {
     }
 
     /// Admits a connection that arrived on the port of `shard`. The limits apply to all ports together, so one shard
-    /// may use them entirely.
+    /// may take all allowed connections.
     ///
     /// # Errors
     /// As [`ConnectionQuotas::admit`].

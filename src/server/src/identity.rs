@@ -42,7 +42,7 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
 /// The brokers and cluster ID advertised on one listener. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
-    /// One for the process, or one for each shard, in order.
+    /// The advertised brokers: one for the whole process, or one per shard in shard order.
     nodes: Arc<[Node]>,
     /// The cluster ID in Kafka's format.
     pub(crate) cluster_id: StrBytes,

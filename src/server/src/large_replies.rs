@@ -32,7 +32,8 @@ use crate::router::{RequestContext, encoded};
 pub(crate) struct LargeReplies {
     from_image: Queue,
     others: Queue,
-    /// One permit, so that clients that lag cannot fill the queue for working memory.
+    /// Admits one large request at a time from lagging clients (slow readers), so that they cannot fill the queue for
+    /// working memory.
     lagging_requests: Semaphore,
     memory: ResponseMemory,
     /// The size of a [`ResponseBudget`], in bytes.
@@ -69,7 +70,8 @@ impl LargeReplies {
         }
     }
 
-    /// Waits until no other large request of a lagging client holds working memory while it waits for reply memory.
+    /// Waits until no other large request from a lagging client (a slow reader) is holding working memory while waiting
+    /// for response memory.
     pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
         if let ResponseClass::FromMembers | ResponseClass::Charged =
             Api::of(context.header.api).answer
@@ -98,10 +100,11 @@ impl LargeReplies {
         context.admission.borrow_mut().take_turn(turn);
     }
 
-    /// Creates the budget for the response to a request that has its turn.
+    /// Creates the memory budget for building a response. The request must hold the large-response permit.
     ///
     /// # Panics
-    /// If the API's row is not [`ResponseClass::Budgeted`]: the memory plan allows for one budget per queue of that class.
+    /// If the API's response class is not [`ResponseClass::Budgeted`]: the memory plan allows for one budget per queue
+    /// of that class.
     pub(crate) fn budget(&self, context: &RequestContext) -> ResponseBudget {
         let api = context.header.api;
         assert_eq!(

@@ -16,16 +16,16 @@ use tailwater_storage::{Storage, WalPressure};
 /// The interval between checks of whether the WAL is nearly full.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Checks per adjustment of the share, which makes one adjustment per second.
+/// The number of checks between adjustments of the background I/O share, chosen to give one adjustment per second.
 const CHECKS_PER_DECISION: u32 = 20;
 
 /// One in this many acknowledgements may be late: p99.9.
 const ONE_IN: u64 = 1000;
 
-/// The additive increase of the share.
+/// The step by which the background I/O share grows after a second that met the latency target.
 const STEP: u32 = FULL_SHARE / 20;
 
-/// The lower limit of the share.
+/// The lower limit of the background I/O share.
 const SHARE_MIN: u32 = FULL_SHARE / 32;
 
 /// The feedback loop that sets the background's share of I/O.
@@ -44,10 +44,10 @@ impl BackgroundIoThrottle {
         }
     }
 
-    /// Returns the share for the next second, given the last second's acknowledgements.
+    /// Returns the background I/O share for the next second, given the last second's acknowledgement counts.
     fn decide(&mut self, of_second: AckCounts) -> u32 {
-        // Unused allowance carries over, capped at one late acknowledgement or one second's worth, so that a quiet hour
-        // cannot hide a bad minute.
+        // The unused allowance for late acknowledgements carries over, so cap it at the larger of one late
+        // acknowledgement and one second's allowance. Otherwise a quiet hour could hide a bad minute.
         let most = of_second.all.max(ONE_IN);
         let allowance = self.allowance.saturating_add(of_second.all).min(most);
         let used = of_second.late.saturating_mul(ONE_IN);
@@ -140,12 +140,12 @@ mod tests {
     #[test]
     fn late_fraction_is_the_same_at_low_rates() {
         let mut controller = BackgroundIoThrottle::new();
-        // One in a thousand is late, over ten seconds.
+        // One acknowledgement in a thousand is late over ten seconds, which meets the target.
         assert_eq!(controller.decide(of(100, 1)), FULL_SHARE);
         for _ in 0..8 {
             assert_eq!(controller.decide(of(100, 0)), FULL_SHARE);
         }
-        // A second late one within the same thousand exceeds the target.
+        // A second late acknowledgement within the same thousand misses the target.
         assert_eq!(controller.decide(of(50, 1)), FULL_SHARE / 2);
     }
 
@@ -163,10 +163,10 @@ mod tests {
     fn backfilled(target: Duration, pressure: WalPressure, class: IoClass) -> (u64, u32) {
         const CREATE: OpenOptions = OpenOptions::CREATE;
         let (read, share) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-        let told = Rc::new(RefCell::new((Rc::clone(&read), Rc::clone(&share))));
+        let reported = Rc::new(RefCell::new((Rc::clone(&read), Rc::clone(&share))));
         let mut simulation = Simulation::new(7);
         simulation.boot(1, move |me| {
-            let (read, share) = told.borrow().clone();
+            let (read, share) = reported.borrow().clone();
             async move {
                 metrics().acknowledgements.set_target(target);
                 spawn("steer", steer(move || pressure)).detach();

@@ -8,9 +8,9 @@ use std::time::Duration;
 /// releases the charge but keeps the bytes.
 pub(crate) const READ_STEP_BYTES: usize = 16 * 1024;
 
-/// Bytes that a connection may read ahead without a charge. A connection's only other unaccounted memory is a small
-/// response ([`REPLY_UNCHARGED_BYTES`]), an incomplete frame ([`SMALL_FRAME_BYTES_MAX`]) and 2 KiB per direction in the
-/// I/O engine.
+/// Bytes that a connection may read ahead without reserving request memory. A connection's only other unaccounted
+/// memory is a small response ([`REPLY_UNCHARGED_BYTES`]), an incomplete frame ([`SMALL_FRAME_BYTES_MAX`]) and 2 KiB
+/// per direction in the I/O engine.
 pub(crate) const READ_STEP_UNCHARGED_BYTES: usize = 4 * 1024;
 
 /// The initial size of a frame's buffer. For larger frames it grows by [`FRAME_GROWTH_FACTOR`] each time the client has
@@ -67,15 +67,17 @@ pub(crate) const SEND_STEP_BYTES: usize = 1024 * 1024;
 /// hold shared memory.
 pub(crate) const SEND_STEP_MAX: Duration = Duration::from_secs(30);
 
-/// The largest non-Fetch response that is not charged, in bytes. Larger ones are built one at a time, and charged to
-/// the shard's response memory until they are sent.
+/// The largest non-Fetch response that needs no memory reservation, in bytes. Larger ones are built one at a time, and
+/// charged to the shard's response memory until they are sent.
 pub(crate) const REPLY_UNCHARGED_BYTES: usize = 4 * 1024;
 
-/// The working memory that one request may need, in bytes: the size of the shard's pool, clamped to this range.
-/// That is 16,000 to 32,000 array elements. A request that needs more closes its connection.
+/// The bounds, in bytes, of the per-request limit on working memory (the decoded request and its handler's lists). The
+/// limit is the size of the shard's working memory pool, clamped to this range, which allows 16,000 to 32,000 array
+/// elements. A request that needs more closes its connection.
 pub(crate) const WORKING_BYTES_LIMIT: std::ops::RangeInclusive<usize> = 8 << 20..=16 << 20;
 
-/// Bytes added to that limit for each partition in the cluster, so that a request can always name all of them.
+/// Bytes added to the per-request working memory limit for each partition in the cluster, so that a request can always
+/// name every partition.
 pub(crate) const WORKING_BYTES_PER_PARTITION: usize = 1280;
 
 /// A request that needs more working memory than this, in bytes, is decoded on a worker thread.
@@ -84,22 +86,22 @@ pub(crate) const INLINE_DECODE_BYTES_MAX: usize = 1 << 20;
 /// A response of more bytes than this is encoded and dropped on a worker thread.
 pub(crate) const INLINE_ENCODE_BYTES_MAX: usize = 128 * 1024;
 
-/// The least that a response may copy of the broker's state while it is built, in bytes.
+/// The lower bound of the budget for broker state that is copied to build one response, in bytes.
 pub(crate) const RESPONSE_BUILD_BYTES_MIN: usize = 4 << 20;
 
-/// The limit for an encoded response is never below this, in bytes. Metadata for the most partitions that a broker
-/// can hold fits. A larger response closes its connection.
+/// The lower bound of the size limit for an encoded response, in bytes. It is enough for a Metadata response with the
+/// most partitions that a broker can hold. A response over the limit closes its connection.
 pub(crate) const RESPONSE_BYTES_LIMIT_MIN: usize = 8 << 20;
 
-/// The shortest interval between two warnings of a shard about requests or responses that exceed these limits.
+/// The shortest interval between a shard's warnings about requests or responses that exceed their memory limits.
 pub(crate) const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client counts as lagging when more than this many sent bytes have not been received by it.
+/// A client counts as lagging (a slow reader) when it has yet to receive more than this many of the bytes sent to it.
 pub(crate) const LAG_BYTES: usize = 64 * 1024;
 
-/// The stall timeout under memory pressure. While others wait for request or response memory, a connection that holds
-/// some is closed if it transfers less than [`SLOW_PROGRESS_BYTES`] for this long. The timeout shrinks when there are
-/// more than [`STALL_TIMEOUT_WAITERS`] waiters, down to [`STALL_TIMEOUT_MIN`].
+/// The stall timeout under memory pressure. While other connections wait for request or response memory, a connection
+/// that holds such memory is closed if it transfers less than [`SLOW_PROGRESS_BYTES`] in this time. The timeout shrinks
+/// when there are more than [`STALL_TIMEOUT_WAITERS`] waiters, down to [`STALL_TIMEOUT_MIN`].
 pub(crate) const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// The shortest stall timeout under memory pressure.
@@ -111,13 +113,12 @@ pub(crate) const STALL_TIMEOUT_WAITERS: u32 = 8;
 /// The bytes that a peer must transfer to reset its stall timer.
 pub(crate) const SLOW_PROGRESS_BYTES: usize = 64 * 1024;
 
-/// The bytes that one poll must transfer for the preceding scheduling delay not to count as the peer's stall. A healthy
-/// peer transfers more than this during such a delay.
+/// If one socket poll transfers at least this many bytes, the scheduling delay before the poll is not counted as a
+/// stall of the peer. A healthy peer transfers more than this during such a delay.
 pub(crate) const QUEUED_PROGRESS_BYTES: usize = 4 * 1024;
 
-/// The maximum age of a socket poll on which a stall decision is based. This is the scheduling delay allowed to a
-/// connection, which is woken every [`STALL_CHECK_INTERVAL`] for the check. A connection that has not run by then is
-/// checked later.
+/// A connection is judged to be stalled only if it has polled its socket within this time. Connections are woken every
+/// [`STALL_CHECK_INTERVAL`] to poll; one whose task is delayed for longer than this is checked later.
 pub(crate) const STALL_OBSERVATION_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The interval between checks for stalled peers while others wait for memory.
@@ -174,16 +175,20 @@ pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the audit log summarizes allowed reads and writes.
 pub(crate) const AUDIT_ACCESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Distinct successful events of one category that a shard holds between two writes. The excess is counted.
+/// The maximum number of distinct successful audit events per category that a shard buffers between two audit log
+/// writes. Further events are dropped and counted.
 pub(crate) const AUDIT_SUCCESSES_MAX: usize = 10_000;
 
-/// The same for denials, and for failed authentications.
+/// The maximum number of distinct authorization denials, and separately of failed authentications, that a shard buffers
+/// between two audit log writes.
 pub(crate) const AUDIT_FAILURES_MAX: usize = 2_000;
 
-/// The share of [`AUDIT_FAILURES_MAX`] for one user at one address, so that one client cannot hide the others.
+/// The part of [`AUDIT_FAILURES_MAX`] that one user at one address may use, so that one client's failures cannot crowd
+/// out those of other clients.
 pub(crate) const AUDIT_FAILURES_PER_CLIENT_MAX: usize = 500;
 
-/// Unwritten changes of a shard at which further administrative requests wait for the audit log.
+/// The number of administrative changes awaiting a write to the audit log, per shard, at which further administrative
+/// requests wait.
 pub(crate) const AUDIT_CHANGES_MAX: usize = 1_000;
 
 /// The maximum time that the response to an administrative request waits for its changes to be written to the audit

@@ -11,20 +11,22 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     shards: u64,
-    /// Tail cache, read cache and staging ring.
+    /// Memory for the tail cache (recently appended batches), the read cache and the acks=1 staging buffer.
     pub(crate) caches_bytes: u64,
-    /// The part of `caches_bytes` that groups and transactions may borrow.
+    /// The part of `caches_bytes` that the group and transaction coordinators may borrow for their state.
     pub(crate) coordinators_bytes: u64,
-    /// Request frames, until their responses are ready. One ordinary request always fits.
+    /// Memory for request frames, held until their responses are ready. It is always large enough for one ordinary
+    /// request.
     pub(crate) requests_bytes: u64,
-    /// Large requests in decoded form, and the lists that their handlers work on.
+    /// Working memory for large requests: their decoded form, and the lists that their handlers build.
     pub(crate) working_bytes: u64,
-    /// State that one response may copy while it is built. A shard builds at most two such responses at a time, and
-    /// the one for a client that lags gets half of this.
+    /// Memory for the broker state that is copied to build one response. A shard builds at most two such responses at a
+    /// time: one for a client that reads promptly, and one for a slow reader, which gets half this amount.
     pub(crate) response_build_bytes: u64,
-    /// Fetch sessions, and large responses until they are sent. Two ordinary fetches always fit.
+    /// Memory for fetch sessions, and for large responses until they are sent. It is always large enough for two
+    /// ordinary fetch responses.
     pub(crate) replies_bytes: u64,
-    /// Data that the shadow fetches from its source cluster at a time.
+    /// Memory for the data that topic mirroring (the shadow) fetches from the source cluster at a time.
     pub(crate) shadow_bytes: u64,
 }
 

@@ -19,17 +19,18 @@ use tailwater_shards::{spawn_blocking, yield_now};
 /// The most expressions that a shard compiles or matches at once. Each takes up to a few MiB.
 const ACTIVE_MAX: u64 = 2;
 
-/// The cost of an ACL check, in the matcher's units of work, besides one unit per byte of the name.
+/// The fixed cost of an ACL check, in the regex matcher's units of work. Each byte of the resource name costs one more
+/// unit.
 const ACL_CHECK_WORK: usize = 128;
 
 /// One shard's queue of regular expressions.
 pub(crate) struct PatternQueue {
     active: Semaphore,
-    /// One permit for each principal that has a request here.
+    /// A one-permit semaphore for each principal that has an active or queued regular expression.
     principals: RefCell<BTreeMap<Arc<str>, Rc<Semaphore>>>,
 }
 
-/// A request's reference to its principal's entry; the last one removes the entry.
+/// A request's reference to its principal's semaphore in the queue. Dropping the last reference removes the semaphore.
 struct PrincipalEntry<'a> {
     queue: &'a PatternQueue,
     name: Arc<str>,
@@ -95,9 +96,10 @@ impl PatternQueue {
 }
 
 impl ActivePattern<'_> {
-    /// Returns the items whose name is visible to the requester and matches, yielding between slices.
+    /// Returns the items whose name is visible to the requester and matches the expression, yielding periodically.
     ///
-    /// Hidden names are never matched: the time or the work that a match takes would reveal them.
+    /// Names that the requester may not see are never matched, because the time or work that matching takes would
+    /// reveal them.
     ///
     /// # Errors
     /// As [`Matcher::poll_match`].

@@ -52,7 +52,7 @@ pub(crate) enum Message {
 
 /// The response to a message between the shards' servers.
 pub(crate) enum ShardResponse {
-    /// Whether the started shard has a staging buffer, or the startup error.
+    /// The result of starting a shard: whether it has an acks=1 staging buffer, or the startup error.
     Booted(Result<bool, String>),
     /// The connection is being served, or was dropped.
     Taken,
@@ -196,7 +196,7 @@ pub(crate) struct ShardMain {
 
 struct RunningShard {
     booted: Booted,
-    /// One per listener. Empty until the first connection.
+    /// The shard's servers, one entry per listener. Empty until the first connection.
     servers: Vec<Servers>,
 }
 
@@ -236,7 +236,8 @@ impl ShardMain {
         }
     }
 
-    /// Runs this shard's shadow tasks, from when all shards have started until the future is dropped.
+    /// Runs this shard's shadow tasks, which mirror topics from another cluster, from when all shards have started
+    /// until the future is dropped.
     async fn copy(self: Rc<Self>, shadow: Arc<Shadow>) {
         self.program.opened.triggered().await;
         if let Some(broker) = self.broker() {
@@ -408,9 +409,9 @@ impl ShardMain {
             shard.spawn_background_tasks(self.program.shard_queries.clone());
             running.servers = acceptor
                 .into_iter()
-                .map(|door| Servers {
-                    direct: Rc::new(shard.at(door.clone()).direct()),
-                    of_all: Rc::new(shard.at(door)),
+                .map(|endpoint| Servers {
+                    direct: Rc::new(shard.at(endpoint.clone()).direct()),
+                    of_all: Rc::new(shard.at(endpoint)),
                 })
                 .collect();
         }

@@ -25,7 +25,7 @@ use crate::limits::{
 pub(crate) enum Pool {
     /// Frames of at most [`SMALL_FRAME_BYTES_MAX`].
     Small,
-    /// Larger frames, and small ones while there is spare capacity.
+    /// Frames above the small-frame limit. Small frames also use this pool while it has spare capacity.
     Large,
     /// Long-polling requests. This pool never has waiters.
     Parked,
@@ -100,8 +100,8 @@ impl RequestMemory {
         Charge::new(pool, permit, usage)
     }
 
-    /// Returns the most working memory that one request may need, in bytes, in a cluster with `partitions`
-    /// partitions. It also limits the request's CPU time, so it does not grow with the pool beyond a point.
+    /// Returns the working memory limit for one request, in bytes, in a cluster with `partitions` partitions. The limit
+    /// also bounds the request's CPU time, so it is capped however large the pool is.
     pub(crate) fn working_bytes_max(&self, partitions: usize) -> usize {
         let pool = usize::try_from(self.budget.total(Pool::Working as usize)).unwrap_or(usize::MAX);
         let base = pool.clamp(*WORKING_BYTES_LIMIT.start(), *WORKING_BYTES_LIMIT.end());
@@ -122,8 +122,8 @@ impl RequestMemory {
         Charge::new(Pool::Working, permit, usage)
     }
 
-    /// Returns whether `bytes` may be read ahead: only while half of the pool for large frames is free and it has no
-    /// waiters.
+    /// Returns whether `bytes` may be read ahead. That is allowed only while half of the pool for large frames is free
+    /// and nothing is waiting for that pool.
     pub(crate) fn has_room_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
         let least = (self.budget.total(large) / 2).max(bytes as u64);
@@ -141,11 +141,12 @@ impl RequestMemory {
         Some(Charge::new(Pool::Large, permit, usage))
     }
 
-    /// Moves a charge to the long-poll pool, so that a request of unknown duration blocks no other. Returns `false` if
-    /// that pool is full.
+    /// Moves a memory reservation to the long-poll pool, so that a request of unknown duration does not block other
+    /// requests. Returns `false` if that pool is full.
     pub(crate) fn park(&self, charge: &mut Charge) -> bool {
         let bytes = match charge.pool {
-            // A waiting fetch keeps only its list of partitions. Most of the estimate is for their results.
+            // Keep a quarter of the working memory: a waiting fetch holds only its partition list, and most of the
+            // estimate was for the per-partition results.
             Pool::Working => charge.bytes() / 4,
             _ => charge.bytes(),
         };
@@ -250,7 +251,7 @@ mod tests {
             }
             assert!(held.iter().all(Result::is_ok));
             assert_eq!(memory.available(), parked as u64);
-            // Parking one request frees its memory for the next.
+            // Moving one request to the long-poll pool frees its memory for the next request.
             let mut parks = held.pop().unwrap().unwrap();
             assert!(memory.park(&mut parks));
             assert_eq!(usage.held(Pool::Parked), SMALL_FRAME_BYTES_MAX as u64);

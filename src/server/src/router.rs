@@ -119,7 +119,8 @@ pub(crate) struct RequestContext {
     pub(crate) session: Rc<Session>,
     pub(crate) frame_bytes: usize,
     pub(crate) admission: RefCell<Admission>,
-    /// Whether the client lagged when the request queued for the permit to build a large response.
+    /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
+    /// large response.
     pub(crate) lags: Cell<bool>,
 }
 
@@ -132,7 +133,7 @@ impl RequestContext {
         held: Option<ResponseReservation>,
     ) -> Reply {
         let mut admission = self.admission.take();
-        admission.answered(held);
+        admission.responded(held);
         Reply {
             then_close: answer.is_none(),
             answer: answer.unwrap_or_default(),
@@ -281,7 +282,7 @@ fn stage_of_handler<'a>(
         let (request, stages) = (&mut exchange.request, &mut exchange.stages);
         let body = request.body.take().expect("a request begins once");
         exchange.reply = handler(&request.context, body, stages).await;
-        // The client ID is no longer covered by a memory charge, so drop it.
+        // Drop the client ID, because no memory reservation covers it any more.
         request.context.client_id = None;
         exchange
     })
@@ -308,7 +309,8 @@ impl Router {
         }))
     }
 
-    /// Runs the ordered stage of a large request: decodes it, then continues as for any other request.
+    /// Decodes a large request, then runs its ordered stage (the part that must run in request order) as for any other
+    /// request.
     async fn finish_large(
         &self,
         mut exchange: Box<InFlightRequest<Incoming>>,
@@ -330,8 +332,8 @@ impl Router {
         self.finish_ordering(exchange).await
     }
 
-    /// Waits for the request's working memory, then decodes it. While it waits, it holds nothing that a small
-    /// request needs.
+    /// Waits for the request's working memory, then decodes the request. While waiting, the request holds no resource
+    /// that a small request needs.
     async fn decode_large(
         &self,
         context: &RequestContext,
@@ -359,7 +361,8 @@ impl Router {
             Request::Metadata(request) if metadata::creates(&self.shard, request) => {
                 ResponseClass::FromOthers
             }
-            // Matching may take seconds, so the handler acquires the permit afterwards.
+            // Regex matching may take seconds, so the handler acquires the large-response permit itself, after
+            // matching.
             Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
                 ResponseClass::Small
             }

@@ -32,7 +32,7 @@ use crate::security::{
 use crate::shard_query::ShardQueries;
 use crate::slow_clients::{self, SlowClientEvictor};
 
-/// One shard's view of a listener.
+/// The listener-specific state that a shard's server uses: advertised brokers and security settings.
 #[derive(Clone)]
 pub(crate) struct ShardListener {
     /// The advertised brokers and cluster ID.
@@ -92,7 +92,7 @@ impl ShardSecurity {
         listener: &str,
         why: &dyn std::fmt::Display,
     ) {
-        let is_due = |info: Instant| now() - info >= AUTH_WARNING_INTERVAL;
+        let is_due = |last: Instant| now() - last >= AUTH_WARNING_INTERVAL;
         let peer = peer.map(tracing::field::display);
         if self.warned_at.get().is_none_or(is_due) {
             self.warned_at.set(Some(now()));
@@ -125,7 +125,7 @@ impl Shard {
     /// Creates a server on top of `broker`.
     pub(crate) fn new(
         broker: Broker,
-        door: ShardListener,
+        endpoint: ShardListener,
         program: &ServerContext,
         limits: ConnectionLimits,
     ) -> Rc<Self> {
@@ -133,8 +133,8 @@ impl Shard {
         let replies = broker.set_response_memory_limit(memory.replies_bytes);
         Rc::new(Self {
             broker,
-            identity: door.identity,
-            listener_security: door.listener_security,
+            identity: endpoint.identity,
+            listener_security: endpoint.listener_security,
             guard: Rc::new(ShardSecurity::new(program)),
             shadow: program.shadow.clone(),
             patterns: Rc::new(PatternQueue::new()),
@@ -154,10 +154,10 @@ impl Shard {
     }
 
     /// Returns a view of this server for another listener.
-    pub(crate) fn at(&self, door: ShardListener) -> Self {
+    pub(crate) fn at(&self, endpoint: ShardListener) -> Self {
         Self {
-            identity: door.identity,
-            listener_security: door.listener_security,
+            identity: endpoint.identity,
+            listener_security: endpoint.listener_security,
             ..self.clone()
         }
     }
@@ -179,15 +179,15 @@ impl Shard {
             registry.each(|control| all.push(control.info(shard, at)));
             all
         };
-        let answers = shard_queries.connections.answer(shard, connections);
-        tailwater_shards::spawn("admin query", answers).detach();
+        let responses = shard_queries.connections.answer(shard, connections);
+        tailwater_shards::spawn("admin query", responses).detach();
         let broker = self.broker.clone();
         let partitions = move || {
             let all = broker.partition_stats().into_iter();
             all.map(|of| (shard, of)).collect()
         };
-        let answers = shard_queries.partitions.answer(shard, partitions);
-        tailwater_shards::spawn("admin query", answers).detach();
+        let responses = shard_queries.partitions.answer(shard, partitions);
+        tailwater_shards::spawn("admin query", responses).detach();
         if let Some(audit) = &self.guard.audit {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
@@ -249,7 +249,7 @@ impl Shard {
                 CloseReason::ByPeer | CloseReason::Drained => {
                     tracing::trace!(peer = shown, reason = %ending, "connection closed");
                 }
-                CloseReason::Frame(FrameError::SpeaksTls) | CloseReason::SaslAuthenticator(_) => {
+                CloseReason::Frame(FrameError::SpeaksTls) | CloseReason::Authentication(_) => {
                     shard
                         .guard
                         .log_auth_failure(peer, &shard.listener_security.name, &ending);

@@ -275,7 +275,7 @@ mod tests {
         config.nodes(listener, listener.listen, &shards)
     }
 
-    fn refusal(config: &ServerConfig) -> String {
+    fn rejection(config: &ServerConfig) -> String {
         config.check_addresses().unwrap_err().to_string()
     }
 
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn rejects_overlapping_or_out_of_range_ports() {
-        let message = refusal(&config(9090, 3));
+        let message = rejection(&config(9090, 3));
         assert!(
             message.contains("9090 to 9092") && message.contains("9092"),
             "{message}"
@@ -319,7 +319,7 @@ mod tests {
         config(9090, 2).check_addresses().unwrap();
         config(9093, 3).check_addresses().unwrap();
         config(65_534, 2).check_addresses().unwrap();
-        let message = refusal(&config(65_534, 3));
+        let message = rejection(&config(65_534, 3));
         assert!(
             message.contains("65534") && message.contains("65535"),
             "{message}"
@@ -328,13 +328,13 @@ mod tests {
         if let Some(direct) = &mut advertising.listeners[0].shard_direct {
             direct.advertise = advertised("h", 65_534);
         }
-        assert!(refusal(&advertising).contains("advertise-shards"));
+        assert!(rejection(&advertising).contains("advertise-shards"));
         let mut free = config(0, 3);
         free.check_addresses().unwrap();
         if let Some(direct) = &mut free.listeners[0].shard_direct {
             direct.advertise = advertised("h", 9100);
         }
-        assert!(refusal(&free).contains("shard-port-base=0"));
+        assert!(rejection(&free).contains("shard-port-base=0"));
     }
 
     #[test]
@@ -344,14 +344,14 @@ mod tests {
         config.check_addresses().unwrap();
         assert_eq!(nodes(&config)[2].id, 2_147_483_002);
         config.node_id += 1;
-        let message = refusal(&config);
+        let message = rejection(&config);
         assert!(
             message.contains("node-id=2147484") && message.contains("2147483"),
             "{message}"
         );
         config.cpus = vec![0; 700];
         config.node_id -= 1;
-        assert!(refusal(&config).contains("2147482"));
+        assert!(rejection(&config).contains("2147482"));
     }
 
     #[test]
@@ -376,14 +376,14 @@ mod tests {
     fn wildcard_listener_requires_advertised_address() {
         let mut config = config(9100, 2);
         config.listeners[0].listen.set_ip([0, 0, 0, 0].into());
-        assert!(refusal(&config).contains("advertise-shards"));
+        assert!(rejection(&config).contains("advertise-shards"));
         if let Some(direct) = &mut config.listeners[0].shard_direct {
             direct.advertise = advertised("h", 0);
         }
         config.check_addresses().unwrap();
         assert_eq!(nodes(&config)[1].port, 9101);
         config.listeners[0].advertise = advertised("h", 9092);
-        assert!(refusal(&config).contains("in place of advertise"));
+        assert!(rejection(&config).contains("in place of advertise"));
     }
 
     #[test]
@@ -396,7 +396,7 @@ mod tests {
             direct.port_base = 9101;
         }
         config.listeners.push(inside);
-        let message = refusal(&config);
+        let message = rejection(&config);
         assert!(
             message.contains("INSIDE") && message.contains("9101"),
             "{message}"

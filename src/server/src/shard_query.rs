@@ -78,7 +78,7 @@ struct Inner<T> {
     asked: AtomicU64,
     rows: Box<[Row]>,
     answers: Mutex<Answers<T>>,
-    answered: Condvar,
+    responded: Condvar,
 }
 
 impl<T: Clone> ShardQuery<T> {
@@ -89,7 +89,7 @@ impl<T: Clone> ShardQuery<T> {
                 asked: AtomicU64::new(0),
                 rows: (0..shards).map(|_| Row::default()).collect(),
                 answers: Mutex::new(answers),
-                answered: Condvar::new(),
+                responded: Condvar::new(),
             }),
         }
     }
@@ -107,38 +107,38 @@ impl<T: Clone> ShardQuery<T> {
         let answers = inner.answers.lock().unwrap_or_else(PoisonError::into_inner);
         let is_missing = |answers: &mut Answers<T>| {
             let mut all = asked.iter().zip(&**answers);
-            all.any(|(asked, (answered, _))| *asked && *answered < number)
+            all.any(|(asked, (responded, _))| *asked && *responded < number)
         };
         let waited = inner
-            .answered
+            .responded
             .wait_timeout_while(answers, QUERY_TIMEOUT, is_missing);
         let (answers, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let answered = answers.iter().filter(|(of, _)| *of >= number);
-        answered.flat_map(|(_, all)| all).cloned().collect()
+        let responded = answers.iter().filter(|(of, _)| *of >= number);
+        responded.flat_map(|(_, all)| all).cloned().collect()
     }
 
     /// Serves queries for `shard` forever, responding with the current result of `list`.
     pub(crate) async fn answer(self, shard: u16, list: impl Fn() -> Vec<T>) {
         let inner = &*self.inner;
-        let mut answered = 0;
+        let mut responded = 0;
         loop {
-            answered = poll_fn(|cx| {
+            responded = poll_fn(|cx| {
                 let mut waker = inner.rows[usize::from(shard)]
                     .waker
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner);
                 *waker = Some(cx.waker().clone());
                 match inner.asked.load(Ordering::SeqCst) {
-                    asked if asked > answered => Poll::Ready(asked),
+                    asked if asked > responded => Poll::Ready(asked),
                     _ => Poll::Pending,
                 }
             })
             .await;
             let all = list();
             let mut answers = inner.answers.lock().unwrap_or_else(PoisonError::into_inner);
-            answers[usize::from(shard)] = (answered, all);
+            answers[usize::from(shard)] = (responded, all);
             drop(answers);
-            inner.answered.notify_all();
+            inner.responded.notify_all();
         }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct SlowClientEvictor {
 #[derive(Debug, Clone, Copy)]
 enum Memory {
     Frames(Pool),
-    /// Response memory, of either lagging or prompt readers.
+    /// Response memory: either the pool for slow readers or the pool for clients that read promptly.
     Replies {
         lags: bool,
     },
@@ -345,7 +345,8 @@ mod tests {
             // The connection is not polled, so its progress is unknown.
             sleep(FRAME_STALL_MAX * 2).await;
             assert_eq!(control.order(), ConnectionCommand::Serve);
-            // Most of that time was scheduling delay, and enough bytes have arrived.
+            // The elapsed time does not count as a stall: most of it was scheduling delay, and the next poll transfers
+            // enough bytes.
             control
                 .usage
                 .reading

@@ -22,7 +22,8 @@ pub(crate) struct SlowRequestInfo {
 }
 
 impl SlowRequestInfo {
-    /// Returns the details if the request is slow or explained. `about` describes its subject, such as a partition.
+    /// Returns the details to record if the request is slow, or if its client ID asks for every request to be recorded.
+    /// `about` describes the request's subject, such as a partition.
     pub(crate) fn of(
         context: &RequestContext,
         stages: &Stages,

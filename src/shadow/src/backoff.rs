@@ -23,7 +23,8 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the state after another error. `before` is the state since the last successful fetch, if any.
+    /// Returns the backoff state after another error. `before` is the previous backoff state, or `None` if this is the
+    /// first error since a successful fetch.
     pub(crate) fn after(before: Option<Self>, problem: ShadowError, now: Instant) -> Self {
         let before = before.as_ref();
         let pause = before.map_or(BACKOFF_MIN, |before| (before.pause * 2).min(BACKOFF_MAX));
@@ -59,23 +60,23 @@ mod tests {
     /// Cycles through `problems` and returns the failure counts at which an error is logged.
     fn logged_at(problems: &[ShadowError]) -> Vec<usize> {
         let mut before = None;
-        let is_told = |count: &usize| {
+        let is_reported = |count: &usize| {
             let problem = problems[count % problems.len()].clone();
             let backoff = Backoff::after(before.take(), problem, Instant::from_nanos(0));
             before.insert(backoff).should_log
         };
-        (1..20).filter(is_told).collect()
+        (1..20).filter(is_reported).collect()
     }
 
     #[test]
     fn logs_persistent_error_codes_once_and_other_errors_immediately() {
-        let (refused, source) = (
+        let (rejected, source) = (
             ShadowError::ErrorCode(75),
             ShadowError::Source(String::new()),
         );
         assert_eq!(logged_at(&[ShadowError::ErrorCode(75)]), [8]);
         assert_eq!(logged_at(&[74, 75].map(ShadowError::ErrorCode)), [8]);
-        assert_eq!(logged_at(&[refused, source.clone()]), [8]);
+        assert_eq!(logged_at(&[rejected, source.clone()]), [8]);
         assert_eq!(logged_at(&[ShadowError::ReadNotAuthorized]), [1]);
         assert!(logged_at(&[source]).is_empty());
     }

@@ -8,7 +8,8 @@ use regex::Regex;
 use tailwater_broker::metadata::check_topic_name;
 use tailwater_client::{Client, Config, Error, OnShard};
 
-/// The retry timeout for requests to the source. After it, the failure is reported and the next sync tries again.
+/// How long a request to the source cluster is retried. After that, the failure is reported and the next sync tries
+/// again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration for mirroring a source cluster.

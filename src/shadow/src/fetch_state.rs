@@ -70,8 +70,8 @@ struct FetchStateInner {
     newest_ms: Option<i64>,
     /// When the partition was last caught up, in Unix milliseconds. `None` while it is being mirrored from the start.
     caught_up_ms: Option<i64>,
-    /// Whether the source has returned the same offset gap twice, which means that the topic was once compacted or does
-    /// not report compaction.
+    /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
+    /// was once compacted, or the source does not report that it is compacted.
     has_gaps: bool,
     /// The last leader confirmed not to diverge from the local log. Used for sources whose Fetch version does not
     /// report divergence.
@@ -141,7 +141,8 @@ impl ShadowFetchState {
             .leader
             .filter(|_| !is_backing_off && !state.is_claimed && self.replica.follows())?;
         if leader.epoch >= 0 {
-            // Metadata may be stale. A deposed leader rejects a newer epoch, so it cannot cause a truncation.
+            // The source's metadata may be stale, so send the highest known leader epoch. A deposed leader rejects a
+            // newer epoch, and therefore cannot cause a truncation.
             leader.epoch = leader.epoch.max(self.replica.leader_epoch());
         }
         Some(Position {
@@ -155,8 +156,9 @@ impl ShadowFetchState {
         self.state.borrow().has_gaps || self.replica.is_compacted()
     }
 
-    /// Returns the truncation that matches a source whose `epoch` ends at offset `end`. Offset gaps indicate compaction
-    /// when the source's configurations are not readable.
+    /// Returns the truncation needed to match the source cluster, in which leader epoch `epoch` ends at offset `end`. A
+    /// partition with offset gaps is treated as compacted, because the source's topic configuration may not be
+    /// readable.
     pub(crate) fn truncation_for(&self, epoch: i32, end: i64) -> Truncation {
         self.replica
             .truncation_for(epoch, end, self.may_have_gaps())

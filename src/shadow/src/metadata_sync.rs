@@ -15,8 +15,9 @@ use crate::Shadow;
 use crate::error::ShadowError;
 use crate::shared_state::{Routes, SyncReport, TICK};
 
-/// The configurations that control retention. They are copied even if the source uses its defaults, because the local
-/// defaults may differ. These values, which retain everything, apply if the source's are not readable.
+/// The topic configurations that control retention, with values that retain everything. These keys are copied even if
+/// the source topic uses its defaults, because the local defaults may differ. The values here apply if the source's
+/// configurations are not readable.
 const RETAIN_ALL_CONFIGS: [(&str, &str); 3] = [
     ("cleanup.policy", "delete"),
     ("retention.bytes", "-1"),

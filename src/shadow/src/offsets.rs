@@ -59,8 +59,8 @@ impl SourceOffset {
         if copied.is_promoted {
             return is_ahead && before.is_none_or(|before| self.clamped > before.clamped);
         }
-        // On the first sync, a local offset above the source's means that the source was rewound, unless local members
-        // committed it.
+        // On the first sync, a local committed offset above the source group's means that the source group was rewound,
+        // unless local members committed that offset.
         let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
         is_ahead || (was_rewound && local != Some(self.clamped))
     }
@@ -249,8 +249,8 @@ impl Offsets {
             let before = self.seen.get(group).and_then(|all| all.get(&partition));
             let committed = local.get(&partition).copied();
             if seen.is_due(before.copied(), committed, copied, had_members) {
-                // A consumer waits until metadata reaches the leader epoch committed with its offset, so omit an epoch
-                // that is not known locally.
+                // A consumer waits until its metadata reaches the leader epoch that was committed with its offset, so
+                // omit a leader epoch that the local partition has not reached.
                 let has_epoch = seen.at_source <= end
                     && self.has_reached_epoch(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {

@@ -64,8 +64,8 @@ impl ShardShadow {
         self.led_by.borrow().get(&node).cloned()
     }
 
-    /// Returns one fetcher's byte limit, given the shard's memory budget and the rate limit. The source still returns a
-    /// single batch that exceeds it.
+    /// Returns one fetcher's byte limit, given the shard's memory budget and the rate limit. The source broker still
+    /// returns a first batch that is larger than this limit.
     pub(crate) fn fetch_bytes_max(&self) -> i32 {
         let part = self.shadow.shard_bytes_max / self.led_by.borrow().len().max(1) as u64;
         part.min(self.shadow.rate_limiter.fetch_bytes_max())
@@ -73,7 +73,7 @@ impl ShardShadow {
     }
 
     fn route(&self, routes: &Routes, fetch_states: &mut FetchStates) {
-        // Keep the fetch state as long as its partition is mirrored, so that a partition never has two.
+        // Keep the fetch state as long as its partition is mirrored, so that a partition never has two fetch states.
         fetch_states.retain(|tp, _| self.broker.replica(*tp).is_some());
         let mut leaders = BTreeMap::new();
         for (id, topic) in &routes.topics {

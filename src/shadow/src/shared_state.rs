@@ -96,7 +96,7 @@ pub(crate) struct Progress {
     /// The sum of the known source high watermarks.
     pub(crate) source_end: i64,
     pub(crate) lag_records: i64,
-    /// The maximum time lag of any partition. `silent_ms` is also a maximum.
+    /// The maximum time lag of any partition. `silent_ms` is likewise the maximum over the partitions.
     pub(crate) lag_ms: u64,
     pub(crate) silent_ms: u64,
     pub(crate) in_transaction: bool,

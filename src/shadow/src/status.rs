@@ -60,7 +60,8 @@ pub struct TopicStatus {
     /// The largest time lag of any partition in milliseconds: the age of its newest local record, or the time since the
     /// source last responded. 0 if all partitions are caught up.
     pub lag_ms: Option<u64>,
-    /// The maximum age in milliseconds of the source data behind the offsets, lag and partition count.
+    /// How stale the reported offsets, lag and partition count may be: the age in milliseconds of the oldest response
+    /// from the source cluster that they are based on.
     pub silent_ms: Option<u64>,
     /// Whether the topic has an open transaction.
     pub in_transaction: bool,
@@ -102,12 +103,12 @@ impl Status {
 
     /// Returns whether the first metadata sync has finished and every mirrored topic has a known lag or an error.
     pub fn is_complete(&self) -> bool {
-        let is_told = |topic: &TopicStatus| {
+        let is_reported = |topic: &TopicStatus| {
             topic.state != TopicState::Following
                 || topic.lag_records.is_some()
                 || topic.problem.is_some()
         };
-        self.source.is_some() && self.topics.iter().all(is_told)
+        self.source.is_some() && self.topics.iter().all(is_reported)
     }
 
     fn add_sync_report(&mut self, sync_report: &SyncReport) {

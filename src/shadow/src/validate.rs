@@ -26,8 +26,8 @@ pub(crate) fn valid_prefix(
     mut expected: ValidationState,
 ) -> (Vec<BatchRange>, Option<ShadowError>) {
     let mut passed = Vec::new();
-    // Whether the last accepted batch skipped offsets or changed the epoch. If the next batch is out of sequence,
-    // either of the two may be corrupt.
+    // Whether the last accepted batch skipped offsets or changed the leader epoch. If so, and the next batch is out of
+    // sequence, either of the two batches may be the corrupt one.
     let mut follows_gap = false;
     for batch in batches(records) {
         let offset = expected.position.offset;
@@ -103,8 +103,8 @@ impl ValidationState {
         let what = if (offset < end && !holds_start) || header.last_offset_delta < 0 {
             format!("the previous batch ends at offset {end}")
         } else if offset > end && header.next_offset() > self.source.high_watermark {
-            // Checked only after a gap: Kafka samples the high watermark before the read, which may return later
-            // records.
+            // The high watermark is checked only for a batch after an offset gap. Kafka samples the high watermark
+            // before it reads the log, so valid batches may extend past it.
             "it extends past the high watermark".to_owned()
         } else if epoch < last_epoch || (0..epoch).contains(&leader.epoch) {
             format!(

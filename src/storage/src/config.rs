@@ -19,11 +19,12 @@ pub struct StorageConfig {
     pub data_dir: PathBuf,
     /// Separate WAL directory, often on a dedicated device. `None` means `<data_dir>/wal`.
     pub wal_dir: Option<PathBuf>,
-    /// Directory of the per-shard staging rings, relative to the data directory unless absolute. With staging rings,
-    /// appends that only need to survive a process crash do not wait for a disk write. `None` disables staging.
+    /// Directory of the per-shard staging rings, relative to the data directory unless absolute. A staging ring holds
+    /// copies of unwritten WAL batches in memory that survives a process crash, so appends that need only that
+    /// guarantee do not wait for a disk write. `None` disables staging.
     pub staging_dir: Option<PathBuf>,
-    /// Size of a shard's staging ring, counted against `memory_bytes`. An unwritten WAL batch that does not fit waits
-    /// for its disk write.
+    /// Size of a shard's staging ring, counted against `memory_bytes`. If a WAL batch does not fit in the ring, its
+    /// appends wait for the disk write instead.
     pub staging_bytes: usize,
     /// Maximum total size of one shard's WAL files. At 75% usage segment flushes run without pacing; at 100% appends
     /// wait.
@@ -36,22 +37,22 @@ pub struct StorageConfig {
     pub wal_batch_bytes_max: usize,
     /// Maximum number of concurrent WAL writes.
     pub wal_in_flight_max: usize,
-    /// Limit on appended bytes that are not yet in a WAL batch. At the limit, [`crate::Storage::room`] waits.
+    /// Limit on appended bytes that are not yet in a WAL batch. At the limit, `Storage::wait_for_capacity` waits.
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
-    /// Per-shard memory budget for the tail cache, the read cache and the staging ring.
+    /// Per-shard memory budget for the tail cache (recently appended records), the read cache and the staging ring.
     pub memory_bytes: usize,
     /// Unflushed bytes at which a partition's data is flushed from the WAL to its segment in the background.
     pub segment_flush_bytes: u64,
-    /// When a WAL file is freed, partitions with fewer unflushed bytes than this are relocated to the head of the WAL.
-    /// The others are flushed to their segments.
+    /// When a WAL file is freed, a partition with fewer unflushed bytes than this has them relocated (copied to the
+    /// head of the WAL). Other partitions are flushed to their segments.
     pub relocate_below_bytes: u64,
     /// Interval between retention checks.
     pub retention_interval_ms: u64,
     /// Interval between checks for logs that need compaction.
     pub cleaner_interval_ms: u64,
-    /// Idle time after which the flusher writes an empty WAL batch, which records that the previous batch is durable.
+    /// Idle time after which the WAL writes an empty batch, whose header records that the previous batch is durable.
     pub idle_noop_ms: u64,
     /// Interval at which a busy WAL updates its end marker file with the durable LSN and the logs' end offsets.
     pub end_marker_interval_ms: u64,
@@ -104,7 +105,8 @@ impl StorageConfig {
         self.wal_first_file_bytes.max(2 * BLOCK)
     }
 
-    /// Returns the size of all later WAL files, reduced so that [`WAL_FILES_MIN`] of them fit beside the first.
+    /// Returns the size of every WAL file after the first, reduced if necessary so that [`WAL_FILES_MIN`] such files
+    /// and the first file fit in `wal_bytes`.
     pub(crate) fn wal_ring_file_bytes(&self) -> u64 {
         let rest = self.wal_bytes.saturating_sub(self.wal_first_bytes());
         (self.wal_file_bytes.min(rest / WAL_FILES_MIN) / BLOCK * BLOCK).max(8 * BLOCK)

@@ -135,7 +135,7 @@ impl<T> PagedDeque<T> {
         assert!(lens().skip(1).rev().skip(1).all(|len| len == PAGE_ITEMS));
     }
 
-    /// Moves items between indexes. `spare` is an unneeded item that fills each vacated position.
+    /// Moves items between indexes. `spare` is a placeholder item that temporarily fills each vacated position.
     fn shift(&mut self, moves: impl Iterator<Item = (usize, usize)>, mut spare: T) {
         for (from, to) in moves {
             let moved = std::mem::replace(&mut self[from], spare);

@@ -38,8 +38,8 @@ pub(crate) struct DataDirMeta {
     /// Whether a WAL file has ever been created. From then on there is always at least one, so an empty WAL directory
     /// means data loss.
     pub(crate) has_wal: bool,
-    /// Location of this generation's staging rings, if any. The next startup replays them from there, regardless of its
-    /// own configuration.
+    /// Location of the staging rings (crash-surviving copies of unwritten WAL batches) of this broker run, if any. The
+    /// next startup replays the rings from this location, even if it is configured with a different one.
     pub(crate) staging: Option<StagingLocation>,
 }
 
@@ -129,7 +129,8 @@ async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError>
     Ok(())
 }
 
-/// Checks that a directory without a root file is empty, apart from what the first startup creates before that file.
+/// Checks that a data directory without a root file is empty, apart from the entries that the first startup creates
+/// before it writes the root file.
 pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
     let exists = dir::exists(data_dir).await;
     if !exists.map_err(StorageError::io("cannot check the existence of", data_dir))? {
@@ -148,7 +149,7 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
         });
     }
     for entry in entries {
-        // These directories are created before the root file but only filled after it.
+        // These directories are created before the root file is written, but stay empty until then.
         let harmless = match entry.name.as_str() {
             NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => true,
             "wal" | "checkpoint" | STAGING_DIR_NAME if entry.is_dir => {

@@ -122,22 +122,22 @@ impl StorageError {
         }
     }
 
-    /// Wraps a failed fsync. The error kind is erased so that it is never retried as a full disk: the data may already
-    /// be lost.
+    /// Wraps a failed fsync. The I/O error kind is erased so that callers never mistake the error for a full disk and
+    /// retry: the data may already be lost.
     pub(crate) fn unsynced(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot sync", path);
         move |source| failed(io::Error::other(source))
     }
 
-    /// Wraps a failure to remove a file that must not coexist with its replacement. The error kind is erased so that it
-    /// is never retried as a full disk.
+    /// Wraps a failure to remove a file that must not coexist with its replacement. The I/O error kind is erased so
+    /// that callers never mistake the error for a full disk and retry.
     pub(crate) fn removal_failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot remove", path);
         move |source| failed(io::Error::other(source))
     }
 
-    /// Returns whether a write failed for lack of disk space. Its data still exists elsewhere, so the write can be
-    /// retried once space is available.
+    /// Returns whether a write failed for lack of disk space. The data being written still exists elsewhere, so the
+    /// write can be retried once space is available.
     pub(crate) fn is_no_space(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))

@@ -84,8 +84,8 @@ impl<'a> Reader<'a> {
     fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
-    /// Reads a position, length or count, which must be below 2^62. Valid files never reach that limit, and it
-    /// guarantees that two values can be added and that each fits in an `i64`.
+    /// Reads a position, length or count, which must be below 2^62. Valid files never reach that limit. The limit
+    /// guarantees that adding two values cannot overflow and that each value fits in an `i64`.
     pub(crate) fn u62(&mut self) -> Option<u64> {
         self.u64().filter(|number| *number < U62_END)
     }

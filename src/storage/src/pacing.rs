@@ -50,9 +50,9 @@ impl WriteStep {
         }
     }
 
-    /// Returns the step for writing `left` bytes before the WAL uses up its `ahead` bytes of headroom, at its recent
-    /// `pace` in bytes per millisecond. Aims for a quarter of the available time, because the writes themselves take
-    /// time too.
+    /// Returns the step needed to write `left` bytes before appends use up the WAL's `ahead` bytes of headroom. `pace`
+    /// is the recent append rate in bytes per millisecond. Aims to finish in a quarter of the available time, because
+    /// the writes themselves take time too.
     pub(crate) fn for_deadline(left: u64, ahead: u64, pace: u64) -> Self {
         match ahead < AHEAD_BYTES_MIN {
             true => Self::URGENT,

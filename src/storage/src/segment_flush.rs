@@ -27,9 +27,11 @@ use crate::wal::format::ENTRY_HEADER_BYTES;
 use crate::wal::ring::{FREE_FROM_PERCENT, RESERVE_DIVISOR, URGENT_FROM_PERCENT};
 use crate::wal::write_queue::{LogSpan, Relocation, RelocationGroup};
 
-/// Maximum size to which relocated extents are merged.
+/// Maximum size of an extent that is formed by merging adjacent ones during relocation (copying to the head of the
+/// WAL).
 const RELOCATION_BYTES_MAX: u64 = 64 << 10;
-/// Bytes of relocations queued before waiting for them to be durable, which bounds their memory.
+/// Bytes that may be queued for copying to the head of the WAL before the task waits for the copies to be durable. This
+/// bounds their memory.
 const RELOCATION_ROUND_BYTES: u64 = 4 << 20;
 
 /// Number of logs flushed concurrently, so that one can wait for its fsync while others copy and write.
@@ -106,8 +108,8 @@ async fn write_log(shared: &Rc<StorageShard>, log: &Log) -> Result<u64, StorageE
     ignore_offline(flush_segments(shared, log).await)
 }
 
-/// Flushes the logs that have much unflushed data. Handles at most the number queued now, so that other work is not
-/// starved, and skips logs flushed since they were queued.
+/// Flushes the logs that have a large amount of unflushed data. Handles at most as many logs as are queued on entry, so
+/// that other work is not starved, and skips logs that were flushed after being queued.
 async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     let mut left = shared.needs_segment_flush.borrow().len();
     let next = |busy: &BTreeSet<TopicPartition>| {
@@ -205,11 +207,12 @@ fn any_log_depends_on(logs: &[Log], is_old: impl Fn(&WalFile) -> bool) -> bool {
         .any(|log| !log.is_dropped() && log.health().is_ok() && log.has_extents_in(&is_old))
 }
 
-/// Flushes or relocates the extents that exist only in the WAL files matching `is_old`.
+/// Moves out the record batches that exist only in the WAL files matching `is_old`.
 ///
-/// Large ranges are flushed to their segments and small ones are relocated, up to the WAL space reserved for that.
-/// Beyond that limit, logs have their active segment closed and flushed, or with `stop_at_limit` are left for a later
-/// call once something was relocated. Every call therefore makes progress.
+/// Large ranges are flushed to their segments. Small ranges are relocated (copied to the head of the WAL), up to the
+/// WAL space reserved for relocation. Beyond that limit, each remaining log has its active segment closed and flushed.
+/// With `stop_at_limit`, the remaining logs are instead left for a later call, provided that something was relocated.
+/// Every call therefore makes progress.
 async fn clear(
     shared: &Rc<StorageShard>,
     logs: &[Log],
@@ -265,8 +268,9 @@ async fn clear(
     Ok(())
 }
 
-/// Relocations that are queued together. Queued one by one as they are read, each would get its own WAL batch and
-/// block, using many times the space reserved for relocation.
+/// Relocations (copies of small ranges to the head of the WAL) that are collected and then queued together. If each
+/// were queued as soon as it was read, it would take its own WAL batch and block, using many times the space reserved
+/// for relocation.
 #[derive(Default)]
 struct RelocationRound {
     group: Rc<RelocationGroup>,
@@ -281,7 +285,7 @@ impl RelocationRound {
     }
 }
 
-/// Merges contiguous extents into one relocation.
+/// Merges contiguous extents into a single copy to be written at the head of the WAL.
 async fn build_relocation(
     log: &Log,
     extents: &[WalExtent],

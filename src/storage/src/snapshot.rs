@@ -79,8 +79,8 @@ pub struct SnapshotReader {
     expected: u32,
 }
 
-/// Verifies all checksums of a partition's snapshot, and returns whether one exists. Does not check that the log still
-/// covers the snapshot's range; that is done on load, which can do without a snapshot.
+/// Verifies all checksums of a partition's snapshot, and returns whether a snapshot exists. Does not check that the log
+/// still covers the snapshot's range: loading checks that, and replays the log without the snapshot if necessary.
 pub(crate) async fn verify(data_dir: &Path, tp: TopicPartition) -> Result<bool, StorageError> {
     let path = tp.directory(data_dir).join(NAME);
     if !dir::exists(&path).await.unwrap_or(false) {

@@ -59,7 +59,8 @@ pub(crate) struct StorageShard {
 }
 
 impl StorageShard {
-    /// Installs the recovered logs. `old` are the previous generations' WAL files, which hold their unflushed extents.
+    /// Installs the recovered logs. `old` are the WAL files of previous broker runs, which hold the logs' unflushed
+    /// records.
     fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, RecoveredLog)>, old: &[Rc<WalFile>]) {
         let config = Rc::default();
         for (tp, log) in logs {
@@ -422,8 +423,8 @@ impl Storage {
         }
     }
 
-    /// Reduces the tail cache's budget by `bytes`, which are in use elsewhere. The reduction is capped at half of the
-    /// budget.
+    /// Reduces the budget of the tail cache (recently appended records) by `bytes`, so that the memory can be used
+    /// elsewhere. The reduction is capped at half of the budget.
     pub fn lend(&self, bytes: usize) {
         self.shared.wal.lend_tail_cache(bytes);
     }
@@ -449,7 +450,8 @@ impl Storage {
         self.shared.wal.pending_bytes()
     }
 
-    /// Returns the queue size at which [`Self::wait_for_capacity`] waits. Callers that were already admitted may exceed it once.
+    /// Returns the queue size at which [`Self::wait_for_capacity`] waits. The queue can exceed this size, because each
+    /// caller that has already passed the wait may still append once.
     #[must_use]
     pub fn pending_bytes_max(&self) -> usize {
         self.shared.wal.limits.pending_bytes_max

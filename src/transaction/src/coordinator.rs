@@ -51,7 +51,8 @@ pub(crate) enum Timer {
 #[derive(Debug)]
 pub(crate) struct TxnEntry {
     pub(crate) metadata: TransactionMetadata,
-    /// The guard value that identifies the current transaction.
+    /// The number that identifies the current transaction, so that partitions can reject writes that arrive after it
+    /// has ended.
     txn_guard: u64,
     /// The log offset after the last record that added partitions to the transaction.
     recorded: i64,
@@ -296,7 +297,7 @@ impl TransactionCoordinatorShard {
         })
     }
 
-    /// Assigns a guard value to a new transaction and starts its timeout.
+    /// Assigns a new transaction its identifying number (`txn_guard`) and starts its timeout.
     fn begin(&mut self, inputs: &StepContext, id: &Arc<str>) {
         let txn_guard = self.next_txn_guard(inputs);
         if let Some(entry) = self.ids.get_mut(id) {
@@ -310,7 +311,8 @@ impl TransactionCoordinatorShard {
         }
     }
 
-    /// Returns a new transaction guard value. Values increase across reloads of a partition within one process.
+    /// Returns the identifying number (`txn_guard`) for a new transaction. Within one process, the numbers keep
+    /// increasing across coordinator reloads.
     pub(crate) fn next_txn_guard(&mut self, inputs: &StepContext) -> u64 {
         let now = u64::try_from(inputs.now.as_nanos()).unwrap_or(u64::MAX);
         self.last_txn_guard = now.max(self.last_txn_guard + 1);

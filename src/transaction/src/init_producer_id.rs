@@ -88,7 +88,7 @@ fn is_owner(metadata: &TransactionMetadata, expected: Option<(i64, i16)>) -> boo
     })
 }
 
-/// Returns the next producer ID with the previous and the new epoch.
+/// Returns the producer ID to use, with the pair of previous and new producer epoch.
 fn next_producer(
     metadata: &TransactionMetadata,
     init: &Init,

@@ -115,7 +115,8 @@ impl TransactionMetadata {
         epoch >= i16::MAX - 1
     }
 
-    /// Resets the metadata for a producer, with no open transaction. `epoch` is the previous and the new epoch.
+    /// Resets the metadata for a producer, with no open transaction. `epoch` is the pair of previous and new producer
+    /// epoch.
     pub(crate) fn begin(&mut self, producer_id: i64, epoch: (i16, i16), timeout_ms: i32, now: i64) {
         self.previous_id = self.producer_id;
         self.producer_id = producer_id;

@@ -115,8 +115,8 @@ pub enum Reply {
 /// The result of adding partitions to a transaction, or of verifying them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Added {
-    /// The guard value that identifies the transaction. Its writes carry the value, so that a partition can reject
-    /// those that arrive after the marker.
+    /// The number that identifies the transaction. The transaction's writes carry it, so that a partition can reject
+    /// those that arrive after the commit or abort marker.
     pub txn_guard: u64,
     /// For `Verify`, the partitions that are not part of the transaction.
     pub missing: Partitions,
@@ -158,7 +158,7 @@ pub struct Listed {
 pub struct TxnMarkerRequest {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The guard value that identifies the transaction.
+    /// The number that identifies the transaction, with which partitions reject writes that arrive after the marker.
     pub txn_guard: u64,
     /// The producer ID.
     pub producer_id: i64,

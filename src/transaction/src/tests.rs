@@ -437,7 +437,7 @@ fn epoch_exhaustion_assigns_new_producer_id() {
     assert!(matches!(harness.replies[&early], Reply::Added(Ok(_))));
     harness.end(next, false, 2).unwrap();
     harness.write_markers();
-    // Exhaust the epochs with a timeout abort, which has no new producer ID available.
+    // Exhaust the producer epochs with an abort on timeout, for which the coordinator has no new producer ID available.
     harness.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
     harness.add((next.0, last), &[0]).unwrap();
     harness.advance(Duration::from_secs(60));

@@ -14,7 +14,8 @@ use crate::error::{MalformedReason, WireError};
 /// The longest string that the protocol allows, compact or not.
 pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
-/// The charge for one tagged field, in bytes. Skipping a field takes time, so their number needs a limit.
+/// The bytes charged against the decoded-size limit for each tagged field. This bounds the number of tagged fields,
+/// since even skipping one takes time.
 const TAGGED_FIELD_BYTES: usize = 16;
 
 /// A topic name or ID from a request. The response must identify the topic in the same way.

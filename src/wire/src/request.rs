@@ -12,7 +12,8 @@ use crate::produce::ProduceRequest;
 /// The largest body of a small request other than Produce, in bytes.
 const SMALL_BODY_BYTES_MAX: usize = 4 * 1024;
 
-/// The largest [working memory](skim::working_bytes) of a small request, in bytes: 256 array elements.
+/// The largest working memory estimate (`prevalidate::working_bytes`) of a small request, in bytes. It corresponds to
+/// 256 array elements.
 const SMALL_WORKING_BYTES_MAX: usize = 128 * 1024;
 
 impl Request {

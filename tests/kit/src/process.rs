@@ -40,8 +40,8 @@ pub fn scratch() -> TempDir {
     tempfile::tempdir_in(parent).expect("a scratch directory")
 }
 
-/// Polls `probe` until it returns a value, and panics after [`DEADLINE`]. The pause between polls only leaves CPU time
-/// to the broker.
+/// Polls `probe` until it returns a value, and panics after [`DEADLINE`]. The pause between polls exists only to leave
+/// CPU time for the broker.
 pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
@@ -86,7 +86,7 @@ pub struct Options {
     pub data_dir: PathBuf,
     pub flags: Vec<String>,
     pub environment: Vec<(String, String)>,
-    /// File that receives standard error instead of the test's own.
+    /// File that receives the broker's standard error, which otherwise goes to the test's standard error.
     pub log: Option<PathBuf>,
     /// A wrapper command for the broker, such as `prlimit --nofile=600`.
     pub runner: &'static [&'static str],
@@ -124,7 +124,7 @@ impl Options {
         }
     }
 
-    /// Sets a flag, replacing its earlier value. `--set` accumulates instead.
+    /// Sets a flag, replacing its earlier value. The exception is `--set`, whose values accumulate.
     pub fn flag(mut self, name: &str, value: &str) -> Self {
         if let Some(at) = self
             .flags
@@ -273,11 +273,11 @@ impl Broker {
 
     /// Stops the broker with `signal`. Returns its exit status and the shutdown time.
     pub fn stop_by(mut self, signal: Signal) -> (ExitStatus, Duration) {
-        let asked = Instant::now();
+        let requested = Instant::now();
         kill_process(self.pid(), signal).expect("the broker is running");
         (
             self.child.wait().expect("the process exits"),
-            asked.elapsed(),
+            requested.elapsed(),
         )
     }
 

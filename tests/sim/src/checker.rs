@@ -1,4 +1,5 @@
-//! Reads back all data while the clients are idle: after each broker startup and at the end of a history.
+//! Reads back all data while the clients are idle: after each broker startup and at the end of a history (one simulated
+//! test run).
 
 use std::rc::Rc;
 
@@ -57,7 +58,7 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<World>) {
 pub(crate) const INTERNAL_TOPICS: [&str; 2] = [OFFSETS_TOPIC, "__transaction_state"];
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// Reads a partition repeatedly until retention does not move its log start offset during the read, so that all results
+/// Rereads a partition until a read completes without retention moving the log start offset, so that all results
 /// describe one state. Terminates because no client is appending.
 async fn read_undisturbed(
     broker: &Broker,

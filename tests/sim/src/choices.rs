@@ -1,4 +1,5 @@
-//! The seeded random number generator that histories are generated from.
+//! The seeded random number generator used to generate histories, the sequences of client commands and faults to
+//! simulate.
 
 /// A deterministic generator (SplitMix64).
 #[derive(Clone, Debug)]

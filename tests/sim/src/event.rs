@@ -93,7 +93,8 @@ pub(crate) struct KeyedRead {
     pub(crate) found: Vec<KeyedFound>,
 }
 
-/// A group's committed offsets per partition: the values returned and the minimum values expected.
+/// A group's committed offsets per partition: the offsets that the broker returned, and the lowest that it was allowed
+/// to return.
 #[derive(Clone, Debug)]
 pub(crate) struct OffsetsRead {
     pub(crate) protocol: Protocol,
@@ -136,8 +137,8 @@ pub(crate) enum Event {
         bytes: usize,
         bytes_max: usize,
     },
-    /// A fetch completed. `bytes` is the memory that its records keep alive, and `held` the response memory reserved
-    /// for it.
+    /// A fetch completed. `bytes` is the memory that its records keep allocated, and `held` is the response memory that
+    /// the broker reserved for the fetch.
     Replied {
         client: u8,
         bytes: usize,
@@ -253,7 +254,8 @@ pub(crate) enum Event {
     Ended {
         how: Ended,
     },
-    /// A member received its full assignment at `epoch`. The epoch was at least `floor` when it sent the request.
+    /// A member received its full assignment at `epoch` (its generation or member epoch). `floor` is the epoch already
+    /// reached when the member sent the request.
     GroupAssigned {
         protocol: Protocol,
         client: u8,
@@ -326,7 +328,7 @@ pub(crate) enum FaultChange {
     },
     /// Disk errors are scheduled from now on.
     Failing,
-    /// All scheduled disk errors have occurred, and the affected process has exited.
+    /// All injected disk errors have occurred, and the affected broker process has exited.
     FailuresCleared,
     Full(bool),
 }

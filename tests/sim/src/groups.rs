@@ -84,8 +84,8 @@ pub(crate) struct GroupModel {
 }
 
 impl GroupModel {
-    /// Forgets acknowledged offsets and epochs after data loss of unknown extent. Keeps the set of offsets that were
-    /// sent.
+    /// Forgets acknowledged offsets and group epochs after recovery reports that an unknown amount of data was lost.
+    /// Keeps the set of offsets that were sent.
     pub(crate) fn reset_after_unknown_loss(&mut self) {
         self.committed.clear();
         self.epochs.clear();
@@ -115,12 +115,12 @@ impl GroupModel {
         of_group.map(|((_, at), offset)| (*at, *offset)).collect()
     }
 
-    /// Returns the highest epoch returned to any member.
+    /// Returns the highest generation or member epoch returned to any member.
     pub(crate) fn epoch(&self, protocol: Protocol) -> i32 {
         self.epochs.get(&protocol).copied().unwrap_or(0)
     }
 
-    /// Records an epoch returned to a member.
+    /// Records a generation or member epoch returned to a member.
     pub(crate) fn reach(&mut self, protocol: Protocol, epoch: i32) {
         let known = self.epochs.entry(protocol).or_default();
         *known = (*known).max(epoch);

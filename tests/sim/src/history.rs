@@ -10,7 +10,7 @@ use crate::transactions::{self, Transact};
 
 /// The number of topic names used by the basic workload.
 pub(crate) const TOPICS: u8 = 4;
-/// The compacted topic, which has its own clients and property.
+/// The index of the compacted topic, which has its own clients and its own property check.
 pub(crate) const KEYED: u8 = TOPICS;
 /// The number of producers. The first half are idempotent.
 pub(crate) const PRODUCERS: u8 = 4;
@@ -122,7 +122,7 @@ pub enum Command {
         topic: u8,
         /// The partition, modulo the partition count.
         partition: u8,
-        /// The new log start offset, in 256ths of the known offset range.
+        /// The new log start offset, as a fraction (`upto` / 256) of the known offset range.
         upto: u8,
     },
     /// Looks up an offset by timestamp.
@@ -191,7 +191,7 @@ pub enum From {
     Next,
     /// The log start offset.
     Start,
-    /// An earlier offset, in 256ths of the consumer's current position.
+    /// An earlier offset, as a fraction (value / 256) of the consumer's current position.
     Before(u8),
 }
 
@@ -228,7 +228,7 @@ pub struct Restart {
     pub shards: u16,
     /// Further crashes during the following recoveries.
     pub again: Vec<(End, CrashPoint)>,
-    /// The corruption to inject while the broker is down. The broker is then terminated while idle, unless the
+    /// The corruption to inject while the broker is down. If set, the broker is terminated while idle, unless the
     /// corruption targets the last WAL batches.
     pub corruption: Option<Corruption>,
 }
@@ -381,7 +381,8 @@ impl StepGenerator {
         }
     }
 
-    /// Generates a disk error. The broker retries reads, so they may be failed several times in a row.
+    /// Generates an injected disk error. The broker retries reads, so a read error may be injected several times in a
+    /// row.
     fn failing(&mut self) -> Action {
         let operation = self.choices.pick(&[
             Operation::Read,
@@ -503,8 +504,8 @@ impl StepGenerator {
         }
     }
 
-    /// Generates a restart. Half of them directly follow a metadata or producer ID request, to crash just before or
-    /// after its response.
+    /// Generates a restart. Half of the restarts directly follow a metadata or producer ID request, so that the broker
+    /// crashes just before or after the response.
     fn ending(&mut self) -> Vec<Step> {
         if self.choices.one_in(2) {
             let moment = self.moment(30);

@@ -30,7 +30,7 @@ pub struct ProduceKeyed {
 pub struct ReadKeyed {
     /// The partition, modulo the partition count.
     pub partition: u8,
-    /// The start position, in 256ths of the known end offset.
+    /// The start offset, as a fraction (`from` / 256) of the known end offset.
     pub from: u8,
     /// The `max_bytes` of each fetch.
     pub bytes_max: i32,

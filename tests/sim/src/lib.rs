@@ -32,7 +32,7 @@ pub use shrink::{Shrunk, shrink};
 /// Options for running a history.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A deliberate bug to enable (requires the `planted` feature).
+    /// A deliberate broker bug to enable, to test that the property checks detect it. Requires the `planted` feature.
     pub planted: Option<Mutant>,
     /// Whether to print every event.
     pub print: bool,
@@ -60,11 +60,11 @@ pub struct Stats {
     pub operations: u64,
     /// The number of disk operations submitted by the broker.
     pub ios: u64,
-    /// The number of kills and power losses, excluding those that end every history.
+    /// The number of kills and power losses, excluding the final ones that every run ends with.
     pub cuts: u64,
     /// The number of successful startups, excluding the first and the last.
     pub recoveries: u64,
-    /// The number of startups that reported data loss of unknown extent.
+    /// The number of startups whose recovery reported that an unknown amount of data was lost.
     pub unknown_loss_startups: u64,
     /// The number of shards at the first startup.
     pub shards: u16,

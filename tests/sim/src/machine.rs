@@ -40,8 +40,9 @@ const SETTINGS: [(&str, &str); 3] = [
     ("transaction.state.log.num.partitions", "3"),
 ];
 
-/// Returns a configuration with small files, so that every history recycles WAL files, relocates unflushed tails and
-/// writes segments. The staging buffer has only two blocks, so WAL batches often do not fit in it.
+/// Returns a configuration with small files, so that every history recycles WAL files, writes segments and relocates
+/// records that are not yet in a segment to newer WAL files. The staging buffer has only two blocks, so WAL batches
+/// often do not fit in it.
 fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageConfig {
     StorageConfig {
         wal_in_flight_max,

@@ -58,7 +58,7 @@ pub(crate) struct Partition {
     pub(crate) places: BTreeMap<i64, PlacedBatch>,
     pub(crate) kill_end: i64,
     pub(crate) power_end: i64,
-    /// The offset below which all records must be readable from the current process.
+    /// The offset below which the current broker process must be able to serve all records.
     pub(crate) visible: i64,
     pub(crate) since: CrashSinceRead,
     /// The highest offset requested by DeleteRecords.
@@ -66,14 +66,14 @@ pub(crate) struct Partition {
     /// The highest log start offset returned to any client.
     pub(crate) log_start: i64,
     /// The highest log start offset acknowledged by DeleteRecords, which must be durable.
-    pub(crate) answered_start: i64,
+    pub(crate) acked_start: i64,
     /// Whether the partition may be permanently unreadable, because recovery reported it as corrupt or one of its files
     /// was corrupted.
     pub(crate) maybe_offline: bool,
 }
 
 impl Partition {
-    /// Returns the offset that the log must reach when it is next read.
+    /// Returns the minimum end offset that the log must have when it is next read.
     pub(crate) fn promised(&self) -> i64 {
         match self.since {
             CrashSinceRead::PowerCut => self.power_end,
@@ -95,7 +95,7 @@ pub(crate) struct TopicModel {
     pub(crate) cached: bool,
     /// Whether write caching may ever have been enabled.
     pub(crate) ever_cached: bool,
-    /// Whether the topic existed when recovery reported data loss of unknown extent.
+    /// Whether the topic existed when recovery reported that an unknown amount of data was lost.
     pub(crate) had_unknown_loss: bool,
     pub(crate) retention_ms_min: i64,
     pub(crate) retention_bytes_min: i64,
@@ -124,7 +124,7 @@ pub(crate) struct Model {
     pub(crate) topics: BTreeMap<Uuid, TopicModel>,
     pub(crate) partitions: BTreeMap<Tp, Partition>,
     pub(crate) generation: u64,
-    /// The time until which disk operations may be delayed; `None` if none ever were.
+    /// The time until which injected delays may slow disk operations; `None` if no delay was ever injected.
     pub(crate) slow_until_ns: Option<u64>,
     /// Whether a disk error is scheduled or has occurred in the current process.
     pub(crate) failing: bool,
@@ -134,7 +134,7 @@ pub(crate) struct Model {
     pub(crate) corruption: Vec<InjectedCorruption>,
     /// Whether the last startup failed because of an injected corruption.
     pub(crate) failed_on_corruption: bool,
-    /// Whether the last recovery reported data loss of unknown extent.
+    /// Whether the last recovery reported that an unknown amount of data was lost.
     pub(crate) unknown_losses: bool,
 }
 
@@ -284,7 +284,7 @@ impl Model {
             }
             Event::Answered { batch, result } => {
                 if let Ok(base) = result {
-                    self.answered(*batch, *base);
+                    self.responded(*batch, *base);
                 }
             }
             Event::Fetched(fetched) => self.fetched(fetched),
@@ -301,7 +301,7 @@ impl Model {
             Event::LogStartMoved { tp, low_watermark } => {
                 let partition = self.partitions.entry(*tp).or_default();
                 partition.log_start = partition.log_start.max(*low_watermark);
-                partition.answered_start = partition.answered_start.max(*low_watermark);
+                partition.acked_start = partition.acked_start.max(*low_watermark);
             }
             Event::Clock { wall_ms } => {
                 self.wall_ms = *wall_ms;
@@ -406,7 +406,7 @@ impl Model {
         }
     }
 
-    fn answered(&mut self, id: BatchId, base: i64) {
+    fn responded(&mut self, id: BatchId, base: i64) {
         let safe = self.is_power_safe(&self.batches[id]);
         let batch = &mut self.batches[id];
         let all = batch.acks == -1;
@@ -449,8 +449,8 @@ impl Model {
         let partition = self.partitions.entry(read.tp).or_default();
         if read.error.is_some() {
             partition.maybe_offline |= self.unknown_losses;
-            // The partition is unreadable, so it is unknown which non-durable batches the crash discarded. Forget them,
-            // because their offsets may be reused.
+            // The partition is unreadable, so it is unknown which non-durable batches the crash discarded. Forget all
+            // non-durable batches, because their offsets may be reused.
             let promised = partition.promised();
             partition.places.retain(|_, place| place.end <= promised);
             return;
@@ -498,8 +498,8 @@ impl Model {
         }
     }
 
-    /// Resets all guarantees after data loss of unknown extent. Any topic, or the tail of any partition, may be gone,
-    /// so the next read becomes the new baseline.
+    /// Resets all guarantees after recovery reports that an unknown amount of data was lost. Any topic, or the latest
+    /// records of any partition, may be gone, so the next read becomes the new baseline.
     fn reset_after_unknown_loss(&mut self, started: &Started) {
         for (id, topic) in &mut self.topics {
             topic.had_unknown_loss = true;
@@ -510,7 +510,7 @@ impl Model {
             partition.power_end = 0;
             partition.kill_end = 0;
             partition.log_start = 0;
-            partition.answered_start = 0;
+            partition.acked_start = 0;
         }
     }
 

@@ -25,7 +25,8 @@ use crate::{Options, Stats, Violation};
 const DISK_BYTES: u64 = 1 << 40;
 /// The maximum number of consecutive startup attempts. Each may fail for a different injected reason.
 const STARTS_MAX: u32 = 12;
-/// The idle time before injecting corruption, so that each shard confirms its last WAL batch with a no-op record.
+/// The idle time before injecting corruption. It lets each shard write a no-op record, which proves that the shard's
+/// previous WAL batch was durable.
 const REST: Duration = Duration::from_millis(200);
 /// The time under load before corrupting a recent WAL batch.
 const LOAD: Duration = Duration::from_millis(8);
@@ -249,12 +250,13 @@ impl Runner {
             self.clear_faults();
             self.sim.run_for(LOAD);
             self.restart_if_exited()?;
-            // Cancel any scheduled crash. It would hit the next startup and could discard the batches that prove
-            // durability.
+            // Cancel any scheduled crash. It would hit the next startup and could discard the later WAL batches that
+            // prove the corrupted batch was durable.
             self.sim.cancel_cut();
         } else {
             self.quiesce()?;
-            // A delayed disk may still be writing the batches that prove durability.
+            // With injected delays, the disk may still be writing the later WAL batches that prove the earlier ones
+            // durable.
             let slow_until_ns = self.shared.model.borrow().slow_until_ns.unwrap_or_default();
             let left_ns = slow_until_ns.saturating_sub(self.sim.now().as_nanos());
             self.sim.run_for(Duration::from_nanos(left_ns));

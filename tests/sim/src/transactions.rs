@@ -229,8 +229,8 @@ async fn offset(broker: &Broker, id: u8) -> Option<i64> {
             wanted: OffsetSelection::Of(wanted),
             require_stable: true,
         });
-        let answer = broker.call_group_coordinator(group.clone(), fetch).await;
-        match answer {
+        let response = broker.call_group_coordinator(group.clone(), fetch).await;
+        match response {
             Ok(Reply::Fetched(Ok(fetched))) => {
                 let offset = fetched.topics.first()?.1.first()?;
                 return offset.error.is_none().then_some(offset.offset);

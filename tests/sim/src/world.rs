@@ -25,7 +25,7 @@ pub(crate) struct World {
     pub(crate) next_fetch: Cell<u64>,
     /// The ID of the next record for the compacted topic.
     pub(crate) keyed_ids: Cell<u64>,
-    /// The number of the next transaction. The next field is the number of the next transactional record.
+    /// The number to assign to the next transaction.
     pub(crate) transactions: Cell<u64>,
     pub(crate) transaction_records: Cell<u64>,
     /// The offsets and epochs returned to group members.

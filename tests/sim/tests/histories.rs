@@ -4,17 +4,17 @@ use tailwater_sim::{Options, Stats, run};
 
 /// The number of seeds to run, starting at 0.
 const HISTORIES: u64 = 2000;
-/// The minimum percentage of histories that must be large enough to count.
+/// The minimum percentage of histories that must be large enough to count as meaningful coverage (`Stats::counts`).
 const COUNTED_PERCENT_MIN: u64 = 95;
-/// The minimum number of histories that must continue after data loss of unknown extent.
+/// The minimum number of histories that must continue after recovery reports an unknown amount of lost data.
 const UNKNOWN_LOSS_HISTORIES_MIN: u64 = 20;
 
 fn stats(seed: u64) -> Stats {
     run(seed, &Options::default()).unwrap_or_else(|violation| panic!("{violation}"))
 }
 
-/// Runs the seeds `from`, `from + step` and so on. Returns the number of histories large enough to count and the number
-/// with data loss of unknown extent.
+/// Runs the seeds `from`, `from + step` and so on. Returns the number of histories large enough to count as meaningful
+/// coverage, and the number in which recovery reported an unknown amount of lost data.
 fn counted(from: u64, step: usize) -> (u64, u64) {
     let seeds = (from..HISTORIES).step_by(step).map(stats);
     let is_one = |stats: Stats| {

@@ -92,8 +92,8 @@ fn each_planted_bug_is_caught() {
     let from = std::env::var("PLANTED_FROM").ok();
     let first: Option<u64> = from.map(|from| from.parse().unwrap());
     let only = std::env::var("PLANTED").ok();
-    let asked = |(bug, _): &(Mutant, _)| only.as_ref().is_none_or(|name| *name == bug.name());
-    let left: Vec<_> = BUGS.into_iter().rev().filter(asked).collect();
+    let requested = |(bug, _): &(Mutant, _)| only.as_ref().is_none_or(|name| *name == bug.name());
+    let left: Vec<_> = BUGS.into_iter().rev().filter(requested).collect();
     assert!(!left.is_empty(), "no such bug");
     let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use crate::latencies::Latencies;
 use crate::{Failure, context, lock};
 
-/// Interval between round trips. The rate is low, because they compete with the broker for the disk.
+/// Interval between round trips. The rate is low, because the baseline's writes compete with the broker for the disk.
 const INTERVAL: Duration = Duration::from_millis(8);
 const BLOCK_BYTES: usize = 4096;
 /// Number of blocks in the file. They are overwritten in place, so that an fsync never has to persist a size change.

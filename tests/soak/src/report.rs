@@ -17,11 +17,12 @@ const MIB: u64 = 1 << 20;
 /// frame, read-ahead data, a small response and the connection's task.
 const CONNECTION_BYTES: u64 = 48 * 1024;
 
-/// Maximum latency of the well-behaved client, however little CPU time the hostile load leaves to it and to the broker.
+/// Maximum latency of the well-behaved client. It applies even if the hostile load leaves the client and the broker
+/// very little CPU time.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Latency allowed at p50 and p99 in addition to twice the concurrent fsync baseline, as specified in
-/// docs/guarantees.md.
+/// The latency margins at p50 and p99. The limit is twice the concurrent fsync baseline plus this margin, as specified
+/// in docs/guarantees.md.
 const LATENCY_ALLOWANCE_MS: [f64; 2] = [10.0, 50.0];
 
 /// Interval between samples of the broker's memory.

@@ -47,8 +47,8 @@ impl Flags {
             Engines::Epoll => "epoll",
             Engines::Any => rng.pick(&["glommio", "uring", "epoll"]),
         };
-        // Busy-polling takes a whole core of the few that the clients and the broker share, so choose it rarely and
-        // leave one core free. Three spinning shards on two cores take seconds to respond.
+        // Busy-polling takes a whole core, and the clients and the broker share only a few, so choose it rarely and
+        // leave one core free. Three busy-polling shards on two cores take seconds to respond.
         let poll = rng.pick(&["park", "park", "park", "adaptive", "adaptive", "spin"]);
         let shards = *rng.pick(&[1, 2, 2, 3]);
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -205,13 +205,13 @@ impl BrokerSetup {
             // The broker was killed or lost power before it initialized the directory. A later startup will do that.
             return Ok(Duration::ZERO);
         }
-        let asked = Instant::now();
+        let requested = Instant::now();
         let done = Command::new(&self.binary)
             .arg("verify")
             .arg(&self.data)
             .output()?;
         if done.status.success() {
-            return Ok(asked.elapsed());
+            return Ok(requested.elapsed());
         }
         let output = [done.stdout, done.stderr].concat();
         fail(format!(
@@ -332,8 +332,8 @@ fn probe_api_versions(address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Parses the recovery summary. Anything other than the partition count, replayed WAL batches, torn tails and a wait
-/// for the previous process indicates data loss and is an error.
+/// Parses the recovery summary. It may report only the partition count, replayed WAL batches, torn writes at the end of
+/// a WAL and a wait for the previous process. Anything else indicates data loss and is an error.
 fn recovered(summary: &str) -> Result<Recovery, Failure> {
     let mut recovery = Recovery {
         summary: summary.to_owned(),

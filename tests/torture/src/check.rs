@@ -30,13 +30,13 @@ fn shown(
     claims: &BTreeMap<i64, RecordId>,
     is_durable: impl Fn(&RecordId) -> bool,
 ) -> Result<(i64, i64), Failure> {
-    let asked = Instant::now();
+    let requested = Instant::now();
     loop {
         let (start, end) = consumer.fetch_watermarks(&topic.name(), partition, READ_MAX)?;
         // Records acknowledged with acks=all must be visible immediately.
         let mut missing = claims.range(end..).map(|(_, id)| id).peekable();
         let is_shown = missing.peek().is_none();
-        if is_shown || missing.any(&is_durable) || asked.elapsed() > VISIBILITY_TIMEOUT {
+        if is_shown || missing.any(&is_durable) || requested.elapsed() > VISIBILITY_TIMEOUT {
             return Ok((start, end));
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -67,8 +67,8 @@ impl Checker {
         }
     }
 
-    /// Reads the records added since the last check and returns their count. They must match everything that the ledger
-    /// already holds for those offsets.
+    /// Reads the records added since the last check and returns their count. They must match the records that the
+    /// ledger lists as acknowledged or consumed at those offsets.
     pub(crate) fn check(&mut self, bootstrap: &str, ledger: &Ledger) -> Result<u64, Failure> {
         let mut names: Vec<String> = self.topics.iter().map(|topic| topic.name()).collect();
         names.sort();

@@ -89,7 +89,7 @@ pub(crate) struct FullRun {
     pub(crate) rounds: u64,
 }
 
-/// The number of the acknowledged record at each offset of `KEPT`.
+/// The acknowledged records of the topic `KEPT`, as record numbers indexed by offset.
 type Kept = Vec<u64>;
 
 impl FullRun {
@@ -165,7 +165,8 @@ impl FullRun {
         let free = || disk.lock().expect("the lock is not poisoned").free_bytes() >> 20;
         let ballast = vec![7; BALLAST_BYTES];
         let (mut sent, mut rejections) = (0u64, 0u64);
-        // Large records are rejected slightly earlier than small ones for another topic.
+        // As the disk fills, the filler topic's large records are rejected slightly earlier than the small records sent
+        // to `KEPT`.
         while self.keep(&sending, kept, next)? {
             match sending.send(BALLAST, &ballast)? {
                 Ok(_) => sent += 1,

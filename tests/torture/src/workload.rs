@@ -20,7 +20,8 @@ pub(crate) struct Topic {
     pub(crate) number: u32,
     pub(crate) partitions: i32,
     segment_bytes: u64,
-    /// With `write.caching`, acks=all guarantees only what acks=1 does: records survive a process crash.
+    /// Whether the topic has `write.caching`. If so, acks=all guarantees only what acks=1 does: records survive a
+    /// process crash.
     write_caching: bool,
 }
 
@@ -35,9 +36,11 @@ impl Topic {
 pub(crate) struct WriterSpec {
     pub(crate) id: u32,
     pub(crate) topic: Topic,
-    /// Every record must appear exactly once and in order, despite any failures.
+    /// Whether the producer is idempotent. If so, every record must appear exactly once and in order, despite any
+    /// failures.
     pub(crate) idempotent: bool,
-    /// The producer has one request in flight, so the first occurrences of its records must be in order.
+    /// Whether the producer has only one request in flight. If so, the first occurrences of its records must be in
+    /// order.
     pub(crate) ordered: bool,
     pub(crate) codec: &'static str,
     /// The `acks` setting, in librdkafka's syntax.

@@ -21,7 +21,7 @@ pub(crate) fn pairs() -> Vec<Comparison> {
     .collect()
 }
 
-/// Builds a goal on the ratio of a latency percentile between two sides.
+/// Builds a goal on the ratio of a latency percentile between two scenarios.
 fn part(
     what: &'static str,
     side: &'static str,
@@ -39,7 +39,7 @@ fn part(
     }
 }
 
-/// Builds a goal on the ratio of a scalar metric between two sides.
+/// Builds a goal on the ratio of a scalar metric between two scenarios.
 fn facts(
     what: &'static str,
     side: &'static str,
@@ -68,7 +68,8 @@ fn alone(what: &'static str, side: &'static str, name: &'static str, goal: Goal)
     }
 }
 
-/// Builds a goal on produce-to-consume latency relative to histogram `of` of side `over`.
+/// Builds a goal on produce-to-consume latency, relative to the histogram named by `of` in the baseline scenario
+/// `over`.
 fn consume(
     what: &'static str,
     over: &'static str,

@@ -14,7 +14,7 @@ const NOTHING: &str = "n/a (nothing is stored)";
 const CACHING: &[(&str, &str)] = &[("write.caching", "true")];
 const FLUSHED: &[(&str, &str)] = &[("flush.messages", "1")];
 const OLD_MIB: u64 = 256;
-/// A backfill that fits entirely in the broker's memory.
+/// A backfill (a consumer rereading old data) whose topic fits entirely in the broker's memory.
 const IN_MEMORY: BackgroundLoad = BackgroundLoad::Backfill {
     mib: OLD_MIB,
     from_disk: false,
@@ -23,8 +23,8 @@ const ON_DISK: BackgroundLoad = BackgroundLoad::Backfill {
     mib: OLD_MIB,
     from_disk: true,
 };
-/// A broker that caches little of the backfill: an eighth of its memory is for cold reads and three eighths for the
-/// tail.
+/// A broker with too little memory to cache the old data that a backfill reads: an eighth of its memory is for disk
+/// reads and three eighths for recently written records.
 const SMALL: DedicatedBroker = DedicatedBroker {
     shards: 1,
     on: CpuRole::Broker,
@@ -32,7 +32,8 @@ const SMALL: DedicatedBroker = DedicatedBroker {
     flags: &["--memory", "64MiB"],
 };
 
-/// Returns all sides in round order. `flushed_rate` is the highest rate that Kafka sustains with `flush.messages=1`.
+/// Returns all compared scenarios, in the order they run in a round. `flushed_rate` is the highest rate that Kafka
+/// sustains with `flush.messages=1`.
 pub(crate) fn sides(flushed_rate: u64) -> Vec<Side> {
     [
         latencies(),

@@ -83,7 +83,8 @@ impl File {
 
     pub(crate) async fn close(self) {
         if let Err(error) = self.file.close_rc().await {
-            // Important data was synced earlier, and the descriptor is released either way.
+            // A failed close is only logged: important data was synced earlier, and the descriptor is released either
+            // way.
             tracing::warn!(%error, "closing a file failed");
         }
     }
@@ -92,7 +93,7 @@ impl File {
 /// The result of a read, shared without copying.
 struct ReadBytes {
     data: NonNull<[u8]>,
-    /// Some until dropped.
+    /// The read's buffer, `Some` until dropped.
     result: Option<ReadResult>,
     owner: BufferOwner,
 }

@@ -30,7 +30,7 @@ pub(super) struct RemoteWakeQueue {
 
 #[derive(Default)]
 struct Inbox {
-    /// Bounded by the number of tasks: each appears at most once.
+    /// The tasks woken by other threads. Each appears at most once, which bounds the list.
     woken: Vec<Arc<TaskWaker>>,
     /// glommio's waker for the forwarding task. `None` before its first poll and after the shard exits.
     hub: Option<Waker>,

@@ -31,8 +31,9 @@ pub(crate) struct Blocking {
 
 enum Helper {
     Idle,
-    /// The queue is bounded by its callers: a task has one call in flight, and a file is closed once.
-    StartReporter(Sender<Job>),
+    /// The thread is running and takes jobs from this queue. Its callers bound the queue: a task has one call in
+    /// flight, and a file is closed once.
+    Running(Sender<Job>),
     Ended,
 }
 
@@ -93,11 +94,11 @@ impl Blocking {
     fn send(&self, job: Job) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
         if let Helper::Idle = *state {
-            *state = Helper::StartReporter(self.start()?);
+            *state = Helper::Running(self.start()?);
         }
         let ended = || io::Error::other("the shard has shut down");
         match &*state {
-            Helper::StartReporter(jobs) => jobs.send(job).map_err(|_| ended()),
+            Helper::Running(jobs) => jobs.send(job).map_err(|_| ended()),
             Helper::Idle | Helper::Ended => Err(ended()),
         }
     }
@@ -118,7 +119,7 @@ impl Blocking {
 
     /// Waits briefly for queued calls to finish, and rejects further calls.
     pub(super) fn end(&self) {
-        let Helper::StartReporter(jobs) = self.state.replace(Helper::Ended) else {
+        let Helper::Running(jobs) = self.state.replace(Helper::Ended) else {
             return;
         };
         let (done, is_done) = channel();

@@ -63,7 +63,7 @@ impl ThreadEngine for Uring {
 
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
-            let uring = make_ring().map_err(|refused| refused.error)?;
+            let uring = make_ring().map_err(|rejected| rejected.error)?;
             let shares = thread.poll != PollMode::Park && bind_workers(&uring, thread.cpu);
             Ok((Kernel::Uring(Ring::new(uring, Arc::clone(queue))), shares))
         });
@@ -83,8 +83,8 @@ impl ThreadEngine for Epoll {
     }
 
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
-        // As with io_uring's workers (see `bind_workers`): a busy-polling shard sleeps to let its disk threads run, so
-        // bind them to that shard's CPU.
+        // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's CPU, as `bind_workers`
+        // does for io_uring's workers.
         let shares = thread.poll != PollMode::Park;
         let cpus = match shares {
             true => set_of([thread.cpu]),
@@ -252,10 +252,10 @@ pub(crate) fn probe_ring() -> Result<(), BootError> {
             missing: Some(missing),
             ..
         }) => return Err(lacks(missing)),
-        Err(refused) => {
-            return Err(match refused.error.raw_os_error() {
+        Err(rejected) => {
+            return Err(match rejected.error.raw_os_error() {
                 Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
-                _ => BootError::IoUringFails(refused.error),
+                _ => BootError::IoUringFails(rejected.error),
             });
         }
     };

@@ -33,7 +33,8 @@ const DRAIN_MAX: Duration = Duration::from_secs(2);
 /// The minimum number of internal task polls per iteration, as long as such tasks are ready.
 const POLLS_MIN: usize = 64;
 
-/// The same minimum while client tasks are waiting. It is lower because busy-polling internal tasks are always ready.
+/// The minimum number of internal task polls per iteration while client tasks are waiting. It is lower than `POLLS_MIN`
+/// because busy-polling internal tasks are always ready.
 const POLLS_BEFORE_CLIENTS_MIN: usize = 8;
 
 /// The time slice for client tasks between two I/O polls.
@@ -42,11 +43,13 @@ const CLIENT_SLICE_NANOS: u64 = 250_000;
 /// The shard polls for I/O once this many sends are queued. Sending them takes about [`CLIENT_SLICE_NANOS`].
 const SENDS_MAX: usize = 32;
 
-/// A parking shard usually sleeps again within this time of waking. For this long, plus the rest of the current task
-/// poll, sends and cross-shard wakeups are deferred to the system call for that sleep.
+/// How long after waking a shard defers its socket sends and its wakeups of other shards, plus the rest of the current
+/// task poll. A shard that sleeps when idle usually sleeps again within this time, and the system call for that sleep
+/// then submits them.
 const DEFER_NANOS_MAX: u64 = 50_000;
 
-/// The time budget for one poll of a client task: without contention, and while other clients are waiting.
+/// The time budgets for one poll of a client task. The first applies when no other client is waiting, and the second
+/// otherwise.
 const POLL_MAX: Duration = Duration::from_micros(200);
 const CONTENDED_POLL_MAX: Duration = Duration::from_micros(25);
 
@@ -103,16 +106,16 @@ impl Shard {
         }
     }
 
-    /// Queues a wakeup of another shard for this thread's next `io_uring_enter`. Returns false if none is imminent, in
-    /// which case the caller must wake the shard itself.
+    /// Queues a wakeup of another shard for this thread's next `io_uring_enter`. Returns false if no such call is
+    /// imminent, in which case the caller must wake the other shard itself.
     pub(super) fn try_defer_wake(other: &Arc<RunQueue>) -> bool {
         let Some(context) = context::try_current() else {
             return false;
         };
         match &context.engine {
             EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
-                // Leave the target's sleep flag set, so that a third shard's wakeup does not have to wait for this task
-                // poll to end.
+                // Leave the target's sleep flag set, so that a third shard can still wake the target without waiting
+                // for this task poll to end.
                 if other.is_sleeping() {
                     drop(inner.operations.begin(Op::WakeShard(Arc::clone(other))));
                 }
@@ -306,7 +309,8 @@ impl Shard {
             return self.poll_io();
         }
         let kernel = inner.operations.kernel();
-        // From here on, other threads wake the shard. Recheck for work that arrived earlier.
+        // Once the sleep flag is set, other threads that publish work wake the shard. Recheck for work that arrived
+        // before that.
         if !inner.queue.prepare_sleep() || kernel.has_completions() {
             inner.queue.cancel_sleep();
             return self.poll_io();
@@ -353,7 +357,8 @@ impl Shard {
         is_done
     }
 
-    /// Waits up to [`DRAIN_MAX`] until only the wakeup poll is in flight. Returns false on timeout.
+    /// Waits up to [`DRAIN_MAX`] until the only operation in flight is the poll on the shard's wakeup eventfd. Returns
+    /// false on timeout.
     fn drain(&self) -> bool {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
@@ -368,7 +373,7 @@ impl Shard {
             if left.is_zero() {
                 return false;
             }
-            // Woken tasks no longer keep the shard awake.
+            // Ignore tasks woken by other threads: during shutdown they must not keep the shard from sleeping.
             let _has_no_mail = inner.queue.prepare_sleep();
             if !kernel.has_completions() {
                 kernel.enter_and_wait(Some(left));

@@ -115,8 +115,8 @@ impl<T> FairQueue<T> {
         self.flows[flow].ready.pop_front()
     }
 
-    /// Charges the flow for a poll that took `took`. The cost is capped, so that before this flow runs again the others
-    /// get at most [`DEBT_NANOS_MAX`] in total, or one short poll each.
+    /// Charges the flow (a client IP address) for a task poll that took `took`. The charge is capped, so that the other
+    /// flows run for at most [`DEBT_NANOS_MAX`] in total, or one short poll each, before this flow runs again.
     pub(super) fn charge(&mut self, flow: usize, took: Nanos) {
         let others = self.order.len() as u64 + 1;
         let cost = took.min((DEBT_NANOS_MAX / others).max(POLL_NANOS_MIN));
@@ -139,8 +139,8 @@ impl<T> FairQueue<T> {
         let party = self.flows.get_mut(flow).map(std::mem::take);
         let party = party.unwrap_or_default();
         assert!(party.ready.is_empty(), "a task that has ended is not ready");
-        // Advance the clock. Otherwise a flow that is recreated for every poll would always start ahead of long-lived
-        // flows.
+        // Advance the virtual clock. Otherwise a flow that is recreated for every poll would always start ahead of
+        // long-lived flows.
         self.clock = self.clock.max(party.upto);
     }
 
@@ -221,7 +221,7 @@ mod tests {
         let mut queue = with_tasks(&[1, 1]);
         let (flow, ()) = queue.pop().unwrap();
         queue.push(flow, ());
-        // The machine paused for a second.
+        // Simulate the machine pausing for a second during a poll.
         queue.charge(flow, 1_000_000 * US);
         let served = serve(&mut queue, &[100 * US; 2], 300);
         let next = served.iter().find(|(of, _)| *of == flow).unwrap();

@@ -29,7 +29,7 @@ pub(crate) struct File {
 
 /// A file descriptor, closed on the blocking thread once no handle or in-flight operation references it.
 pub(super) struct OpenFile {
-    /// Some until dropped.
+    /// The descriptor, `Some` until dropped.
     fd: Cell<Option<OwnedFd>>,
     number: i32,
     blocking: Rc<Blocking>,

@@ -57,9 +57,9 @@ impl Socket {
     }
 }
 
-/// A wait for writability. It belongs to the stream, so a later future continues a wait that a dropped one started. It
-/// is multishot because io_uring also reports the peer's FIN, which does not mean writable and would complete every new
-/// one-shot poll immediately.
+/// A wait for the socket to become writable. The stream owns the wait, so a later future can continue one that a
+/// dropped future started. It uses a multishot poll because io_uring also reports the peer's FIN, which does not mean
+/// writable and would complete every new one-shot poll immediately.
 #[derive(Default)]
 struct Wait {
     operation: RefCell<Option<InFlightOp>>,

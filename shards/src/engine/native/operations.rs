@@ -21,8 +21,8 @@ use slab::Slab;
 use super::kernel::{Completion, Kernel};
 use super::op::Op;
 
-/// If no file operation completes for this long, one has probably been handed to a kernel worker: an idle device is
-/// faster.
+/// If no in-flight file operation completes for this long, one has probably been handed to a kernel worker thread,
+/// because an idle device would have completed it sooner.
 const WORKER_SUSPECT_NANOS: u64 = 300_000;
 
 /// Counts of in-flight file operations.
@@ -30,7 +30,8 @@ const WORKER_SUSPECT_NANOS: u64 = 300_000;
 struct InFlightFileOps {
     all: Cell<usize>,
     for_workers: Cell<usize>,
-    /// The time of the first check since the last completion.
+    /// When `need_a_worker` first ran after the last file operation completed. Used to measure how long none has
+    /// completed.
     moved_nanos: Cell<Option<u64>>,
 }
 
@@ -65,11 +66,11 @@ impl InFlightFileOps {
 }
 
 enum OpState {
-    /// In flight. Holds the waker and any multishot events that have not been taken yet.
+    /// The operation is in flight. Holds the waker and any multishot events that have not been taken yet.
     Pending(Option<Waker>, i32),
-    /// In flight, but its future was dropped.
+    /// The operation is in flight, but its future was dropped.
     Abandoned,
-    /// Complete, with a result that has not been taken yet.
+    /// The operation is complete, with a result that has not been taken yet.
     Done(i32),
 }
 

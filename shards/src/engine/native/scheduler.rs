@@ -14,8 +14,8 @@ use super::fair_queue::FairQueue;
 
 pub(super) type Nanos = u64;
 
-/// The most CPU time that other flows get ahead of a flow whose last poll was long. It is capped because the flow may
-/// not be at fault: the machine can pause in the middle of a poll.
+/// The most CPU time that other flows (client IP addresses) may use before a flow whose last poll was long runs again.
+/// This penalty is capped because the flow may not be at fault: the machine can pause in the middle of a poll.
 pub(super) const DEBT_NANOS_MAX: Nanos = 20_000_000;
 
 /// The ratio of interactive to bulk CPU time while both queues have tasks.
@@ -115,8 +115,8 @@ impl<T> FairScheduler<T> {
         Some(task)
     }
 
-    /// Calls [`FairScheduler::charge`] and then [`FairScheduler::pop`]. If no other flow is waiting, an interactive flow continues
-    /// without being charged.
+    /// Calls [`FairScheduler::charge`] and then [`FairScheduler::pop`]. As a shortcut, if the flow being served is in
+    /// the interactive queue and no other flow is waiting, returns that flow's next ready task without charging it.
     pub(super) fn pop_after(&mut self, took: Nanos) -> Option<T> {
         let alone = self
             .served

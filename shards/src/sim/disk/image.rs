@@ -212,7 +212,7 @@ impl FileImage {
         });
     }
 
-    /// Makes durable every change up to and including `covered`.
+    /// Makes durable every change with a sequence number up to and including `covered`.
     pub(crate) fn sync(&mut self, covered: u64) {
         let changes = std::mem::take(&mut self.unsynced);
         for unsynced in changes {
@@ -236,7 +236,7 @@ impl FileImage {
         }
     }
 
-    /// Applies a failed sync. The changes that it covered may survive a power loss, but can never be made durable.
+    /// Simulates a failed sync. The changes that it covered may survive a power loss, but can never be made durable.
     pub(crate) fn abandon(&mut self, covered: u64) {
         for unsynced in &mut self.unsynced {
             unsynced.abandoned |= unsynced.seq <= covered;
@@ -424,7 +424,8 @@ impl FileImage {
         }
     }
 
-    /// Silently flips the `mask` bits at `offset`. Returns false if that is beyond the end of the file.
+    /// Injects silent corruption by flipping the `mask` bits at `offset`. Returns false if `offset` is beyond the end
+    /// of the file.
     pub(crate) fn corrupt(&mut self, offset: u64, mask: u8) -> bool {
         if offset >= self.view_bytes {
             return false;
@@ -447,7 +448,7 @@ impl FileImage {
         true
     }
 
-    /// Makes reads of the block at `offset` fail until it is rewritten.
+    /// Injects a fault: reads of the block at `offset` fail until it is rewritten.
     pub(crate) fn make_unreadable(&mut self, offset: u64) {
         let index = offset / BLOCK_BYTES as u64;
         self.view.insert(index, Block::Unreadable);
@@ -477,8 +478,8 @@ impl FileImage {
     }
 }
 
-/// Returns `old` with random sectors replaced from `new`. The result is sometimes unreadable, as torn blocks are on
-/// some disks.
+/// Simulates a torn write: returns `old` with random sectors replaced from `new`. The result is sometimes unreadable,
+/// as torn blocks are on some disks.
 fn tear(old: Option<&Block>, new: &Block, rng: &mut Rng) -> Block {
     let (Some(mut bytes), Some(new_bytes)) = (Block::to_bytes(old), Block::to_bytes(Some(new)))
     else {

@@ -490,7 +490,7 @@ impl Disk {
         self.names.is_synced() && self.files.values().all(|file| file.image.is_synced())
     }
 
-    /// Applies a failed sync: the changes that it covered can never be made durable.
+    /// Simulates a failed sync: the changes that it covered can never be made durable.
     pub(crate) fn abandon(&mut self, fd: Fd, covers: u64) {
         if let Ok(file) = self.file(fd) {
             file.abandon(covers);

@@ -52,15 +52,15 @@ pub(crate) enum Op {
         create_new: bool,
         write: bool,
     },
-    /// With `then_sync`, the write is followed by a sync of the file before it completes.
+    /// A file write. With `then_sync`, the file is also synced before the operation completes.
     Write {
         fd: Fd,
         pos: u64,
         data: Bytes,
         then_sync: bool,
     },
-    /// `covers` is the disk's sequence number at submission. With `only`, the sync covers just the change with that
-    /// number.
+    /// A file sync that covers the changes up to `covers`, the disk's sequence number at submission. With `only`, it
+    /// covers just the change with that sequence number.
     Sync {
         fd: Fd,
         covers: u64,

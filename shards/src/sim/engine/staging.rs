@@ -54,7 +54,8 @@ impl Staged {
         self.shared.world(|world| {
             let now = world.now();
             world.trace.step(11, now, at as u64);
-            // After an unlink the process may still write, but no other process can see the data.
+            // Once the staging file is unlinked, the process may still write to it, but no other process can see the
+            // data.
             if let Some(memory) = world.staging.get_mut(&self.path) {
                 memory.write(at, from);
             }

@@ -1,4 +1,4 @@
-//! One endpoint of a simulated connection: its segments in flight and its unread bytes.
+//! One endpoint of a simulated connection: its TCP segments in flight and its unread bytes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ pub(super) struct SocketEnd {
     pub(super) out_bytes: usize,
     /// The arrival time of the last segment sent. Later segments never arrive earlier.
     last_arrival: u64,
-    /// Number of deliveries that came due while this direction was partitioned.
+    /// Number of deliveries that came due while a network partition blocked this direction.
     pub(super) held: u32,
     inbox: VecDeque<Bytes>,
     pub(super) inbox_bytes: usize,

@@ -45,7 +45,7 @@ pub(crate) enum NetEvent {
     ConnectResult { conn: ConnId, refused: bool },
     /// A connection attempt times out.
     OpenTimeout { conn: ConnId },
-    /// The peer discovers that a machine which lost power no longer knows the connection.
+    /// The peer of side `gone` discovers that the connection no longer exists, because that side's machine lost power.
     Forgotten { conn: ConnId, gone: Side },
 }
 
@@ -72,9 +72,9 @@ pub(crate) struct Net {
     next_conn: ConnId,
     next_listener: u64,
     next_port: u16,
-    /// The partitioned directions, in which nothing is delivered.
+    /// The directions that a network partition currently blocks. Nothing is delivered in them.
     splits: BTreeSet<(Party, Party)>,
-    /// Connection attempts that are waiting for a partition to heal.
+    /// Connection attempts that are waiting for a network partition to heal.
     held_openings: Vec<ConnId>,
     delay_us: std::ops::Range<u64>,
     client_ip: IpAddr,
@@ -198,7 +198,7 @@ impl World {
         let must_reset = receiver.receive(segment, keeps_unread);
         let mut wakers: Vec<Waker> = receiver.take_wakers();
         if must_reset {
-            // The segment was discarded, which also frees space for the writer.
+            // The TCP segment was discarded, which also frees buffer space for the writer.
             wakers.extend(state.ends[from].write_waker.take());
         }
         for waker in wakers {

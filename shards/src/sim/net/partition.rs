@@ -50,7 +50,7 @@ impl Network {
         });
     }
 
-    /// Sets the range of segment delays. A few segments take up to 20 ms longer.
+    /// Sets the range of delivery delays for TCP segments. A few segments take up to 20 ms longer.
     pub fn delay(&self, least: Duration, most: Duration) {
         assert!(least < most, "the delay range must not be empty");
         let micros = |delay: Duration| u64::try_from(delay.as_micros()).expect("a delay");

@@ -43,15 +43,15 @@ fn crash_at_completion_applies_write_without_waking_task() {
     let mut sim = Simulation::new(1);
     durable_file(&mut sim, 1, 1);
     sim.cut_at_io(1, CutMoment::Completed, CutKind::Kill);
-    let (told, is_told) = flag();
+    let (reported, is_reported) = flag();
     let process = boot(&mut sim, async move {
         let file = open("/f").await;
         write(&file, 0, 2).await;
-        told.set(true);
+        reported.set(true);
     });
     assert_eq!(sim.run_until_ended(process), ProcessExit::Killed);
     assert_eq!(sim.read_file(Path::new("/f")).expect("readable")[0], 2);
-    assert!(!is_told.get());
+    assert!(!is_reported.get());
 }
 
 #[test]

@@ -47,9 +47,9 @@ async fn main(shard: ShardId, generation: u8, stop: Shutdown) {
             let stream = accepted.into_stream().expect("taken");
             let mut buf = [0; 500];
             while let Ok(n @ 1..) = stream.read(&mut buf).await {
-                let answer = format!("{n} bytes at {}", wall_clock_ms());
+                let response = format!("{n} bytes at {}", wall_clock_ms());
                 if stream
-                    .write_vectored_all(&[Bytes::from(answer)])
+                    .write_vectored_all(&[Bytes::from(response)])
                     .await
                     .is_err()
                 {
@@ -81,7 +81,7 @@ async fn client(shard: u16) -> Vec<u8> {
             std::io::Result::Ok(buf[..n].to_vec())
         };
         match timeout(Duration::from_millis(20), talk).await {
-            Ok(Ok(answer)) => heard.extend(answer),
+            Ok(Ok(response)) => heard.extend(response),
             Ok(Err(error)) => heard.extend(format!("{:?}", error.kind()).bytes()),
             Err(_) => heard.extend(b"late"),
         }

@@ -178,18 +178,18 @@ fn slow_reader_blocks_writer() {
 #[test]
 fn connect_without_listener_is_refused() {
     let mut sim = Simulation::new(1);
-    let refused = |sim: &mut Simulation| {
+    let rejected = |sim: &mut Simulation| {
         let kind = sim
             .run(async { Stream::connect(addr()).await.map(drop) })
             .map_err(|e| e.kind());
         assert_eq!(kind, Err(io::ErrorKind::ConnectionRefused));
     };
-    refused(&mut sim);
+    rejected(&mut sim);
     let process = boot_echo(&mut sim);
     sim.run_until_idle();
     sim.run(async { Stream::connect(addr()).await.expect("connected") });
     sim.kill(process);
-    refused(&mut sim);
+    rejected(&mut sim);
 }
 
 #[test]
@@ -383,14 +383,17 @@ fn partition_holds_data_until_healed() {
         sim.network()
             .partition(Party::Clients, Party::Process(process));
         let asking = Rc::clone(&stream);
-        let answer = sim.spawn(
+        let response = sim.spawn(
             "asking",
             async move { ask(&asking, b"anyone there?").await },
         );
         sim.run_for(Duration::from_secs(30));
-        assert!(!answer.is_done());
+        assert!(!response.is_done());
         sim.network().heal(Party::Clients, Party::Process(process));
-        assert_eq!(sim.run_until_done(&answer).expect("open"), b"anyone there?");
+        assert_eq!(
+            sim.run_until_done(&response).expect("open"),
+            b"anyone there?"
+        );
     }
 }
 
@@ -410,11 +413,11 @@ fn partition_can_be_one_way() {
     let stream = Rc::new(sim.run(async { Stream::connect(addr()).await.expect("connected") }));
     sim.network().split(Party::Process(process), Party::Clients);
     let asking = Rc::clone(&stream);
-    let answer = sim.spawn("asking", async move { ask(&asking, b"hi").await });
+    let response = sim.spawn("asking", async move { ask(&asking, b"hi").await });
     sim.run_for(Duration::from_secs(5));
-    assert!(is_heard.get() && !answer.is_done());
+    assert!(is_heard.get() && !response.is_done());
     sim.network().heal(Party::Clients, Party::Process(process));
-    assert_eq!(sim.run_until_done(&answer).expect("open"), b"ok");
+    assert_eq!(sim.run_until_done(&response).expect("open"), b"ok");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Validates configuration changes. The functions are pure and return the new overrides. Only the values that a change
-//! sets are validated, so a value that was valid when it was set may stay.
+//! sets are validated; existing overrides are not checked again.
 
 use super::broker_settings::dynamic_key;
 use super::topic_keys::topic_key;

@@ -93,7 +93,7 @@ fn is_per_listener(name: &str) -> bool {
     ours.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Resolves `listener.name.NAME.KEY` to the key KEY.
+/// Resolves a listener-prefixed name (`listener.name.NAME.KEY`) to its base key, `KEY`.
 fn listener_base_key(name: &str) -> Option<&'static BrokerKey> {
     let (_listener, of_it) = name.strip_prefix("listener.name.")?.split_once('.')?;
     // KEY may also be prefixed with a SASL mechanism.

@@ -18,7 +18,7 @@ use tailwater_transaction::TransactionConfig;
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerSettings {
     statics: BTreeMap<String, String>,
-    /// Dynamic values: the cluster-wide defaults (resource name "") and, below, this broker's own.
+    /// The dynamic cluster-wide defaults (resource name ""). The next field holds this broker's own dynamic values.
     dynamic_default: BTreeMap<String, String>,
     dynamic_broker: BTreeMap<String, String>,
     /// `auto.create.topics.enable`.
@@ -51,7 +51,8 @@ pub struct BrokerSettings {
     pub failed_authentication_delay: Duration,
     /// `sasl.server.max.receive.size`.
     pub sasl_message_bytes_max: usize,
-    /// `delegation.token.expiry.time.ms`, `.max.lifetime.ms` and `.expiry.check.interval.ms`.
+    /// `delegation.token.expiry.time.ms`, `delegation.token.max.lifetime.ms` and
+    /// `delegation.token.expiry.check.interval.ms`.
     pub token_times_ms: [i64; 3],
     /// `max.connection.creation.rate`.
     pub connection_rate_max: u32,
@@ -61,8 +62,8 @@ pub struct BrokerSettings {
     pub mutation_window: Duration,
     /// `group.*`, `offset.metadata.max.bytes` and `offsets.retention.*`.
     pub groups: GroupConfig,
-    /// The largest batch that storage can hold, in bytes. A larger `max.message.bytes` is stored as
-    /// it was set and clamped to this, so it takes effect once the WAL is large enough.
+    /// The largest batch that storage can hold, in bytes. A larger `max.message.bytes` is stored unchanged but clamped
+    /// to this size when used, so the full value takes effect once the WAL is large enough.
     pub batch_bytes_max: i32,
 }
 
@@ -107,7 +108,8 @@ impl BrokerSettings {
         settings
     }
 
-    /// Returns the entries of `values` that exceed the largest batch and are clamped to it.
+    /// Returns the entries of `values` that set a batch size limit above what storage can hold, and are therefore
+    /// clamped.
     pub(crate) fn clamped<'a>(
         &self,
         values: &'a BTreeMap<String, String>,
@@ -326,7 +328,8 @@ impl BrokerSettings {
     fn group_config(&self) -> GroupConfig {
         let retention_minutes: i64 = self.number("offsets.retention.minutes");
         let defaults = GroupConfig::default();
-        // A written batch can reach twice this limit, and must fit in the WAL with its headers.
+        // A group coordinator's batch can reach twice its configured limit, and must still fit in the WAL with its
+        // headers.
         let batch_bytes_max = u64::try_from(self.batch_bytes_max).unwrap_or(0) / 3;
         GroupConfig {
             batch_bytes_max: defaults.batch_bytes_max.min(batch_bytes_max),

@@ -96,7 +96,7 @@ pub(super) const GROUP_KEYS: &[BrokerKey] = &[
         "offsets.topic.num.partitions",
         INT,
         "50",
-        // The most partitions that one request may create.
+        // The upper bound is the most partitions that one CreateTopics request may create.
         between(1, 10_000),
         "Partition count with which __consumer_offsets is created. Each partition has one group coordinator. An existing topic is not changed.",
     )),
@@ -104,7 +104,7 @@ pub(super) const GROUP_KEYS: &[BrokerKey] = &[
         "offsets.topic.segment.bytes",
         INT,
         "104857600",
-        // The minimum of segment.bytes.
+        // The lower bound is the minimum value of `segment.bytes`.
         at_least(1_048_576),
         "The segment.bytes with which __consumer_offsets is created.",
     )),

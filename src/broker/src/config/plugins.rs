@@ -22,7 +22,8 @@ const UNSECURED_OAUTH_HANDLER: &str = "org.apache.kafka.common.security.oauthbea
 const GSSAPI_HANDLER: &str =
     "org.apache.kafka.common.security.authenticator.SaslServerCallbackHandler";
 
-/// Returns the accepted values of `key`, or `None` if it names no such plug-in. `name` is `key` with its prefixes.
+/// Returns the built-in values that `key` accepts, or `None` if `key` does not name a plug-in that could restrict
+/// access. `name` is `key` with its listener and mechanism prefixes.
 fn builtins(name: &str, key: &str) -> Option<&'static [&'static str]> {
     Some(match key {
         CALLBACK_HANDLER => builtin_handlers(name),
@@ -48,10 +49,11 @@ fn builtins(name: &str, key: &str) -> Option<&'static [&'static str]> {
     })
 }
 
-/// Returns the handlers for the mechanism in `name`. In Kafka, another mechanism's handler rejects every client.
+/// Returns the built-in callback handlers for the SASL mechanism in `name`. In Kafka, configuring another mechanism's
+/// handler rejects every client.
 fn builtin_handlers(name: &str) -> &'static [&'static str] {
     let prefix = name.strip_suffix(CALLBACK_HANDLER).unwrap_or_default();
-    // listener.name.LISTENER.MECHANISM.
+    // The prefix has the form `listener.name.LISTENER.MECHANISM.`.
     match prefix.split('.').nth(3) {
         Some("plain") => &[PLAIN_HANDLER],
         Some("scram-sha-256" | "scram-sha-512") => &[SCRAM_HANDLER],
@@ -74,7 +76,7 @@ pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), BrokerErro
     let Some(builtins) = builtins(name, key) else {
         return Ok(());
     };
-    // Java looks up algorithm names in any case.
+    // Java matches algorithm names case-insensitively.
     let is_builtin = |builtin: &&str| match key.ends_with(".algorithm") {
         true => builtin.eq_ignore_ascii_case(value),
         false => *builtin == value,

@@ -62,7 +62,8 @@ fn has_all_kafka_broker_keys_once_plus_three() {
     let keys = broker_keys::broker_keys;
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
     assert_eq!(keys().filter(|key| key.listed).count(), 340 + 3);
-    // Unlisted keys: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's authorizer and 2 of Tailwater's.
+    // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's
+    // authorizer and 2 of Tailwater's.
     assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 2);
 }
 
@@ -142,9 +143,9 @@ fn keys_without_effect_are_stored_and_reported() {
         ("ssl.key.password", "secret"),
     ];
     let settings = settings(&pairs).unwrap();
-    let told: Vec<_> = settings.without_effect().collect();
-    assert_eq!(told.len(), pairs.len() - 3);
-    assert!(!told.contains(&"num.partitions"));
+    let reported: Vec<_> = settings.without_effect().collect();
+    assert_eq!(reported.len(), pairs.len() - 3);
+    assert!(!reported.contains(&"num.partitions"));
     assert!(!format!("{settings:?}").contains("secret"));
     let entries = broker_entries(&settings, BrokerScope::ThisBroker, ALL);
     let threads = entry(&entries, "num.io.threads");
@@ -277,7 +278,7 @@ fn entries_report_source_and_synonyms() {
         (retention.value.as_deref(), retention.source),
         (Some("5"), ConfigSource::DynamicTopic)
     );
-    // As in Kafka, the default in hours is not a synonym.
+    // As in Kafka, the broker default in hours is not listed as a synonym of `segment.ms`.
     let segment = entry(&entries, "segment.ms");
     assert_eq!(
         (segment.value.as_deref(), segment.source),

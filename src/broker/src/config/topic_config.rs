@@ -16,7 +16,7 @@ pub struct TopicConfig {
     pub delete_retention_ms: i64,
     /// `min.compaction.lag.ms`: a segment that contains a younger record is not compacted.
     pub compaction_lag_min_ms: i64,
-    /// `max.compaction.lag.ms`: an older record is due for compaction regardless of the dirty ratio.
+    /// `max.compaction.lag.ms`: a record older than this is due for compaction regardless of the dirty ratio.
     pub compaction_lag_max_ms: i64,
     /// `retention.ms`: older batches may be deleted; -1 means unlimited.
     pub retention_ms: i64,

@@ -25,7 +25,7 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         "transaction.state.log.num.partitions",
         INT,
         "50",
-        // The most partitions that one request may create.
+        // The upper bound is the most partitions that one CreateTopics request may create.
         between(1, 10_000),
         "Partition count with which __transaction_state is created. Each partition has one transaction coordinator. An existing topic is not changed.",
     )),
@@ -33,7 +33,7 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         "transaction.state.log.segment.bytes",
         INT,
         "104857600",
-        // The minimum of segment.bytes.
+        // The lower bound is the minimum value of `segment.bytes`.
         at_least(1_048_576),
         "The segment.bytes with which __transaction_state is created.",
     )),

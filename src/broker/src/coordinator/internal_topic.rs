@@ -16,7 +16,7 @@ const CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InternalTopic {
     pub(crate) name: &'static str,
-    /// The broker keys that give the partition count and, below, the segment size.
+    /// The broker key that sets the topic's partition count. The next field is the key for its segment size.
     pub(crate) partitions_key: &'static str,
     pub(crate) segment_bytes_key: &'static str,
     /// Additional topic configuration.

@@ -37,7 +37,8 @@ pub(crate) async fn load<M: CoordinatorKind>(
         match read(&broker, &runtime).await {
             Ok((machine, read)) => {
                 if runtime.is_loading() && !runtime.serve(machine, read, &*broker.image()) {
-                    // The log rejected the records that the loaded coordinator must write; back off.
+                    // Loading succeeded, but the records that the coordinator writes on activation could not be
+                    // appended. Back off before loading again.
                     sleep(wait).await;
                     continue;
                 }
@@ -67,10 +68,11 @@ async fn read<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
 ) -> Result<(M, (u64, u64)), BrokerError> {
     let partition = runtime.partition();
-    // Wait for the previous state machine's appends so that they are replayed too. The read reports any error.
+    // Wait for the previous state machine's appends so that they are replayed too. An error here is ignored, because
+    // the log read below reports it.
     let appended = partition.log().log_end_offset().0;
     let _ = AckWaiter::durable(broker, partition.required_offset(appended)).await;
-    // Corruption may have removed all data, in which case no read would report it.
+    // Check the log's health explicitly: if corruption removed all data, no read would report the corruption.
     let health = partition.log().health();
     health.map_err(ReadError::Corrupt)?;
     let mut workspace = Workspace::new();

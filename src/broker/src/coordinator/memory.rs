@@ -1,7 +1,8 @@
 //! The memory budget shared by all coordinators of a shard.
 //!
 //! This module only does the accounting. Each state machine reports its own usage and decides what to reject at the
-//! limit; log replay ignores the limit. The memory in use is borrowed from the tail cache.
+//! limit; log replay ignores the limit. The memory in use is borrowed from the tail cache, which holds recently
+//! appended batches.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +12,7 @@ use tailwater_coordinator::MemoryBudget;
 use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_storage::Storage;
 
-/// The limit until one is configured.
+/// The default memory limit, used until one is configured.
 const BYTES_DEFAULT: u64 = 64 << 20;
 
 /// The minimum interval between warnings that the limit is reached.

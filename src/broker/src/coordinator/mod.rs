@@ -38,12 +38,13 @@ pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
 pub(crate) use routing::{
-    CoordinatorRequest, CoordinatorResponse, answer, ask, call_all, call_local, call_one,
-    call_parked, coordinator_of,
+    CoordinatorRequest, CoordinatorResponse, ask, call_all, call_local, call_one, call_parked,
+    coordinator_of, response,
 };
 pub(crate) use runtime::CoordinatorRuntime;
 
-/// Limit on a shard's requests parked on other shards' coordinators. It exceeds the connections that a shard can have.
+/// Limit on a shard's parked requests: those in a long wait (such as JoinGroup) at another shard's coordinator. The
+/// limit exceeds the number of connections that a shard can have.
 const PARKED_MAX: usize = 1 << 20;
 
 /// The timer task's sleep when there is no deadline.
@@ -101,12 +102,14 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
         Some(end)
     }
 
-    /// Mutation testing hook: returns the records of a step to write. Without a mutant, that is all of them.
+    /// Fault injection hook for mutation tests: returns which of a step's records to write. Returns all of them unless
+    /// a test has enabled a deliberate bug.
     fn mutate_records(records: Vec<Record>) -> Vec<Record> {
         records
     }
 
-    /// Mutation testing hook: returns the reply to send. Without a mutant, it is unchanged.
+    /// Fault injection hook for mutation tests: returns the reply to send. The reply is unchanged unless a test has
+    /// enabled a deliberate bug.
     fn mutate_reply(reply: Self::Reply) -> Self::Reply {
         reply
     }
@@ -115,9 +118,9 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
 /// A shard's coordinators of one kind.
 pub(crate) struct Coordinators<M: CoordinatorKind> {
     runtimes: RefCell<BTreeMap<i32, Rc<CoordinatorRuntime<M>>>>,
-    /// This shard's requests that are parked on other shards' coordinators, by ID.
+    /// This shard's requests that are parked (in a long wait) at other shards' coordinators, by ID.
     parked: PendingRequests<M::Reply>,
-    /// Other shards' requests that are parked on this shard's coordinators.
+    /// Other shards' requests that are parked (in a long wait) at this shard's coordinators.
     remote: RefCell<routing::RemoteWaits>,
     /// When the timer task wakes next.
     armed: Cell<Duration>,

@@ -100,10 +100,10 @@ impl<R> PendingRequests<R> {
     }
 
     /// Fails all pending requests with the same error.
-    pub(crate) fn fail_all(&self, trouble: CoordinatorError) {
+    pub(crate) fn fail_all(&self, error: CoordinatorError) {
         for slot in self.slots.take().into_values() {
             slot.complete(CompletedReply {
-                answer: Err(trouble),
+                answer: Err(error),
                 durable: None,
             });
         }

@@ -1,9 +1,10 @@
-//! Routes a request to the coordinator of its group or transactional ID, on whichever shard that runs.
+//! Routes a request to the coordinator of its group or transactional ID, on whichever shard that coordinator runs.
 //!
-//! A request that completes as soon as it is durable is sent as one message per owning shard and holds a mesh credit
-//! until the response arrives. A request that can wait for other clients for minutes (JoinGroup, SyncGroup) is parked
-//! instead and holds no credit: the owner acknowledges it at once and later sends the response as a separate message,
-//! under an ID that the requesting shard chose. A requester that gives up earlier sends a cancellation.
+//! A request that completes as soon as it is durable is sent as one message per owning shard, and holds a mesh credit
+//! (a slot for one cross-shard request) until the response arrives. A request that can wait for other clients for
+//! minutes (JoinGroup, SyncGroup) is parked instead and holds no credit: the owner acknowledges it at once and later
+//! sends the response as a separate message, under an ID that the requesting shard chose. A requester that gives up
+//! earlier sends a cancellation.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -37,7 +38,7 @@ pub(crate) struct AddressedRequest<M: CoordinatorShard> {
 pub(crate) enum CoordinatorRequest<M: CoordinatorShard> {
     /// A single request. The reply is sent as soon as it is durable.
     One(AddressedRequest<M>),
-    /// Several requests, whose replies share one budget.
+    /// Several requests, whose replies share one response memory budget.
     Each(Vec<AddressedRequest<M>>, ResponseBudget),
     /// A request that may wait for long. It is acknowledged at once; its reply arrives separately under this ID.
     Park(u64, AddressedRequest<M>),
@@ -56,7 +57,7 @@ impl<M: CoordinatorShard> CoordinatorRequest<M> {
     }
 }
 
-/// The response to an [`CoordinatorRequest`].
+/// The response to a [`CoordinatorRequest`].
 #[derive(Debug)]
 pub(crate) enum CoordinatorResponse<M: CoordinatorShard> {
     /// The reply to `One`.
@@ -116,7 +117,7 @@ pub(crate) async fn ask<M: CoordinatorKind>(
             .ok()
             .and_then(M::unwrap_response)
         {
-            Some(CoordinatorResponse::Each(answers)) => Ok(answers),
+            Some(CoordinatorResponse::Each(responses)) => Ok(responses),
             _ => Err(CoordinatorError::NotAvailable),
         }
     })
@@ -169,7 +170,7 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     }
     let parked = &M::coordinators(broker).parked;
     let (number, slot) = parked.begin().ok_or(CoordinatorError::NotAvailable)?;
-    // Dropped when the reply arrives or the caller gives up.
+    // This guard is dropped when the reply arrives or the caller gives up.
     let _away = RemoteWaitGuard::<M> {
         broker,
         owner,
@@ -234,7 +235,7 @@ where
 {
     let shards = (0..broker.shards).map(ShardId);
     let shards = shards.filter(|shard| routing.covers(broker, *shard));
-    let asked = shards.map(|shard| {
+    let requested = shards.map(|shard| {
         let request = request.clone();
         async move {
             if shard == broker.shard {
@@ -250,7 +251,7 @@ where
         }
     });
     let mut all = Vec::new();
-    for replies in join_all(asked).await {
+    for replies in join_all(requested).await {
         all.extend(replies?);
     }
     Ok(all)
@@ -272,8 +273,8 @@ where
             return Either::Right(answer.boxed_local());
         }
         CoordinatorRequest::Each(asks, budget) => {
-            let answers = handle_each(broker.clone(), asks, budget);
-            return Either::Right(answers.map(CoordinatorResponse::Each).boxed_local());
+            let responses = handle_each(broker.clone(), asks, budget);
+            return Either::Right(responses.map(CoordinatorResponse::Each).boxed_local());
         }
         CoordinatorRequest::All(request) => {
             let replies = handle_all::<M>(broker.clone(), request);
@@ -305,7 +306,7 @@ async fn handle_each<M: CoordinatorKind>(
     asks: Vec<AddressedRequest<M>>,
     budget: ResponseBudget,
 ) -> Vec<ReplyResult<M::Reply>> {
-    /// Bytes of a reply that count as one unit of work.
+    /// The number of reply bytes that count as one unit of work when deciding whether to yield.
     const BYTES_PER_UNIT: usize = 256;
     let mut work = YieldBudget::default();
     let mut handled = Vec::with_capacity(asks.len());
@@ -326,16 +327,16 @@ async fn handle_each<M: CoordinatorKind>(
         handled.push(outcome.await);
         work.spend(1 + bytes / BYTES_PER_UNIT).await;
     }
-    // Waiting only now lets the records of all requests share their WAL writes.
-    let mut answers = Vec::with_capacity(handled.len());
+    // Wait for durability only after all requests are handled, so that their records can share WAL writes.
+    let mut responses = Vec::with_capacity(handled.len());
     for outcome in handled {
-        answers.push(match outcome {
+        responses.push(match outcome {
             Ok((runtime, completed)) => when_durable(&broker, &runtime, completed).await,
             Err(error) => Err(error),
         });
         work.spend(1).await;
     }
-    answers
+    responses
 }
 
 /// Sends `request` to each coordinator of this shard and returns their replies.
@@ -355,20 +356,21 @@ where
         waits.push(begin::<M>(&broker, AddressedRequest { partition, request }));
         yield_now().await;
     }
-    let answers = waits.into_iter().map(|wait| finish(&broker, wait));
+    let responses = waits.into_iter().map(|wait| finish(&broker, wait));
     let mut all = Vec::new();
-    for answer in join_all(answers).await {
+    for answer in join_all(responses).await {
         match answer {
             Ok(reply) => all.push(reply),
             // The coordinator's partition was deleted in the meantime or is unreadable.
             Err(CoordinatorError::NotCoordinator) => {}
-            Err(trouble) => return Err(trouble),
+            Err(backoff) => return Err(backoff),
         }
     }
     Ok(all)
 }
 
-/// Starts a parked request and spawns a task that sends the reply to shard `from` later.
+/// Starts a request that may wait for long (a parked request), and spawns a task that later sends the reply to shard
+/// `from`.
 fn handle_parked<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     from: ShardId,
@@ -423,10 +425,10 @@ fn begin<M: CoordinatorKind>(
     let runtime = M::coordinators(broker)
         .find(ask.partition)
         .ok_or(CoordinatorError::NotCoordinator)?;
-    let (asked, step_ok) = runtime.ask(ask.request, &*broker.image());
+    let (requested, step_ok) = runtime.ask(ask.request, &*broker.image());
     Coordinators::after_step(broker, &runtime, step_ok);
-    match asked {
-        Submission::Rejected(trouble) => Err(trouble),
+    match requested {
+        Submission::Rejected(backoff) => Err(backoff),
         Submission::Accepted(number, slot) => Ok(LocalWaitGuard {
             runtime,
             number,

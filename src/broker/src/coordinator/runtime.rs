@@ -119,7 +119,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         match &*self.state.borrow() {
             Phase::Loading { failed: false } => Some(CoordinatorError::Loading),
             Phase::Serving(_) => None,
-            // Kafka returns the same after a failed load: clients rediscover the coordinator, and ListGroups skips it.
+            // Kafka also returns NOT_COORDINATOR after a failed load: clients rediscover the coordinator, and
+            // ListGroups skips it.
             Phase::Loading { failed: true } | Phase::Closed => {
                 Some(CoordinatorError::NotCoordinator)
             }
@@ -388,8 +389,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             && !snapshots.in_progress.replace(true)
     }
 
-    /// Records the end of a snapshot of size `bytes`, which covers the `covered` bytes that had been appended when it
-    /// started. If there is no snapshot (`None`), retries after another minimum interval of appended bytes.
+    /// Records that a snapshot has finished. `bytes` is its size, and `covered` is the number of appended bytes that
+    /// had accumulated when it started. If no snapshot was written (`bytes` is `None`), the next attempt is due after
+    /// the log has grown by the minimum snapshot interval.
     pub(super) fn end_snapshot(&self, covered: u64, bytes: Option<u64>) {
         let Snapshots { since, due, .. } = &self.snapshots;
         self.snapshots.in_progress.set(false);

@@ -1,8 +1,8 @@
 //! Writes snapshots of a coordinator's state, a few records at a time, to keep loads short.
 //!
-//! A snapshot is due when the bytes appended since the last one reach that snapshot's size, or a minimum if that is
-//! larger. A load therefore reads at most a snapshot and about as much log again, however long the log is, and
-//! snapshots cost about as much I/O as the records did. See docs/decisions/group-snapshots.md.
+//! A snapshot is due when the log has grown by the size of the previous snapshot, or by a configured minimum if that is
+//! larger. However long the log is, a load therefore reads at most one snapshot plus a similar amount of log, and
+//! writing snapshots costs about as much I/O as writing the records did. See docs/decisions/group-snapshots.md.
 
 use std::rc::Rc;
 
@@ -12,8 +12,8 @@ use tailwater_storage::StorageError;
 use super::CoordinatorKind;
 use super::runtime::{CoordinatorRuntime, batch_of};
 
-/// The approximate record bytes serialized between yields, which takes a fraction of a millisecond. Each such chunk is
-/// one batch; a larger record gets its own.
+/// The approximate number of record bytes serialized between yields, which takes a fraction of a millisecond. Each such
+/// chunk is written as one batch; a larger record gets a batch of its own.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// Starts a snapshot task if a snapshot is due.

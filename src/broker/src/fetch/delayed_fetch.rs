@@ -1,10 +1,10 @@
 //! The long-poll loop of a fetch: reserve memory, read, and decide whether to respond.
 //!
-//! A fetch registers its watches, reads, and only then waits, so any append after the read signals the ready set. There
-//! is no polling: a waiting fetch wakes when enough bytes were signalled, on an urgent signal (an error or a deletion),
-//! at its deadline, or at shutdown.
+//! A fetch registers a watch (a request to be notified of new records) on each partition, then reads, and only then
+//! waits, so it cannot miss an append that follows the read. There is no polling: a waiting fetch wakes when enough
+//! bytes were signalled, on an urgent signal (an error or a deletion), at its deadline, or at shutdown.
 //!
-//! Invariant: between rounds, a fetch holds neither records nor response memory.
+//! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
 use super::memory::{FETCH_BYTES_FREE, ResponseMemory, ResponseReservation, SLACK_BYTES};
 use super::partitions::{FetchPartitions, SlotIndexes};
@@ -30,7 +30,7 @@ pub(super) struct FetchParams {
     bytes_max: usize,
     bytes_min: u64,
     deadline: Instant,
-    /// Whether the watches belong to a fetch session and outlive the response.
+    /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
     pub(super) in_session: bool,
     /// The time spent waiting for other shards so far.
     pub(super) cross_shard_time: Cell<Duration>,
@@ -40,7 +40,7 @@ pub(super) struct FetchParams {
 struct ReadPlan {
     mode: ReadMode,
     bytes_max: usize,
-    /// `None` for [`ReadMode::SmallCached`].
+    /// The reserved response memory; `None` for [`ReadMode::SmallCached`].
     held: Option<ResponseReservation>,
 }
 
@@ -63,7 +63,8 @@ pub(super) async fn read_until_complete(
     lags: &dyn Fn() -> bool,
 ) -> (ReadResults, Option<ResponseReservation>) {
     let memory = broker.fetches.memory();
-    // Without a session, the first round registers no watches, because most fetches find enough data immediately.
+    // Without a session, the first round does not watch the partitions for new records, because most fetches find
+    // enough data immediately.
     let mut watch = params.in_session;
     let mut needs = None;
     let mut results = ReadResults::default();
@@ -100,8 +101,9 @@ pub(super) async fn read_until_complete(
 }
 
 impl ReadPlan {
-    /// Reserves the bytes that the previous round `needs`, or else the default amount. If the default amount is not
-    /// available and the client keeps up, plans a small read without a reservation instead of waiting.
+    /// Plans a read round. Reserves the response memory that the previous round asked for (`needs`), or else the
+    /// default amount. If the default amount is not available and the client has read its earlier responses, plans a
+    /// small read without a reservation instead of waiting.
     async fn new(
         memory: &ResponseMemory,
         params: &FetchParams,
@@ -124,7 +126,8 @@ impl ReadPlan {
         }
     }
 
-    /// Returns the record bytes above which a larger reservation is needed. Only a first batch can exceed them.
+    /// Returns how many record bytes the reservation covers. Only an oversized first batch can exceed this, and it then
+    /// needs a larger reservation.
     fn record_bytes_max(&self, memory: &ResponseMemory) -> usize {
         let part = self.held.as_ref().filter(|held| !memory.is_all(held));
         part.map_or(usize::MAX, ResponseReservation::record_bytes)
@@ -156,7 +159,7 @@ fn try_complete(
         return FetchDecision::Reserve((bytes + SLACK_BYTES) as u64);
     }
     let missing = params.bytes_min.saturating_sub(bytes as u64);
-    // Respond at once if more data is available than fit, so that the client fetches the rest.
+    // Respond at once if the available data did not all fit in the response, so that the client fetches the rest.
     let cannot_wait = |outcome: &ReadOutcome| {
         outcome.error.is_some() || outcome.diverging_epoch.is_some() || (outcome.more && bytes > 0)
     };
@@ -166,7 +169,7 @@ fn try_complete(
     }
 }
 
-/// Marks partitions with nothing to read as idle, so that they are skipped until their owner signals them.
+/// Marks partitions with nothing to read as idle, so that they are skipped until their owning shard signals a change.
 fn mark_idle(interest: &RefCell<FetchPartitions>, results: &ReadResults) {
     let mut interest = interest.borrow_mut();
     for (slot_index, outcome) in results.iter() {
@@ -273,15 +276,15 @@ impl FetchParams {
     pub(super) async fn await_reads<T>(
         &self,
         is_remote: bool,
-        answers: impl Future<Output = T>,
+        responses: impl Future<Output = T>,
     ) -> T {
         if !is_remote {
-            return answers.await;
+            return responses.await;
         }
         let sent = now();
-        let answers = answers.await;
+        let responses = responses.await;
         self.cross_shard_time
             .set(self.cross_shard_time.get() + (now() - sent));
-        answers
+        responses
     }
 }

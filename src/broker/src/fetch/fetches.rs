@@ -15,9 +15,9 @@ use std::rc::Rc;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{ShardId, YieldBudget, now};
 
-/// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each may wait there and
-/// holds a mesh credit meanwhile. Further fetches get FETCH_SESSION_ID_NOT_FOUND, so that the client creates a new
-/// session on this shard.
+/// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each may long-poll
+/// there, and meanwhile holds a mesh credit (a slot for one cross-shard request). Further fetches get
+/// FETCH_SESSION_ID_NOT_FOUND, so that the client creates a new session on this shard.
 pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
 
 /// A shard's response memory limit until one is configured.
@@ -54,7 +54,7 @@ impl Fetches {
         self.memory.borrow().clone()
     }
 
-    /// Returns a watch set ID that is unique across all shards.
+    /// Returns a new watch set ID, which identifies one fetch's partition watches and is unique across all shards.
     pub(super) fn next_watch_set(&self) -> u64 {
         self.watch_set_last.update(|last| last + 1);
         self.watch_set_last.get()
@@ -76,7 +76,8 @@ pub(crate) async fn fetch(
     let home = SessionCache::home(request.session_id, broker.shards);
     if request.session_id != 0 && home != broker.shard && routing.covers(broker, home) {
         let mut outcome = forward(broker, home, request).await;
-        // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds this.
+        // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds the memory of
+        // these copies.
         let bytes = copy_records(&mut outcome);
         let held = broker.fetches.memory().reserve(bytes, lags()).await;
         return (outcome, Some(held));

@@ -27,12 +27,12 @@ pub(crate) const SLACK_BYTES: usize = 512 << 10;
 /// The minimum reservation of a fetch, so that a batch of the default `message.max.bytes` fits on the first attempt.
 pub(crate) const FETCH_BYTES_MIN: usize = 1 << 20;
 
-/// Record bytes that a fetch may return without a reservation if its client keeps up. They are copied and charged to
-/// the connection, like other small responses.
+/// Record bytes that a fetch may return without reserving response memory, if its client has read its earlier
+/// responses. The records are copied and charged to the connection, like other small responses.
 pub const FETCH_BYTES_FREE: usize = 4 << 10;
 
-/// A fetch reserves at most this fraction (as a divisor) of its half, to leave memory for others. A single larger batch
-/// may take the whole half.
+/// A fetch reserves at most 1/`FETCH_DIVISOR` of its half of the response memory budget, to leave memory for others. A
+/// single larger batch may take the whole half.
 const FETCH_DIVISOR: u64 = 4;
 
 /// A shard's response memory budget. Clones share the same budget.
@@ -43,7 +43,7 @@ pub struct ResponseMemory {
     queued: Rc<[Queue; 2]>,
 }
 
-/// The number and estimated bytes of the requests that are queued before they reserve from one half.
+/// The number and estimated bytes of the queued requests that will later reserve memory from one half of the budget.
 #[derive(Debug, Default)]
 struct Queue {
     count: Cell<usize>,
@@ -79,8 +79,9 @@ impl ResponseMemory {
         }
     }
 
-    /// Returns the number of waiters and the bytes they need, in the half selected by `lags`. Queued requests are
-    /// included only while at least one request is waiting for memory.
+    /// Returns the number of requests waiting for memory and the bytes they need, in the half of the budget for lagging
+    /// clients if `lags` is set, or else in the other half. Queued requests are included only while at least one
+    /// request is waiting for memory.
     #[must_use]
     pub fn waiters(&self, lags: bool) -> (usize, u64) {
         let half = usize::from(lags);
@@ -163,7 +164,7 @@ pub struct ResponseReservation {
 }
 
 impl ResponseReservation {
-    /// Returns whether the reservation is in the half for lagging clients.
+    /// Returns whether the reservation is in the half of the budget for lagging clients, which have unread responses.
     #[must_use]
     pub fn lags(&self) -> bool {
         self.lags
@@ -201,7 +202,8 @@ impl RetainedBuffers {
         }
     }
 
-    /// Returns the slices, copying each one whose allocation would exceed the remaining allowance for unused bytes.
+    /// Returns the slices, replacing a slice with a copy if keeping its whole allocation alive would exceed the
+    /// remaining allowance for unused bytes.
     pub(crate) fn keep(
         &mut self,
         slices: Parts<Bytes>,
@@ -212,7 +214,7 @@ impl RetainedBuffers {
                 return slice;
             };
             if self.allocations.contains(&allocation) {
-                // The first slice was already charged for the whole allocation.
+                // An earlier slice of the same allocation was already charged for all of it.
                 return slice;
             }
             let slack = allocation.1 - slice.len();

@@ -1,8 +1,8 @@
 //! The partitions of a fetch: those of one request, or those cached in a fetch session.
 //!
 //! Tracks which partitions are ready to be read, and owns the ready set through which their owning shards signal new
-//! data. Invariant: a partition that is not ready has a watch on its owner that was registered before the last read, so
-//! any later append marks it ready.
+//! data. Invariant: for a partition that is not ready, a watch (a request for that signal) was registered on the owning
+//! shard before the last read, so any later append marks the partition ready.
 
 use super::{FetchPartition, TailSnapshotCell};
 use crate::Parts;
@@ -22,9 +22,10 @@ pub(super) struct Slot {
     /// The offsets in the last response (-1 if none). An incremental response includes only changes.
     pub(super) sent_high_watermark: i64,
     pub(super) sent_log_start: i64,
-    /// The partition that a watch is registered for.
+    /// The partition that this slot watches for new records, if any.
     pub(super) watched: Option<TopicPartition>,
-    /// The watched partition's tail snapshot, if another shard owns it.
+    /// The watched partition's tail snapshot (a shared copy of its offsets and newest batches), if another shard owns
+    /// the partition.
     pub(super) tail_snapshot: Option<Arc<TailSnapshotCell>>,
     /// The topic's name, saved when its ID is first resolved, because a session can outlive the topic.
     pub(super) topic_name: Option<Arc<str>>,
@@ -35,10 +36,11 @@ pub(super) struct Slot {
 pub(super) struct FetchPartitions {
     /// The watch set ID, which identifies this fetch's watches on the owning shards.
     pub(super) id: u64,
-    /// Allocated on the first watch, because most fetches find enough data immediately.
+    /// The ready set through which owning shards signal new data. Allocated on the first watch, because most fetches
+    /// find enough data immediately.
     set: Option<Rc<ReadySet>>,
     set_slots: usize,
-    /// The partitions. While anything is watched, there are no more of them than the ready set has slots.
+    /// One slot per partition. While any partition is watched, the slot count does not exceed the ready set's capacity.
     slots: Parts<Option<Slot>>,
     free: Vec<usize>,
     /// The slot index of each partition; maintained only above [`LINEAR_SEARCH_MAX`] slots.
@@ -176,7 +178,7 @@ impl FetchPartitions {
         }
     }
 
-    /// Marks a partition as having nothing to return until its owner signals it.
+    /// Marks a partition as having nothing to return until its owning shard signals a change.
     pub(super) fn make_idle(&mut self, slot_index: usize) {
         if let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) {
             slot.ready = false;
@@ -207,7 +209,7 @@ impl FetchPartitions {
         }
     }
 
-    /// Collects the owners' signals and returns all ready slots in serving order.
+    /// Collects the signals from the owning shards and returns all ready slots in serving order.
     pub(super) fn take_ready(&mut self) -> SlotIndexes {
         self.fit_set();
         if let Some(set) = self.set.clone() {
@@ -226,7 +228,8 @@ impl FetchPartitions {
         self.ready.clone()
     }
 
-    /// Returns the marker to register for a slot, or `None` if the slot already watches `tp`.
+    /// Returns the `ReadyMarker` with which the owning shard signals new data for this slot, or `None` if the slot
+    /// already watches `tp`.
     pub(super) fn watch(&mut self, slot_index: usize, tp: TopicPartition) -> Option<ReadyMarker> {
         let slot = self.slots.get_mut(slot_index).and_then(Option::as_mut)?;
         if slot.watched == Some(tp) {
@@ -236,8 +239,8 @@ impl FetchPartitions {
         Some(self.set().marker(slot_index))
     }
 
-    /// Replaces the fixed-size ready set with a larger one when the slots outgrow it. The old set's markers become
-    /// dead, so all partitions must be watched again.
+    /// Replaces the fixed-size ready set with a larger one when the slots outgrow it. Watches that signal the old set
+    /// stop working, so all partitions must be watched again.
     fn fit_set(&mut self) {
         if self.slots.len() <= self.set_slots {
             return;

@@ -26,9 +26,9 @@ pub(crate) struct ReadRequest {
     pub(crate) memory_only: bool,
     /// The memory that the records may keep alive beyond their own bytes.
     pub(crate) slack_max: usize,
-    /// The watch set ID that the markers belong to.
+    /// The watch set ID, which identifies the fetch that registers the watches.
     pub(crate) set: u64,
-    /// Whether the watches belong to a fetch session and outlive this fetch.
+    /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
     pub(crate) in_session: bool,
     pub(crate) parts: Parts<ReadPart>,
 }
@@ -40,9 +40,10 @@ pub(crate) struct ReadPart {
     pub(crate) fetch_offset: i64,
     pub(crate) last_fetched_epoch: i32,
     pub(crate) bytes_max: usize,
-    /// A watch to register before the partition is read.
+    /// A watch to register before the partition is read, so that later appends signal the fetch.
     pub(crate) watch: Option<ReadyMarker>,
-    /// Whether the fetch is on another shard and does not have the partition's tail snapshot yet.
+    /// Whether the fetch is on another shard and still needs the partition's tail snapshot (a shared copy of its
+    /// offsets and newest batches).
     pub(crate) wants_tail_snapshot: bool,
 }
 
@@ -71,7 +72,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) starved: bool,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
-    /// The tail snapshot, for a remote fetch that has caught up. Later reads try it first.
+    /// The partition's tail snapshot (a shared copy of its offsets and newest batches), for a fetch on another shard
+    /// that has caught up. Later reads try the snapshot first.
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
 }
 
@@ -117,7 +119,7 @@ enum Checked {
 /// The readable offset range of a partition.
 struct Readable {
     partition: Rc<Partition>,
-    /// The log's timeline when the fetch offset was validated, to detect a later truncation.
+    /// The log's timeline (truncation count) when the fetch offset was validated, to detect a later truncation.
     timeline: Timeline,
     from: i64,
     upto: i64,
@@ -135,7 +137,8 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
-    /// Completes a read from the cache, or returns it if it needs the disk.
+    /// Completes a partition's read from the cache. If the read needs the disk, returns the offset range to read
+    /// instead.
     fn take(&mut self, part: Checked) -> Option<Readable> {
         let part = match part {
             Checked::Done(outcome) => {

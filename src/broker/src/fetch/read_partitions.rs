@@ -15,7 +15,7 @@ use std::rc::Rc;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
-/// The amount and source of the data that a read pass may return.
+/// The mode of a read pass, which decides how much it may return and whether it may read from disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadMode {
     /// Reads up to the reserved memory. The first partition with data returns one batch regardless of its size.
@@ -40,9 +40,9 @@ fn reads_of(by_shard: &mut ReadsByShard, owner: ShardId) -> &mut ShardRead {
     &mut by_shard[at].1
 }
 
-/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots or with one message per
-/// shard. Returns `None` if [`ReadMode::SmallCached`] cannot serve the first partition that has data, which has waited longest
-/// and must not be starved by the others.
+/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots (shared copies of the
+/// newest batches) or with one message per shard. Returns `None` if [`ReadMode::SmallCached`] cannot serve the first
+/// partition that has data. That partition has waited longest and must not be starved by the others.
 pub(super) async fn read_partitions(
     broker: &Rc<BrokerShard>,
     interest: &RefCell<FetchPartitions>,
@@ -54,7 +54,8 @@ pub(super) async fn read_partitions(
     let image = broker.image();
     let ready = interest.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
-    // Tail snapshots may use half of the limit; the rest is left for lagging partitions.
+    // Reads from tail snapshots may use half of the byte limit; the rest is left for partitions whose consumer is
+    // further behind.
     let by_shard = group_by_shard(
         broker,
         interest,
@@ -99,17 +100,21 @@ pub(super) async fn read_partitions(
     if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
         return None;
     }
-    // If the starved partition has been deleted meanwhile, move on to the next. Each is read at most once more.
+    // Reread the first partition in which no batch fit. If it has been deleted meanwhile, move on to the next such
+    // partition. Each is reread at most once.
     while first_batch && let Some(slot_index) = starved_first(&ready, &results) {
         let part = part_of(broker, params, &image, interest, slot_index, false);
         let outcome = match part {
-            Err(refused) => Some(*refused),
+            Err(rejected) => Some(*rejected),
             Ok(part) => {
                 let owner = broker.owner(part.tp);
                 let left = bytes_max.saturating_sub(found);
                 let request = request(Parts::from_iter([part]), left, true, slack_max);
-                let asked = start_read(broker, owner, request).await;
-                params.await_reads(owner != broker.shard, asked).await.pop()
+                let requested = start_read(broker, owner, request).await;
+                params
+                    .await_reads(owner != broker.shard, requested)
+                    .await
+                    .pop()
             }
         };
         let outcome = outcome.unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown));
@@ -136,7 +141,7 @@ fn group_by_shard(
     let (image, mut by_shard) = (broker.image(), ReadsByShard::new());
     for &slot_index in ready {
         match part_of(broker, params, &image, interest, slot_index, watch) {
-            Err(refused) => found.push((slot_index, *refused)),
+            Err(rejected) => found.push((slot_index, *rejected)),
             Ok(part) => {
                 match read_tail_snapshot(interest, slot_index, &part, params, snapshot_bytes_max) {
                     Some(outcome) => {
@@ -190,20 +195,20 @@ async fn read_all(
     let is_remote = by_shard
         .first()
         .is_some_and(|(owner, _)| *owner != broker.shard);
-    let mut asked: Parts<(Parts<usize>, PendingReads)> = Parts::new();
+    let mut requested: Parts<(Parts<usize>, PendingReads)> = Parts::new();
     for (owner, share) in by_shard {
         let (slot_indexes, parts): (Parts<usize>, Parts<ReadPart>) = share.into_iter().unzip();
-        asked.push((
+        requested.push((
             slot_indexes,
             start_read(broker, owner, request(parts)).await,
         ));
     }
-    let answers = async {
-        while let Some((slot_indexes, reading)) = asked.pop() {
+    let responses = async {
+        while let Some((slot_indexes, reading)) = requested.pop() {
             found.extend(slot_indexes.into_iter().zip(reading.await));
         }
     };
-    params.await_reads(is_remote, answers).await;
+    params.await_reads(is_remote, responses).await;
 }
 
 async fn start_read(
@@ -228,8 +233,8 @@ async fn start_read(
     PendingReads::Right(outcomes.boxed_local())
 }
 
-/// Builds the read for the owning shard, with a marker if the partition is to be watched and is not yet. Returns the
-/// outcome as an error if it is known without a read.
+/// Builds one partition's read request for its owning shard, including a new watch if `watch` is set and the partition
+/// has none yet. If the outcome is known without a read, returns that outcome as `Err`.
 fn part_of(
     broker: &BrokerShard,
     params: &FetchParams,
@@ -242,14 +247,14 @@ fn part_of(
     let slot = interest
         .slot_mut(slot_index)
         .expect("ready slot is occupied");
-    let refused = |error| Box::new(ReadOutcome::failed(error));
+    let rejected = |error| Box::new(ReadOutcome::failed(error));
     let topic = image.topic_by_key(&slot.wanted.topic);
-    let topic = topic.ok_or_else(|| refused(missing_topic_error(image, slot)))?;
+    let topic = topic.ok_or_else(|| rejected(missing_topic_error(image, slot)))?;
     if slot.topic_name.is_none() {
         slot.topic_name = Some(topic.name.clone());
     }
     if !(0..topic.partitions).contains(&slot.wanted.partition) {
-        return Err(refused(BrokerError::UnknownTopicOrPartition));
+        return Err(rejected(BrokerError::UnknownTopicOrPartition));
     }
     let tp = TopicPartition::new(topic.id, slot.wanted.partition);
     if !params.routing.covers_partition(broker, tp) {

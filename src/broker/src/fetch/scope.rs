@@ -71,7 +71,7 @@ impl FetchScope {
         }
     }
 
-    /// Returns whether the watches belong to a session and outlive the response.
+    /// Returns whether the fetch has a session, in which case its partition watches stay registered after the response.
     pub(super) fn is_in_session(&self) -> bool {
         match self {
             Self::Full { wants_session, .. } => *wants_session,
@@ -107,8 +107,8 @@ fn end_session(broker: &Rc<BrokerShard>, id: i32) {
     }
 }
 
-/// Unregisters a session's watches. Other dead markers are swept, but a session's watch is only ever replaced by the
-/// same watch set.
+/// Unregisters a session's partition watches in a background task. Otherwise they would stay on each partition until a
+/// later fetch registers a watch there and sweeps the stale ones.
 fn abandon(broker: &Rc<BrokerShard>, interest: &FetchPartitions) {
     spawn(
         "unwatch",
@@ -136,8 +136,8 @@ async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &Fetc
     }
 }
 
-/// Unregisters session watches on their owning shards. This is ordered before any message sent after it returns; a new
-/// watch of the same set that overtook it would be removed too.
+/// Unregisters a session's watches on the owning shards. The removal is ordered before any message sent after this
+/// function returns. Otherwise a new watch of the same session could arrive first and be removed too.
 async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<TopicPartition>) {
     let mut by_shard: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
     for tp in watched {

@@ -17,15 +17,15 @@ use tailwater_shards::{Instant, ShardId};
 const EVICTION_AGE: Duration = Duration::from_secs(120);
 /// The estimated memory per session partition: its request, its index entry and its watch.
 const PARTITION_BYTES: u64 = 256;
-/// The epoch of a request that closes its session.
+/// The fetch session epoch of a request that closes its session.
 pub(super) const FINAL_EPOCH: i32 = -1;
-/// The epoch of a request that asks for a new session.
+/// The fetch session epoch of a request that asks for a new session.
 pub(super) const INITIAL_EPOCH: i32 = 0;
 
 /// A fetch session.
 pub(super) struct Session {
     pub(super) id: i32,
-    /// The epoch that the next request must have.
+    /// The fetch session epoch that the next request must have.
     epoch: Cell<i32>,
     uses_topic_ids: bool,
     created: Instant,
@@ -147,8 +147,8 @@ impl SessionCache {
         })
     }
 
-    /// Creates a session, evicting others if allowed. Returns `interest` if it does not fit. `random` is used for the
-    /// ID.
+    /// Creates a session for the partitions in `interest`, evicting other sessions if allowed. Gives `interest` back if
+    /// the session does not fit in the cache. `random` is used for the session ID.
     pub(super) fn create(
         &mut self,
         interest: FetchPartitions,

@@ -15,10 +15,12 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most record bytes in a snapshot. They are copied for each partition that another shard watches.
+/// The most record bytes in a tail snapshot. The limit is small because the bytes are copied for each partition that
+/// another shard watches.
 const RECORD_BYTES_MAX: usize = 2048;
 
-/// The shared cell through which a partition's owner publishes its latest tail snapshot.
+/// The shared slot in which a partition's owning shard publishes the latest tail snapshot: the partition's offsets and
+/// newest batches.
 #[derive(Debug, Default)]
 pub(crate) struct TailSnapshotCell {
     snapshot: ArcSwapOption<TailSnapshot>,
@@ -32,7 +34,7 @@ struct TailSnapshot {
     log_start: i64,
     last_stable_offset: i64,
     high_watermark: i64,
-    /// All batches from this offset up to the high watermark.
+    /// A start offset, and all batches from that offset up to the high watermark.
     records: Option<(i64, Bytes)>,
     /// Whether `records` contains no open or aborted transaction.
     are_committed: bool,

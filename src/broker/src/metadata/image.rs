@@ -19,8 +19,8 @@ pub struct Topic {
     pub id: Uuid,
     /// The partition count.
     pub partitions: i32,
-    /// The generation (process run) in which the topic was created. Its leader epoch is the number of generations
-    /// since.
+    /// The generation (process run) in which the topic was created. The topic's leader epoch is the number of
+    /// generations since then.
     pub created_generation: u64,
     /// The configuration set on the topic itself, by key.
     pub overrides: BTreeMap<String, String>,
@@ -31,15 +31,15 @@ pub struct Topic {
 }
 
 impl Topic {
-    /// Returns the origin while the topic is a shadow, that is, until its promotion completes. Clients cannot modify it
-    /// then.
+    /// Returns the source topic's details while this is a shadow topic, that is, until its promotion completes. Clients
+    /// cannot modify a shadow topic.
     pub fn shadow(&self) -> Option<&Origin> {
         self.origin
             .as_deref()
             .filter(|origin| !matches!(origin.phase, Phase::Promoted { .. }))
     }
 
-    /// Returns the origin while records are being mirrored from it.
+    /// Returns the source topic's details while records are being mirrored from it.
     pub fn followed(&self) -> Option<&Origin> {
         self.origin
             .as_deref()

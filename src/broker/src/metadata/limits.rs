@@ -21,17 +21,19 @@ pub(crate) const ACLS: Limit = Limit::new("ACLs", 500_000, 64 << 20);
 pub(crate) const CREDENTIALS: Limit = Limit::new("SCRAM credentials", 100_000, 16 << 20);
 pub(crate) const QUOTAS: Limit = Limit::new("quota entities", 100_000, 16 << 20);
 pub(crate) const TOKENS: Limit = Limit::new("delegation tokens", 10_000, 32 << 20);
-/// Any authenticated user may create tokens, so each gets a fraction of [`TOKENS`].
+/// The limit on one owner's delegation tokens. Any authenticated user may create tokens, so each gets only a fraction
+/// of [`TOKENS`].
 pub(crate) const TOKENS_PER_OWNER: Limit = Limit::new("delegation tokens per owner", 500, 1 << 20);
-/// Larger than [`TOKENS_PER_OWNER`]: a scheduler requests tokens on behalf of many owners (KIP-373).
+/// The limit on one requester's delegation tokens. It is larger than [`TOKENS_PER_OWNER`], because a job scheduler
+/// requests tokens on behalf of many owners (KIP-373).
 pub(crate) const TOKENS_PER_REQUESTER: Limit =
     Limit::new("delegation tokens per requester", 2_500, 4 << 20);
-/// Applies to the cluster-wide defaults and to this broker's values separately.
+/// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);
 /// The most bytes of config names and values over all topics.
 pub(crate) const TOPIC_CONFIG_BYTES_MAX: usize = 64 << 20;
 
-/// The number and total size of the entries of one kind.
+/// The count and total size of one kind of stored metadata, such as ACLs or delegation tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) count: usize,
@@ -45,7 +47,8 @@ impl Usage {
         sizes.into_iter().fold(Self::default(), add)
     }
 
-    /// Returns the usage after an entry of `old` bytes becomes one of `new` bytes. `None` is no entry.
+    /// Returns the usage after an entry of `old` bytes is replaced by one of `new` bytes. `None` means that the entry
+    /// does not exist.
     pub(crate) fn replacing(self, old: Option<usize>, new: Option<usize>) -> Self {
         Self {
             count: self.count + usize::from(new.is_some()) - usize::from(old.is_some()),

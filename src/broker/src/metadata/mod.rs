@@ -58,9 +58,10 @@ pub struct CreatedTopic {
     pub id: Uuid,
     /// The partition count.
     pub partitions: i32,
-    /// Always 1.
+    /// The replication factor, which is always 1.
     pub replication_factor: i16,
-    /// The configuration values set on it; see [`Broker::created_topic_configs`](crate::Broker::created_topic_configs).
+    /// The topic's configuration overrides; see
+    /// [`Broker::created_topic_configs`](crate::Broker::created_topic_configs).
     pub(crate) overrides: Overrides,
 }
 

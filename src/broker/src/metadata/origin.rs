@@ -33,14 +33,14 @@ pub enum Phase {
     Following,
     /// Mirroring has stopped, producers are still rejected, and the partitions abort their open transactions.
     Promoting {
-        /// The generation (process run) in which mirroring stopped. Leader epochs count from it.
+        /// The generation (process run) in which mirroring stopped. Each later restart adds one to the leader epochs.
         generation: u64,
     },
-    /// An ordinary topic.
+    /// Promotion is complete, and the topic is an ordinary topic.
     Promoted {
-        /// The generation in which mirroring stopped.
+        /// The generation (process run) in which mirroring stopped.
         generation: u64,
-        /// One entry per mirrored partition.
+        /// The point at which mirroring ended, for each mirrored partition.
         handovers: Vec<Handover>,
     },
 }
@@ -68,8 +68,8 @@ impl Origin {
             .map_or(-1, |epoch| *epoch)
     }
 
-    /// Returns a partition's leader epoch in generation `now`: the source's epoch, plus one for a promotion and one for
-    /// each restart after it.
+    /// Returns a partition's leader epoch in generation (process run) `now`: the source cluster's leader epoch, plus
+    /// one for a promotion and one for each restart after it.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {
         let own = match self.phase {
             Phase::Following => 0,

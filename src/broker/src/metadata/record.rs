@@ -49,7 +49,8 @@ pub(crate) enum MetadataRecord {
         overrides: BTreeMap<String, String>,
         origin: Arc<Origin>,
     },
-    /// Sets a topic's origin, and grows the topic to at least the partitions for which the origin has epochs.
+    /// Sets a shadow topic's origin (its source topic and mirroring state). Adds partitions if the origin has leader
+    /// epochs for more partitions than the topic has.
     SetOrigin { id: Uuid, origin: Arc<Origin> },
 }
 

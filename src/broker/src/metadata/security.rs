@@ -36,16 +36,17 @@ pub struct Security {
     pub(super) acl_usage: Usage,
     pub(super) credential_usage: Usage,
     pub(super) quota_usage: Usage,
-    /// The distinct salt lengths and iteration counts of credentials, which decoys for unknown users imitate.
+    /// The distinct salt lengths and iteration counts of the stored credentials. Unknown users get decoy credentials
+    /// that imitate these.
     shapes: Arc<BTreeSet<(Scram, Shape)>>,
     /// The secret from which decoy salts for unknown users are derived. Set with the first credential.
     secret: [u8; SECRET_BYTES],
 }
 
-/// The most credential shapes that are tracked.
+/// The most credential shapes (combinations of salt length and iteration count) that are tracked.
 const SHAPES_MAX: usize = 64;
 
-/// The size of the decoy secret in bytes.
+/// The size in bytes of the secret from which decoy salts for unknown users are derived.
 pub(crate) const SECRET_BYTES: usize = 32;
 
 impl Default for Security {
@@ -73,7 +74,7 @@ pub(crate) enum SecurityRecord {
     RemoveAcls(Vec<Acl>),
     /// Sets a user's credential, or deletes it (`None`).
     SetCredential(Arc<str>, Scram, Option<Credential>),
-    /// Sets the secret for decoy salts.
+    /// Sets the secret from which decoy salts for unknown users are derived.
     SetSecret([u8; SECRET_BYTES]),
     /// Creates a delegation token or changes its expiry.
     SetToken(Token),
@@ -90,7 +91,7 @@ impl Security {
         if let (Some(principal), Some(credential)) = (Principal::user(user), credential) {
             return Account::Known(principal, credential.clone());
         }
-        // Pick one of the existing credential shapes, always the same for a given user name.
+        // Pick the salt length and iteration count of an existing credential, always the same for a given user name.
         let shapes: Vec<&Shape> = self
             .shapes
             .iter()
@@ -117,7 +118,7 @@ impl Security {
         Scram::ALL.into_iter().filter(has)
     }
 
-    /// Returns whether the decoy secret has not been generated yet.
+    /// Returns whether the secret for unknown users' decoy salts has not been generated yet.
     pub(crate) fn lacks_secret(&self) -> bool {
         self.secret == [0; SECRET_BYTES]
     }

@@ -23,17 +23,18 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Instant, ShardId, now, random_uuid, spawn_blocking};
 use uuid::Uuid;
 
-/// The least time between two warnings about clamped configs, which clients can trigger at will.
+/// The minimum interval between warnings that a batch size limit was clamped. Clients can trigger this warning at will.
 const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A closure to run on the controller. See [`BrokerShard::control`].
 pub(crate) struct ControllerRequest {
     decide: Box<Decide>,
-    /// Whether the decision runs on a worker thread, because it could delay shard 0's other work.
+    /// Whether the closure runs on a worker thread, because it could delay shard 0's other work.
     is_large: bool,
 }
 
-/// The most items (topics, configuration entries, ACLs) that a decision on shard 0 itself handles.
+/// The most items (topics, configuration entries, ACLs) in a request that is processed directly on shard 0. Larger
+/// requests go to a worker thread.
 const INLINE_ITEMS_MAX: usize = 64;
 
 type Decide = dyn FnOnce(&mut Controller) -> Decision<Outcomes> + Send;
@@ -141,7 +142,8 @@ pub(crate) async fn control(
         (decision, entries)
     };
     let (Decision { outcomes, changes }, entries) = if request.is_large {
-        // The permit keeps other decisions out, and checkpoints see the old state until the copy replaces it.
+        // The worker thread changes a copy of the controller. Meanwhile the permit blocks other changes, and
+        // checkpoints see the old state until the copy replaces it.
         let mut copy = service.controller.borrow().clone();
         let (decided, copy) = spawn_blocking(move || (decide(&mut copy), copy)).await;
         service.controller.replace(copy);
@@ -149,7 +151,8 @@ pub(crate) async fn control(
     } else {
         decide(&mut service.controller.borrow_mut())
     };
-    // No await since the state changed: a checkpoint must never hold a change that the WAL was not given.
+    // There must be no await between changing the state and these appends, so that a checkpoint never contains a change
+    // that has not been appended to the WAL.
     for entry in entries {
         broker.storage.append_metadata(entry);
     }
@@ -198,7 +201,8 @@ fn warn_if_clamped(service: &ControllerService, changes: &[MetadataRecord]) {
     }
 }
 
-/// Returns whether the mutant that responds to this kind of change before it is durable is enabled.
+/// Returns whether a mutation test has enabled the deliberate bug that responds to this kind of change before it is
+/// durable.
 fn responds_early(change: &MetadataRecord) -> bool {
     mutant::is(match change {
         MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateShadow { .. } => {
@@ -235,8 +239,8 @@ async fn publish(
     let others = (0..broker.shards)
         .map(ShardId)
         .filter(|shard| *shard != broker.shard);
-    let told = others.map(|shard| broker.call(shard, ShardRequest::Publish(delta.clone())));
+    let reported = others.map(|shard| broker.call(shard, ShardRequest::Publish(delta.clone())));
     let own = broker.apply_metadata(delta.clone());
     // Ignore errors: a shard is unreachable only when the process is shutting down.
-    let _ = futures_util::join!(own, join_all(told));
+    let _ = futures_util::join!(own, join_all(reported));
 }

@@ -36,7 +36,8 @@ pub(crate) async fn handle_list_offsets(
     let mut work = YieldBudget::default();
     for (tp, query) in queries {
         match query.timestamp {
-            // A search by time reads and decompresses batches, often without waiting for the disk.
+            // Yield, because a timestamp lookup reads and decompresses batches, often without ever waiting for the
+            // disk.
             MAX_TIMESTAMP | 0.. => yield_now().await,
             _ => work.spend(1).await,
         }
@@ -102,7 +103,7 @@ pub(crate) fn handle_epoch_ends(
     queries: &[(TopicPartition, EpochQuery)],
 ) -> Vec<Result<EpochEnd, BrokerError>> {
     let partitions = broker.partitions.borrow();
-    let answer = |(tp, query): &(TopicPartition, EpochQuery)| {
+    let response = |(tp, query): &(TopicPartition, EpochQuery)| {
         let partition = partitions.find(*tp)?;
         partition.check_available()?;
         partition.check_epoch(query.current_leader_epoch)?;
@@ -116,7 +117,7 @@ pub(crate) fn handle_epoch_ends(
             end_offset,
         })
     };
-    queries.iter().map(answer).collect()
+    queries.iter().map(response).collect()
 }
 
 /// Advances log start offsets and waits until they are durable.
@@ -159,8 +160,8 @@ fn advance_log_start(
     }
     partition.log().advance_log_start(target)?;
     // Retention or another request may just have advanced the log start further; that must become durable too.
-    let told = target.max(log_start);
-    Ok((told, RequiredOffset::LogStart(partition, told)))
+    let reported = target.max(log_start);
+    Ok((reported, RequiredOffset::LogStart(partition, reported)))
 }
 
 /// Returns the size of each partition in bytes, or -1 if it is not on this shard.
@@ -179,7 +180,7 @@ pub(crate) async fn handle_describe_producers(
     tps: Vec<TopicPartition>,
     budget: &ResponseBudget,
 ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
-    /// The estimate for one producer in the result and in the response made from it.
+    /// The estimated memory in bytes for one producer, in the result and in the response built from it.
     const PRODUCER_BYTES: usize = 128;
     let too_large = || BrokerError::PolicyViolation(ResponseBudget::EXCEEDED.to_owned());
     let active = |tp: TopicPartition| {

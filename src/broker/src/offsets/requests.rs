@@ -69,7 +69,7 @@ impl Broker {
             self.route(part.topic, part.partition, part.offset)
         };
         scatter_gather(parts.into_iter().map(route), async |owner, parts| {
-            let asked = async {
+            let requested = async {
                 if owner == broker.shard {
                     return Ok(handle_delete_records(broker.clone(), parts).await);
                 }
@@ -79,7 +79,7 @@ impl Broker {
                     _ => Err(BrokerError::ShuttingDown),
                 }
             };
-            timeout(wait_max, asked)
+            timeout(wait_max, requested)
                 .await
                 .unwrap_or(Err(BrokerError::RequestTimedOut))
         })
@@ -133,14 +133,17 @@ impl Broker {
         budget: &ResponseBudget,
     ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
         let route = |(topic, partition)| self.route(topic, partition, ());
-        scatter_gather(partitions.into_iter().map(route), async |owner, asked| {
-            let tps = asked.into_iter().map(|(tp, ())| tp).collect();
-            let request = ShardRequest::Producers(tps, budget.clone());
-            match self.inner.call(owner, request).await {
-                Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
-                _ => Err(BrokerError::ShuttingDown),
-            }
-        })
+        scatter_gather(
+            partitions.into_iter().map(route),
+            async |owner, requested| {
+                let tps = requested.into_iter().map(|(tp, ())| tp).collect();
+                let request = ShardRequest::Producers(tps, budget.clone());
+                match self.inner.call(owner, request).await {
+                    Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
+                    _ => Err(BrokerError::ShuttingDown),
+                }
+            },
+        )
         .await
     }
 

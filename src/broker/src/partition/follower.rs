@@ -1,4 +1,5 @@
-//! Follower operations for shadow partitions: appends the source's batches unchanged, and truncates on divergence.
+//! Follower operations for shadow partitions: appends the source cluster's batches unchanged, and truncates on
+//! divergence.
 
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, batches};
@@ -18,7 +19,8 @@ const REPLAY_STEP_BYTES: usize = 256 << 10;
 pub enum Truncation {
     /// Keeps the batches that lie entirely below this offset.
     TruncateTo(i64),
-    /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of the source's epoch.
+    /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of the leader epoch
+    /// that the source cluster returned.
     StepTo(i64),
     /// Deletes all records and restarts the log at this offset.
     RestartAt(i64),
@@ -45,7 +47,7 @@ impl Partition {
         }
     }
 
-    /// Appends a batch from the source. Its leader epoch must already be in the metadata.
+    /// Appends a batch from the source cluster. The batch's leader epoch must already be in the local metadata.
     pub(crate) fn append_copy(
         &self,
         batch: Bytes,
@@ -70,8 +72,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Truncates the log and awaits `announce` before serving reads again, so that consumers see the new epoch and
-    /// validate their position (KIP-320). Not cancellation safe.
+    /// Truncates the log and awaits `announce` before serving reads again, so that consumers see the new leader epoch
+    /// and validate their position (KIP-320). Not cancellation safe.
     pub(crate) async fn truncate(
         &self,
         back: Truncation,

@@ -55,7 +55,7 @@ impl ShardAppend {
         }
     }
 
-    /// Moves the pending partitions that `owner` owns into a separate value.
+    /// Moves the pending partitions of shard `owner` into a separate `ShardAppend`.
     pub(super) fn split_off(&mut self, owner: ShardId) -> Box<ShardAppend> {
         let mut share = Box::new(ShardAppend::new(self.acks, self.timeout));
         for part in &mut self.parts {
@@ -83,7 +83,8 @@ impl ShardAppend {
         }
     }
 
-    /// Appends on the owning shard and waits until `acks` is satisfied. The first poll fixes the order.
+    /// Appends on the owning shard and waits until `acks` is satisfied. The first poll of the future fixes the order
+    /// relative to other appends.
     ///
     /// While the WAL is full, appends queue in order, each for at most its request's timeout.
     pub(crate) async fn append(mut self: Box<Self>, broker: Rc<BrokerShard>) -> Box<Self> {
@@ -159,8 +160,8 @@ pub(super) fn append_now(share: &mut ShardAppend, ack_waiter: &mut AckWaiter, no
         acks => acks,
     };
     ack_waiter.due = Some(Instant::from_nanos(share.times.taken_ns) + share.timeout);
-    // A new durable batch triggers its own WAL fsync. In all other cases, notify the log now: the first poll may come
-    // late, after the connection's earlier responses have been sent.
+    // A new batch that must be durable triggers a WAL fsync by itself. In all other cases, register the wait with the
+    // WAL now: the first poll may come late, after the connection's earlier responses have been sent.
     let mut notify_now = ack_waiter.acks == Acks::Leader;
     for part in &mut share.parts {
         let open = match part {

@@ -28,7 +28,7 @@ pub(crate) struct CheckFailure {
     pub(crate) includes_log_start: bool,
     /// Whether Kafka detects this error before it validates `acks`.
     pub(crate) before_acks: bool,
-    /// The records decompress to more than the limit that the check was given.
+    /// Whether the records decompress to more than the limit that the check was given.
     pub(crate) exceeds_limit: bool,
 }
 
@@ -134,19 +134,21 @@ fn rejection(
     rules: &ValidationRules,
 ) -> CheckFailure {
     let name = || format!("{}-{partition}", topic.name);
-    let sentence = error.to_string();
+    let error_message = error.to_string();
     let (mut message, mut record_errors) = (None, Vec::new());
     let problem = match error.kind() {
-        ErrorKind::CorruptMessage => BrokerError::CorruptMessage(sentence),
-        ErrorKind::UnsupportedCompressionType => BrokerError::UnsupportedCompressionType(sentence),
+        ErrorKind::CorruptMessage => BrokerError::CorruptMessage(error_message),
+        ErrorKind::UnsupportedCompressionType => {
+            BrokerError::UnsupportedCompressionType(error_message)
+        }
         ErrorKind::MessageTooLarge => BrokerError::MessageTooLarge {
             topic: topic.name.to_string(),
             partition,
             bytes: too_large_bytes(error),
             limit: rules.batch_bytes_max,
         },
-        ErrorKind::InvalidTimestamp => BrokerError::InvalidTimestamp(sentence),
-        ErrorKind::InvalidRecord => BrokerError::InvalidRecord(sentence),
+        ErrorKind::InvalidTimestamp => BrokerError::InvalidTimestamp(error_message),
+        ErrorKind::InvalidRecord => BrokerError::InvalidRecord(error_message),
     };
     if let Some(problems) = error.problems() {
         let name = name();

@@ -10,23 +10,23 @@ use tailwater_record::{BatchHeader, Codec, Limits};
 use super::ProduceRejection;
 use crate::config::{Compression, TopicConfig};
 
-/// Work in one slice, in bytes of records read.
+/// The validation work allowed between two yields (one slice), in bytes of records read.
 const SLICE_BYTES: usize = 2 << 20;
 
-/// The least that any batch counts for, in bytes.
+/// The minimum work charged for validating a batch, in bytes.
 const BATCH_BYTES_MIN: usize = 4 << 10;
 
-/// The compression ratio that a batch's first attempt allows for.
+/// The compression ratio assumed in the first attempt to validate a batch.
 const EXPECTED_RATIO: usize = 16;
 
-/// Memory that the results of one request may take beyond its frame, in bytes: batches that grew when they were
-/// recompressed, and error messages.
+/// The memory in bytes that validating one request may use beyond the request frame itself, for batches that grew when
+/// they were recompressed and for error messages.
 const GROWTH_BYTES_MAX: usize = 16 << 20;
 
 /// The time limit for validating one request, which holds working memory that other large requests wait for.
 const ELAPSED_MAX: Duration = Duration::from_secs(5);
 
-/// The share of a slice that one attempt to validate a batch may use.
+/// How much of a slice (the work allowed between two yields) one attempt to validate a batch may use.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Attempt {
     /// As much as a batch of this size usually needs.
@@ -35,7 +35,7 @@ pub(super) enum Attempt {
     WholeSlice,
 }
 
-/// The remaining work of the current slice, and the memory growth of the request so far.
+/// The validation budget of one request: the work left before the next yield, and the extra memory used so far.
 #[derive(Debug)]
 pub(super) struct CheckBudget {
     left_bytes: usize,
@@ -54,14 +54,14 @@ impl Default for CheckBudget {
 }
 
 impl CheckBudget {
-    /// Starts a new slice, `elapsed` after the first one ended. The caller has just yielded.
+    /// Starts a new slice of work after the caller has yielded. `elapsed` is the time since the first slice ended.
     pub(super) fn next_slice(&mut self, elapsed: Duration) {
         self.is_overdue = elapsed > ELAPSED_MAX;
         self.left_bytes = SLICE_BYTES;
     }
 
-    /// Reserves work for validating `batch` and returns the limits that keep it within that, or `None` if the
-    /// current slice has too little left.
+    /// Reserves work for validating `batch` and returns the limits that keep validation within the reservation. Returns
+    /// `None` if too little work is left before the next yield.
     #[inline]
     pub(super) fn reserve(
         &mut self,
@@ -100,7 +100,7 @@ impl CheckBudget {
         self.grown_bytes += after_bytes.saturating_sub(before_bytes);
     }
 
-    /// Records the messages of a rejected batch, which the response copies once more.
+    /// Charges the memory of a rejected batch's error messages, including their copy in the response.
     pub(super) fn add_rejection(&mut self, rejection: &ProduceRejection) {
         let per_record = rejection.record_errors.iter().map(|(_, message)| message);
         let messages = per_record.chain([&rejection.message]).flatten();
@@ -108,7 +108,8 @@ impl CheckBudget {
     }
 }
 
-/// Returns the cost of a byte in a batch of `codec`, relative to only reading it.
+/// Returns the cost of processing one byte of a batch compressed with `codec`, including any recompression, relative to
+/// only reading that byte.
 fn recompression_weight(codec: Codec, wanted: Compression) -> usize {
     match (wanted, codec) {
         (Compression::Gzip(_), Codec::Gzip) | (Compression::Zstd(_), Codec::Zstd) => 1,

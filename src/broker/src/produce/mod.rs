@@ -81,8 +81,8 @@ pub struct ProduceRejection {
 }
 
 impl From<BrokerError> for Box<ProduceRejection> {
-    /// Omits the message, as Kafka does except for record-level errors. Only the shadow topic error keeps it, to name
-    /// the source.
+    /// Omits the error message, as Kafka does except for record-level errors. Only the shadow topic error keeps its
+    /// message, which names the source cluster.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
             message: matches!(error, BrokerError::Shadowed { .. }).then(|| error.to_string()),

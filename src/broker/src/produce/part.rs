@@ -10,7 +10,7 @@ use tailwater_storage::TopicPartition;
 pub(super) enum ProducePartition {
     /// The batch is waiting to be appended.
     Open(PendingBatch),
-    /// The batch was handed to this shard, which returns the result.
+    /// The batch was sent to the given shard, which will return the result.
     Remote(ShardId),
     /// The batch was appended or rejected. An append may be acknowledged only after the wait for `acks` completes.
     Done(PartOutcome),
@@ -30,7 +30,8 @@ pub(super) struct PendingBatch {
 /// The coordinator's verification of a transactional batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TxnVerification {
-    /// The number that identifies the transaction, used to reject late batches.
+    /// The coordinator's number for the transaction, used to reject batches that arrive after the transaction has
+    /// ended.
     pub(crate) txn_guard: u64,
     /// When verification was requested, in Unix ms. The transaction was still open then.
     pub(crate) requested_ms: i64,

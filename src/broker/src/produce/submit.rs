@@ -38,7 +38,7 @@ pub struct Produce {
     /// The appends that are pending on other shards or queued for WAL space.
     pending: Parts<(ShardId, PendingAppend)>,
     budget: CheckBudget,
-    /// Batches that did not fit in the first slice of validation. They follow `all.parts` in the request.
+    /// Batches whose validation was deferred until after a yield. They follow `all.parts` in the request.
     deferred: Vec<UncheckedBatch>,
 }
 
@@ -115,7 +115,8 @@ impl Produce {
     }
 
     /// Submits the batches. Once this completes, later produces are ordered after this one in every partition. May wait
-    /// for the transaction coordinator and for mesh capacity. Sends one message to each other owning shard.
+    /// for the transaction coordinator and for capacity in the cross-shard channels. Sends one message to each other
+    /// owning shard.
     pub async fn submit(&mut self) {
         let broker = Rc::clone(&self.ack_waiter.broker);
         if !self.deferred.is_empty() {
@@ -179,7 +180,7 @@ impl Produce {
     }
 
     /// Polls to completion and returns the results.
-    pub async fn answered(mut self) -> Vec<PartOutcome> {
+    pub async fn responded(mut self) -> Vec<PartOutcome> {
         poll_fn(|cx| self.poll(cx)).await;
         self.outcomes().cloned().collect()
     }
@@ -195,7 +196,7 @@ impl Produce {
     }
 
     /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
-    /// poll for a long time and would block all appends behind it.
+    /// poll for a long time and would then block all later appends.
     fn queue_here(&mut self, broker: &Rc<BrokerShard>) {
         let share = self.all.split_off(broker.shard);
         let mut queued = Box::pin(share.append(Rc::clone(broker)));
@@ -225,8 +226,8 @@ impl Produce {
         }
     }
 
-    /// Validates `batch` and adds its part. Returns false, and adds nothing, if that takes more work than `attempt`
-    /// gets of the current slice.
+    /// Validates `batch` and adds its partition to the produce. Returns false, and adds nothing, if validation needs
+    /// more work than `attempt` allows before the next yield.
     #[inline]
     fn try_check(&mut self, batch: &UncheckedBatch, attempt: Attempt) -> bool {
         let broker = Rc::clone(&self.ack_waiter.broker);
@@ -261,7 +262,7 @@ impl Produce {
         true
     }
 
-    /// Validates `batch` with the full decompression limits, off the shard, and adds its part.
+    /// Validates `batch` on a worker thread with the full decompression limits, and adds its partition to the produce.
     async fn check_on_worker_thread(&mut self, batch: UncheckedBatch) {
         let image = self.ack_waiter.broker.image();
         let topic = match self.writable_topic(&image, &batch) {
@@ -309,8 +310,8 @@ impl Produce {
             return Err(before.unwrap_or(BrokerError::InvalidRequiredAcks { acks }.into()));
         }
         if topic.is_internal() && !self.params.internal_allowed {
-            let sentence = format!("Cannot append to internal topic {}", topic.name);
-            return Err(BrokerError::InvalidTopic(sentence).into());
+            let message = format!("Cannot append to internal topic {}", topic.name);
+            return Err(BrokerError::InvalidTopic(message).into());
         }
         topic.check_writable()?;
         let tp = TopicPartition::new(topic.id, batch.partition);
@@ -323,7 +324,8 @@ impl Produce {
         Ok(topic)
     }
 
-    /// Adds the part for a batch that had `bytes` bytes in the request.
+    /// Adds a partition with its validation result to the produce. `bytes` is the size that its batch had in the
+    /// request.
     #[inline]
     fn add_checked(
         &mut self,

@@ -1,5 +1,6 @@
-//! Adds or verifies the partitions of transactional batches before anything is appended (KIP-890). This happens during
-//! submission, so that the producer's next request is ordered after it.
+//! Adds the partitions of transactional batches to their transaction, or verifies that they are in it, before anything
+//! is appended (KIP-890). This happens while the produce is submitted, so that the producer's next request is ordered
+//! after it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,14 +14,15 @@ use crate::broker::BrokerShard;
 use crate::transaction::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
 use crate::{BrokerError, Parts};
 
-/// Adds or verifies the partitions of all transactional batches, and fails the batches for which that is rejected.
+/// Asks the transaction coordinator to add or verify the partitions of all transactional batches, and fails the batches
+/// that it rejects.
 pub(super) async fn add_or_verify_first(
     broker: &Rc<BrokerShard>,
     transaction: Option<&ProducerTransaction>,
     all: &mut ShardAppend,
 ) {
     let Some(transaction) = transaction else {
-        // As in Kafka, this fails the whole request.
+        // As in Kafka, a transactional batch without a transactional ID fails the whole request.
         return all.reject(|_| Some(BrokerError::NoTransactionalId));
     };
     let producer_of = PendingBatch::transactional_producer;

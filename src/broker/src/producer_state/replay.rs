@@ -76,8 +76,8 @@ impl ProducerStates {
         self.transactions.truncate_to(end);
     }
 
-    /// Completes a state that was replayed from the middle of the log up to the truncation offset `end`. Adds the
-    /// producers from `before` (the state before truncation) that wrote nothing in the replayed range or above it.
+    /// Completes a producer state that was replayed from the middle of the log up to the truncation offset `end`.
+    /// Copies from `before` (the state before truncation) the producers whose last write precedes the replayed range.
     pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
         for (id, producer) in before.producers {
             let last = producer

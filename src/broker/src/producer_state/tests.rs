@@ -77,7 +77,7 @@ fn unknown_producer_must_start_with_its_rejected_batch() {
     );
     assert_eq!(log.produce(1, 0, 4, 3), Ok(SequenceCheck::New));
     assert_eq!(log.produce(1, 0, 7, 2), Ok(SequenceCheck::New));
-    // A producer that abandons the batch moves to a new epoch or ID.
+    // A producer that abandons its rejected batch moves to a new producer epoch or ID.
     log.states.rejected(&header(3, 0, 4, 3));
     assert_eq!(log.produce(3, 1, 0, 1), Ok(SequenceCheck::New));
     assert_eq!(log.produce(3, 1, 1, 1), Ok(SequenceCheck::New));
@@ -152,7 +152,7 @@ fn higher_epoch_starts_at_zero_and_fences_lower() {
     assert_eq!(log.produce(1, 4, 0, 4), Ok(SequenceCheck::New));
     let error = log.produce(1, 3, 4, 1).unwrap_err();
     assert_eq!(error.code(), crate::error_code::INVALID_PRODUCER_EPOCH);
-    // The same sequences with the new epoch match the new epoch's batch.
+    // A retry of the same sequences in the new producer epoch is a duplicate of the batch written in that epoch.
     assert_eq!(
         log.produce(1, 4, 0, 4),
         Ok(SequenceCheck::Duplicate {
@@ -281,7 +281,8 @@ fn batch_lost_from_log_is_not_a_duplicate() {
     assert_eq!(log.produce(2, 0, 0, 1), Ok(SequenceCheck::New));
 }
 
-/// Before `transaction.version` 2 the epoch stays the same between transactions, so the transaction number decides.
+/// Before `transaction.version` 2 the producer epoch stays the same between transactions, so late batches are detected
+/// by the coordinator's transaction number.
 #[test]
 fn rejects_batch_of_ended_transaction() {
     let mut log = Log::default();

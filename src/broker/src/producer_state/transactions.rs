@@ -53,7 +53,8 @@ pub(super) struct LastMarker {
     /// The marker's offset, or -1 if there is none.
     pub(super) offset: i64,
     pub(super) coordinator_epoch: i32,
-    /// See [`TxnMarker::txn_guard`]. Not persisted, because no batch is in flight across a restart.
+    /// The number of the transaction that the marker ended; see [`TxnMarker::txn_guard`]. Not persisted, because no
+    /// batch is in flight across a restart.
     txn_guard: u64,
 }
 
@@ -116,7 +117,8 @@ impl ProducerStates {
     ) -> Result<(), BrokerError> {
         let Some(producer) = self.producers.get(&header.producer_id) else {
             if self.transactions.forgotten_ms >= Some(place.requested_ms) {
-                // The transaction may have ended here and its producer been evicted since. The retry is verified again.
+                // The producer is unknown, but it may have been evicted after its transaction ended in this partition.
+                // Make the client retry, so that the batch is verified again.
                 return Err(BrokerError::NotVerified(
                     TransactionError::ConcurrentTransactions,
                 ));
@@ -236,7 +238,7 @@ impl ProducerStates {
 
     /// Returns the tracked producers, sorted by ID.
     pub(crate) fn active(&self) -> Vec<ActiveProducer> {
-        let told = |(id, producer): (&i64, &Producer)| ActiveProducer {
+        let reported = |(id, producer): (&i64, &Producer)| ActiveProducer {
             producer_id: *id,
             epoch: producer.epoch,
             last_sequence: producer.last_sequence(),
@@ -244,7 +246,7 @@ impl ProducerStates {
             coordinator_epoch: producer.last_marker.coordinator_epoch,
             open_from: producer.open_from.unwrap_or(-1),
         };
-        let mut active: Vec<_> = self.producers.iter().map(told).collect();
+        let mut active: Vec<_> = self.producers.iter().map(reported).collect();
         active.sort_unstable_by_key(|producer| producer.producer_id);
         active
     }

@@ -50,7 +50,7 @@ impl Broker {
         apply_on_controller(&self.inner, move |it| Ok(it.raise_epochs(&epochs))).await
     }
 
-    /// Returns the source's configs that a topic can have here, and a note on each one that is dropped
+    /// Returns the source topic's configs that this broker supports, and a note on each config that is dropped
     /// (`NAME=VALUE`) or clamped.
     pub fn usable_overrides(
         &self,

@@ -90,15 +90,16 @@ impl ShadowPartition {
         self.partition.log().last_epoch().unwrap_or(-1)
     }
 
-    /// Returns the truncation needed to match a source whose `epoch` ends at offset `end` (KIP-279).
+    /// Returns the truncation needed to match the source cluster, in which leader epoch `epoch` ends at offset `end`
+    /// (KIP-279).
     pub fn truncation_for(&self, epoch: i32, end: i64, source_compacts: bool) -> Truncation {
         let log = self.partition.log();
         let (own_epoch, own_end) = log
             .epoch_end(epoch, self.end())
             .unwrap_or((epoch, self.end()));
         let offset = own_end.min(end);
-        // Compaction, here or in the source, may have removed older records because of the records being truncated, so
-        // the whole log must be fetched again.
+        // The records being truncated may have superseded older records, which compaction (local or in the source
+        // cluster) may then have removed. The whole log must therefore be fetched again.
         if offset < log.cleaned_end() || (offset < self.end() && source_compacts) {
             Truncation::RestartAt(offset.min(self.log_start()))
         } else if own_epoch < epoch {
@@ -151,7 +152,8 @@ impl ShadowPartition {
     /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
     pub async fn truncate(&self, back: Truncation, epoch: i32) -> Result<(), BrokerError> {
         self.durable().await?;
-        // Consumers validate their position once per epoch, so raise the epoch only with the last truncation step.
+        // Consumers validate their position once per leader epoch, so raise the leader epoch only with the last
+        // truncation step.
         let is_due = epoch > self.leader_epoch() && !matches!(back, Truncation::StepTo(_));
         let raised = is_due.then_some((self.topic_partition(), epoch));
         let announce = self.broker.raise_epochs(Vec::from_iter(raised));

@@ -39,7 +39,8 @@ pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<Config
     })
 }
 
-/// Returns the ID of the shadow topic that `change` promotes, which it does if it only deletes `shadow.source`.
+/// Returns the ID of the shadow topic that `change` promotes. A change is a promotion if it deletes `shadow.source` and
+/// does nothing else.
 pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option<Uuid> {
     let topic = image.topic(&change.resource.name)?;
     let Alteration::Operations(operations) = &change.alteration else {
@@ -54,10 +55,10 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
 pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), BrokerError> {
     apply_on_controller(broker, move |it| Ok(it.begin_promotion(id))).await?;
     let turn = broker.disk_requests.acquire(1).await;
-    let asked =
+    let requested =
         (0..broker.shards).map(|shard| broker.call(ShardId(shard), ShardRequest::HandOver(id)));
     let mut all = Vec::new();
-    for reply in join_all(asked).await {
+    for reply in join_all(requested).await {
         let Ok(ShardReply::HandedOver(own)) = reply else {
             return Err(BrokerError::ShuttingDown);
         };
@@ -72,7 +73,7 @@ pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), Br
     .await
 }
 
-/// Runs the second promotion step for this shard's partitions.
+/// Runs the second promotion step for this shard's partitions: starts a new leader epoch and aborts open transactions.
 pub(crate) async fn hand_over(
     broker: &BrokerShard,
     id: Uuid,
@@ -115,7 +116,8 @@ pub(crate) async fn hand_over(
     Ok(handovers)
 }
 
-/// Makes a partition that mirrored up to `source_epoch` its own leader in `epoch`.
+/// Makes this broker the leader of a mirrored partition in leader epoch `epoch`. `source_epoch` is the last leader
+/// epoch mirrored from the source cluster.
 fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover, BrokerError> {
     let log = partition.log();
     let end = log.log_end_offset().0;
@@ -136,8 +138,8 @@ fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover
     for abort in &aborts {
         partition.end_transaction(abort, 0, wall_clock_ms())?;
     }
-    // A Tailwater source allocates the same producer IDs as this broker, so a new producer's batch could be mistaken
-    // for a duplicate.
+    // If the source cluster is also Tailwater, it allocates the same producer IDs as this broker. Drop those producers'
+    // state, or a new producer's batch could be mistaken for a duplicate.
     partition
         .producers()
         .forget_ids_from(PRODUCER_IDS_PER_GENERATION);

@@ -73,15 +73,15 @@ fn compacted_topic_reports_each_record_without_key() {
         ];
         machine.create("t", 2, &configs);
         for partition in 0..2 {
-            let refusal = machine
+            let rejection = machine
                 .produce(0, "t", partition, -1, batch(&["a", "b"]))
                 .unwrap_err();
-            assert_eq!(refusal.error.code(), code::INVALID_RECORD);
+            assert_eq!(rejection.error.code(), code::INVALID_RECORD);
             let message = format!(
                 "Compacted topic cannot accept message without key in topic partition t-{partition}"
             );
             let named = [(0, Some(message.clone())), (1, Some(message))];
-            assert_eq!(refusal.record_errors, named);
+            assert_eq!(rejection.record_errors, named);
             machine
                 .produce(0, "t", partition, -1, keyed("k", 1))
                 .unwrap();
@@ -154,7 +154,7 @@ pub(super) fn commit_all(offset: i64) -> Request {
     })
 }
 
-/// Counts the records in the offsets topic's only partition.
+/// Counts the records in the only partition of `__consumer_offsets`.
 fn kept_of_groups(machine: &mut SimMachine) -> usize {
     let mut kept = 0;
     let mut from = 0;
@@ -208,12 +208,12 @@ fn committed_offsets_survive_restarts_during_compaction() {
                 1 => machine.restart_after_kill(2),
                 _ => machine.restart_cleanly(1),
             }
-            let answer = machine.on(
+            let response = machine.on(
                 0,
                 |broker| async move { ask(&broker, "g", fetch("g")).await },
             );
-            let Ok(Reply::Fetched(Ok(fetched))) = answer else {
-                panic!("{answer:?}")
+            let Ok(Reply::Fetched(Ok(fetched))) = response else {
+                panic!("{response:?}")
             };
             let offsets: Vec<i64> = fetched
                 .topics

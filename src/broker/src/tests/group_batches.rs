@@ -44,8 +44,8 @@ fn with_large_group() -> SimMachine {
     machine.create("wide", PARTITIONS, &[]);
     machine.on(0, |broker| async move {
         for from in (0..PARTITIONS).step_by(4) {
-            let answer = ask(&broker, &group(), commit(from..from + 4)).await;
-            assert_eq!(answer, Ok(Reply::Committed(vec![Ok(()); 4])));
+            let response = ask(&broker, &group(), commit(from..from + 4)).await;
+            assert_eq!(response, Ok(Reply::Committed(vec![Ok(()); 4])));
         }
     });
     machine
@@ -54,10 +54,10 @@ fn with_large_group() -> SimMachine {
 /// Returns the group's offset count. Panics if the coordinator does not respond.
 fn offsets(machine: &mut SimMachine) -> usize {
     machine.on(0, |broker| async move {
-        let asked = timeout(Duration::from_secs(600), async {
+        let requested = timeout(Duration::from_secs(600), async {
             ask(&broker, &group(), fetch(&group())).await
         });
-        match asked.await {
+        match requested.await {
             Ok(Ok(Reply::Fetched(Ok(fetched)))) => fetched
                 .topics
                 .iter()
@@ -80,10 +80,10 @@ fn coordinator_survives_deleting_topic_with_many_offsets() {
 #[test]
 fn a_group_with_many_offsets_can_be_deleted() {
     let mut machine = with_large_group();
-    let answer = machine.on(0, |broker| async move {
+    let response = machine.on(0, |broker| async move {
         ask(&broker, &group(), Request::Delete(group())).await
     });
-    assert_eq!(answer, Ok(Reply::Deleted(Ok(()))));
+    assert_eq!(response, Ok(Reply::Deleted(Ok(()))));
     assert_eq!(offsets(&mut machine), 0);
     machine.restart_after_power_cut(1);
     assert_eq!(offsets(&mut machine), 0);
@@ -92,10 +92,10 @@ fn a_group_with_many_offsets_can_be_deleted() {
 #[test]
 fn oversized_offset_commit_is_rejected_without_reload() {
     let mut machine = with_large_group();
-    let answer = machine.on(0, |broker| async move {
+    let response = machine.on(0, |broker| async move {
         ask(&broker, &group(), commit(0..PARTITIONS)).await
     });
-    let refused = vec![Err(GroupError::RecordsTooLarge); PARTITIONS as usize];
-    assert_eq!(answer, Ok(Reply::Committed(refused)));
+    let rejected = vec![Err(GroupError::RecordsTooLarge); PARTITIONS as usize];
+    assert_eq!(response, Ok(Reply::Committed(rejected)));
     assert_eq!(offsets(&mut machine), PARTITIONS as usize);
 }

@@ -40,7 +40,7 @@ fn coordinators_share_one_budget_and_load_ignores_it() {
     });
     // The limit applies to all eight coordinators together.
     assert!((20..60).contains(&taken), "{taken}");
-    let refused = move |broker: Broker| async move {
+    let rejected = move |broker: Broker| async move {
         broker.set_coordinator_memory_limit(BUDGET);
         for number in taken..taken + 16 {
             assert!(!try_commit(&broker, &group(number), 1).await);
@@ -53,7 +53,7 @@ fn coordinators_share_one_budget_and_load_ignores_it() {
         }
         assert_eq!(counters().total(Counter::RejectedCoordinatorMemory), 17);
     };
-    machine.on(0, refused);
+    machine.on(0, rejected);
     machine.restart_after_kill(1);
     machine.on(0, move |broker| async move {
         // Loading restores all state, even above the limit.
@@ -107,8 +107,8 @@ fn offset_scan_yields_between_steps() {
                     ..one.clone()
                 })
                 .collect();
-            let answer = ask(&broker, &group(number), Request::Commit(all)).await;
-            assert!(matches!(answer, Ok(Reply::Committed(_))), "{answer:?}");
+            let response = ask(&broker, &group(number), Request::Commit(all)).await;
+            assert!(matches!(response, Ok(Reply::Committed(_))), "{response:?}");
         }
         let full = broker.coordinator_bytes();
         let key = TopicKey::Name("wide".into());

@@ -93,8 +93,8 @@ fn snapshot_bounds_load_after_many_commits() {
                 (Arc::from(group), request)
             });
             let budget = crate::ResponseBudget::new(1 << 20);
-            for answer in broker.call_group_coordinators(asks, &budget).await {
-                assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
+            for response in broker.call_group_coordinators(asks, &budget).await {
+                assert_eq!(response, Ok(Reply::Committed(vec![Ok(())])));
             }
         }
     });
@@ -148,10 +148,10 @@ impl History {
             let call = self.machine.begin(0, move |broker: Broker| async move {
                 ask(&broker, &name, large_commit(&name, offset)).await
             });
-            let Some(answer) = self.machine.finish_while_running(call) else {
+            let Some(response) = self.machine.finish_while_running(call) else {
                 return;
             };
-            match answer {
+            match response {
                 Ok(reply) => {
                     assert_eq!(reply, Reply::Committed(vec![Ok(())]));
                     self.acknowledged[index] = offset;
@@ -182,7 +182,8 @@ impl History {
     }
 }
 
-/// Four crash variants for each disk operation from the twentieth commit until a snapshot has been written and used.
+/// The number of crash scenarios: four variants for each disk operation, from the twentieth commit until a snapshot has
+/// been written and used.
 const HISTORIES: u64 = 320;
 
 /// Runs a workload that crashes at a disk operation chosen by `seed`. Returns the snapshot bytes read by recovery.
@@ -190,7 +191,8 @@ fn cut(seed: u64) -> u64 {
     let shards = 1 + (seed % 3) as u16;
     let mut history = History::new(seed, shards);
     history.commit(20);
-    // Either a commit outlasts a whole snapshot, or several commits happen during one.
+    // Slow down WAL writes so that one commit outlasts a whole snapshot, or snapshot writes so that several commits
+    // happen during one snapshot.
     let slow = [Some(("/wal/", 20)), Some(("/snapshot", 2)), None];
     if let Some((path, ms)) = slow[seed as usize % 3] {
         let matching = Matching::kind(IoKind::Write).on(path);
@@ -266,8 +268,8 @@ fn stale_snapshot_does_not_restore_compacted_records() {
     let mut machine = with_snapshots(8, 1, 1);
     machine.create("u", COMMITTED_AT_ONCE, &[]);
     machine.on(0, |broker| async move {
-        let answer = ask(&broker, "old", commit("old", -1, "", 7)).await;
-        assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
+        let response = ask(&broker, "old", commit("old", -1, "", 7)).await;
+        assert_eq!(response, Ok(Reply::Committed(vec![Ok(())])));
     });
     machine.sim.run_for(Duration::from_secs(1));
     machine.set_settings(settings(1 << 40));

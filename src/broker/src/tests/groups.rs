@@ -258,7 +258,7 @@ fn unwritten_offset_commit_is_neither_acknowledged_nor_visible() {
     machine.on(0, |broker| async move {
         // The broker detects the full disk only after a delay.
         let mut offset = 6;
-        let refused = loop {
+        let rejected = loop {
             match ask(&broker, "g", commit("g", -1, "", offset)).await {
                 Ok(Reply::Committed(results)) => assert_eq!(results, [Ok(())]),
                 Ok(other) => panic!("{other:?}"),
@@ -267,7 +267,7 @@ fn unwritten_offset_commit_is_neither_acknowledged_nor_visible() {
             sleep(Duration::from_millis(500)).await;
             offset += 1;
         };
-        assert_eq!(refused, GroupError::CoordinatorNotAvailable);
+        assert_eq!(rejected, GroupError::CoordinatorNotAvailable);
         // The coordinator returns the last acknowledged offset.
         assert_eq!(committed(&broker, "g").await, offset - 1);
     });
@@ -308,8 +308,8 @@ fn coordinator_with_corrupt_log_returns_not_coordinator() {
 #[test]
 fn clients_cannot_produce_to_offsets_topic() {
     let mut machine = with_coordinators(3, 2, &[]);
-    let refused = machine.produce(0, OFFSETS_TOPIC, 0, -1, batch(&["x"]));
-    let error = refused.unwrap_err().error;
+    let rejected = machine.produce(0, OFFSETS_TOPIC, 0, -1, batch(&["x"]));
+    let error = rejected.unwrap_err().error;
     assert!(matches!(error, BrokerError::InvalidTopic(_)), "{error:?}");
 }
 

@@ -103,28 +103,31 @@ fn full_disk_rejects_group_writes_without_reload() {
         // Run for longer than the session timeout.
         for _ in 0..60 {
             for request in writing.clone() {
-                let answer = ask(&broker, "g", request).await;
-                assert_eq!(answer, Err(GroupError::CoordinatorNotAvailable));
+                let response = ask(&broker, "g", request).await;
+                assert_eq!(response, Err(GroupError::CoordinatorNotAvailable));
             }
-            let answer = ask(&broker, "g", beating.clone()).await;
-            assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))));
+            let response = ask(&broker, "g", beating.clone()).await;
+            assert_eq!(response, Ok(Reply::Heartbeat(Ok(()))));
             assert_eq!(
                 beats(&broker, beat(1)).await,
                 Ok(1),
                 "the member epoch is unchanged"
             );
             for epoch in [0, -1] {
-                let refused = beats(&broker, beat(epoch)).await;
-                assert_eq!(refused, Err(GroupError::CoordinatorNotAvailable));
+                let rejected = beats(&broker, beat(epoch)).await;
+                assert_eq!(rejected, Err(GroupError::CoordinatorNotAvailable));
             }
             let tells = ConsumerHeartbeat {
                 topic_names: Some(vec!["other".into()]),
                 ..beat(1)
             };
-            let refused = beats(&broker, tells).await;
-            assert_eq!(refused, Err(GroupError::CoordinatorNotAvailable));
-            let answer = ask(&broker, "g", fetch("g")).await;
-            assert!(matches!(answer, Ok(Reply::Fetched(Ok(_)))), "{answer:?}");
+            let rejected = beats(&broker, tells).await;
+            assert_eq!(rejected, Err(GroupError::CoordinatorNotAvailable));
+            let response = ask(&broker, "g", fetch("g")).await;
+            assert!(
+                matches!(response, Ok(Reply::Fetched(Ok(_)))),
+                "{response:?}"
+            );
             let listed = broker.list_groups(ListGroups::default()).await.unwrap();
             assert_eq!(listed.len(), 3);
             sleep(Duration::from_secs(1)).await;
@@ -139,16 +142,16 @@ fn full_disk_rejects_group_writes_without_reload() {
     free(&mut machine);
     assert_eq!(machine.finish(waits).generation, 1);
     machine.on(0, move |broker| async move {
-        let answer = ask(&broker, "g", heartbeat).await;
+        let response = ask(&broker, "g", heartbeat).await;
         assert_eq!(
-            answer,
+            response,
             Ok(Reply::Heartbeat(Ok(()))),
             "the member was not removed"
         );
         assert_eq!(beats(&broker, beat(1)).await, Ok(1));
         let commit = commit("g", member.generation, &member.member, 7);
-        let answer = ask(&broker, "g", commit).await;
-        assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
+        let response = ask(&broker, "g", commit).await;
+        assert_eq!(response, Ok(Reply::Committed(vec![Ok(())])));
     });
 }
 
@@ -165,17 +168,17 @@ fn full_disk_serves_groups_after_topic_deletion() {
     };
     machine.on(0, move |broker| async move {
         for request in [commit("g", -1, "", 5), of_u(6)] {
-            let answer = ask(&broker, "g", request).await;
-            assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
+            let response = ask(&broker, "g", request).await;
+            assert_eq!(response, Ok(Reply::Committed(vec![Ok(())])));
         }
     });
     fill(&mut machine);
     machine.delete("t").unwrap();
     let shown = |machine: &mut SimMachine| {
-        let asked = machine.on(0, |broker| async move {
+        let requested = machine.on(0, |broker| async move {
             timeout(Duration::from_secs(60), ask(&broker, "g", fetch("g"))).await
         });
-        match asked {
+        match requested {
             Ok(Ok(Reply::Fetched(Ok(fetched)))) => fetched.topics,
             other => panic!("{other:?}"),
         }
@@ -191,8 +194,8 @@ fn full_disk_serves_groups_after_topic_deletion() {
     free(&mut machine);
     assert_eq!(shown(&mut machine).len(), 1);
     machine.on(0, |broker| async move {
-        let answer = ask(&broker, "g", Request::Delete("g".into())).await;
-        assert_eq!(answer, Ok(Reply::Deleted(Ok(()))));
+        let response = ask(&broker, "g", Request::Delete("g".into())).await;
+        assert_eq!(response, Ok(Reply::Deleted(Ok(()))));
         assert_eq!(broker.coordinator_bytes(), 0);
     });
 }

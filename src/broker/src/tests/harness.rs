@@ -261,7 +261,7 @@ impl SimMachine {
         self.begin(shard, move |broker| async move {
             let topic = broker.image().resolve_name(&topic);
             let request = produce_request(topic, acks, batches);
-            request.answered(&broker).await
+            request.responded(&broker).await
         })
     }
 
@@ -319,8 +319,8 @@ impl ProduceRequest {
         broker.submit_produce(self.params, self.batches).await
     }
 
-    pub(super) async fn answered(self, broker: &Broker) -> Vec<PartOutcome> {
-        self.submit(broker).await.answered().await
+    pub(super) async fn responded(self, broker: &Broker) -> Vec<PartOutcome> {
+        self.submit(broker).await.responded().await
     }
 }
 

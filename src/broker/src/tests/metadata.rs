@@ -82,8 +82,8 @@ fn concurrent_creations_create_each_topic_once() {
     let outcomes: Vec<_> = calls.into_iter().map(|call| machine.finish(call)).collect();
     let ids: BTreeSet<_> = outcomes.iter().flatten().collect();
     assert_eq!(ids.len(), 15, "each name was created once");
-    for refused in outcomes.iter().filter_map(|outcome| outcome.as_ref().err()) {
-        assert_eq!(refused.code(), code::TOPIC_ALREADY_EXISTS);
+    for rejected in outcomes.iter().filter_map(|outcome| outcome.as_ref().err()) {
+        assert_eq!(rejected.code(), code::TOPIC_ALREADY_EXISTS);
     }
 }
 
@@ -215,10 +215,10 @@ fn config_change_applies_immediately_and_survives_restart() {
     outcome[0].1.as_ref().unwrap();
     for round in 0..2 {
         for shard in 0..2 {
-            let refusal = machine
+            let rejection = machine
                 .produce(shard, "t", 0, -1, batch(&[&large]))
                 .unwrap_err();
-            assert_eq!(refusal.error.code(), code::MESSAGE_TOO_LARGE);
+            assert_eq!(rejection.error.code(), code::MESSAGE_TOO_LARGE);
             let query = ConfigQuery {
                 resource: on_topic("t"),
                 names: Some(["max.message.bytes".to_owned()].into()),
@@ -307,8 +307,8 @@ fn producer_ids_are_unique_across_shards_and_restarts() {
     for round in 0..3 {
         for shard in 0..3 {
             let ids = machine.on(shard, |broker| async move {
-                let asked = (0..1100).map(|_| broker.allocate_producer_id());
-                futures_util::future::join_all(asked).await
+                let requested = (0..1100).map(|_| broker.allocate_producer_id());
+                futures_util::future::join_all(requested).await
             });
             for outcome in ids {
                 let id = outcome.unwrap();

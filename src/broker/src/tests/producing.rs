@@ -65,7 +65,7 @@ fn pipelined_produces_keep_their_order() {
                 produce_request(topic, -1, batches)
                     .submit(&broker)
                     .await
-                    .answered(),
+                    .responded(),
             );
         }
         futures_util::future::join_all(replies).await
@@ -178,7 +178,7 @@ fn produce_to_unknown_topic_or_partition_is_rejected() {
     );
     let by_unknown_id = machine.on(0, move |broker| async move {
         produce_request(TopicTarget::UnknownId, -1, vec![(0, good)])
-            .answered(&broker)
+            .responded(&broker)
             .await
     });
     assert_eq!(
@@ -214,23 +214,23 @@ fn record_errors_include_log_start_offset() {
     let mut machine = SimMachine::new(6, 2);
     machine.create("t", 2, &[("message.timestamp.before.max.ms", "1000")]);
     for partition in 0..2 {
-        let refusal = machine
+        let rejection = machine
             .produce(0, "t", partition, -1, batch(&["a", "b"]))
             .unwrap_err();
-        assert_eq!(refusal.error.code(), code::INVALID_TIMESTAMP);
+        assert_eq!(rejection.error.code(), code::INVALID_TIMESTAMP);
         assert_eq!(
-            refusal.message.as_deref(),
+            rejection.message.as_deref(),
             Some("One or more records have been rejected due to invalid timestamp")
         );
-        assert_eq!(refusal.record_errors.len(), 2);
+        assert_eq!(rejection.record_errors.len(), 2);
         assert!(
-            refusal.record_errors[1]
+            rejection.record_errors[1]
                 .1
                 .as_ref()
                 .unwrap()
                 .starts_with("Timestamp 1000 of message with offset 1")
         );
-        assert_eq!(refusal.log_start_offset, 0);
+        assert_eq!(rejection.log_start_offset, 0);
     }
 }
 
@@ -252,7 +252,7 @@ fn failed_partition_does_not_affect_others() {
     let codes: Vec<i16> = machine
         .finish(call)
         .into_iter()
-        .map(|part| part.map_or_else(|refusal| refusal.error.code(), |_| 0))
+        .map(|part| part.map_or_else(|rejection| rejection.error.code(), |_| 0))
         .collect();
     assert_eq!(
         codes,
@@ -402,8 +402,8 @@ fn later_batch_does_not_overtake_rejected_first_batch() {
         let batch = idempotent_batch(9, 0, sequence, &[value]);
         machine.produce(0, "t", 0, -1, batch)
     };
-    let refused = code_of(send(&mut machine, 0, "a"));
-    assert_eq!(refused, code::KAFKA_STORAGE_ERROR);
+    let rejected = code_of(send(&mut machine, 0, "a"));
+    assert_eq!(rejected, code::KAFKA_STORAGE_ERROR);
     faults.disk_bytes(1 << 40);
     machine.sim.run_for(60 * SECOND);
     let behind = code_of(send(&mut machine, 1, "b"));
@@ -447,7 +447,7 @@ fn unpolled_queued_produce_does_not_block_others() {
         while broker.inner.append_gate.available() > 0 {
             unpolled.push(request().submit(&broker).await);
         }
-        (request().answered(&broker).await.remove(0), unpolled.len())
+        (request().responded(&broker).await.remove(0), unpolled.len())
     });
     assert_eq!(last.0.unwrap().base_offset, i64::try_from(last.1).unwrap());
 }
@@ -470,7 +470,7 @@ fn long_produce_timeout_fires_on_time() {
                 vec![(0, batch(&["a"]))],
             );
             request.params.timeout = SECOND * 15 / 2;
-            request.answered(&broker).await.remove(0)
+            request.responded(&broker).await.remove(0)
         });
         assert_eq!(code_of(outcome), code::REQUEST_TIMED_OUT);
         assert_eq!((machine.sim.now() - begun).as_millis() / 100, 75);

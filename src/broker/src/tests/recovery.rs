@@ -61,10 +61,10 @@ fn retries_after_restart_are_deduplicated() {
                 .unwrap();
             assert_eq!(produced.base_offset, i64::from(sequence));
         }
-        let refusal = machine
+        let rejection = machine
             .produce(1, "t", 0, -1, idempotent_batch(5, 0, 9, &["x"]))
             .unwrap_err();
-        assert_eq!(refusal.error.code(), code::OUT_OF_ORDER_SEQUENCE_NUMBER);
+        assert_eq!(rejection.error.code(), code::OUT_OF_ORDER_SEQUENCE_NUMBER);
     }
     assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 8);
 }

@@ -59,8 +59,8 @@ fn prepared(seed: u64) -> SimMachine {
     machine.on(0, |broker| async move {
         broker.ensure_group_coordinators().await.unwrap();
         for group in groups() {
-            let answer = ask(&broker, &group, commit(&group, -1, "", 7)).await;
-            assert!(answer.is_ok(), "{answer:?}");
+            let response = ask(&broker, &group, commit(&group, -1, "", 7)).await;
+            assert!(response.is_ok(), "{response:?}");
         }
     });
     machine
@@ -72,8 +72,11 @@ async fn ask_all_groups(broker: &Broker) -> Vec<Result<(), GroupError>> {
         (group, request)
     });
     let budget = crate::ResponseBudget::new(1 << 20);
-    let answers = broker.call_group_coordinators(asks, &budget).await;
-    answers.into_iter().map(|answer| answer.map(drop)).collect()
+    let responses = broker.call_group_coordinators(asks, &budget).await;
+    responses
+        .into_iter()
+        .map(|response| response.map(drop))
+        .collect()
 }
 
 fn queries(broker: &Broker) -> Vec<OffsetQuery> {
@@ -118,8 +121,8 @@ fn request_costs_one_round_trip_per_remote_shard() {
     });
     assert_eq!(cost, once, "offsets");
     let cost = sent_by(&mut machine, |machine| {
-        let answers = machine.on(0, |broker| async move { ask_all_groups(&broker).await });
-        assert!(answers.iter().all(Result::is_ok));
+        let responses = machine.on(0, |broker| async move { ask_all_groups(&broker).await });
+        assert!(responses.iter().all(Result::is_ok));
     });
     assert_eq!(cost, once, "groups");
 }
@@ -166,7 +169,7 @@ fn direct_port_serves_only_local_partitions() {
         let outcome = machine.on(shard, |broker| async move {
             let topic = broker.image().resolve_name("t");
             let request = produce_request(topic, -1, batches());
-            request.answered(&broker.direct()).await
+            request.responded(&broker.direct()).await
         });
         let parts = (0..).zip(&outcome);
         let codes = parts.map(|(index, part)| {
@@ -207,8 +210,11 @@ fn direct_port_serves_only_local_partitions() {
             session_epoch: 1,
             ..fetch_request(&[])
         };
-        let told: Vec<_> = errors(&fetch(machine, next)).into_iter().collect();
-        assert!(foreign.iter().all(|each| told.contains(each)), "{told:?}");
+        let reported: Vec<_> = errors(&fetch(machine, next)).into_iter().collect();
+        assert!(
+            foreign.iter().all(|each| reported.contains(each)),
+            "{reported:?}"
+        );
         // Close the session.
         let last = FetchRequest {
             session_id: begun.session_id,
@@ -286,16 +292,16 @@ fn direct_port_serves_only_local_offsets_and_groups() {
             let codes = found.iter().map(crate::code_of).collect();
             assert_eq!(coded(codes), expected, "DeleteRecords");
 
-            let answers = ask_all_groups(&broker).await;
-            for (group, answer) in groups().iter().zip(answers) {
+            let responses = ask_all_groups(&broker).await;
+            for (group, response) in groups().iter().zip(responses) {
                 let here = broker.coordinator(group).unwrap() == broker.inner.shard;
-                let refused = answer == Err(GroupError::NotCoordinator);
-                assert_eq!(refused, !here, "{group}");
+                let rejected = response == Err(GroupError::NotCoordinator);
+                assert_eq!(rejected, !here, "{group}");
                 let request = Request::Describe(group.clone());
-                let answer = broker
+                let response = broker
                     .call_group_coordinator_parked(group, request, || {})
                     .await;
-                assert_eq!(answer.is_err(), !here, "{group}, waiting");
+                assert_eq!(response.is_err(), !here, "{group}, waiting");
             }
         });
     });

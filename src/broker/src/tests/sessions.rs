@@ -389,9 +389,9 @@ fn forwarded_fetch_above_limit_gets_session_not_found() {
         calls.push(machine.begin_fetch(1, request));
     }
     machine.sim.run_for(SECOND);
-    let refused = calls.pop().unwrap();
+    let rejected = calls.pop().unwrap();
     assert_eq!(
-        code_of(&machine.finish(refused)),
+        code_of(&machine.finish(rejected)),
         code::FETCH_SESSION_ID_NOT_FOUND
     );
     assert!(calls.iter().all(|call| !call.is_done()));
@@ -471,12 +471,12 @@ fn tail_snapshot_matches_owner_response() {
             // Provoke an error, so that the next response includes the partition again.
             consumer.fetch(&mut machine, &[("t", 0, 99)]);
             let wanted = [("t", 0, offset)];
-            let [posted, asked] =
+            let [posted, requested] =
                 [consumer.request(&wanted), fetch_request(&wanted)].map(|mut request| {
                     mutate(&mut request);
                     format!("{:?}", machine.fetch(consumer.shard, request).partitions)
                 });
-            assert_eq!(posted, asked, "step {step}, offset {offset}");
+            assert_eq!(posted, requested, "step {step}, offset {offset}");
         }
     }
 }

@@ -8,8 +8,8 @@ use tailwater_shards::sim::{IoKind, Matching};
 
 use super::transactions::{Producer, committed, machine};
 
-/// Cuts the power `after` EndTxn was sent, and checks that the transaction ends atomically after the restart. Returns
-/// whether EndTxn had been acknowledged.
+/// Cuts the power at a delay of `after` from sending EndTxn, and checks that the transaction ends atomically after the
+/// restart. Returns whether EndTxn had been acknowledged.
 fn cut(seed: u64, after: Duration) -> bool {
     let mut machine = machine(seed);
     let mut producer = Producer::new(&mut machine, "a");
@@ -18,9 +18,9 @@ fn cut(seed: u64, after: Duration) -> bool {
     }
     let ending = producer.begin_end(&mut machine, true);
     machine.sim.run_for(after);
-    let is_told = ending.is_done();
+    let is_reported = ending.is_done();
     machine.restart_after_power_cut(if seed.is_multiple_of(3) { 3 } else { 2 });
-    if !is_told {
+    if !is_reported {
         // The commit may or may not be durable. A new producer with the same ID ends the transaction either way.
         Producer::new(&mut machine, "a");
     }
@@ -33,27 +33,28 @@ fn cut(seed: u64, after: Duration) -> bool {
         "all or none: {read:?}"
     );
     assert!(
-        !is_told || read[0].0 == ["x"],
+        !is_reported || read[0].0 == ["x"],
         "an acknowledged commit was lost"
     );
     for (partition, (_, stable)) in (0..).zip(&read) {
         let end = machine.list_offset("t", partition, -1).unwrap().offset;
         assert_eq!(*stable, end, "a transaction is still open");
     }
-    is_told
+    is_reported
 }
 
 #[test]
 fn markers_are_written_after_crash_following_decision() {
-    let told = (0..40).filter(|at| cut(100 + at, Duration::from_micros(25 * at)));
-    let told = told.count();
+    let reported = (0..40).filter(|at| cut(100 + at, Duration::from_micros(25 * at)));
+    let reported = reported.count();
     assert!(
-        (1..40).contains(&told),
-        "{told} of 40 commits acknowledged: crash points must fall on both sides of the decision"
+        (1..40).contains(&reported),
+        "{reported} of 40 commits acknowledged: crash points must fall on both sides of the decision"
     );
 }
 
-/// Verifies that the power loss test detects this mutant.
+/// Verifies that the power loss test detects a deliberately injected bug: writing transaction markers before the
+/// decision is durable.
 #[test]
 fn markers_before_decision_mutant_is_detected() {
     mutant::set(Some(Mutant::MarkersBeforeDecision));

@@ -43,7 +43,7 @@ where
                 | TransactionError::CoordinatorNotAvailable
                 | TransactionError::NotCoordinator,
             ) => sleep(Duration::from_millis(1)).await,
-            answer => return answer,
+            response => return response,
         }
     }
 }
@@ -91,7 +91,7 @@ impl Producer {
             let topic = broker.image().resolve_name("t");
             let mut request = produce_request(topic, -1, vec![(partition, batch)]);
             request.params.transaction = Some(transaction);
-            request.answered(&broker).await.remove(0)
+            request.responded(&broker).await.remove(0)
         })
     }
 
@@ -207,8 +207,8 @@ fn produce_after_transaction_end_is_rejected() {
     let after = std::mem::replace(&mut producer.given, before);
     producer.sequences.insert(0, 1);
     let late = producer.begin_produce(&mut machine, 0, "late");
-    let refusal = machine.finish(late).unwrap_err();
-    assert_eq!(refusal.error.code(), code::INVALID_PRODUCER_EPOCH);
+    let rejection = machine.finish(late).unwrap_err();
+    assert_eq!(rejection.error.code(), code::INVALID_PRODUCER_EPOCH);
     assert_eq!(committed(&mut machine, 0), (vec!["x".into()], 2));
     producer.given = after;
     producer.sequences.clear();
@@ -283,8 +283,8 @@ fn new_producer_fences_previous_with_same_id() {
     let mut second = Producer::new(&mut machine, "a");
     second.produce(&mut machine, 0, "second");
     let late = first.begin_produce(&mut machine, 1, "late");
-    let refusal = machine.finish(late).unwrap_err();
-    assert_eq!(refusal.error.code(), code::INVALID_PRODUCER_EPOCH);
+    let rejection = machine.finish(late).unwrap_err();
+    assert_eq!(rejection.error.code(), code::INVALID_PRODUCER_EPOCH);
     let late = first.begin_end(&mut machine, true);
     assert_eq!(machine.finish(late), Err(TransactionError::ProducerFenced));
     second.end(&mut machine, true);
@@ -315,7 +315,7 @@ fn push(machine: &mut SimMachine, producer: &mut Producer, key: &str, value: &st
         let topic = broker.image().resolve_name("t");
         let mut request = produce_request(topic, -1, vec![(0, batch)]);
         request.params.transaction = Some(transaction);
-        request.answered(&broker).await.remove(0)
+        request.responded(&broker).await.remove(0)
     });
     outcome.unwrap();
 }
@@ -449,9 +449,9 @@ pub(super) fn group_offset(machine: &mut SimMachine) -> Result<i64, GroupError> 
             unreachable!()
         };
         wanted.wanted = OffsetSelection::Of(vec![(TopicRef::Name("t".into()), vec![0])]);
-        let answer = ask(&broker, "g", Request::Fetch(wanted)).await?;
-        let Reply::Fetched(fetched) = answer else {
-            panic!("{answer:?}")
+        let response = ask(&broker, "g", Request::Fetch(wanted)).await?;
+        let Reply::Fetched(fetched) = response else {
+            panic!("{response:?}")
         };
         let offset = fetched?.topics.remove(0).1.remove(0);
         offset.error.map_or(Ok(offset.offset), Err)
@@ -532,7 +532,7 @@ fn transaction_completes_after_topic_deletion() {
         let batch = builder(&["x"]).producer(id, epoch, 0).transactional(true);
         let mut request = produce_request(topic, -1, vec![(0, batch.build())]);
         request.params.transaction = Some(transaction);
-        request.answered(&broker).await.remove(0)
+        request.responded(&broker).await.remove(0)
     });
     joined.unwrap();
     machine.delete("gone").unwrap();

@@ -52,8 +52,8 @@ pub(crate) async fn add_or_verify_partitions(
         true => Request::Add(add),
         false => Request::Verify(add),
     };
-    let asked = ask(broker, &transaction.id, owners, request).await;
-    asked.map_err(|error| to_produce_error(error, transaction))
+    let requested = ask(broker, &transaction.id, owners, request).await;
+    requested.map_err(|error| to_produce_error(error, transaction))
 }
 
 async fn ask(
@@ -64,7 +64,8 @@ async fn ask(
 ) -> Result<Added, TransactionError> {
     let (partition, owner) = coordinator_of::<TransactionCoordinatorShard>(broker, id)?;
     if owner != broker.shard {
-        // Forward even from a shard's own port: clients send batches to the partition leader, not to the coordinator.
+        // Forward to the coordinator's shard even if the request came on a shard's own port, because clients send
+        // batches to the partition leader, not to the coordinator.
         return added(
             call_parked::<TransactionCoordinatorShard>(
                 broker,
@@ -79,8 +80,8 @@ async fn ask(
     let (reply, durable) =
         call_local::<TransactionCoordinatorShard>(broker, partition, request).await?;
     let durable = mutant::mutate(Mutant::AppendedBeforeAddPartitions, durable, |_| None);
-    // No wait is needed if all partitions are on the coordinator's shard: the batches follow its record in the same
-    // WAL.
+    // There is no need to wait for durability if all partitions are on the coordinator's shard, because the batches
+    // then follow the coordinator's record in the same WAL.
     if let Some(durable) = durable
         && owners.iter().any(|other| *other != owner)
     {

@@ -1,8 +1,8 @@
 //! Completes a decided transaction by writing a marker to each of its partitions.
 //!
 //! The coordinator's shard retries until every partition has a durable marker, and then notifies the coordinator.
-//! Markers for its own partitions are appended immediately, because they follow the decision in the same WAL. Markers
-//! for other shards are sent once the decision is durable.
+//! Markers for partitions on that shard are appended immediately, because they follow the commit or abort decision in
+//! the same WAL. Markers for other shards are sent once the decision is durable.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -137,7 +137,8 @@ fn by_shard(
     by_shard
 }
 
-/// Returns the partitions to retry: all that failed, except those that were deleted or have seen a newer epoch.
+/// Returns the partitions to retry: all that failed, except those that were deleted or have seen a newer producer or
+/// coordinator epoch.
 fn failed(tps: &[TopicPartition], ended: &Ended) -> Vec<TopicPartition> {
     let is_over = |result: &Result<(), BrokerError>| match result {
         Ok(()) => true,

@@ -92,7 +92,7 @@ impl CoordinatorKind for TransactionCoordinatorShard {
     }
 }
 
-/// Markers of a WriteTxnMarkers request that are appended without yielding.
+/// The number of markers of a WriteTxnMarkers request that are appended between yields.
 const MARKERS_PER_STEP: usize = 512;
 
 type TxnResult<T> = Result<T, TransactionError>;
@@ -193,8 +193,8 @@ impl Broker {
         Ok(added(self.call_txn_coordinator(&id, Request::Verify(add)).await?)?.missing)
     }
 
-    /// Handles EndTxn. Returns, once the decision is durable, the producer ID and epoch to continue with; -1 for
-    /// clients that keep theirs.
+    /// Handles EndTxn. Once the decision is durable, returns the producer ID and epoch to continue with, or -1 for
+    /// clients below `transaction.version` 2, which keep their current ones.
     pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
         let id = end.id.clone();
         if end.epoch >= i16::MAX - 1 {
@@ -232,19 +232,19 @@ impl Broker {
         budget: &ResponseBudget,
     ) -> Vec<TxnResult<Described>> {
         let asks = ids.map(|id| (id.clone(), Request::Describe(id)));
-        let answers =
+        let responses =
             ask::<TransactionCoordinatorShard>(&self.inner, self.routing, asks, budget).await;
-        answers.into_iter().map(described).collect()
+        responses.into_iter().map(described).collect()
     }
 
     /// Lists transactional IDs; only this shard's on a [`Broker::direct`] handle.
     pub async fn list_transactions(&self, filters: Filters) -> TxnResult<Vec<Listed>> {
-        let asked = call_all::<TransactionCoordinatorShard>(
+        let requested = call_all::<TransactionCoordinatorShard>(
             &self.inner,
             self.routing,
             Request::List(filters),
         );
-        let listed = asked.await?.into_iter().map(|reply| match reply {
+        let listed = requested.await?.into_iter().map(|reply| match reply {
             Reply::Listed(listed) => listed,
             other => unexpected_response(&other),
         });

@@ -30,11 +30,11 @@ impl Broker {
         mut commit: CommitOffsets,
     ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
         let (broker, count) = (&self.inner, commit.offsets.len());
-        let refused = |error: GroupError| Ok(vec![Err(error); count]);
+        let rejected = |error: GroupError| Ok(vec![Err(error); count]);
         let (partitions, owner) =
             match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
                 Ok((partition, owner)) => (of_groups(partition), owner),
-                Err(trouble) => return refused(trouble.into()),
+                Err(backoff) => return rejected(backoff.into()),
             };
         let joined =
             add_or_verify_partitions(broker, transaction, producer, partitions, &[owner]).await?;
@@ -53,7 +53,7 @@ impl Broker {
         {
             Ok(Reply::Committed(results)) => Ok(results),
             Ok(other) => unreachable!("unexpected reply to an offset commit: {other:?}"),
-            Err(error) => refused(error),
+            Err(error) => rejected(error),
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Values that Kafka accepts and this broker does not, replaced by the nearest safe value with a warning.
+//! Replaces configuration values that Kafka accepts but this broker does not with the nearest safe value, and records a
+//! warning.
 //!
-//! Limits that depend on memory, the WAL or open files are clamped where those are known.
+//! Limits that depend on the memory budget, the WAL or the open file limit are clamped elsewhere, where those are
+//! known.
 
 use tailwater_broker::BrokerSettings;
 
@@ -33,8 +35,9 @@ pub(super) fn clamp_values(settings: &mut Settings) {
     }
 }
 
-/// Returns whether there are `HOST:LIMIT` overrides and none is below the common `limit`. A common limit of 0 does not
-/// qualify: without its overrides it admits nobody.
+/// Returns whether `overrides` has at least one `HOST:LIMIT` entry and none is below the default per-IP connection
+/// `limit`, so that ignoring them loosens no restriction. Returns `false` if `limit` is 0, because no client could
+/// connect without the overrides.
 fn only_raise(overrides: &str, limit: Option<&str>) -> bool {
     let number = |text: &str| text.trim().parse::<i32>().ok();
     let Some(limit @ 1..) = limit.map_or(Some(i32::MAX), number) else {
@@ -68,7 +71,7 @@ fn replacement(key: &str, value: &str) -> Option<String> {
         }
         // Kafka reads anything but "true" as false.
         "allow.everyone.if.no.acl.found" if !is("true") && !is("false") => Some("false".to_owned()),
-        // Clients that request two-phase commit get an error.
+        // Two-phase commit is unsupported, so turn it off. Clients that request it get an error.
         "transaction.two.phase.commit.enable" if is("true") => Some("false".to_owned()),
         "ssl.enabled.protocols" => without(value, &["SSLv2Hello", "SSLv3", "TLSv1", "TLSv1.1"]),
         "sasl.enabled.mechanisms" => without(value, &["GSSAPI"]),
@@ -112,7 +115,7 @@ mod tests {
             ("allow.everyone.if.no.acl.found", "yes", Some("false")),
             ("allow.everyone.if.no.acl.found", "TRUE", None),
             ("sasl.enabled.mechanisms", "GSSAPI, PLAIN", Some("PLAIN")),
-            // An empty list would select the defaults.
+            // The only mechanism is kept, because an empty list would enable the default mechanisms.
             ("sasl.enabled.mechanisms", "GSSAPI", None),
             ("ssl.enabled.protocols", "TLSv1.1", None),
             ("offsets.topic.num.partitions", "0", None),

@@ -1,7 +1,7 @@
 //! Checks that no listener setting which restricts access is silently ignored.
 //!
-//! A restriction that is meant for an existing listener and would not apply fails startup. A key for a listener or a
-//! protocol that this broker does not serve protects nothing here, and gets a warning.
+//! Startup fails if a restriction is meant for an existing listener but would not take effect. A key for a listener or
+//! protocol that this broker does not serve only causes a warning, because there is nothing for it to protect.
 
 use tailwater_broker::BrokerSettings;
 use tailwater_security::tls::ClientAuth;
@@ -48,7 +48,7 @@ pub(super) fn check(
 #[derive(Clone, Copy)]
 struct Scope<'a> {
     text: &'a str,
-    /// The listener that it names, in any case.
+    /// The configured listener that the key names, matched case-insensitively.
     listener: Option<&'a ListenerConfig>,
     mechanism: Option<&'a str>,
 }
@@ -71,7 +71,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Returns why `key` is not read with this prefix, if it is not.
+    /// Returns the reason why `key` has no effect under this listener and mechanism prefix, or `None` if it takes
+    /// effect.
     fn mismatch(&self, key: &str) -> Option<&'static str> {
         if self.text != self.text.to_lowercase() {
             return Some("it has no effect: write the listener and the mechanism in lower case");
@@ -105,7 +106,7 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
         return Ok(());
     }
     if let Some(reason) = scope.mismatch(key) {
-        // The broker's own certificate restricts nobody.
+        // The `ssl.key*` settings configure the broker's own certificate and do not restrict client access.
         if !key.starts_with("ssl.key") {
             return Err(reason.to_owned());
         }
@@ -156,7 +157,8 @@ fn check_sasl_listener(
     Ok(())
 }
 
-/// Accepts Kafka's own login modules, without a list of users.
+/// Checks a JAAS configuration. Only Kafka's built-in login modules are accepted, and `user_*` options (users with
+/// their passwords) are rejected if they would apply to a listener that offers PLAIN.
 fn check_jaas(
     value: &str,
     scope: Option<Scope<'_>>,
@@ -187,7 +189,7 @@ fn check_jaas(
         "org.apache.kafka.common.security.plain.PlainLoginModule"
         | "org.apache.kafka.common.security.scram.ScramLoginModule"
         | "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule" => Ok(()),
-        // GSSAPI is never offered.
+        // This broker never offers GSSAPI, so ignoring the Kerberos module admits no extra client.
         "com.sun.security.auth.module.Krb5LoginModule" if is_gssapi => Ok(()),
         _ => Err("Java plug-ins cannot run here, and ignoring this login module could admit clients that it \
                   rejects: use Kafka's PlainLoginModule, ScramLoginModule or OAuthBearerLoginModule"

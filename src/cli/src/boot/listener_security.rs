@@ -100,8 +100,8 @@ fn advertised_addresses(
     Ok(all.unwrap_or_else(|| vec![None; names.len()]))
 }
 
-/// Returns each listener's shard-direct configuration. Listeners take consecutive port ranges, with one port per shard.
-/// Settings that need shard-direct are rejected if it is off.
+/// Returns each listener's `shard-direct` configuration, which gives every shard its own port. Listeners take
+/// consecutive port ranges. Settings that need `shard-direct` are rejected if it is off.
 fn shard_direct(
     settings: &Settings,
     names: &[&Listener],
@@ -136,7 +136,7 @@ fn shard_direct(
     });
     match each.collect::<Option<Vec<_>>>() {
         Some(all) => Ok(all),
-        // Fail through the parser so that the error names the value's source.
+        // Fail through `Settings::parse`, so that the error says where the value was set.
         None => required(settings, "listen", |_| {
             Err("the shard ports would exceed 65535: set shard-port-base".to_owned())
         }),
@@ -205,8 +205,9 @@ impl<'a> ListenerSettings<'a> {
         }
     }
 
-    /// Returns the PEM text in the key `inline`, or the file in `store`.location. Whichever of the two is set for
-    /// this listener overrides the other.
+    /// Returns a key store or trust store: the PEM text in the setting `inline`, or the file named by the setting
+    /// `{store}.location`. If both are set, the one set for this specific listener wins; if both are set at the same
+    /// level, that is an error.
     fn keystore(&self, inline: &str, store: &str) -> Result<Option<Keystore>, SettingsError> {
         let secret = |text: &str| Secret(text.to_owned());
         let location = format!("{store}.location");
@@ -272,7 +273,8 @@ fn tls(own: &ListenerSettings<'_>, logs_in: bool) -> Result<ServerTls, SettingsE
     })
 }
 
-/// Reads `ssl.client.auth`, and checks that client certificates are to be validated by PKIX.
+/// Reads `ssl.client.auth`. If client certificates are requested or required, also checks that
+/// `ssl.trustmanager.algorithm` selects PKIX, the only supported validation.
 fn client_auth(
     own: &ListenerSettings<'_>,
     uses_sasl: bool,
@@ -280,7 +282,7 @@ fn client_auth(
 ) -> Result<ClientAuth, SettingsError> {
     const KEY: &str = "ssl.client.auth";
     const ALGORITHM: &str = "ssl.trustmanager.algorithm";
-    // As in Kafka, a SASL_SSL listener ignores the value for all listeners.
+    // As in Kafka, a SASL_SSL listener ignores the broker-wide `ssl.client.auth` and uses only its per-listener value.
     let value = own.text(KEY).filter(|_| !uses_sasl || own.has_own(KEY));
     let client_auth = match value.map(str::to_lowercase).as_deref() {
         Some("required") => ClientAuth::Required,

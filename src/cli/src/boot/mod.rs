@@ -78,8 +78,9 @@ pub(crate) fn kafka_keys()
 }
 
 const WAL_BYTES_MIN: u64 = 32 << 20;
-/// Allowed WAL batch sizes. The maximum number of in-flight WAL batches of the maximum size fits in one file of the
-/// smallest WAL, so none has to wait for the previous file. A single record batch may be larger, and then waits.
+/// The allowed range of the WAL batch size. The upper bound lets `WAL_IN_FLIGHT_MAX` full WAL batches fit in one file
+/// of the smallest WAL, so that no WAL batch has to wait for the previous file. A single Kafka record batch may exceed
+/// the bound, and then does wait.
 const WAL_BATCH_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
 const WAL_IN_FLIGHT_MAX: usize = 4;
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
@@ -139,7 +140,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
 
 fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
     let token_secret = settings.value("delegation.token.secret.key");
-    // As in Kafka, the key is trimmed, and an empty one disables delegation tokens.
+    // As in Kafka, the delegation token secret is trimmed, and an empty secret disables delegation tokens.
     let token_secret = token_secret
         .map(|(secret, _)| secret.trim())
         .filter(|secret| !secret.is_empty());
@@ -174,9 +175,9 @@ fn check_appendable(file: &std::path::Path, data_dir: &std::path::Path) -> std::
     let absolute = |path| std::path::absolute(path).ok();
     match std::fs::metadata(file) {
         Ok(found) if found.is_file() || found.is_dir() => options.open(file).map(drop),
-        // Opening a pipe would wait for its reader.
+        // Do not open special files: opening a named pipe would block until it has a reader.
         Ok(_) => Ok(()),
-        // The broker creates its data directory later.
+        // The file is in the data directory, which the broker has yet to create, so it cannot be checked now.
         Err(_) if !data_dir.exists() && file.parent().and_then(absolute) == absolute(data_dir) => {
             Ok(())
         }
@@ -342,7 +343,7 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
         });
     };
     if poll == PollMode::Spin && usize::from(shards) > cores.len() {
-        // Fail through the parser so that the error names the value's source.
+        // Fail through `Settings::parse`, so that the error says where the value was set.
         settings.parse("shards", |_| Err::<u16, _>(too_few_to_spin(cores)))?;
     }
     Ok(round_robin(cores, shards))
@@ -371,7 +372,7 @@ fn connections_max(
     shards: usize,
     wal_bytes: u64,
 ) -> Result<usize, SettingsError> {
-    let asked = limits.connections_max;
+    let requested = limits.connections_max;
     let (room, files) = machine::connections_max(shards, wal_bytes);
     if room == 0 {
         let reason = format!(
@@ -382,17 +383,17 @@ fn connections_max(
             .map_or(&Source::Default, |(_, source)| source);
         return Err(Settings::bad(
             CONNECTIONS_MAX,
-            &asked.to_string(),
+            &requested.to_string(),
             source,
             reason,
         ));
     }
-    if asked > room && settings.value(CONNECTIONS_MAX).is_some() {
+    if requested > room && settings.value(CONNECTIONS_MAX).is_some() {
         let reason =
             format!("clamped to {room} by the open file limit of {files}; raise it with ulimit -n");
         settings.warn(CONNECTIONS_MAX, &reason);
     }
-    Ok(asked.min(room))
+    Ok(requested.min(room))
 }
 
 /// Validates Kafka's broker keys with the `broker` crate and extracts the connection limits.
@@ -400,7 +401,7 @@ fn limits(
     settings: &Settings,
     broker: &BTreeMap<String, String>,
 ) -> Result<ConnectionLimits, SettingsError> {
-    // Validate each key separately so that the error can name it and its source.
+    // Validate each key separately, so that the error can name the key and where it was set.
     for (name, value, source) in settings.broker_pairs() {
         let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
         BrokerSettings::from_pairs(&one)
@@ -426,8 +427,8 @@ fn reason_only(message: &str) -> String {
     reason.map_or(message, |(_, reason)| reason).to_owned()
 }
 
-/// Configures shadowing. Automatic topic creation then defaults to off, because an early consumer could create a topic
-/// whose name a source topic needs.
+/// Configures shadowing, the copying of topics from another cluster. Automatic topic creation then defaults to off,
+/// because an early consumer could create a local topic with the name of a topic that has yet to be copied.
 pub(crate) fn follow(config: &mut ServerConfig, shadow: Option<ShadowConfig>) {
     if shadow.is_some() {
         config

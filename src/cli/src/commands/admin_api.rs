@@ -10,7 +10,7 @@ use super::{NoResponse, Usage, credentials};
 
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The environment variable with the admin API token or a reference to it.
+/// The environment variable that holds the admin API token, or a reference to the token such as `file:PATH`.
 const TOKEN: &str = "TAILWATER_ADMIN_API_TOKEN";
 const UNAUTHORIZED: u16 = 401;
 
@@ -46,9 +46,9 @@ impl AdminApiClient {
             .ok()
             .map(|place| credentials::secret(&place))
             .transpose()?;
-        let asked =
+        let requested =
             tailwater_client::security::http::get(&address, &path, token.as_ref(), REQUEST_TIMEOUT);
-        let (status, text) = asked.map_err(no_response)?;
+        let (status, text) = requested.map_err(no_response)?;
         if status == UNAUTHORIZED {
             let message =
                 format!("the admin API at {address} requires a token: set {TOKEN}=file:PATH");

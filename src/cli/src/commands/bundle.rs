@@ -28,7 +28,7 @@ pub(crate) struct Bundle {
     cluster_args: ClusterArgs,
 }
 
-/// The value of a configuration is omitted if its name contains one of these.
+/// A configuration value is left out of the bundle if its key contains one of these words.
 const SECRET: [&str; 6] = ["password", "secret", "jaas", "token", "credential", ".key"];
 
 fn is_secret(name: &str) -> bool {

@@ -35,7 +35,8 @@ pub(super) fn read(
 
 fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFile, String> {
     let entries = properties::parse(&properties::decode(bytes))?;
-    // Only Java reads JAAS, and it decodes the file as Latin-1: send the same password as it would.
+    // `sasl.jaas.config` is used only by Java clients, which decode the file as Latin-1. Decode that key the same way,
+    // so that we send the same password.
     let as_java = properties::parse(&properties::decode_latin1(bytes))?;
     let all = entries
         .iter()
@@ -53,7 +54,8 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
                 .resolve(value)
                 .map_err(|reason| format!("{key}: {reason}"))?;
             let value = match &**key {
-                // Java trims every value. This key is librdkafka's, which keeps trailing spaces.
+                // Java clients trim every value, but `sasl.password` is a librdkafka key, and librdkafka keeps trailing
+                // spaces.
                 "sasl.password" => value,
                 _ => value.trim().to_owned(),
             };

@@ -55,8 +55,9 @@ pub(crate) fn complete(command: fn() -> clap::Command) {
         .complete();
 }
 
-/// Returns the names in the cluster that are safe to insert into a command line, or none if it does not respond
-/// quickly. Any client can choose a group's name, and bash inserts candidates unquoted.
+/// Returns the cluster's topic or group names that are safe to insert into a command line, or no names if the cluster
+/// does not respond quickly. The names are filtered because any client can choose a group's name, and bash inserts
+/// completions unquoted.
 fn known(
     current: &OsStr,
     names: fn(&mut BlockingClient) -> Vec<String>,

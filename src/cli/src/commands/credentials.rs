@@ -32,7 +32,7 @@ pub(super) fn is_reference(value: &str) -> bool {
     places.iter().any(|place| value.starts_with(place))
 }
 
-/// Warns that `argument` was given a secret instead of a reference to one.
+/// Warns that the command-line option `argument` contains a literal secret instead of a reference such as `file:PATH`.
 pub(super) fn warn_of_command_line_secret(argument: &str) {
     notice!(
         "warning: {argument}: a secret on the command line is visible to all local users; use file:PATH, \
@@ -57,7 +57,7 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
         text.lines().next().unwrap_or_default().to_owned()
     } else if let Some(name) = value.strip_prefix("env:") {
-        // The error of `var` would quote a value that is not UTF-8.
+        // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, revealing the secret.
         let value = std::env::var(name).ok();
         value.with_context(|| format!("the variable {name} is not set, or is not UTF-8"))?
     } else if let Some(words) = value.strip_prefix("command:") {
@@ -199,7 +199,7 @@ impl Credentials {
             )),
             (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
         };
-        // Java disables the check with an empty value, librdkafka with `none`.
+        // Java clients disable host name verification with an empty value, and librdkafka with `none`.
         let algorithm = self
             .text("ssl.endpoint.identification.algorithm")
             .map(str::trim);

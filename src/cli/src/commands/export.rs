@@ -234,7 +234,8 @@ impl Import {
         Ok((topic, is_export))
     }
 
-    /// Returns the topic's partition count, if it exists. Fails if it has fewer partitions than the export.
+    /// Returns the topic's partition count, or `None` if the topic does not exist. Fails if the topic has fewer
+    /// partitions than the exported one.
     fn partitions(client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<Option<usize>> {
         let count = match block_on(client.topic(&topic.name)) {
             Ok(there) => there.partitions.len(),

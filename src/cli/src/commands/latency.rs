@@ -172,9 +172,9 @@ impl Latency {
         let response = self.admin_api.json("/v1/slow")?;
         let slowest = response["slowest"].as_array().into_iter().flatten();
         let is_wanted = |slow: &&Value| {
-            let is_asked = |api: &String| slow["api"] == api.as_str();
+            let is_requested = |api: &String| slow["api"] == api.as_str();
             self.shard.is_none_or(|shard| slow["shard"] == shard)
-                && self.api.as_ref().is_none_or(is_asked)
+                && self.api.as_ref().is_none_or(is_requested)
         };
         let rows = slowest.filter(is_wanted).take(count).map(|slow| {
             let (stage, nanos) = longest(&slow["stages"]).unwrap_or(("", 0));

@@ -116,8 +116,8 @@ impl Output {
         self.format != Format::Table
     }
 
-    /// Runs `change`, which returns whether it changed anything. Prints nothing in table format, and one row in the
-    /// JSON formats.
+    /// Runs the closure `change`, which returns whether it changed anything. That result is printed as one row in the
+    /// JSON formats, and not at all in table format.
     pub(super) fn change(
         &self,
         name: &str,

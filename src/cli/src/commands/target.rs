@@ -149,7 +149,7 @@ pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
         let (key, value) = setting
             .split_once('=')
             .filter(|(key, _)| !key.contains([':', ' ']))
-            // The argument is not quoted, because it may contain a secret.
+            // The error does not repeat the argument, because it may contain a secret.
             .ok_or_else(|| Usage("-X takes KEY=VALUE".to_owned()))?;
         if !credentials.take(key, value) && !set(&mut config, key, value)? {
             return Err(Usage(format!("-X {key}: unsupported client property")).into());
@@ -159,7 +159,7 @@ pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
     Ok(config)
 }
 
-/// Returns whether this client has the setting, even if the value is invalid.
+/// Returns whether this client supports the setting `key`, regardless of whether `value` is valid.
 fn is_supported(key: &str, value: &str) -> bool {
     matches!(key, "bootstrap.servers" | "metadata.broker.list")
         || Credentials::default().take(key, value)

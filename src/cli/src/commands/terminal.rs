@@ -53,7 +53,8 @@ impl<W: Write> Write for TerminalSafe<W> {
 
 /// Returns whether every shell reads the name as one literal argument, quoted or not, and not as an option.
 ///
-/// Other names are left out rather than quoted: the right quoting depends on the shell and on what is already typed.
+/// Callers omit names that fail this check instead of quoting them, because the right quoting depends on the shell and
+/// on what the user has already typed.
 pub(super) fn is_shell_word(name: &str) -> bool {
     name.starts_with(|c: char| c.is_alphanumeric() || "._".contains(c))
         && name

@@ -23,7 +23,7 @@ pub(super) struct ListenerAccess {
 
 /// Returns the access-related properties of each listener.
 pub(super) fn listener_access(config: &ServerConfig) -> Vec<ListenerAccess> {
-    let door = |listener: &tailwater_server::ListenerConfig| {
+    let endpoint = |listener: &tailwater_server::ListenerConfig| {
         use tailwater_security::tls::ClientAuth::Required;
         let shows = listener
             .tls
@@ -35,7 +35,7 @@ pub(super) fn listener_access(config: &ServerConfig) -> Vec<ListenerAccess> {
             requires_authentication: listener.sasl.is_some() || shows,
         }
     };
-    config.listeners.iter().map(door).collect()
+    config.listeners.iter().map(endpoint).collect()
 }
 
 /// Returns the configured private key files.
@@ -61,14 +61,14 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
     let open = inputs
         .listeners
         .iter()
-        .find(|door| !door.requires_authentication && !door.address.is_loopback());
+        .find(|endpoint| !endpoint.requires_authentication && !endpoint.address.is_loopback());
     findings.push(match open {
         None => Finding::ok(LISTENERS, "all remote clients must authenticate"),
-        Some(door) => Finding::advice(
+        Some(endpoint) => Finding::advice(
             LISTENERS,
             format!(
                 "{} on {} accepts unauthenticated clients",
-                door.name, door.address
+                endpoint.name, endpoint.address
             ),
             "tailwater serve --secure, or --listen SASL_SSL://HOST:PORT (docs/security.md)",
             "anyone who can reach this address can read, write and delete all data",

@@ -16,7 +16,7 @@ const FILES: &str = "open files";
 
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// The reason given when a requirement of the preferred engine is not met.
+/// The explanation that `doctor` prints when the host does not meet a requirement of the preferred I/O engine.
 const FALLBACK_ENGINE_REASON: &str =
     "the broker will fall back to a slower engine with fewer requirements";
 
@@ -63,15 +63,15 @@ fn io_uring(inputs: Option<Engine>, probes: &Probes) -> Finding {
     match (&probes.io_uring, inputs) {
         (_, Some(Engine::Epoll)) => Finding::ok(IO_URING, "not used by --engine epoll"),
         (Ok(()), _) => Finding::ok(IO_URING, "available, with all required features"),
-        (Err(refusal), None) => Finding::advice(
+        (Err(rejection), None) => Finding::advice(
             IO_URING,
-            &*refusal.why,
-            refusal.remedy,
+            &*rejection.why,
+            rejection.remedy,
             FALLBACK_ENGINE_REASON,
         ),
-        (Err(refusal), Some(_)) => {
+        (Err(rejection), Some(_)) => {
             let why = "the selected engine cannot start; without --engine the broker falls back to another one";
-            Finding::problem(IO_URING, &*refusal.why, refusal.remedy, why)
+            Finding::problem(IO_URING, &*rejection.why, rejection.remedy, why)
         }
     }
 }
@@ -150,7 +150,7 @@ fn files(system: &System, inputs: &CheckInputs) -> Finding {
     };
     let why =
         "each connection needs a file descriptor, in addition to those reserved for log files";
-    // Raise the limit by one file per missing connection.
+    // Compute the limit to suggest: the current hard limit, plus one file for each additional connection wanted.
     let missing = |wanted: usize| hard.saturating_add((wanted - room) as u64);
     match inputs.connections_max {
         Some(wanted) if wanted > room => {

@@ -35,13 +35,14 @@ pub(crate) struct CheckInputs {
     data_dir: PathBuf,
     /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<PathBuf>,
-    /// The staging directory to check: the configured one, or /dev/shm if staging is in the data directory or disabled.
+    /// The directory to check for the staging buffers (`staging-dir`): the configured one, or /dev/shm if the buffers
+    /// are in the data directory or disabled.
     staging_dir: PathBuf,
     wal_bytes: u64,
     reserve_bytes: u64,
     cpus: Vec<usize>,
     poll: PollMode,
-    /// The engine, if one was selected explicitly.
+    /// The I/O engine, if one was selected explicitly.
     engine: Option<Engine>,
     memory_bytes: u64,
     /// `max.connections`, if it was set explicitly.
@@ -52,7 +53,7 @@ pub(crate) struct CheckInputs {
     keys: Vec<PathBuf>,
 }
 
-/// The reason why the engine cannot use io_uring, and the fix.
+/// The reason why the I/O engine cannot use io_uring, and the fix.
 #[derive(Debug, Clone)]
 struct EngineUnavailable {
     why: String,
@@ -62,7 +63,7 @@ struct EngineUnavailable {
 /// Results of the checks that must attempt an operation instead of reading a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Probes {
-    /// Whether io_uring supports the selected engine, or the preferred one if none was selected.
+    /// Whether the host's io_uring supports the selected I/O engine, or the preferred engine if none was selected.
     io_uring: Result<(), EngineUnavailable>,
     /// Whether the data directory supports direct I/O; `None` if that could not be determined.
     direct_io: Option<bool>,
@@ -97,7 +98,7 @@ pub(crate) fn doctor(
         inputs
             .listeners
             .iter_mut()
-            .for_each(|door| door.requires_authentication = true);
+            .for_each(|listener| listener.requires_authentication = true);
         inputs
             .keys
             .extend(crate::secure::key_files(&config.data_dir));

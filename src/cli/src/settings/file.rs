@@ -7,8 +7,10 @@ use toml::{Table, Value};
 
 use super::{SettingsError, properties, secrets};
 
-/// Returns the file's keys and values. In a properties file a key may occur twice, and the last value counts.
-/// A key that `is_known` rejects is returned only if an error message may quote it.
+/// Returns the file's keys and values. In a properties file a key may occur twice, and the last value wins.
+///
+/// A key of a properties file that `is_known` rejects is returned only if it looks like a mistyped key. Otherwise it
+/// may be part of a secret, so the call fails with an error that gives only the line number.
 pub(super) fn read(
     path: &Path,
     is_known: impl Fn(&str) -> bool,

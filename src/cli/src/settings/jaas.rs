@@ -11,7 +11,7 @@ use std::str::Chars;
 pub(crate) struct LoginModule {
     /// The Java class name.
     pub(crate) class: String,
-    /// The options by name. The last of several with one name counts.
+    /// The options by name. If a name is repeated, the last value wins.
     pub(crate) options: BTreeMap<String, String>,
 }
 
@@ -64,7 +64,8 @@ pub(crate) fn quote(value: &str) -> String {
 enum Token {
     /// A word or a quoted string.
     Text(String),
-    /// Any other character. A digit begins a number, which is valid nowhere.
+    /// Any other character. This includes a leading digit: Java reads it as a number, which is never valid in a JAAS
+    /// entry.
     Symbol(char),
 }
 
@@ -134,7 +135,7 @@ impl Tokens<'_> {
             't' => '\t',
             'v' => '\u{b}',
             first @ '0'..='7' => {
-                // Octal, at most \377.
+                // An octal escape, whose value is at most \377.
                 let more = if first <= '3' { 2 } else { 1 };
                 let rest = (0..more).map_while(|_| self.0.next_if(|c| c.is_digit(8)));
                 let digits: String = std::iter::once(first).chain(rest).collect();

@@ -11,7 +11,7 @@ pub(crate) struct Key {
     pub(crate) name: &'static str,
     /// The value placeholder shown in the help.
     pub(crate) shape: &'static str,
-    /// The default value; `None` if being unset has its own meaning.
+    /// The default value, or `None` if the key has no fixed default and leaving it unset has a meaning of its own.
     pub(crate) default: Option<&'static str>,
     /// The help text.
     pub(crate) doc: &'static str,

@@ -93,7 +93,8 @@ pub(crate) enum SettingsError {
     },
     #[error("`{name}` is not set: {reason}")]
     Missing { name: String, reason: String },
-    /// The argument is not quoted, because it may contain a secret.
+    /// A `--set` argument is not of the form KEY=VALUE. The message does not repeat the argument, because it may
+    /// contain a secret.
     #[error("--set argument number {position} is not of the form KEY=VALUE")]
     NotAPair { position: usize },
 }
@@ -135,7 +136,7 @@ pub(crate) struct Warning {
     pub(crate) reason: String,
 }
 
-/// Lookup of Kafka's broker keys, which keeps this module independent of them.
+/// The lookup of Kafka's broker keys. It is a trait so that this module does not depend on their definitions.
 pub(crate) trait BrokerKeys {
     /// Returns whether `name` is a broker key. Some keys contain user-chosen parts, such as a listener name.
     fn has(&self, name: &str) -> bool;
@@ -199,7 +200,8 @@ impl Settings {
         source: Source,
         known: &KnownKeys<'_>,
     ) -> Result<(), SettingsError> {
-        // `zookeeper.connect` is an error, because such a broker is meant to join an existing cluster.
+        // `zookeeper.connect` is rejected instead of ignored, because a broker that sets it is meant to join an
+        // existing cluster.
         if known.broker_keys.had(name) && name != "zookeeper.connect" {
             self.warn(name, "ignored: Kafka 4 no longer has this key");
             return Ok(());

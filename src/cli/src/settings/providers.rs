@@ -101,7 +101,8 @@ pub(crate) fn has_placeholder(value: &str) -> bool {
     first_placeholder(value).is_some()
 }
 
-/// Splits text into `BEFORE${NAME:REFERENCE}AFTER`. Braces without a colon are no placeholder.
+/// Splits text at its first placeholder, as `BEFORE${NAME:REFERENCE}AFTER`. A `${...}` without a colon is not a
+/// placeholder.
 fn first_placeholder(text: &str) -> Option<(&str, &str, &str, &str)> {
     text.match_indices("${").find_map(|(start, _)| {
         let (before, rest) = text.split_at(start);
@@ -119,7 +120,7 @@ impl Provider {
                 .map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
         match (self, path) {
-            // The error of `var` would quote a value that is not UTF-8.
+            // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, which may be a secret.
             (Self::Environment, "") => std::env::var(key)
                 .map_err(|_| format!("the environment variable {key} is not set, or is not UTF-8")),
             (Self::Environment, _) => Err("expected ${PROVIDER:VARIABLE}".to_owned()),

@@ -8,7 +8,7 @@ use super::{KEYS, Settings, SettingsError, Source};
 /// The text that replaces a secret in messages.
 pub(super) const HIDDEN: &str = "[hidden]";
 
-/// Keys whose values are typed as passwords but are public.
+/// Keys that have Kafka's password type but hold public certificates.
 const CERTIFICATE_KEYS: [&str; 2] = [
     "ssl.keystore.certificate.chain",
     "ssl.truststore.certificates",
@@ -16,13 +16,14 @@ const CERTIFICATE_KEYS: [&str; 2] = [
 
 /// Returns whether messages must not show this value of the key.
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
-    // These two take a file, but are easily given the secret itself.
+    // These two keys take a file path, but a user may pass the secret itself by mistake.
     matches!(name, "admin-token" | "first-user")
         || BrokerSettings::is_secret(name)
         || embeds_secret(value)
 }
 
-/// Returns whether a value contains a private key, or a secret's line that a stray backslash has joined to it.
+/// Returns whether a value contains a private key or another setting's secret. The latter happens when a stray trailing
+/// backslash joins the next line of a properties file to this value.
 fn embeds_secret(value: &str) -> bool {
     let markers = [
         "PRIVATE KEY-----",
@@ -33,8 +34,8 @@ fn embeds_secret(value: &str) -> bool {
     markers.iter().any(|marker| value.contains(marker))
 }
 
-/// Returns whether an unknown entry of a properties file looks like a mistyped key. Otherwise it may be a piece of a
-/// secret whose previous line lacks its backslash.
+/// Returns whether an unknown entry of a properties file looks like a mistyped key. If not, it may be part of a
+/// multi-line secret whose previous line lacks the continuation backslash.
 pub(super) fn is_plausible_key(key: &str, value: &str) -> bool {
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let is_lower_case = !key.chars().any(|c| c.is_ascii_uppercase());
@@ -46,7 +47,8 @@ impl Settings {
     /// Resolves config provider placeholders, and warns of secrets on the command line.
     ///
     /// # Errors
-    /// A provider or a placeholder is invalid, or a key that messages show contains a secret.
+    /// A provider or a placeholder is invalid, or a secret appears in the value of a key that is not hidden in
+    /// messages.
     pub(super) fn resolve_secrets(&mut self) -> Result<(), SettingsError> {
         let pairs = self
             .values

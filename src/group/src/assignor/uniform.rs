@@ -41,7 +41,8 @@ impl DraftAssignment {
                 subscribers.entry(*topic).or_default().push(index);
             }
         }
-        // Flags are cheaper than a set here: this runs on every join, and nearly every partition is kept.
+        // Track unassigned partitions with one flag each, which is cheaper than a set: this code runs on every join,
+        // and nearly every partition keeps its owner.
         let all_free = |topic: &Uuid| (*topic, (0..topics[topic]).map(|_| true).collect());
         let mut is_free: BTreeMap<Uuid, Vec<bool>> = subscribers.keys().map(all_free).collect();
         let mut targets = vec![Partitions::new(); members.len()];
@@ -102,8 +103,8 @@ impl DraftAssignment {
         partition
     }
 
-    /// Balances a group with identical subscriptions. Each member gets an equal quota, and the remainder goes first to
-    /// members that already exceed the quota.
+    /// Balances a group with identical subscriptions. Each member gets the same number of partitions, and leftover
+    /// partitions go first to members that already have more than that number.
     fn level(&mut self) {
         let members = self.targets.len();
         if members == 0 {

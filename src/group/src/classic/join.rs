@@ -56,7 +56,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Reserves the memory that a join adds to the group's members and to its record.
+    /// Reserves the memory that a join adds to the group's members and to the group's record in `__consumer_offsets`.
     fn reserve_memory(&self, step: &mut Step<'_>, join: &JoinGroup) -> Result<(), GroupError> {
         let holder = join
             .instance
@@ -78,8 +78,8 @@ impl ClassicGroup {
     }
 
     /// Returns whether the group's size limit admits this member. During a rebalance only members that have rejoined
-    /// count, so the last to arrive are rejected. Pending member IDs are limited too, so that a client cannot allocate
-    /// them without limit.
+    /// count, so the last to arrive are rejected. Member IDs that were issued but have not joined yet are limited too,
+    /// so that a client cannot allocate them without bound.
     fn accepts(&self, step: &Step<'_>, member: &str) -> bool {
         let max = step.config.classic_members_max;
         if member.is_empty() && self.pending.len() >= max {

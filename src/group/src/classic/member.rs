@@ -14,10 +14,11 @@ use crate::request::JoinGroup;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// The size of a member's lengths and timeouts in the group record.
+/// The encoded size of a member's length prefixes and timeouts in the group's `__consumer_offsets` record.
 const MEMBER_RECORD_BYTES: u64 = 24;
 
-/// The allowance in bytes by which an unpersisted protocol's name and metadata may exceed the persisted one's.
+/// Extra bytes reserved for a member's rejoin after a reload. Only the selected protocol is persisted, and the name and
+/// metadata of the member's other protocol may be this much larger.
 const REJOIN_SLACK_BYTES: usize = 64;
 
 /// A classic group member, with the metadata from its last join.
@@ -31,7 +32,7 @@ pub(crate) struct Member {
     /// The supported protocols in order of preference, without duplicates.
     pub(crate) protocols: Vec<(Arc<str>, Bytes)>,
     pub(crate) assignment: Bytes,
-    /// [`JoinGroup::has_denied_topics`] of its last join. Not persisted.
+    /// The value of [`JoinGroup::has_denied_topics`] in the member's last JoinGroup request. Not persisted.
     pub(super) has_denied_topics: bool,
     /// The member's JoinGroup request, while it waits for the other members.
     pub(super) join: Option<ReplyTo>,
@@ -168,8 +169,8 @@ impl Member {
         (texts + self.metadata(protocol).len()) as u64 + MEMBER_RECORD_BYTES
     }
 
-    /// Returns the extra memory that a member loaded from a record may need when it rejoins: one more protocol with
-    /// similar metadata, counted for both the member and the record.
+    /// Returns the extra memory that a member loaded from the log may need when it rejoins. The estimate allows for one
+    /// more protocol with similar metadata, counted twice: once in the member and once in the group's record.
     pub(super) fn rejoin_reserve_bytes(&self) -> u64 {
         let protocols = self.protocols.iter().map(protocol_bytes).sum::<usize>();
         2 * (protocols + REJOIN_SLACK_BYTES) as u64

@@ -90,13 +90,14 @@ pub(crate) struct ClassicGroup {
     unsynced: BTreeSet<Arc<str>>,
     /// The number of members that support each protocol.
     supported: BTreeMap<Arc<str>, usize>,
-    /// The number of members waiting in JoinGroup.
+    /// The number of members whose JoinGroup request is waiting for a reply.
     joining: usize,
     /// The subscribed topics, or `None` if they cannot be determined.
     subscribed: Option<BTreeSet<Arc<str>>>,
     /// The estimated memory usage of `subscribed`.
     subscribed_bytes: u64,
-    /// An upper bound on the memory that joins since the last update may add to `subscribed`.
+    /// An upper bound on the memory that `subscribed` will need for the subscriptions received since it was last
+    /// recomputed.
     unparsed_topic_bytes: u64,
     initial: Option<InitialDelay>,
     join_timer: Option<TimerId>,
@@ -105,8 +106,9 @@ pub(crate) struct ClassicGroup {
     durable: Option<Bytes>,
     /// The estimated size of the members' data.
     bytes: u64,
-    /// The memory that members and record used at the last persisted generation. It stays reserved until the next one
-    /// is persisted, so that other groups cannot starve this group's rebalance.
+    /// The memory that the members and the group's record used when the last generation was persisted. It stays
+    /// reserved until the next generation is persisted, so that other groups cannot take the memory that this group
+    /// needs to rebalance.
     reserved_bytes: u64,
 }
 
@@ -156,8 +158,8 @@ impl ClassicGroup {
         }
         group.update_subscribed_topics();
         group.durable = Some(Bytes::copy_from_slice(bytes));
-        // The record stores only the selected protocol, so reserve memory for another that members may send when they
-        // rejoin.
+        // The record stores only the selected protocol, so reserve memory for one more protocol per member, which
+        // members may send when they rejoin.
         let members = group.members.values();
         let rejoin_reserve: u64 = members.map(Member::rejoin_reserve_bytes).sum();
         group.reserved_bytes = group.members_bytes() + rejoin_reserve;
@@ -191,7 +193,8 @@ impl ClassicGroup {
         self.durable.as_ref().map_or(0, |value| value.len() as u64)
     }
 
-    /// Reserves memory for the growth of existing members. Growth within the group's own reservation always succeeds.
+    /// Reserves memory for the growth of existing members. Growth that fits in `reserved_bytes`, the memory held for
+    /// this group's next generation, always succeeds.
     fn reserve_growth(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
         let kept = self.reserved_bytes.saturating_sub(self.members_bytes());
         Ok(step

@@ -11,7 +11,8 @@ use crate::reply::{Joined, JoinedMember, Reply};
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// The minimum extension of a rebalance that no member has joined, regardless of the members' rebalance timeouts.
+/// The minimum time by which the join phase is extended when no member has rejoined, however short the members'
+/// rebalance timeouts are.
 const REBALANCE_EXTENSION_MIN_MS: i32 = 1_000;
 
 impl ClassicGroup {
@@ -141,7 +142,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Keeps the leader if it has rejoined, and otherwise elects a member that has. Returns `false` if none has.
+    /// Keeps the leader if it has rejoined, and otherwise elects a member that has rejoined. Returns `false` if no
+    /// member has rejoined.
     fn elect_joined_leader(&mut self) -> bool {
         let has_joined = |id: &Arc<str>| self.members.get(id).is_some_and(|m| m.join.is_some());
         if self.leader.as_ref().is_some_and(has_joined) {
@@ -203,9 +205,9 @@ impl ClassicGroup {
         }
     }
 
-    /// Rewrites the last persisted generation with the new member IDs of static members. Otherwise a coordinator that
-    /// reloads before the next generation is persisted would know only the old IDs and fence these members permanently,
-    /// as Kafka does.
+    /// Rewrites the record of the last persisted generation with the new member IDs of static members. Without this, a
+    /// coordinator that reloads before the next generation is persisted would know only the old IDs and fence these
+    /// members permanently. Kafka's coordinator has that problem.
     fn record_new_ids(&mut self, step: &mut Step<'_>) {
         if self.static_members.is_empty() {
             return;

@@ -39,8 +39,8 @@ impl ClassicGroup {
 
     fn validate_sync(&self, sync: &SyncGroup) -> Result<(), GroupError> {
         self.validate_member(&sync.member, sync.instance.as_deref())?;
-        let differs = |told: &Option<Arc<str>>, has: &Option<Arc<str>>| {
-            told.is_some() && has.is_some() && told != has
+        let differs = |reported: &Option<Arc<str>>, has: &Option<Arc<str>>| {
+            reported.is_some() && has.is_some() && reported != has
         };
         if sync.generation != self.generation {
             Err(GroupError::IllegalGeneration)

@@ -67,17 +67,17 @@ fn new_members_extend_initial_delay_up_to_rebalance_timeout() {
         rebalance_timeout_ms: 7_000,
         ..old_join("g")
     };
-    let mut asked = vec![harness.send(Request::Join(short()))];
+    let mut requested = vec![harness.send(Request::Join(short()))];
     for _ in 0..2 {
         harness.advance(2_500);
-        asked.push(harness.send(Request::Join(short())));
+        requested.push(harness.send(Request::Join(short())));
         assert!(harness.replies.is_empty());
     }
-    // The delays are 3 s, 3 s, and the last second of the 7 s rebalance timeout.
+    // The initial rebalance delay runs three times: for 3 s, 3 s, and the last second of the 7 s rebalance timeout.
     harness.advance(1_999);
     assert!(harness.replies.is_empty());
     harness.advance(1);
-    for to in asked {
+    for to in requested {
         assert_eq!(harness.joined(to).generation, 1);
     }
 }
@@ -155,9 +155,9 @@ fn replaces_leader_that_does_not_rejoin() {
 #[test]
 fn sync_timeout_removes_member_and_triggers_rebalance() {
     let mut harness = Harness::without_initial_delay();
-    let asked = [(); 2].map(|()| harness.send(Request::Join(old_join("g"))));
+    let requested = [(); 2].map(|()| harness.send(Request::Join(old_join("g"))));
     harness.advance(0);
-    let joined = asked.map(|to| harness.joined(to));
+    let joined = requested.map(|to| harness.joined(to));
     let leader = joined[0].leader.clone();
     let other = joined
         .iter()
@@ -186,9 +186,9 @@ fn sync_timeout_removes_member_and_triggers_rebalance() {
 #[test]
 fn waiting_sync_fails_when_leader_leaves() {
     let mut harness = Harness::without_initial_delay();
-    let asked = [(); 2].map(|()| harness.send(Request::Join(old_join("g"))));
+    let requested = [(); 2].map(|()| harness.send(Request::Join(old_join("g"))));
     harness.advance(0);
-    let joined = asked.map(|to| harness.joined(to));
+    let joined = requested.map(|to| harness.joined(to));
     let leader = joined[0].leader.clone();
     let other = joined
         .iter()
@@ -228,9 +228,9 @@ fn sessions_expire_without_heartbeats_until_group_is_empty() {
 #[test]
 fn static_member_rejoins_without_rebalance() {
     let mut harness = Harness::without_initial_delay();
-    let asked = ["a", "b"].map(|i| harness.send(Request::Join(static_join("g", "", i))));
+    let requested = ["a", "b"].map(|i| harness.send(Request::Join(static_join("g", "", i))));
     harness.advance(0);
-    let joined = asked.map(|to| harness.joined(to));
+    let joined = requested.map(|to| harness.joined(to));
     let leader = joined[0].leader.clone();
     let all = joined.each_ref().map(|j| &*j.member);
     let to = harness.send(Request::Sync(sync("g", 1, &leader, &all)));
@@ -343,11 +343,11 @@ fn selects_common_protocol_with_most_votes() {
         ..old_join("g")
     };
     let all = [&["b", "a", "c"][..], &["a", "b"], &["c", "b", "a"]];
-    let asked = all.map(|names| harness.send(Request::Join(named(names))));
+    let requested = all.map(|names| harness.send(Request::Join(named(names))));
     let (error, _) = harness.rejected_join(named(&["c"]));
     assert_eq!(error, GroupError::InconsistentGroupProtocol);
     harness.advance(0);
-    for to in asked {
+    for to in requested {
         // Two members vote for b, because not every member supports c.
         let joined = harness.joined(to);
         assert_eq!(joined.protocol_name.as_deref(), Some("b"));

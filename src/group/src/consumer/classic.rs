@@ -141,8 +141,8 @@ impl ConsumerGroup {
             }
         }
         let member = self.members.get(id).cloned();
-        // A member that was fenced without noticing may own partitions that have been reassigned. Kafka admits it, but
-        // here it must give them up first.
+        // A member that does not know it was fenced may still claim partitions that have since been reassigned. Kafka
+        // lets such a member join, but this coordinator requires it to give up those partitions first.
         if member.is_none() && !subscription.owned.is_empty() {
             return Err(GroupError::UnknownMemberId);
         }
@@ -255,14 +255,14 @@ impl ConsumerGroup {
     ) -> (Vec<MemberResult>, ProtocolChange) {
         let mut leaving = BTreeSet::new();
         let mut results = Vec::with_capacity(request.members.len());
-        for asked in &request.members {
-            let found = self.leaving(&asked.member, asked.instance.as_ref());
+        for requested in &request.members {
+            let found = self.leaving(&requested.member, requested.instance.as_ref());
             if let Ok(id) = &found {
                 leaving.insert(id.clone());
             }
             results.push(MemberResult {
-                member: asked.member.clone(),
-                instance: asked.instance.clone(),
+                member: requested.member.clone(),
+                instance: requested.instance.clone(),
                 result: found.map(|_| ()),
             });
         }

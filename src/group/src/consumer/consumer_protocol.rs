@@ -20,7 +20,7 @@ pub(super) struct Subscription {
     pub(super) rack: Option<Arc<str>>,
 }
 
-/// Skips a nullable byte field and returns its length.
+/// The number of topic names and partitions that may still be decoded. Decoding fails once either is exceeded.
 #[derive(Debug)]
 pub(super) struct ElementBudget {
     names: usize,
@@ -28,7 +28,7 @@ pub(super) struct ElementBudget {
 }
 
 impl ElementBudget {
-    /// A classic consumer's assignment.
+    /// Returns the budget for decoding one member's subscription or assignment.
     pub(super) fn for_member() -> Self {
         Self {
             names: 100_000,
@@ -36,7 +36,7 @@ impl ElementBudget {
         }
     }
 
-    /// Whether the assignor attached user data.
+    /// Returns a budget to be shared by all members of a group.
     pub(super) fn for_group() -> Self {
         Self {
             names: 250_000,
@@ -45,7 +45,7 @@ impl ElementBudget {
     }
 }
 
-/// Decodes an assignment. Empty input is an empty assignment.
+/// Reads an array length and subtracts it from the budget `left`. Fails if the length exceeds the budget.
 fn charged_count(reader: &mut Reader<'_>, left: &mut usize) -> Result<usize, RecordError> {
     let count = reader.count()?;
     *left = left.checked_sub(count).ok_or(RecordError::Malformed {
@@ -66,7 +66,7 @@ fn named_partitions(
     })
 }
 
-/// Encodes an assignment in `version`, the version of the recipient's subscription.
+/// Reads a message's version, capped at `VERSION_MAX`. A negative version is malformed.
 pub(super) fn version(reader: &mut Reader<'_>) -> Result<i16, RecordError> {
     match reader.i16()? {
         negative if negative < 0 => Err(RecordError::Malformed {
@@ -76,7 +76,7 @@ pub(super) fn version(reader: &mut Reader<'_>) -> Result<i16, RecordError> {
     }
 }
 
-/// Encodes a version 1 subscription.
+/// Skips a nullable byte field and returns its length, or 0 if it is null.
 fn nullable_bytes(reader: &mut Reader<'_>) -> Result<usize, RecordError> {
     match usize::try_from(reader.i32()?) {
         Err(_) => Ok(0),
@@ -113,16 +113,16 @@ impl Subscription {
     }
 }
 
-/// An assignment as a consumer reads it.
+/// A classic consumer's assignment (`ConsumerProtocolAssignment`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EmbeddedAssignment {
     pub(super) partitions: NamedPartitions,
-    /// Whether the assignor added something of its own.
+    /// Whether the assignor attached user data.
     pub(super) has_user_data: bool,
 }
 
 impl EmbeddedAssignment {
-    /// Reads an assignment; no bytes at all are an empty one.
+    /// Decodes an assignment. Empty input is an empty assignment.
     pub(super) fn decode(
         bytes: &[u8],
         budget: &mut ElementBudget,
@@ -143,7 +143,7 @@ impl EmbeddedAssignment {
         })
     }
 
-    /// Writes an assignment in the version that its reader subscribed with.
+    /// Encodes an assignment in `version`, the version of the recipient's subscription.
     pub(super) fn encode(version: i16, partitions: &NamedPartitions) -> Bytes {
         let mut bytes = BytesMut::with_capacity(64);
         bytes.put_i16(version.clamp(0, VERSION_MAX));
@@ -163,7 +163,7 @@ impl EmbeddedAssignment {
 
 #[cfg(test)]
 impl Subscription {
-    /// Writes a subscription of version 1.
+    /// Encodes a version 1 subscription.
     pub(super) fn encode(topics: &[Arc<str>], owned: &NamedPartitions) -> Bytes {
         let mut bytes = BytesMut::new();
         bytes.put_i16(1);

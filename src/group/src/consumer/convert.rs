@@ -161,7 +161,8 @@ fn upgrade_member(
     let mut assigned = Owned::new();
     let topic_names = sorted(&subscription.topics);
     for (name, partitions) in &assignment.partitions {
-        // The leader chose these names, and only the subscription was checked against ACLs.
+        // Skip assigned topics that the member does not subscribe to. The group leader chose these names, and only the
+        // member's subscription was checked against ACLs.
         let is_subscribed = topic_names.binary_search(name).is_ok();
         let Some(topic) = context.topics.by_name(name).filter(|_| is_subscribed) else {
             continue;

@@ -41,9 +41,10 @@ pub(crate) struct ConsumerGroup {
     pub(super) targets: BTreeMap<Arc<str>, Partitions>,
     /// The member that owns each partition, including partitions pending revocation.
     pub(super) owners: BTreeMap<(Uuid, i32), Arc<str>>,
-    /// The matches of each regular expression in use, by [`Member::regex`].
+    /// The topics that match each regular expression in use, keyed by [`Member::regex`].
     pub(super) regexes: BTreeMap<Arc<str>, RegexValue>,
-    /// The metadata version of each entry of `regexes`. Not persisted: versions restart with the broker.
+    /// For each entry of `regexes`, the metadata version at which its topics were matched. Not persisted, because
+    /// metadata versions start over when the broker restarts.
     pub(super) regex_versions: BTreeMap<Arc<str>, u64>,
     pub(super) timers: Timers,
     /// The metadata version against which the subscriptions were last checked.
@@ -170,9 +171,9 @@ impl ConsumerGroup {
     pub(super) fn assignor(&self, config: &GroupConfig) -> Assignor {
         let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for member in self.members.values() {
-            let asked = member.meta.assignor.as_deref().and_then(Assignor::by_name);
-            if let Some(asked) = asked {
-                *votes.entry(asked).or_default() += 1;
+            let requested = member.meta.assignor.as_deref().and_then(Assignor::by_name);
+            if let Some(requested) = requested {
+                *votes.entry(requested).or_default() += 1;
             }
         }
         let first = config.consumer_assignors.first().copied();
@@ -330,7 +331,7 @@ impl ConsumerGroup {
         self.apply_regex(regex, Some(value));
     }
 
-    /// Removes a regular expression's matches if no member uses it any more.
+    /// Removes a regular expression's list of matching topics if no member uses the expression any more.
     pub(super) fn drop_regex(&mut self, regex: &Arc<str>, out: &mut Vec<Record>) {
         if self.users_of(regex) == 0 && self.regexes.contains_key(regex) {
             self.apply_regex(regex, None);
@@ -451,7 +452,8 @@ impl ConsumerGroup {
         members.chain(targets).chain(target_epoch).chain(current)
     }
 
-    /// Emits a tombstone for each record of [`ConsumerGroup::snapshot`], with the group's own last.
+    /// Emits a tombstone for each record of [`ConsumerGroup::snapshot`]. The tombstone of the group's own record comes
+    /// last.
     pub(crate) fn tombstones(&self, out: &mut Vec<Record>) {
         let group = || self.id.clone();
         for member in self.members.keys().cloned() {

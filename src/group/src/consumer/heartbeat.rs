@@ -90,7 +90,7 @@ pub(crate) fn check_heartbeat(
         return Ok(());
     };
     let known = &config.consumer_assignors;
-    if Assignor::by_name(assignor).is_some_and(|asked| known.contains(&asked)) {
+    if Assignor::by_name(assignor).is_some_and(|requested| known.contains(&requested)) {
         return Ok(());
     }
     let names: Vec<&str> = known.iter().map(|known| known.name()).collect();
@@ -129,7 +129,8 @@ impl ConsumerGroup {
         let at = after(context.inputs, context.config.consumer_session_timeout_ms);
         let matches = self.needed_matches(context, &meta, request);
         if matches.is_err() && self.members.contains_key(&id) {
-            // The session must not expire while the caller resolves the expression.
+            // Extend the session, so that it does not expire while the caller matches the member's regular expression
+            // against the topics.
             self.timers.set(&id, DeadlineKind::Session, at);
         }
         let matches = matches?;
@@ -212,7 +213,8 @@ impl ConsumerGroup {
             .as_ref()
             .and_then(|it| self.static_members.get(it));
         let known = match (&request.instance, held) {
-            // Kafka also rejects the current holder's own join, but that may be a retry after a lost response.
+            // Reject only a different member that claims this instance ID. Kafka also rejects a join by the ID's
+            // current holder, but such a join may be a retry after a lost response.
             (Some(instance), Some(holder)) if joins && holder != id => {
                 let holder = &self.members[holder];
                 if !holder.is_classic() && holder.epoch != STATIC_LEAVE_EPOCH {
@@ -269,7 +271,7 @@ impl ConsumerGroup {
         self.set_current(found.member.clone(), out);
     }
 
-    /// Applies a member's subscription, and new matches of its regular expression if there are any.
+    /// Applies a member's subscription and, if the request has them, the topics that now match its regular expression.
     /// Returns whether the subscription or its topics have changed.
     pub(super) fn subscribe(
         &mut self,

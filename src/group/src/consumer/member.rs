@@ -88,7 +88,8 @@ impl Member {
         }
     }
 
-    /// Returns the key of its regular expression's matches, if it subscribes by one.
+    /// Returns the key under which the group stores the topics that match the member's regular expression, or `None` if
+    /// the member has no such subscription.
     pub(super) fn regex(&self) -> Option<&Arc<str>> {
         super::regex::key_of(&self.meta)
     }

@@ -1,7 +1,8 @@
 //! Memory accounting and limits for consumer-protocol groups.
 //!
-//! A join or subscription change that exceeds the memory budget is rejected. Added partitions cannot be rejected, so a
-//! group without memory for them keeps its current partitions.
+//! A join or subscription change that exceeds the memory budget is rejected. The coordinator cannot reject partitions
+//! that are added to a topic, so a group that lacks memory for them leaves them unassigned and keeps its current
+//! partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
 use crate::records::{ConsumerMemberValue, RegexValue};
 
-/// The maximum product of topic names and members for which subscriptions are searched member by member. Above it, a
-/// set is built.
+/// The threshold for looking up topic names in each member's subscription in turn. If the number of names times the
+/// number of members exceeds it, a set of all subscribed names is built instead.
 const LINEAR_SEARCH_MAX: usize = 20_000;
 
 impl ConsumerGroup {
     /// Checks that there is memory for a new member or for the growth of its metadata, and for the partitions of topics
-    /// that are new to the group. `matched` are the topics of the member's regular expression, if the group has no
-    /// entry for them yet.
+    /// that are new to the group. `matched` lists the topics that match the member's regular expression, if the group
+    /// has not stored them yet.
     pub(super) fn check_memory(
         &self,
         context: &Context<'_>,
@@ -74,7 +75,8 @@ impl ConsumerGroup {
             .is_err()
     }
 
-    /// Returns whether there is memory to replace a regular expression's `known` matches.
+    /// Returns whether there is memory to replace `known`, the topics stored for a regular expression, with its new
+    /// matching topics.
     pub(super) fn has_memory_for_matches(
         &self,
         context: &Context<'_>,

@@ -423,8 +423,9 @@ impl World {
         }
     }
 
-    /// Applies a client's assignment, revoking before acquiring. The client acquires nothing while a request with an
-    /// unknown outcome may have reported that it does not own the partitions.
+    /// Applies a client's assignment, revoking partitions before acquiring new ones. The client acquires nothing while
+    /// the outcome of a heartbeat is unknown, because that heartbeat may have told the coordinator that the client does
+    /// not own those partitions.
     fn apply(&mut self, at: usize) {
         let client = &mut self.clients[at];
         if !client.classic && client.running {

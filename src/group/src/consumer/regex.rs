@@ -1,13 +1,13 @@
 //! Subscriptions by regular expression.
 //!
-//! The coordinator neither compiles nor matches expressions, and it does not know the ACLs. When a
-//! member's matches are missing or older than the metadata, its heartbeat fails with
-//! [`GroupError::UnresolvedRegex`]; the caller computes the matches with the requester's permissions
-//! and repeats the heartbeat. A member is given partitions only in its own heartbeat, so it never
-//! gets a topic that it may not describe.
+//! The coordinator neither compiles nor matches expressions, and it does not know the ACLs. It only stores each
+//! expression's matches: the list of matching topics. When a member's matches are missing or older than the metadata,
+//! its heartbeat fails with [`GroupError::UnresolvedRegex`]; the caller computes the matches with the requester's
+//! permissions and repeats the heartbeat. A member is given partitions only in its own heartbeat, so it never gets a
+//! topic that it may not describe.
 //!
-//! Kafka keeps one list of matches for each expression, filtered with the permissions of whichever
-//! member triggered the refresh. Here there is one list for each expression and access scope.
+//! Kafka keeps one list of matches for each expression, filtered with the permissions of whichever member triggered the
+//! refresh. Here there is one list for each expression and access scope, which identifies the requester's permissions.
 
 use std::sync::Arc;
 
@@ -19,14 +19,15 @@ use crate::error::GroupError;
 use crate::records::{ConsumerMemberValue, RegexValue};
 use crate::request::{ConsumerHeartbeat, RegexMatches};
 
-/// Builds the key of an expression's matches in an access scope. The prefix is invalid in RE2, so
-/// the key differs from every unscoped expression.
+/// Builds the key `(?#SCOPE)REGEX`, under which an expression's matching topics are stored for requesters with the
+/// permissions `scope`. The prefix is invalid in RE2, so the key cannot collide with a plain expression.
 pub(super) fn scoped_key(regex: Option<&str>, scope: Option<&str>) -> Option<Arc<str>> {
     let (regex, scope) = regex.filter(|regex| !regex.is_empty()).zip(scope)?;
     Some(Arc::from(format!("(?#{scope}){regex}")))
 }
 
-/// Returns the key of a member's matches, if it subscribes by regular expression.
+/// Returns the key under which the topics that match a member's regular expression are stored, or `None` if the member
+/// has no such subscription.
 pub(super) fn key_of(member: &ConsumerMemberValue) -> Option<&Arc<str>> {
     member.scoped_regex.as_ref().or(regex_of(member))
 }
@@ -36,9 +37,9 @@ fn regex_of(member: &ConsumerMemberValue) -> Option<&Arc<str>> {
 }
 
 impl ConsumerGroup {
-    /// Returns the request's matches if they are newer than the group's.
+    /// Returns the regular expression matches in the request, if they are newer than those that the group has stored.
     ///
-    /// They are accepted even if the metadata has changed again since, so that frequent changes
+    /// They are accepted even if the metadata has changed again since they were computed, so that frequent changes
     /// cannot starve a member. The next heartbeat catches up.
     ///
     /// # Errors
@@ -62,7 +63,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Returns the matched topics if the group has no entry for them yet, for the memory check.
+    /// Returns the topics that match the request's regular expression, if the group has not stored them yet. The memory
+    /// check needs them.
     pub(super) fn new_matches<'a>(
         &self,
         member: &ConsumerMemberValue,
@@ -96,8 +98,8 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Returns whether the matches replace different ones. Without memory for additional topics,
-    /// only removals are applied, and the next heartbeat tries again.
+    /// Stores the topics that match a regular expression, and returns whether they replaced a different list. If there
+    /// is no memory for additional topics, only removals are applied, and the next heartbeat tries again.
     fn store_matches(
         &mut self,
         context: &Context<'_>,

@@ -188,8 +188,11 @@ fn partition_is_revoked_before_reassignment() {
     assert_eq!(harness.description().state, "Stable");
     let second = harness.heartbeat(joining("b", &["alpha"])).unwrap();
     assert_eq!((second.member_epoch, second.assignment), (2, Some(vec![])));
-    let told = harness.heartbeat(request("a", 1)).unwrap();
-    assert_eq!((told.member_epoch, told.assignment), (1, alpha(&[0, 1])));
+    let reported = harness.heartbeat(request("a", 1)).unwrap();
+    assert_eq!(
+        (reported.member_epoch, reported.assignment),
+        (1, alpha(&[0, 1]))
+    );
     assert_eq!(harness.heartbeat(request("b", 2)).unwrap().assignment, None);
     assert_eq!(harness.description().state, "Reconciling");
     let done = harness.owning("a", 1, &[(1, &[0, 1])]).unwrap();
@@ -596,8 +599,8 @@ fn target_assignment_is_balanced_after_1000_joins() {
     }
     machine.check_invariants();
     let inputs = harness.inputs();
-    let asked = Request::ConsumerDescribe("g".into());
-    let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1_000), asked);
+    let requested = Request::ConsumerDescribe("g".into());
+    let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1_000), requested);
     let Reply::ConsumerDescribed(Ok(description)) = &outcome.replies[0].1 else {
         panic!("expected a group description");
     };

@@ -117,8 +117,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Reserves memory for an offset. Replacing an offset without larger metadata needs none, so groups can keep
-    /// committing at the memory limit.
+    /// Reserves memory for an offset. Replacing an existing offset needs no extra memory unless its metadata grows, so
+    /// groups can keep committing at the memory limit.
     fn reserve_memory(
         &self,
         step: &mut Step<'_>,

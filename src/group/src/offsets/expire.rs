@@ -33,13 +33,13 @@ pub(crate) struct ScanPosition {
 
 /// The position of the scan that removes offsets of deleted topics.
 ///
-/// Pending offsets are scanned first: one that its transaction commits during the scan is then
-/// still found among the committed offsets.
+/// The pending offsets of open transactions are scanned before the committed offsets. If a transaction commits during
+/// the scan, its offsets are therefore still found in the second phase.
 #[derive(Debug)]
 pub(crate) enum DeletionScan {
-    /// Among the pending offsets, after this partition.
+    /// The scan is in the pending (transactional) offsets, and resumes after this partition.
     Pending(Option<OffsetKey>),
-    /// Among the committed offsets.
+    /// The scan is in the committed offsets, at this position.
     Committed(ScanPosition),
 }
 
@@ -218,10 +218,10 @@ impl Groups {
         }
     }
 
-    /// Removes the next partition's pending offsets if their topic was deleted.
+    /// Removes the next partition's pending (transactional) offsets if their topic was deleted.
     ///
-    /// A tombstone removes all offsets of its partition on replay, committed or pending. None is
-    /// written if one of them belongs to a re-created topic; that later offset takes precedence.
+    /// On replay, a tombstone removes all offsets of its partition, committed or pending. So if any of those offsets
+    /// belongs to a re-created topic of the same name, no tombstone is written, and that later offset takes precedence.
     fn scan_pending(
         &mut self,
         step: &mut Step<'_>,

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 
 use regex_syntax::escape;
 
-/// The most `\p` and `\P` classes in an expression. Each expands to hundreds of ranges.
+/// The maximum number of `\p` and `\P` Unicode classes in an expression. Each expands to hundreds of ranges.
 const UNICODE_CLASSES_MAX: usize = 64;
-/// The most large classes after `(?i)`. Case folding visits every code point of a class, up to 1.1
-/// million, and it happens before the size limit of the program applies.
+/// The maximum number of large character classes after the case-insensitive flag `(?i)`. Case folding visits every code
+/// point of a class, up to 1.1 million, and it happens before the size limit of the compiled expression applies.
 const FOLDED_CLASSES_MAX: usize = 4;
 /// Ranges that end below this code point are cheap to case-fold.
 const SMALL_RANGE_END: char = '\u{100}';
@@ -31,7 +31,8 @@ pub(super) struct Translator<'a> {
     out: String,
     /// Whether the previous token was a repetition operator. RE2 does not allow two in a row.
     repeated: bool,
-    /// Whether an `i` flag has occurred. Its scope is ignored, which errs on the safe side.
+    /// Whether a case-insensitive flag (`i`) has occurred. It is assumed to apply to the rest of the expression, which
+    /// can only overestimate the cost of case folding.
     may_fold: bool,
     unicode_classes: usize,
     folded_classes: usize,

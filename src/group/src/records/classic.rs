@@ -8,10 +8,11 @@ use uuid::Uuid;
 
 use super::{RecordError, version};
 
-/// The tagged field of a version 4 offset that holds `expire_ms`. Not one of Kafka's, which skips it.
+/// The tag of the field that holds `expire_ms` in a version 4 offset record. The field is a Tailwater extension, which
+/// Kafka skips.
 const EXPIRE_MS_TAG: u32 = 10_000;
 
-/// A committed offset (keys 0 and 1).
+/// The record value of a committed offset (key versions 0 and 1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OffsetValue {
     pub(crate) offset: i64,
@@ -81,7 +82,7 @@ impl OffsetValue {
     }
 }
 
-/// A classic group (key 2).
+/// The record value of a classic group (key version 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupValue {
     /// The protocol type, or empty if the group has none.

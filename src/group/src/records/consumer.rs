@@ -8,7 +8,8 @@ use uuid::Uuid;
 
 use super::{RecordError, first_tag, version};
 
-/// The tagged field of a member that holds `scoped_regex`. Not one of Kafka's, which skips it.
+/// The tag of the field that holds `scoped_regex` in a member's record. The field is a Tailwater extension, which Kafka
+/// skips.
 const SCOPED_REGEX_TAG: u32 = 10_000;
 
 fn no_tags(reader: &mut Reader<'_>) -> Result<(), RecordError> {
@@ -27,7 +28,7 @@ fn write_strings(writer: &mut Writer, texts: &[Arc<str>]) {
     }
 }
 
-/// A group's metadata (key 3).
+/// The record value of a group's metadata (key version 3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsumerGroupValue {
     pub(crate) epoch: i32,
@@ -62,7 +63,7 @@ fn write_i64_tag(writer: &mut Writer, value: i64) {
     }
 }
 
-/// A member's metadata (key 5).
+/// The record value of a member's metadata (key version 5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsumerMemberValue {
     pub(crate) instance: Option<Arc<str>>,
@@ -71,7 +72,8 @@ pub(crate) struct ConsumerMemberValue {
     pub(crate) client_host: Arc<str>,
     pub(crate) topic_names: Vec<Arc<str>>,
     pub(crate) topic_regex: Option<Arc<str>>,
-    /// The key of `topic_regex`'s matches, if ACLs restrict them: `(?#SCOPE)REGEX`.
+    /// If ACLs restrict which topics the member may describe, the key under which the topics that match `topic_regex`
+    /// are stored: `(?#SCOPE)REGEX`.
     pub(crate) scoped_regex: Option<Arc<str>>,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) assignor: Option<Arc<str>>,
@@ -175,7 +177,7 @@ impl ClassicMetadata {
     }
 }
 
-/// The epoch of the target assignment (key 6).
+/// The record value with the epoch of the target assignment (key version 6).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TargetEpochValue {
     pub(crate) epoch: i32,
@@ -206,7 +208,8 @@ impl TargetEpochValue {
 pub(crate) struct AssignedTopic {
     pub(crate) topic: Uuid,
     pub(crate) partitions: Vec<i32>,
-    /// The epoch at which each partition was assigned, if known (key 8 only).
+    /// The member epoch at which each partition was assigned, if known. Only current-assignment records (key version 8)
+    /// have it.
     pub(crate) epochs: Option<Vec<i32>>,
 }
 
@@ -237,7 +240,7 @@ fn write_assigned(writer: &mut Writer, topics: &[AssignedTopic]) {
     }
 }
 
-/// A member's target assignment (key 7).
+/// The record value of a member's target assignment (key version 7).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TargetMemberValue {
     pub(crate) topics: Vec<AssignedTopic>,
@@ -260,12 +263,13 @@ impl TargetMemberValue {
     }
 }
 
-/// A member's current assignment (key 8).
+/// The record value of a member's current assignment (key version 8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CurrentValue {
     pub(crate) epoch: i32,
     pub(crate) previous_epoch: i32,
-    /// 0 is stable, 1 unrevoked partitions, 2 unreleased partitions, 127 unknown.
+    /// The member's reconciliation state: 0 for stable, 1 for unrevoked partitions, 2 for unreleased partitions, 127
+    /// for unknown.
     pub(crate) state: i8,
     pub(crate) assigned: Vec<AssignedTopic>,
     pub(crate) to_revoke: Vec<AssignedTopic>,
@@ -298,7 +302,7 @@ impl CurrentValue {
     }
 }
 
-/// The topics that match a regular expression (key 16).
+/// The record value with the topics that match a regular expression (key version 16).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RegexValue {
     pub(crate) topics: Vec<Arc<str>>,

@@ -177,15 +177,16 @@ impl Default for Limits {
     }
 }
 
-/// The source of a compressed batch, which determines the format variants that are accepted.
+/// Where a compressed batch came from (a producer or a log), which determines the format variants that are accepted.
 ///
 /// The compression formats allow more than Kafka clients can decode: Java fails on linked lz4 blocks, and librdkafka on
 /// a second gzip member. `testdata/codec-variants.txt` lists which client reads which variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A produce request. Only variants that every client can read are accepted.
+    /// The batch comes from a produce request. Only format variants that every client can read are accepted.
     Producer,
-    /// A log. Every valid variant is accepted, because the batch has already been acknowledged.
+    /// The batch comes from a log. Every valid format variant is accepted, because the batch has already been
+    /// acknowledged.
     Log,
 }
 

@@ -330,7 +330,7 @@ fn held_bytes_max(codec: Codec) -> usize {
         Codec::None => 0,
         Codec::Gzip | Codec::Snappy => 64 << 10,
         Codec::Lz4 => 128 << 10,
-        // The context, the level 3 window and one chunk.
+        // The limit covers the zstd context, the level 3 window and one output chunk.
         Codec::Zstd => 3 * MIB,
     }
 }

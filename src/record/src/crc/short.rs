@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use super::{ONE, POLYNOMIAL};
 
-/// The input size above which `crc_fast` is equally fast.
+/// The input size above which the `crc_fast` crate is as fast as this module.
 const BYTES_MAX: usize = 16 << 10;
 const LANE_WORDS: usize = 14;
 

@@ -43,7 +43,7 @@ pub(super) fn decrypt_key(
     encrypted: &[u8],
     password: &str,
 ) -> Result<PrivateKeyDer<'static>, StoreError> {
-    // The crate indexes without bounds checks, so it gets a checked and re-encoded structure.
+    // The `jks` crate indexes its input without checking lengths, so validate and re-encode the structure first.
     let checked = || {
         let [algorithm, data] = asn1::fields(encrypted)?[..] else {
             return None;

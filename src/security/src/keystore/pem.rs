@@ -9,7 +9,7 @@ use crate::asn1::Element;
 /// Parses certificates and private keys. Other blocks, text between blocks and `#` comments are skipped.
 pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
     let text = String::from_utf8_lossy(bytes);
-    // In a value that was joined into one line, a leading comment has no end.
+    // If the value was joined into one line, no line break marks the end of a leading `#` comment.
     let is_joined = text.lines().nth(1).is_none();
     let lines = text
         .lines()

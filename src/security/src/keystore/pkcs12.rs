@@ -20,12 +20,12 @@ const LOCAL_KEY_ID: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x09\x15";
 /// The limit on the number of certificates in a key's chain.
 const CHAIN_LENGTH_MAX: usize = 16;
 
-/// Checks for a SEQUENCE with a long-form length, which no text starts with.
+/// Detects PKCS#12 by its first bytes: a DER SEQUENCE with a long-form length, which no text file starts with.
 pub(super) fn has_magic(bytes: &[u8]) -> bool {
     matches!(bytes, [SEQUENCE, 0x80..=0x84, ..])
 }
 
-/// A file taken apart.
+/// The parts of a PKCS#12 file, separated so that each can be decrypted on its own.
 #[derive(Default)]
 struct Parts<'a> {
     /// Encrypted `ContentInfo`s, which usually hold the certificates.
@@ -48,8 +48,8 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Entries, Sto
             skipped_encrypted = !std::mem::take(&mut parts.encrypted_safes).is_empty()
         }
         Err(error) if is_unsupported(&error) => return Err(StoreError::UnsupportedPkcs12),
-        // The MAC is checked first, so other errors come from decryption: of a key with its own password, or of
-        // a part that fails again below.
+        // The library checks the MAC first, so any other error is a decryption failure and can be ignored: either a key
+        // has its own password, or the same part fails again below and is reported there.
         Ok(_) | Err(_) => {}
     }
     let archive = open(
@@ -156,7 +156,7 @@ fn local_key_id(attributes: Element<'_>) -> Option<Vec<u8>> {
     })
 }
 
-/// Decodes safes and bags by wrapping them in an archive without a MAC.
+/// Decodes PKCS#12 containers (safes) and their items (bags) by wrapping them in an archive without a MAC.
 fn open(safes: &[&[u8]], bags: &[&[u8]], password: &str) -> Result<Pkcs12Archive, Error> {
     let data = |items: &[&[u8]]| {
         let payload = encode(OCTET_STRING, &[&encode(SEQUENCE, items)]);

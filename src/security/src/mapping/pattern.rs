@@ -152,7 +152,8 @@ impl<'a> Translator<'a> {
             (length.min, length.max) = (length.min.min(other.min), length.max.max(other.max));
         }
         if has_alternatives {
-            // The crate rewrites `.*a|.*b` to `.*(?:a|b)`, which prefers another match. This branch prevents that.
+            // The `regex` crate optimizes `.*a|.*b` to `.*(?:a|b)`, which can select a different match than Java. An
+            // extra alternative prevents that optimization.
             self.output.push('|');
             self.output.push_str(NEVER);
         }
@@ -177,7 +178,7 @@ impl<'a> Translator<'a> {
         Ok(total)
     }
 
-    /// Translates one atom. Returns `None` for those that no quantifier may follow.
+    /// Translates one regex atom. Returns `None` if the atom cannot take a quantifier.
     fn atom(&mut self, depth: usize, total: &mut Length) -> Result<Option<Length>, String> {
         if self.eat("^") || self.eat(r"\A") {
             self.output.push('^');
@@ -225,7 +226,8 @@ impl<'a> Translator<'a> {
         } else {
             return Ok(atom);
         };
-        // In both cases Java's backtracking leaves other text in the groups than the crate does.
+        // Reject the two constructs below, for which Java's backtracking captures different text than the `regex`
+        // crate.
         if !is_optional && atom.min == 0 {
             return unsupported("a repeated group that can be empty");
         }
@@ -280,7 +282,7 @@ impl<'a> Translator<'a> {
                     ':' => break,
                     '-' if enables => enables = false,
                     'i' => self.ignores_case = enables,
-                    // These concern line terminators only.
+                    // These flags only affect line terminators, which the input never contains.
                     's' | 'd' => {}
                     flag => return unsupported(&format!("the flag `{flag}`")),
                 }

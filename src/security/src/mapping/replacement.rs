@@ -13,13 +13,14 @@ enum Piece {
 }
 
 impl Replacement {
-    /// Parses `text` for a pattern whose capturing groups, from group 1 on, have these names.
+    /// Parses a replacement. `groups` has the names of the pattern's capturing groups, starting with group 1.
     ///
-    /// Whatever makes Kafka throw when the rule matches is an error here.
+    /// A replacement that would make Kafka throw when the rule matches is rejected here, at parse time.
     pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, String> {
         let missing = |group: &str| format!("the replacement refers to the missing group {group}");
         let mut pieces = Vec::new();
-        // Kafka keeps a reference to a missing group as literal text, but only one, and only if there are groups.
+        // Kafka treats a reference to a nonexistent group as literal text, but only once per replacement, and only if
+        // the pattern has capturing groups.
         let mut allows_missing = !groups.is_empty();
         let mut rest = text;
         while let Some(character) = take_char(&mut rest) {
@@ -27,7 +28,8 @@ impl Replacement {
                 '\\' => {
                     let escaped =
                         take_char(&mut rest).ok_or("the replacement ends with a backslash")?;
-                    // Kafka escapes such a dollar sign a second time, which makes it a reference again.
+                    // If `\$` is followed by the number of a nonexistent group, Kafka escapes it a second time, which
+                    // turns it back into a group reference.
                     if escaped == '$'
                         && !groups.is_empty()
                         && first_digit(rest)?.is_some_and(|digit| digit > groups.len())

@@ -12,7 +12,8 @@ use super::jwt::{Fields, decode_base64};
 /// The names of the certificate thumbprints, in a key and in a token's header.
 const THUMBPRINTS: [&str; 2] = ["x5t", "x5t#S256"];
 
-/// A supported signature algorithm (RFC 7518, RFC 8037). HMACs are not: whoever can read the JWKS could sign.
+/// A supported signature algorithm (RFC 7518, RFC 8037). HMAC algorithms are unsupported, because anyone who can read
+/// the JWKS could then sign tokens.
 #[derive(Clone, Copy)]
 pub(super) enum Algorithm {
     Rsa(&'static RsaParameters),
@@ -100,7 +101,7 @@ pub(super) struct Key {
     public: PublicKey,
     id: Option<String>,
     algorithm: Option<String>,
-    /// In the order of [`THUMBPRINTS`].
+    /// The key's certificate thumbprints, in the order of [`THUMBPRINTS`].
     thumbprints: [Option<Vec<u8>>; 2],
 }
 
@@ -179,7 +180,8 @@ impl KeySet {
         self.0.len()
     }
 
-    /// Selects the first key that matches a token's header. As in Kafka, a key's `alg` only decides among several.
+    /// Selects the first key that matches a token's header. As in Kafka, a key's `alg` is considered only if several
+    /// keys match.
     pub(super) fn select(
         &self,
         header: &Fields,

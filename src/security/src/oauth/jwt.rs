@@ -87,7 +87,8 @@ impl Fields {
     }
 }
 
-/// Rejects duplicate names, on whose meaning the provider's parser and ours could disagree.
+/// A JSON visitor that rejects duplicate field names, which the identity provider's parser and ours could interpret
+/// differently.
 struct FieldsVisitor;
 
 impl<'de> Visitor<'de> for FieldsVisitor {

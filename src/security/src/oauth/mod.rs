@@ -70,10 +70,11 @@ impl Validator {
         }
     }
 
-    /// Replaces the keys with the usable ones of a JWKS (RFC 7517), and returns their number.
+    /// Replaces the keys with the usable keys of a JWKS (RFC 7517), and returns how many there are.
     ///
     /// # Errors
-    /// The document is not a JWKS, and the old keys stay. Or it has no usable key, and the old keys are revoked.
+    /// If the document is not a JWKS, the old keys stay in use. If it is a JWKS without a usable key, the old keys are
+    /// revoked.
     pub fn replace_keys(&self, json: &[u8]) -> Result<usize, String> {
         let keys = KeySet::parse(json)?;
         let usable = keys.len();

@@ -60,7 +60,7 @@ impl Identities {
             return Err(first_error
                 .unwrap_or_else(|| format!("there is no private key in {}", key_store.name())));
         }
-        // A keystore may also hold the key of the CA that signed the other entries.
+        // Sort CA keys last: a keystore may also hold the key of the CA that signed the other entries.
         identities.sort_by_key(|identity| {
             let own = identity.cert.first().and_then(|own| parse_certificate(own));
             own.is_some_and(|own| own.is_ca())

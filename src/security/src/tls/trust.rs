@@ -76,7 +76,8 @@ impl Trust {
                 has_name_constraints: false,
             });
         }
-        // webpki does not look at the key usage extension. Every supported handshake has the peer sign.
+        // webpki ignores the key usage extension, so check it here. In every supported handshake the peer uses its key
+        // to sign.
         let key_usage = certificate
             .key_usage()
             .map_err(|_| CertificateError::BadEncoding)?;
@@ -117,7 +118,8 @@ impl Trust {
 }
 
 /// Checks whether a certificate may sign others. Without this check, whoever has the key of a trusted end-entity
-/// certificate could issue any identity. A v1 certificate has no extensions to say so, and Java allows it.
+/// certificate could issue any identity. As in Java, an X.509 v1 certificate may sign, since it has no extensions that
+/// could mark it as a CA.
 pub(super) fn may_issue(certificate: &X509Certificate<'_>) -> bool {
     let key_usage = certificate.key_usage();
     let may_sign =

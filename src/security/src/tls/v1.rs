@@ -16,7 +16,7 @@ use crate::asn1::{EXPLICIT_0, Element, INTEGER, SEQUENCE, encode};
 pub(super) struct EndEntity<'a> {
     /// The certificate itself, or the v3 copy of a v1 certificate.
     pub(super) der: CertificateDer<'a>,
-    /// For a copy: its `TBSCertificate`, and the original one.
+    /// If `der` is a v3 copy: the signed part (`TBSCertificate`) of the copy, and that of the v1 original.
     substitution: Option<(Vec<u8>, &'a [u8])>,
 }
 
@@ -59,7 +59,8 @@ impl<'a> EndEntity<'a> {
     }
 }
 
-/// A signature algorithm that verifies the original of an [`EndEntity`] in place of the copy.
+/// A signature algorithm that verifies the signature over the original v1 certificate when webpki passes it the v3 copy
+/// in an [`EndEntity`].
 #[derive(Debug)]
 pub(super) struct Adapter<'a> {
     inner: &'static dyn SignatureVerificationAlgorithm,

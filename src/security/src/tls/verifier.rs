@@ -84,9 +84,9 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HostnameCheck {
     Disabled,
-    /// By subject alternative names, as public CAs require.
+    /// Match the host name against the subject alternative names only, as public CAs require.
     AlternativeNames,
-    /// Also by the common name if the certificate has no DNS names, as Java does.
+    /// Match the subject alternative names, or the common name if the certificate has no DNS names, as Java does.
     AlternativeNamesOrCommonName,
 }
 

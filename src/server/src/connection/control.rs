@@ -115,7 +115,7 @@ impl ConnectionControl {
     }
 
     /// Records that a response was sent at `at`. `sent` is the connection's total of bytes sent.
-    pub(crate) fn answered(&self, sent: usize, at: Instant) {
+    pub(crate) fn responded(&self, sent: usize, at: Instant) {
         self.last_active.set(at);
         self.requests.set(self.requests.get() + 1);
         self.sent.set(sent as u64);

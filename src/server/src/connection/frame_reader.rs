@@ -101,11 +101,11 @@ pub(crate) struct FrameReader<R> {
 struct Ahead {
     bytes: Vec<u8>,
     used: usize,
-    /// Set if the buffer exceeds [`READ_STEP_UNCHARGED_BYTES`].
+    /// The buffer's reservation of request memory. Present only if the buffer exceeds [`READ_STEP_UNCHARGED_BYTES`].
     charge: Option<Charge>,
 }
 
-/// A frame that is incomplete or not yet charged.
+/// A frame that is incomplete, or whose request memory is not yet reserved.
 struct Arriving {
     length: usize,
     /// The frame's buffer, sized to the current growth step.
@@ -171,7 +171,7 @@ impl<R: ByteSource> FrameReader<R> {
         next.inspect_err(|_| self.forget())
     }
 
-    /// Reads once, between frames.
+    /// Performs one socket read while no frame is partially received.
     fn poll_step(&self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<usize>> {
         let step = match self
             .resources
@@ -189,7 +189,8 @@ impl<R: ByteSource> FrameReader<R> {
         polled
     }
 
-    /// Turns a buffer that holds exactly one frame into that frame without copying, charging its full capacity.
+    /// Turns a buffer that holds exactly one frame into that frame without copying. Reserves request memory for the
+    /// buffer's full capacity.
     fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
         let (memory, usage) = (&self.resources.request_memory, &self.control.usage);
         if let Some((&prefix, rest)) = came.split_first_chunk()
@@ -275,7 +276,7 @@ impl<R: ByteSource> FrameReader<R> {
                 read: began,
             }));
         }
-        // Size the buffer from the bytes received, up to the limit for uncharged frames.
+        // Size the buffer from the bytes received, up to the size that a frame may reach before its memory is reserved.
         let step =
             (came.len() * FRAME_GROWTH_FACTOR).clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
         let mut body = vec![0; length.min(step)];
@@ -297,7 +298,8 @@ impl<R: ByteSource> FrameReader<R> {
         loop {
             ready!(frame.poll_fill(cx, &self.source, &self.control))?;
             if frame.charge.is_none() && frame.arrived >= frame.length.min(SMALL_FRAME_BYTES_MAX) {
-                // While waiting for memory, release the read-ahead charge, which others may be waiting for.
+                // While this frame waits for memory, release the reservation for read-ahead bytes, because other
+                // connections may be waiting for that memory.
                 let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
                 self.ahead.charge.take_if(|_| charge.is_pending());
                 frame.charge = Some(ready!(charge));
@@ -350,8 +352,8 @@ impl Arriving {
         Poll::Ready(Ok(()))
     }
 
-    /// Reserves memory for the whole frame. A large frame is not charged while a long poll precedes it; it is polled
-    /// again when that request completes.
+    /// Reserves memory for the whole frame. A large frame reserves nothing while it is queued behind a long-polling
+    /// request; the frame is polled again when that request completes.
     fn poll_charge(
         &mut self,
         cx: &mut Context<'_>,

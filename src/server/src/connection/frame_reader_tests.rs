@@ -175,10 +175,10 @@ fn invalid_length_ends_stream() {
             let Fixture {
                 mut frames, memory, ..
             } = fixture(vec![stream], false);
-            let refused = frames.next().await.unwrap_err();
+            let rejected = frames.next().await.unwrap_err();
             assert!(
-                matches!(refused, FrameError::Length(_)),
-                "{length}: {refused}"
+                matches!(rejected, FrameError::Length(_)),
+                "{length}: {rejected}"
             );
             assert_eq!(memory.available(), MEMORY);
         });

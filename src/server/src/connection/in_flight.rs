@@ -46,7 +46,7 @@ impl<R> InFlight<R> {
         self.exchanges.is_empty()
     }
 
-    /// Appends a request that has finished its ordered stage.
+    /// Appends a request that has finished its ordered stage (the part that must run in request order).
     pub(super) fn push(&mut self, exchange: Box<InFlightRequest<R>>) {
         assert!(self.admits(&exchange), "the request was admitted");
         self.bytes += exchange.frame_bytes;
@@ -62,9 +62,9 @@ impl<R> InFlight<R> {
         while let Some(oldest) = self.exchanges.get_mut(self.ready)
             && poll(oldest).is_ready()
         {
-            let brings_answer = oldest.reply.answer.total_bytes > 0;
+            let has_own_response = oldest.reply.answer.total_bytes > 0;
             assert!(
-                self.ready == 0 || !brings_answer,
+                self.ready == 0 || !has_own_response,
                 "only an exclusive request, which is always first, has its own response buffer"
             );
             self.ready += 1;

@@ -14,7 +14,7 @@ fn exchange(number: usize, ordering: RequestOrdering, bytes: usize) -> Box<InFli
 }
 
 /// Returns the requests whose responses are sent when those in `durable` are complete.
-fn answered(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
+fn responded(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
     let polled = in_flight.poll_ready(|exchange| match durable.contains(&exchange.request) {
         true => Poll::Ready(()),
         false => Poll::Pending,
@@ -29,8 +29,8 @@ fn answered(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
 fn response_waits_for_earlier_responses() {
     let mut in_flight = InFlight::default();
     (1..=3).for_each(|number| in_flight.push(exchange(number, Pipelined, 10)));
-    assert!(answered(&mut in_flight, &[2, 3]).is_empty());
-    assert_eq!(answered(&mut in_flight, &[1, 2, 3]), [1, 2, 3]);
+    assert!(responded(&mut in_flight, &[2, 3]).is_empty());
+    assert_eq!(responded(&mut in_flight, &[1, 2, 3]), [1, 2, 3]);
     assert!(in_flight.is_empty());
 }
 
@@ -51,7 +51,7 @@ fn the_number_in_flight_is_bounded() {
     let (mut in_flight, one_more) = (InFlight::default(), exchange(0, Pipelined, 1));
     (0..IN_FLIGHT_COUNT_MAX).for_each(|number| in_flight.push(exchange(number, Pipelined, 1)));
     assert!(!in_flight.admits(&one_more));
-    assert_eq!(answered(&mut in_flight, &[0]), [0]);
+    assert_eq!(responded(&mut in_flight, &[0]), [0]);
     assert!(in_flight.admits(&one_more));
 }
 
@@ -62,6 +62,6 @@ fn the_bytes_in_flight_are_bounded_but_one_request_always_fits() {
     in_flight.push(of(IN_FLIGHT_BYTES_MAX - 10));
     assert!(in_flight.admits(&of(10)) && !in_flight.admits(&of(11)));
     in_flight.push(exchange(2, Pipelined, 10));
-    assert_eq!(answered(&mut in_flight, &[1]), [1]);
+    assert_eq!(responded(&mut in_flight, &[1]), [1]);
     assert!(in_flight.admits(&of(11)));
 }

@@ -53,7 +53,8 @@ pub(crate) trait Service {
     /// The reason for closing the connection.
     fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Self::Request>>, CloseReason>;
 
-    /// Starts a request's ordered stage. Returns `true` if the stage completed immediately.
+    /// Starts a request's ordered stage, the part that must run in request order. Returns `true` if the stage completed
+    /// immediately.
     fn begin(&self, exchange: &mut InFlightRequest<Self::Request>) -> bool;
 
     /// Completes an ordered stage that [`Self::begin`] left unfinished. The future returns the request.
@@ -72,7 +73,7 @@ pub(crate) trait Service {
     ) -> Poll<()>;
 }
 
-/// A request in its ordered stage.
+/// A future that runs a request's ordered stage (the part that must run in request order) and returns the request.
 pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<InFlightRequest<R>>>;
 
 /// The reason that a connection closed.
@@ -87,7 +88,7 @@ pub(crate) enum CloseReason {
     #[error("{0}")]
     Send(#[from] SendError),
     #[error("{0}")]
-    SaslAuthenticator(#[from] AuthStateError),
+    Authentication(#[from] AuthStateError),
     #[error(
         "a request failed: an acks=0 produce, authentication, or a malformed or oversized message"
     )]
@@ -148,18 +149,19 @@ struct Connection<'a, S: Service> {
     unsent: Option<Box<Unsent>>,
     /// The reason that reading has stopped.
     ending: Option<CloseReason>,
-    /// Cleared once the step returns pending in this poll. A wakeup does not say which step it is for.
+    /// Whether reading (or, for `may_write`, writing) is still worth trying in this poll. Both start as `true`, because
+    /// a wakeup does not say which direction is ready, and each is cleared once its direction returns pending.
     may_read: bool,
     may_write: bool,
 }
 
-/// The state of the ordered stage.
+/// The state of the ordered stage, which starts the connection's requests one at a time.
 enum Ordered<'a, R> {
     /// Ready for the next frame.
     Idle,
     /// Throttled, because the client exceeded a quota.
     Muted(Sleep),
-    /// A request waits for those in flight.
+    /// A decoded request is waiting for earlier in-flight requests before it can start.
     Waits(Box<InFlightRequest<R>>),
     /// A request is executing. The timer schedules the next disconnect check for a long poll.
     Runs(OrderedStage<'a, R>, Option<Sleep>),
@@ -181,7 +183,8 @@ impl<S: Service> Connection<'_, S> {
         self.control.usage.look();
         (self.may_read, self.may_write) = (true, true);
         self.read(cx);
-        // Set after the first round, which is usually the only one.
+        // The start time for limiting this poll's duration. Taken only after the first iteration, which is usually the
+        // only one.
         let mut began = None;
         for _ in 0..ROUNDS_PER_POLL_MAX {
             if self.may_begin() || matches!(self.ordered, Ordered::Muted(_) | Ordered::Runs(..)) {
@@ -198,7 +201,7 @@ impl<S: Service> Connection<'_, S> {
                 self.ordered = Ordered::Ended;
             }
             if matches!(self.ordered, Ordered::Ended) && self.in_flight.is_empty() {
-                // Not busy, so the idle timeout bounds the wait for the last send.
+                // Mark the connection idle, so that the idle timeout bounds the wait for the final flush.
                 self.control.set_busy(false);
                 ready!(self.transport.poll_flush(cx));
                 return Poll::Ready(self.ending.take().unwrap_or(CloseReason::ByPeer));
@@ -215,7 +218,7 @@ impl<S: Service> Connection<'_, S> {
         Poll::Pending
     }
 
-    /// Reads a frame, one ahead of the one in the ordered stage.
+    /// Reads the next frame while the previous request is still being processed. At most one frame is read ahead.
     fn read(&mut self, cx: &mut Context<'_>) {
         if !self.may_read || self.next.is_some() || self.ending.is_some() {
             return;
@@ -290,7 +293,8 @@ impl<S: Service> Connection<'_, S> {
             }
         };
         let (overlaps, at_once) = (exchange.overlaps(), self.in_flight.admits(&exchange));
-        // A produce that starts immediately needs no timestamp here: decoding and validation are one stage.
+        // Skip the decode timestamp for a produce that starts immediately: its decoding and validation are timed as one
+        // stage.
         if !(overlaps && at_once) {
             exchange.stages.stamp_decoded();
         }
@@ -347,7 +351,7 @@ impl<S: Service> Connection<'_, S> {
             }
             let (at, mut closes) = (now(), false);
             while let Some(mut exchange) = self.in_flight.pop_sent() {
-                self.control.answered(self.transport.given(), at);
+                self.control.responded(self.transport.given(), at);
                 exchange.replied(at);
                 closes |= exchange.reply.then_close;
             }

@@ -38,7 +38,8 @@ pub(crate) struct Reply {
     pub(crate) admission: Admission,
     /// Whether to close the connection after sending. This is the only way to signal an error to an `acks=0` producer.
     pub(crate) then_close: bool,
-    /// Set if the request is to be recorded as slow or explained.
+    /// Set if the request's timings are to be recorded: it is slow, or its client ID asks for every request to be
+    /// recorded.
     pub(crate) slow_request: Option<Box<SlowRequestInfo>>,
 }
 

@@ -74,12 +74,12 @@ pub(super) fn send(
 /// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`ConnectionUsage`].
 pub(super) struct Unsent {
     pieces: Vec<Bytes>,
-    /// The number of pieces fully written.
+    /// The number of response buffers that have been fully written.
     sent: usize,
     /// The first response's resources. The others are produce responses, which hold none.
     admission: Admission,
     usage: Rc<ConnectionUsage>,
-    /// Bytes written in this step, and the deadline for reaching [`SEND_STEP_BYTES`].
+    /// The bytes written since the send timeout last restarted, and the deadline for reaching [`SEND_STEP_BYTES`].
     step_bytes: usize,
     step_due: Option<Sleep>,
     /// Whether the remaining bytes were copied into exact-size buffers.
@@ -138,18 +138,20 @@ impl Unsent {
         }
     }
 
-    /// Records the bytes that the peer has received since the last check. The socket would become writable only once a
-    /// third of its buffer is free.
+    /// Records the bytes that the peer has received since the last check. Writability is too coarse a sign of progress,
+    /// because the socket becomes writable only once a third of its buffer is free.
     fn look(&mut self, transport: &Transport) {
         let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
-            // `taken` can decrease when io_uring passes the socket a send that was already counted.
+            // Clamp at zero: the count of bytes received by the peer can decrease when io_uring hands the socket a send
+            // that was already counted.
             let more = taken.wrapping_sub(before).cast_signed().max(0);
             self.usage.writing.passed(more.cast_unsigned());
         }
     }
 
-    /// Handles a full socket: publishes the memory held, and copies the remaining bytes if the evictor requested it.
+    /// Handles a full socket: reports how much memory the unsent responses hold, and copies their remaining bytes if
+    /// the slow client evictor asked for that.
     fn stall(&mut self, transport: &Transport) {
         self.usage.writing.begin();
         self.look(transport);

@@ -26,7 +26,7 @@ struct Script {
     released: RefCell<Vec<u8>>,
     bell: Notify,
     /// The size of each response, in bytes.
-    answer_bytes: Cell<usize>,
+    response_bytes: Cell<usize>,
     ended: RefCell<Option<String>>,
     memory: RefCell<Option<RequestMemory>>,
     counters: RefCell<Option<Counters>>,
@@ -88,7 +88,7 @@ impl Service for Scripted {
             InFlightRequest::new(request, ordering, frame.bytes.len(), Stages::default());
         exchange.reply.then_close = kind == b'E';
         if !matches!(kind, b'A' | b'E') {
-            let total_bytes = self.0.answer_bytes.get().max(1);
+            let total_bytes = self.0.response_bytes.get().max(1);
             let answer = Bytes::from([&[id][..], &vec![0; total_bytes - 1]].concat());
             let pieces = [answer].into_iter().collect();
             exchange.reply.answer = Encoded {
@@ -121,12 +121,12 @@ impl Service for Scripted {
         &self,
         exchange: &mut InFlightRequest<Scripting>,
         cx: &mut Context<'_>,
-        answers: &mut BytesMut,
+        responses: &mut BytesMut,
     ) -> Poll<()> {
         if exchange.overlaps() {
             ready!(exchange.request.released.poll_unpin(cx));
             self.0.note("durable", exchange.request.id);
-            answers.extend(std::mem::take(&mut exchange.reply.answer).pieces);
+            responses.extend(std::mem::take(&mut exchange.reply.answer).pieces);
         }
         exchange.request.charge = None;
         Poll::Ready(())
@@ -195,7 +195,7 @@ async fn send(stream: &Stream, requests: &[(u8, u8)]) {
 }
 
 /// Reads `count` one-byte responses, or fewer if the connection closes.
-async fn answers(stream: &Stream, count: usize) -> Vec<u8> {
+async fn responses(stream: &Stream, count: usize) -> Vec<u8> {
     let mut ids = Vec::new();
     while ids.len() < count {
         let mut byte = [0];
@@ -232,7 +232,7 @@ fn responses_are_sent_in_request_order() {
                 script.release(id);
                 settle().await;
             }
-            answers(&stream, 3).await
+            responses(&stream, 3).await
         });
         assert_eq!(simulation.run_until_done(&client), [1, 2, 3]);
     }
@@ -243,7 +243,7 @@ fn pipelined_responses_follow_response_of_exclusive_request() {
     let mut simulation = Simulation::new(1);
     let script = Rc::<Script>::default();
     // The first response fills the socket, so that the following ones are ready together.
-    script.answer_bytes.set(1 << 20);
+    script.response_bytes.set(1 << 20);
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         (2..=4).for_each(|id| script.release(id));
         send(
@@ -275,10 +275,10 @@ fn fetch_starts_only_after_earlier_produces_complete() {
             assert_eq!(script.log(), ["begin 1", "begin 2"]);
             script.release(1);
             settle().await;
-            assert_eq!(answers(&stream, 1).await, [1]);
+            assert_eq!(responses(&stream, 1).await, [1]);
             assert!(!script.log().contains(&"begin 3".to_owned()));
             script.release(2);
-            assert_eq!(answers(&stream, 1).await, [2]);
+            assert_eq!(responses(&stream, 1).await, [2]);
             settle().await;
             // The fetch is waiting, so the request after it has not started.
             let log = script.log();
@@ -286,7 +286,7 @@ fn fetch_starts_only_after_earlier_produces_complete() {
             assert!(!log.contains(&"begin 4".to_owned()));
             script.release(3);
             script.release(4);
-            answers(&stream, 2).await
+            responses(&stream, 2).await
         });
         assert_eq!(simulation.run_until_done(&client), [3, 4]);
         let log = script.log();
@@ -303,7 +303,7 @@ fn exclusive_request_waits_for_earlier_requests() {
         settle().await;
         assert_eq!(script.log(), ["begin 1", "begin 2"]);
         script.release(2);
-        answers(&stream, 3).await
+        responses(&stream, 3).await
     });
     assert_eq!(simulation.run_until_done(&client), [1, 2, 3]);
 }
@@ -316,7 +316,7 @@ fn malformed_request_closes_connection_after_earlier_responses() {
         send(&stream, &[(b'P', 1), (b'X', 2), (b'O', 3)]).await;
         settle().await;
         script.release(1);
-        answers(&stream, 9).await
+        responses(&stream, 9).await
     });
     assert_eq!(simulation.run_until_done(&client), [1]);
     assert!(!script.log().contains(&"begin 3".to_owned()));
@@ -330,7 +330,7 @@ fn a_frame_with_an_impossible_length_ends_the_connection() {
     let client = run(&mut simulation, &script, |stream, _, _| async move {
         let http = Bytes::from_static(b"GET / HTTP/1.1\r\n\r\n");
         stream.write_vectored_all(&[http]).await.unwrap();
-        answers(&stream, 1).await
+        responses(&stream, 1).await
     });
     assert!(simulation.run_until_done(&client).is_empty());
     assert!(
@@ -351,9 +351,9 @@ fn acks_0_request_sends_no_response_and_closes_on_failure() {
             script.release(id);
         }
         send(&stream, &[(b'A', 1), (b'O', 2)]).await;
-        assert_eq!(answers(&stream, 1).await, [2]);
+        assert_eq!(responses(&stream, 1).await, [2]);
         send(&stream, &[(b'E', 3)]).await;
-        answers(&stream, 1).await
+        responses(&stream, 1).await
     });
     assert!(simulation.run_until_done(&client).is_empty());
     assert_eq!(
@@ -413,7 +413,7 @@ fn drain_completes_in_flight_requests_and_cancels_parked_ones() {
             settle().await;
             script.release(2);
             script.release(1);
-            answers(&stream, 9).await
+            responses(&stream, 9).await
         },
     );
     assert_eq!(simulation.run_until_done(&client), [1, 2]);
@@ -425,7 +425,7 @@ fn drain_completes_in_flight_requests_and_cancels_parked_ones() {
         send(&stream, &[(b'F', 1)]).await;
         settle().await;
         control.send_command(ConnectionCommand::Drain);
-        answers(&stream, 9).await
+        responses(&stream, 9).await
     });
     assert!(simulation.run_until_done(&client).is_empty());
 }
@@ -434,7 +434,7 @@ fn drain_completes_in_flight_requests_and_cancels_parked_ones() {
 fn a_slow_reader_is_closed() {
     let mut simulation = Simulation::new(10);
     let script = Rc::<Script>::default();
-    script.answer_bytes.set(64 << 20);
+    script.response_bytes.set(64 << 20);
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         send(&stream, &[(b'O', 1)]).await;
         // The client never reads the response.
@@ -453,7 +453,7 @@ fn a_reader_that_makes_progress_is_not_closed() {
     let mut simulation = Simulation::new(11);
     let script = Rc::<Script>::default();
     const ANSWER: usize = 4 << 20;
-    script.answer_bytes.set(ANSWER);
+    script.response_bytes.set(ANSWER);
     let client = run(&mut simulation, &script, |stream, _, _| async move {
         send(&stream, &[(b'O', 1)]).await;
         let mut buffer = vec![0; 64 << 10];
@@ -486,7 +486,7 @@ fn in_flight_requests_are_limited_and_release_memory() {
         for id in 0..200 {
             script.release(id);
         }
-        let got = answers(&stream, 200).await;
+        let got = responses(&stream, 200).await;
         settle().await;
         assert_eq!(memory.available(), MEMORY);
         got
@@ -514,7 +514,7 @@ fn a_large_frame_behind_a_parked_fetch_is_charged_only_when_the_fetch_is_done() 
             let held = MEMORY - memory.available();
             assert!(held < LARGE as u64, "{held} held behind a parked fetch");
             script.release(1);
-            answers(&stream, 2).await
+            responses(&stream, 2).await
         };
         futures_util::future::join(sends, meanwhile).await.1
     });
@@ -534,11 +534,11 @@ fn connection_is_idle_only_with_nothing_in_flight() {
             settle().await;
             assert_eq!(idle(), None, "a parked fetch is not idle");
             script.release(1);
-            assert_eq!(answers(&stream, 1).await, [1]);
+            assert_eq!(responses(&stream, 1).await, [1]);
             sleep(Duration::from_secs(50)).await;
             assert!(idle().expect("nothing is in flight") >= Duration::from_secs(49));
             control.send_command(ConnectionCommand::Close);
-            answers(&stream, 1).map(|got| got.is_empty()).await
+            responses(&stream, 1).map(|got| got.is_empty()).await
         },
     );
     assert!(simulation.run_until_done(&client));
@@ -587,7 +587,7 @@ fn continuously_sending_client_does_not_starve_shard() {
         let stream = Stream::connect(ADDR).await.unwrap();
         let requests: Vec<_> = (0..100).map(|id| (b'O', id)).collect();
         send(&stream, &requests).await;
-        answers(&stream, 100).await.len()
+        responses(&stream, 100).await.len()
     });
     assert!(simulation.run_until_done(&client) > 50);
 }

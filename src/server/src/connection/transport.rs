@@ -1,6 +1,7 @@
 //! A connection's socket, with optional TLS.
 //!
-//! Tracks how many sent bytes the peer has received. The kernel is queried only when many may be outstanding.
+//! Tracks how many sent bytes the peer has received. The kernel is asked for that count only when many bytes may still
+//! be undelivered.
 
 use std::cell::Cell;
 use std::io;

@@ -92,7 +92,7 @@ impl IoProgress {
         Some(mark.seen - mark.since)
     }
 
-    /// Returns whether the stall could have lasted `least` by time `at`.
+    /// Returns whether the peer could have been stalled for the duration `least` by time `at`.
     fn may_be_stalled(&self, at: Instant, least: Duration) -> bool {
         let mark = self.0.get();
         mark.is_some_and(|mark| at - mark.since >= least)
@@ -103,10 +103,11 @@ impl IoProgress {
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionUsage {
     held: [Cell<u64>; POOLS],
-    /// Bytes held by unsent responses in each response memory pool (prompt and lagging readers).
+    /// Bytes held by unsent responses in each of the two response memory pools: one for clients that read promptly, one
+    /// for slow readers.
     pub(crate) replies: Cell<[u64; 2]>,
-    /// Set when others wait for response memory: the unsent bytes are then copied, to free the larger buffers that they
-    /// reference.
+    /// Set when other connections are waiting for response memory. This connection then copies its unsent bytes, to
+    /// free the larger buffers that those bytes reference.
     pub(crate) copies: Cell<bool>,
     /// Progress of reading an incomplete frame.
     pub(crate) reading: IoProgress,
@@ -142,7 +143,8 @@ impl ConnectionUsage {
         still.into_iter().flatten().max().unwrap_or_default()
     }
 
-    /// Returns whether a stall could have lasted `least`, so that the socket must be polled to confirm it.
+    /// Returns whether the peer could have been stalled for the duration `least`. If so, the socket must be polled to
+    /// confirm the stall.
     pub(crate) fn may_be_stalled(&self, at: Instant, least: Duration) -> bool {
         let mut waits = [&self.reading, &self.writing].into_iter();
         waits.any(|waits| waits.may_be_stalled(at, least))

@@ -40,7 +40,7 @@ const DISABLED: Rejection = (SECURITY_DISABLED, "No Authorizer is configured.");
 const UNKNOWN: Rejection = (INVALID_REQUEST, "Unknown patternFilter or entryFilter.");
 
 /// Returns the error if no authorizer is configured, or the client lacks permission for `operation` on the cluster.
-fn refusal(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Rejection> {
+fn rejection(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Rejection> {
     let authorizer = context.authorizer(shard);
     match authorizer.has_rules() {
         false => Some(DISABLED),
@@ -66,13 +66,13 @@ pub(crate) async fn describe(
         let response = DescribeAclsResponse::default().with_error_code(code);
         Response::DescribeAcls(response.with_error_message(Some(text(error_message))))
     };
-    if let Some(refusal) = refusal(shard, context, Operation::Describe) {
-        return refused(match refusal {
+    if let Some(rejection) = rejection(shard, context, Operation::Describe) {
+        return refused(match rejection {
             DISABLED => (
                 SECURITY_DISABLED,
                 "No Authorizer is configured on the broker",
             ),
-            refusal => refusal,
+            rejection => rejection,
         });
     }
     let Some(filter) = read_filter(&filter) else {
@@ -132,7 +132,7 @@ pub(crate) async fn create(
             .with_error_code(code)
             .with_error_message(message)
     };
-    if let Some((code, error_message)) = refusal(shard, context, Operation::Alter) {
+    if let Some((code, error_message)) = rejection(shard, context, Operation::Alter) {
         return response(vec![
             result(code, error_message.to_owned());
             request.creations.len()
@@ -209,7 +209,7 @@ pub(crate) async fn delete(
             .with_error_code(code)
             .with_error_message(Some(text(error_message)))
     };
-    if let Some((code, error_message)) = refusal(shard, context, Operation::Alter) {
+    if let Some((code, error_message)) = rejection(shard, context, Operation::Alter) {
         return response(vec![refused(code, error_message); request.filters.len()]);
     }
     let read: Vec<Option<AclFilter>> = request

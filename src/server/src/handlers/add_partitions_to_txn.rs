@@ -58,7 +58,7 @@ pub(crate) async fn handle(
         let results = match authorizer.may_transact(Operation::Write, &transaction.transactional_id)
         {
             true => one(shard, authorizer, version, transaction).await,
-            false => answer(transaction.topics, |_, _| {
+            false => reply(transaction.topics, |_, _| {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             }),
         };
@@ -91,7 +91,7 @@ async fn one(
         .cloned()
         .collect();
     if !are_there || !denied.is_empty() {
-        return answer(topics, |name, partition| {
+        return reply(topics, |name, partition| {
             if denied.contains(name) {
                 return TOPIC_AUTHORIZATION_FAILED;
             }
@@ -118,8 +118,8 @@ async fn one(
         }
     };
     match missing {
-        Err(error) => answer(topics, |_, _| code(error, version, FENCED_FROM)),
-        Ok(missing) => answer(topics, |name, partition| {
+        Err(error) => reply(topics, |_, _| code(error, version, FENCED_FROM)),
+        Ok(missing) => reply(topics, |name, partition| {
             let is_missing = missing
                 .get(name)
                 .is_some_and(|own| own.contains(&partition));
@@ -131,7 +131,7 @@ async fn one(
     }
 }
 
-fn answer(
+fn reply(
     topics: Vec<AddPartitionsToTxnTopic>,
     code: impl Fn(&str, i32) -> i16,
 ) -> Vec<AddPartitionsToTxnTopicResult> {

@@ -21,11 +21,11 @@ pub(crate) async fn replace(
     context: &RequestContext,
     request: AlterConfigsRequest,
 ) -> Response {
-    let changes = request.resources.into_iter().map(|asked| {
-        let configs = asked.configs.into_iter();
+    let changes = request.resources.into_iter().map(|requested| {
+        let configs = requested.configs.into_iter();
         let entries = configs.map(|c| (c.name.to_string(), c.value.map(|v| v.to_string())));
         ConfigChange {
-            resource: config_resource(asked.resource_type, &asked.resource_name),
+            resource: config_resource(requested.resource_type, &requested.resource_name),
             alteration: Alteration::Replace(entries.collect()),
         }
     });
@@ -47,13 +47,13 @@ pub(crate) async fn change(
     context: &RequestContext,
     request: IncrementalAlterConfigsRequest,
 ) -> Response {
-    let changes = request.resources.into_iter().map(|asked| {
-        let operations = asked.configs.into_iter().map(|config| {
+    let changes = request.resources.into_iter().map(|requested| {
+        let operations = requested.configs.into_iter().map(|config| {
             let value = config.value.map(|value| value.to_string());
             (config.name.to_string(), config.config_operation, value)
         });
         ConfigChange {
-            resource: config_resource(asked.resource_type, &asked.resource_name),
+            resource: config_resource(requested.resource_type, &requested.resource_name),
             alteration: Alteration::Operations(operations.collect()),
         }
     });
@@ -81,14 +81,14 @@ async fn alter(
     let mut work = YieldBudget::default();
     for change in changes {
         work.spend(1 + change.alteration.values().len()).await;
-        let refusal = match authorize_config(&authorizer, Operation::AlterConfigs, &change.resource)
-        {
-            None => refresh::check(shard, change.alteration.values())
-                .await
-                .err(),
-            refusal => refusal,
-        };
-        match refusal {
+        let rejection =
+            match authorize_config(&authorizer, Operation::AlterConfigs, &change.resource) {
+                None => refresh::check(shard, change.alteration.values())
+                    .await
+                    .err(),
+                rejection => rejection,
+            };
+        match rejection {
             Some(error) => denied.push((change.resource, Err(error))),
             None => allowed.push(change),
         }

@@ -30,8 +30,8 @@ pub(crate) fn handle(_: &Shard, context: &RequestContext, request: ApiVersionsRe
     })
 }
 
-/// The features that clients check, each at its maximum level, which is also the finalized one: the consumer group
-/// protocol (KIP-848), and transactions in which produce requests add their own partitions (KIP-890).
+/// The features that clients check: the consumer group protocol (KIP-848), and transactions in which produce requests
+/// add their own partitions (KIP-890). Each level is both the maximum supported and the finalized level.
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
 
 /// Builds the response: the supported APIs and, if `version` allows, the features.

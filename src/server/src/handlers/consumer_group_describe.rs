@@ -37,13 +37,13 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|group| authorizer.may_group(Operation::Describe, group))
         .await;
-    let answers = ask_each(shard, context, groups, Request::ConsumerDescribe).await;
-    let groups = answers.map(|(id, answer)| {
+    let responses = ask_each(shard, context, groups, Request::ConsumerDescribe).await;
+    let groups = responses.map(|(id, response)| {
         let operations = match request.include_authorized_operations {
             true => authorizer.operations(ResourceType::Group, &id),
             false => AUTHORIZED_OPERATIONS_OMITTED,
         };
-        match answer {
+        match response {
             Ok(Reply::ConsumerDescribed(Ok(group))) if may_see(&authorizer, &group) => {
                 found(id, group).with_authorized_operations(operations)
             }

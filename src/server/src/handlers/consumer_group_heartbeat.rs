@@ -39,7 +39,7 @@ pub(crate) async fn handle(
         }
         result => result,
     };
-    Response::ConsumerGroupHeartbeat(result.map_or_else(|error| failed(&error), answered))
+    Response::ConsumerGroupHeartbeat(result.map_or_else(|error| failed(&error), responded))
 }
 
 async fn send(
@@ -66,7 +66,8 @@ async fn resolve_and_send(
 ) -> Result<ConsumerHeartbeatReply, GroupError> {
     let principal = context.session.access.principal();
     let mut pattern = shard.patterns.compile(&principal, &regex).await?;
-    // Topics, ACLs and scope come from one metadata image, taken after waiting in the queue.
+    // Take the metadata image only after the wait to compile the pattern, and use that one image for the topics, the
+    // ACLs and the member's access scope.
     let authorizer = context.authorizer(shard);
     let names = authorizer
         .image()
@@ -112,7 +113,7 @@ fn heartbeat(
     }
 }
 
-fn answered(reply: ConsumerHeartbeatReply) -> ConsumerGroupHeartbeatResponse {
+fn responded(reply: ConsumerHeartbeatReply) -> ConsumerGroupHeartbeatResponse {
     let assignment = reply.assignment.map(|topics| {
         let topics = topics.into_iter().map(|(topic, partitions)| {
             TopicPartitions::default()

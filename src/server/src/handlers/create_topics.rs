@@ -56,7 +56,7 @@ pub(crate) async fn handle(
         .create_topics(topics, request.validate_only, timeout)
         .await;
     let described = context.header.version >= DESCRIBED_FROM;
-    let refused = |topics: Vec<CreatableTopic>, code, error_message: &'static str| {
+    let rejected = |topics: Vec<CreatableTopic>, code, error_message: &'static str| {
         topics.into_iter().map(move |topic| {
             CreatableTopicResult::default()
                 .with_name(topic.name)
@@ -64,14 +64,14 @@ pub(crate) async fn handle(
                 .with_error_message(Some(text(error_message)))
         })
     };
-    let denied = refused(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");
-    let late = refused(late, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
+    let denied = rejected(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");
+    let late = rejected(late, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
     let budget = shard.large_replies.budget(context);
     let topics = outcomes
         .into_iter()
         .map(|(name, result)| {
             let sees = authorizer.sees(Operation::DescribeConfigs, ResourceType::Topic, &name);
-            let response = answer(&name, &result);
+            let response = reply(&name, &result);
             match result {
                 Ok(created) if described && sees => describe(shard, &budget, &created, response),
                 // The topic was created, but the client may not see its configuration.
@@ -102,7 +102,7 @@ fn translate(topic: CreatableTopic) -> CreateTopic {
     }
 }
 
-fn answer(name: &str, result: &Result<CreatedTopic, BrokerError>) -> CreatableTopicResult {
+fn reply(name: &str, result: &Result<CreatedTopic, BrokerError>) -> CreatableTopicResult {
     CreatableTopicResult::default()
         .with_name(topic_name(name))
         .with_topic_id(
@@ -115,7 +115,7 @@ fn answer(name: &str, result: &Result<CreatedTopic, BrokerError>) -> CreatableTo
         .with_error_message(message(result))
 }
 
-/// Adds the layout and configuration of a new topic to its result, if they fit in `budget`.
+/// Adds a new topic's partition count, replication factor and configs to its result, if they fit in `budget`.
 fn describe(
     shard: &Shard,
     budget: &ResponseBudget,
@@ -148,7 +148,8 @@ fn describe(
         .with_configs(Some(configs.collect()))
 }
 
-/// Marks a successful result as having no layout or configuration, with `error_code` as the reason.
+/// Marks a successful result as omitting the topic's partition count, replication factor and configs, with `error_code`
+/// as the reason.
 fn undescribed(result: CreatableTopicResult, error_code: i16) -> CreatableTopicResult {
     result
         .with_topic_config_error_code(error_code)

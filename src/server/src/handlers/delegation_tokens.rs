@@ -109,7 +109,7 @@ pub(crate) async fn create(
     };
     let token = new_token(shard, &request, owner, requester);
     let hmac = Token::hmac(&token.id, &secret.0);
-    let answer = response
+    let reply = response
         .clone()
         .with_issue_timestamp_ms(token.issued_ms)
         .with_expiry_timestamp_ms(token.expires_ms)
@@ -117,7 +117,7 @@ pub(crate) async fn create(
         .with_token_id(text(&*token.id))
         .with_hmac(hmac.into());
     match shard.broker.create_token(token).await {
-        Ok(()) => Response::CreateDelegationToken(answer),
+        Ok(()) => Response::CreateDelegationToken(reply),
         Err(error) => refused(error.code()),
     }
 }
@@ -173,7 +173,7 @@ async fn change(
     let Some(secret) = shard.guard.token_secret.clone() else {
         return (DELEGATION_TOKEN_AUTH_DISABLED, NO_TIME);
     };
-    // An HMAC does not identify its token, so try them all on a worker thread.
+    // The token ID cannot be derived from an HMAC, so compare against every token's HMAC on a worker thread.
     let (tokens, hmac) = (
         shard.broker.image().security().tokens.clone(),
         hmac.to_vec(),
@@ -250,10 +250,10 @@ pub(crate) async fn describe(
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let is_wanted = |token: &&Arc<Token>| {
-        let is_asked_for = owners
+        let is_requested = owners
             .as_ref()
             .is_none_or(|owners| owners.contains(&*token.owner));
-        is_asked_for
+        is_requested
             && (token.is_of(&asker)
                 || token.requester == asker
                 || authorizer.sees(

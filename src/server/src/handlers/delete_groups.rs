@@ -28,9 +28,9 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|group| authorizer.may_group(Operation::Delete, group))
         .await;
-    let answers = ask_each(shard, context, groups, Request::Delete).await;
-    let results = answers.map(|(id, answer)| {
-        let result = match answer {
+    let responses = ask_each(shard, context, groups, Request::Delete).await;
+    let results = responses.map(|(id, response)| {
+        let result = match response {
             Ok(Reply::Deleted(result)) => result,
             Ok(other) => unexpected_response(&other),
             Err(error) => Err(error),

@@ -51,7 +51,7 @@ pub(crate) async fn handle(
         })
         .await;
     responses.extend(late.into_iter().map(|key| {
-        answer(DeletedTopic::from_key(key, Ok(())))
+        response(DeletedTopic::from_key(key, Ok(())))
             .with_error_code(error_code::THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     }));
@@ -61,21 +61,21 @@ pub(crate) async fn handle(
             let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
             denied.name = name.filter(|name| authorizer.may_topic(Operation::Describe, name));
         }
-        answer(denied)
+        response(denied)
     });
     responses.append(&mut denied.collect_yielding().await);
     let deleted = shard
         .broker
         .delete_topics(keys, milliseconds(request.timeout_ms))
         .await;
-    responses.append(&mut deleted.into_iter().map(answer).collect_yielding().await);
+    responses.append(&mut deleted.into_iter().map(response).collect_yielding().await);
     Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses))
 }
 
 /// Splits the request into the topics to delete, and errors for entries with both or neither of name and ID.
 fn validate_topics(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<DeletableTopicResult>) {
     let mut keys = Vec::new();
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for state in states {
         match (state.name, state.topic_id) {
             (Some(name), id) if id.is_nil() => keys.push(TopicKey::Name(Arc::from(&**name))),
@@ -85,19 +85,19 @@ fn validate_topics(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<Deletab
                     Some(_) => "You may not specify both topic name and topic id.",
                     None => "Neither topic name nor id were specified.",
                 };
-                let refusal = DeletableTopicResult::default()
+                let rejection = DeletableTopicResult::default()
                     .with_name(name)
                     .with_topic_id(id)
                     .with_error_code(error_code::INVALID_REQUEST)
                     .with_error_message(Some(text(problem)));
-                refused.push(refusal);
+                rejected.push(rejection);
             }
         }
     }
-    (keys, refused)
+    (keys, rejected)
 }
 
-fn answer(deleted: DeletedTopic) -> DeletableTopicResult {
+fn response(deleted: DeletedTopic) -> DeletableTopicResult {
     DeletableTopicResult::default()
         .with_name(deleted.name.map(|name| topic_name(&name)))
         .with_topic_id(deleted.id.unwrap_or_default())

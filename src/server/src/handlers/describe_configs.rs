@@ -51,7 +51,7 @@ pub(crate) async fn handle(
                     .describe_configs(vec![query], synonyms, documentation),
             };
         for (resource, outcome) in outcomes {
-            let result = answer(resource, outcome);
+            let result = response(resource, outcome);
             work.spend(KEYS_PER_RESOURCE + result.configs.len()).await;
             results.push(match budget.try_charge(weight(&result)) {
                 true => result,
@@ -70,7 +70,8 @@ fn asks_for_status(query: &ConfigQuery) -> bool {
             .is_some_and(|names| names.iter().eq([STATUS_CONFIG]))
 }
 
-/// Returns the status of shadow topics as a config entry, so that it needs no separate port or permission.
+/// Returns the status of shadow topics (those mirrored from another cluster) as a config entry, so that reading the
+/// status needs no separate port or permission.
 fn shadow_status(shard: &Shard) -> ConfigEntry {
     let status = Status::of(&shard.broker.image(), shard.shadow.as_deref());
     ConfigEntry {
@@ -120,7 +121,7 @@ fn translate(resource: DescribeConfigsResource) -> ConfigQuery {
     }
 }
 
-fn answer(
+fn response(
     resource: ConfigResource,
     outcome: Result<Vec<ConfigEntry>, BrokerError>,
 ) -> DescribeConfigsResult {

@@ -31,14 +31,14 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|group| authorizer.may_group(Operation::Describe, group))
         .await;
-    let answers = ask_each(shard, context, groups, Request::Describe).await;
-    let is_asked = request.include_authorized_operations;
-    let groups = answers.map(|(id, answer)| {
-        let operations = match is_asked {
+    let responses = ask_each(shard, context, groups, Request::Describe).await;
+    let is_requested = request.include_authorized_operations;
+    let groups = responses.map(|(id, response)| {
+        let operations = match is_requested {
             true => authorizer.operations(ResourceType::Group, &id),
             false => AUTHORIZED_OPERATIONS_OMITTED,
         };
-        let described = match answer {
+        let described = match response {
             Ok(Reply::Described(described)) => described,
             Ok(other) => unexpected_response(&other),
             Err(error) => Err(error),

@@ -32,12 +32,12 @@ pub(crate) async fn handle(
             .collect()
     });
     Response::DescribeLogDirs(match shard.broker.describe_log_dirs(query).await {
-        Ok(dir) => response.with_results(vec![answer(dir)]),
+        Ok(dir) => response.with_results(vec![reply(dir)]),
         Err(error) => response.with_error_code(error.code()),
     })
 }
 
-fn answer(dir: LogDir) -> DescribeLogDirsResult {
+fn reply(dir: LogDir) -> DescribeLogDirsResult {
     let topics = dir.topics.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|(index, bytes)| {
             DescribeLogDirsPartition::default()

@@ -35,7 +35,7 @@ pub(crate) async fn handle(
         let named = check_topic_name(&topic.name);
         let partitions = topic.partition_indexes.iter().map(|partition| {
             let producers = results.next().expect("each partition has a result");
-            answer(named.clone().and(producers)).with_partition_index(*partition)
+            reply(named.clone().and(producers)).with_partition_index(*partition)
         });
         let partitions = partitions.collect_weighted(|partition| partition.active_producers.len());
         let response = TopicResponse::default().with_partitions(partitions.await);
@@ -46,7 +46,7 @@ pub(crate) async fn handle(
     Response::DescribeProducers(response)
 }
 
-fn answer(producers: Result<Vec<ActiveProducer>, BrokerError>) -> PartitionResponse {
+fn reply(producers: Result<Vec<ActiveProducer>, BrokerError>) -> PartitionResponse {
     let response = PartitionResponse::default()
         .with_error_code(code_of(&producers))
         .with_error_message(message(&producers));

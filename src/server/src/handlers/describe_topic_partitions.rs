@@ -55,7 +55,7 @@ pub(crate) async fn handle(
     // If the request names topics, the cursor must point to one of them.
     let astray = request.cursor.is_some() && !all && !names.contains(&from);
     if astray || from_partition < 0 {
-        return Response::DescribeTopicPartitions(refused(&request));
+        return Response::DescribeTopicPartitions(rejected(&request));
     }
     let (names, denied) = names
         .into_iter()
@@ -78,7 +78,7 @@ pub(crate) async fn handle(
 }
 
 /// Rejects a request as Kafka does, with an error for each topic.
-fn refused(request: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
+fn rejected(request: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
     let topics = request.topics.iter().map(|topic| {
         DescribeTopicPartitionsResponseTopic::default()
             .with_error_code(INVALID_REQUEST)

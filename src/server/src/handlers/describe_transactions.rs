@@ -32,7 +32,7 @@ pub(crate) async fn handle(
     let budget = shard.large_replies.budget(context);
     let described = shard.broker.describe_transactions(ids, &budget).await;
     let states = allowed.into_iter().zip(described).map(|(id, described)| {
-        let mut state = answer(described).with_transactional_id(id);
+        let mut state = reply(described).with_transactional_id(id);
         let may_see = |topic: &TopicData| authorizer.may_topic(Operation::Describe, &topic.topic);
         state.topics.retain(may_see);
         state
@@ -50,7 +50,7 @@ pub(crate) async fn handle(
     Response::DescribeTransactions(response.with_transaction_states(states))
 }
 
-fn answer(described: Result<Described, TransactionError>) -> TransactionState {
+fn reply(described: Result<Described, TransactionError>) -> TransactionState {
     let described = match described {
         Ok(described) => described,
         Err(error) => return TransactionState::default().with_error_code(error.code()),

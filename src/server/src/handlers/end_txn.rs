@@ -26,7 +26,7 @@ pub(crate) async fn handle(
         .authorizer(shard)
         .may_transact(Operation::Write, &request.transactional_id)
     {
-        return Response::EndTxn(refused(response, TRANSACTIONAL_ID_AUTHORIZATION_FAILED));
+        return Response::EndTxn(rejected(response, TRANSACTIONAL_ID_AUTHORIZATION_FAILED));
     }
     let ending = EndRequest {
         id: Arc::from(&**request.transactional_id),
@@ -40,11 +40,11 @@ pub(crate) async fn handle(
         Ok((id, epoch)) => response
             .with_producer_id(ProducerId::from(id))
             .with_producer_epoch(epoch),
-        Err(error) => refused(response, code(error, version, FENCED_FROM)),
+        Err(error) => rejected(response, code(error, version, FENCED_FROM)),
     })
 }
 
-fn refused(response: EndTxnResponse, error_code: i16) -> EndTxnResponse {
+fn rejected(response: EndTxnResponse, error_code: i16) -> EndTxnResponse {
     response
         .with_error_code(error_code)
         .with_producer_id(ProducerId::from(-1))

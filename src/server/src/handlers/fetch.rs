@@ -41,21 +41,21 @@ pub(crate) async fn handle(
     stages: &mut Stages,
 ) -> Reply {
     let header = &context.header;
-    if let Some(error_code) = refusal(&request) {
+    if let Some(error_code) = rejection(&request) {
         stages.stamp_done();
         let refused = Response::Fetch(refused(request, error_code));
         return context.reply(encode(header, refused), None);
     }
     let mut request = translate(header.version, request);
-    // Each stage below takes time in proportion to the partitions.
+    // Each stage below takes time proportional to the number of partitions, so yield periodically.
     let mut work = YieldBudget::default();
     work.spend(request.partitions.len()).await;
     let denied = match admit(shard, context, &mut request) {
         Ok(denied) => denied,
         Err(error) => {
             stages.stamp_done();
-            let answer = answer(shard, header, request.isolation, error.into(), 0);
-            return context.reply(encoded(header, answer), None);
+            let response = response(shard, header, request.isolation, error.into(), 0);
+            return context.reply(encoded(header, response), None);
         }
     };
     if !context.admission.borrow_mut().park(&shard.request_memory) {
@@ -82,8 +82,8 @@ pub(crate) async fn handle(
         .flat_map(|fetched| &fetched.records);
     let read = (QuotaKey::Fetch, records.map(Bytes::len).sum());
     let wait_ms = context.throttle(shard, Some(read));
-    let answer = answer(shard, header, isolation, outcome, wait_ms);
-    context.reply(encoded(header, answer), held)
+    let response = response(shard, header, isolation, outcome, wait_ms);
+    context.reply(encoded(header, response), held)
 }
 
 /// Removes the partitions that the client may not read from the request, and returns their errors. If there are any,
@@ -131,7 +131,7 @@ fn admit(
 
 /// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a follower fetch,
 /// since there are no other replicas.
-fn refusal(request: &WireRequest) -> Option<i16> {
+fn rejection(request: &WireRequest) -> Option<i16> {
     if !matches!(request.isolation_level, 0 | 1) {
         return Some(UNKNOWN_SERVER_ERROR);
     }
@@ -195,7 +195,7 @@ fn translate(version: i16, request: WireRequest) -> FetchRequest {
     }
 }
 
-fn answer(
+fn response(
     shard: &Shard,
     header: &RequestHeader,
     isolation: Isolation,
@@ -207,7 +207,7 @@ fn answer(
     }
     let mut fetched = outcome.partitions;
     let topics = fetched.chunk_by(|a, b| a.topic == b.topic).count();
-    let mut answer = FetchResponseWriter::new(header, wait_ms, NONE, outcome.session_id, topics);
+    let mut response = FetchResponseWriter::new(header, wait_ms, NONE, outcome.session_id, topics);
     let mut leaders = Vec::new();
     for of_topic in fetched.chunk_by_mut(|a, b| a.topic == b.topic) {
         let Some(first) = of_topic.first() else {
@@ -219,17 +219,17 @@ fn answer(
             TopicKey::Id(id) => BorrowedTopicRef::Id(*id),
         };
         let partitions = of_topic.iter_mut().map(|fetched| {
-            let answer = partition(shard, isolation, fetched);
-            leaders.extend(answer.current_leader);
-            answer
+            let response = partition(shard, isolation, fetched);
+            leaders.extend(response.current_leader);
+            response
         });
-        answer.topic(named, partitions);
+        response.topic(named, partitions);
     }
     let endpoints = match leaders.is_empty() {
         true => Vec::new(),
         false => endpoints(&shard.identity, leaders.iter()),
     };
-    answer.end(&endpoints)
+    response.end(&endpoints)
 }
 
 fn partition(

@@ -26,22 +26,27 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: FindCoordinatorRequest,
 ) -> Response {
-    let refusal = refusal(shard, request.key_type).await;
+    let rejection = rejection(shard, request.key_type).await;
     let authorizer = context.authorizer(shard);
-    let refusal = |key: &str| match request.key_type {
+    let rejection = |key: &str| match request.key_type {
         GROUP if !authorizer.may_group(Operation::Describe, key) => GROUP_AUTHORIZATION_FAILED,
         TRANSACTION if !authorizer.may_transact(Operation::Describe, key) => {
             TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         }
-        _ => refusal,
+        _ => rejection,
     };
     let response = FindCoordinatorResponse::default();
     Response::FindCoordinator(if context.header.version >= BATCHED_FROM {
-        let coordinator = |key: StrBytes| found(shard, refusal(&key), request.key_type, key);
+        let coordinator = |key: StrBytes| found(shard, rejection(&key), request.key_type, key);
         let keys = request.coordinator_keys.into_iter();
         response.with_coordinators(keys.map(coordinator).collect_yielding().await)
     } else {
-        let found = found(shard, refusal(&request.key), request.key_type, request.key);
+        let found = found(
+            shard,
+            rejection(&request.key),
+            request.key_type,
+            request.key,
+        );
         response
             .with_error_code(found.error_code)
             .with_error_message(Some(text(error_message(found.error_code))))
@@ -52,29 +57,29 @@ pub(crate) async fn handle(
 }
 
 /// Returns the coordinator of a group or transactional ID, or an entry with the error code.
-fn found(shard: &Shard, refusal: i16, key_type: i8, key: StrBytes) -> Coordinator {
+fn found(shard: &Shard, rejection: i16, key_type: i8, key: StrBytes) -> Coordinator {
     let owner = match key_type {
         TRANSACTION => shard.broker.transaction_coordinator(&key),
         _ => shard.broker.coordinator(&key),
     };
-    let answer = Coordinator::default()
+    let reply = Coordinator::default()
         .with_key(key)
         .with_node_id(BrokerId::from(-1))
         .with_port(-1)
         .with_error_message(Some(StrBytes::new()));
-    match (refusal, owner.map(|owner| shard.identity.of_shard(owner))) {
-        (NONE, Some(node)) => answer
+    match (rejection, owner.map(|owner| shard.identity.of_shard(owner))) {
+        (NONE, Some(node)) => reply
             .with_node_id(broker_id(node))
             .with_host(node.host.clone())
             .with_port(i32::from(node.port)),
         // The coordinators' internal topic was deleted in the meantime.
-        (NONE, None) => answer.with_error_code(COORDINATOR_NOT_AVAILABLE),
-        _ => answer.with_error_code(refusal),
+        (NONE, None) => reply.with_error_code(COORDINATOR_NOT_AVAILABLE),
+        _ => reply.with_error_code(rejection),
     }
 }
 
 /// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.
-async fn refusal(shard: &Shard, key_type: i8) -> i16 {
+async fn rejection(shard: &Shard, key_type: i8) -> i16 {
     let ensured = match key_type {
         GROUP => shard.broker.ensure_group_coordinators().await,
         TRANSACTION => shard.broker.ensure_transaction_coordinators().await,

@@ -57,8 +57,8 @@ pub(super) async fn ask_each(
     let names = groups.iter().map(|group| owned(group));
     let asks = names.map(|group| (group.clone(), request(group)));
     let budget = shard.large_replies.budget(context);
-    let answers = shard.broker.call_group_coordinators(asks, &budget).await;
-    groups.into_iter().zip(answers)
+    let responses = shard.broker.call_group_coordinators(asks, &budget).await;
+    groups.into_iter().zip(responses)
 }
 
 /// Panics on a coordinator response that does not match its request, which is a broker bug.

@@ -28,7 +28,7 @@ pub(crate) async fn handle(
     let known = (request.producer_id.0, request.producer_epoch);
     // The producer ID and epoch must be both present or both absent.
     if (known.0 == NO_ID) != (known.1 == NO_EPOCH) {
-        return refused(INVALID_REQUEST);
+        return rejected(INVALID_REQUEST);
     }
     let authorizer = context.authorizer(shard);
     let denied = match &request.transactional_id {
@@ -43,7 +43,7 @@ pub(crate) async fn handle(
         }
     };
     if let Some(error_code) = denied {
-        return refused(error_code);
+        return rejected(error_code);
     }
     let given = match request.transactional_id {
         None => {
@@ -55,8 +55,8 @@ pub(crate) async fn handle(
             let timeout_ms = request.transaction_timeout_ms;
             let id = Arc::from(&**id);
             let given = shard.broker.init_transactional_id(id, timeout_ms, expected);
-            let refusal = |error| code(error, context.header.version, FENCED_FROM);
-            given.await.map_err(refusal)
+            let rejection = |error| code(error, context.header.version, FENCED_FROM);
+            given.await.map_err(rejection)
         }
     };
     match given {
@@ -65,11 +65,11 @@ pub(crate) async fn handle(
                 .with_producer_id(ProducerId::from(id))
                 .with_producer_epoch(epoch),
         ),
-        Err(error_code) => refused(error_code),
+        Err(error_code) => rejected(error_code),
     }
 }
 
-fn refused(error_code: i16) -> Response {
+fn rejected(error_code: i16) -> Response {
     Response::InitProducerId(
         InitProducerIdResponse::default()
             .with_error_code(error_code)

@@ -32,21 +32,21 @@ pub(crate) async fn handle(
 ) -> Response {
     let group = owned(&request.group_id);
     if !context.authorizer(shard).may_group(Operation::Read, &group) {
-        return Response::JoinGroup(refused(&GroupError::Denied, &Arc::from("")));
+        return Response::JoinGroup(rejected(&GroupError::Denied, &Arc::from("")));
     }
     let mut join = translate(context, request, group.clone());
     join.has_denied_topics = has_denied_topics(shard, context, &join).await;
-    let answer = shard
+    let response = shard
         .broker
         .call_group_coordinator_parked(&group, Request::Join(join), || {
             context.admission.borrow_mut().release_request()
         })
         .await;
-    Response::JoinGroup(match answer {
+    Response::JoinGroup(match response {
         Ok(Reply::Joined(Ok(joined))) => success(joined),
-        Ok(Reply::Joined(Err((error, member)))) => refused(&error, &member),
+        Ok(Reply::Joined(Err((error, member)))) => rejected(&error, &member),
         Ok(other) => unexpected_response(&other),
-        Err(error) => refused(&error, &Arc::from("")),
+        Err(error) => rejected(&error, &Arc::from("")),
     })
 }
 
@@ -115,7 +115,7 @@ fn success(joined: Joined) -> JoinGroupResponse {
         .with_members(joined.members.into_iter().map(member).collect())
 }
 
-fn refused(error: &GroupError, member: &Arc<str>) -> JoinGroupResponse {
+fn rejected(error: &GroupError, member: &Arc<str>) -> JoinGroupResponse {
     JoinGroupResponse::default()
         .with_error_code(error.code())
         .with_generation_id(-1)

@@ -39,11 +39,13 @@ pub(crate) async fn handle(
     })
 }
 
-/// Reduces a filter to the few names that can match, because coordinators compare every group with each of them.
+/// Reduces a state or type filter to the few names that can match, because coordinators compare every group with every
+/// name in the filter.
 async fn filter(names: &[StrBytes]) -> Vec<Arc<str>> {
     let known = |name: &StrBytes| {
         let mut all = Listed::STATES_AND_TYPES.iter().copied();
-        // An unknown name matches no group, but keeps the filter from being empty.
+        // An unknown name matches no group, but must still leave the filter non-empty: an empty filter would match all
+        // groups.
         all.find(|known| known.eq_ignore_ascii_case(name.trim()))
             .unwrap_or("")
     };

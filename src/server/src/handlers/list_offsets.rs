@@ -59,17 +59,17 @@ pub(crate) async fn handle(
             timestamp: partition.timestamp,
         });
     }
-    let answers = shard
+    let responses = shard
         .broker
         .list_offsets(isolation(request.isolation_level), queries)
         .await;
-    let mut answers = answers.into_iter();
+    let mut responses = responses.into_iter();
     let mut verdicts = verdicts.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
             let result = match verdicts.next().expect("one for each partition") {
                 Some(error) => Err(error),
-                None => answers
+                None => responses
                     .next()
                     .expect("the broker returns a result for each query"),
             };

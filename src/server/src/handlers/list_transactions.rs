@@ -18,7 +18,8 @@ use crate::apis::ResponseClass;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// Kafka's transient transaction states that never occur here, because the step is merged with the next one.
+/// Kafka's transient transaction states that this broker never enters, because it merges each with the following
+/// transition.
 const NEVER: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 pub(crate) async fn handle(
@@ -82,8 +83,8 @@ async fn listed(
         _ if nothing => Vec::new(),
         Some(mut pattern) => match pattern.filter(found, |listed| &listed.id, sees).await {
             Ok(matched) => {
-                // Until the request has the permit to build its response, the pattern's permit limits how many such
-                // lists exist.
+                // Acquire the large-response permit while still holding the regex permit, which until then limits how
+                // many lists of matches are in memory.
                 let (replies, lags) = (&shard.large_replies, context.lags.get());
                 replies.turn(context, ResponseClass::FromOthers, lags).await;
                 matched
@@ -97,13 +98,13 @@ async fn listed(
                 .await
         }
     };
-    let states = found.iter().map(answer).collect_yielding().await;
+    let states = found.iter().map(reply).collect_yielding().await;
     response
         .with_error_code(NONE)
         .with_transaction_states(states)
 }
 
-fn answer(listed: &Listed) -> TransactionState {
+fn reply(listed: &Listed) -> TransactionState {
     TransactionState::default()
         .with_transactional_id(TransactionalId::from(text(&*listed.id)))
         .with_producer_id(ProducerId::from(listed.producer_id))

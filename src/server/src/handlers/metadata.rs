@@ -27,7 +27,7 @@ use crate::shard::Shard;
 
 /// Version 0 has no null list, so an empty list means all topics.
 const EMPTY_IS_ALL_BEFORE: i16 = 1;
-/// The first version with topic IDs in the request. They are supported only from [`IDS_WORK_FROM`].
+/// The first version whose request schema has topic IDs. Lookup by ID works only from version [`IDS_WORK_FROM`].
 const IDS_PRESENT_FROM: i16 = 10;
 const IDS_WORK_FROM: i16 = 12;
 
@@ -46,7 +46,7 @@ pub(crate) async fn handle(
     let version = context.header.version;
     let wanted = match wanted(version, request.topics.as_deref()).await {
         Ok(wanted) => wanted,
-        Err(error_code) => return Response::Metadata(refused(request, error_code)),
+        Err(error_code) => return Response::Metadata(rejected(request, error_code)),
     };
     let asks = TopicDescriber {
         shard,
@@ -74,8 +74,8 @@ pub(crate) async fn handle(
     };
     let identity = &shard.identity;
     let brokers = identity.nodes().iter().map(broker);
-    let is_asked = request.include_cluster_authorized_operations;
-    let cluster_operations = asks.authorizer.cluster_operations(is_asked);
+    let is_requested = request.include_cluster_authorized_operations;
+    let cluster_operations = asks.authorizer.cluster_operations(is_requested);
     Response::Metadata(
         MetadataResponse::default()
             .with_brokers(brokers.collect())
@@ -128,7 +128,7 @@ async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result
     Ok(Wanted::Names(names.collect_yielding().await))
 }
 
-fn refused(request: MetadataRequest, error_code: i16) -> MetadataResponse {
+fn rejected(request: MetadataRequest, error_code: i16) -> MetadataResponse {
     let topics = request.topics.unwrap_or_default().into_iter().map(|topic| {
         MetadataResponseTopic::default()
             .with_error_code(error_code)
@@ -157,7 +157,7 @@ impl TopicDescriber<'_> {
 
     async fn by_id(&self, ids: &BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
         let image = self.shard.broker.image();
-        let answer = |id: &Uuid| {
+        let reply = |id: &Uuid| {
             let nameless = MetadataResponseTopic::default()
                 .with_name(None)
                 .with_topic_id(*id);
@@ -169,7 +169,7 @@ impl TopicDescriber<'_> {
                 },
             }
         };
-        ids.iter().map(answer).collect_weighted(partitions).await
+        ids.iter().map(reply).collect_weighted(partitions).await
     }
 
     async fn by_name(
@@ -178,13 +178,13 @@ impl TopicDescriber<'_> {
         may_create: bool,
     ) -> Vec<MetadataResponseTopic> {
         let mut image = self.shard.broker.image();
-        let mut refusals = BTreeMap::new();
+        let mut rejections = BTreeMap::new();
         let mut missing: Vec<Arc<str>> = Vec::new();
         let mut work = YieldBudget::default();
         for name in names {
             work.spend(1).await;
             if !self.authorizer.may_topic(Operation::Describe, name) {
-                refusals.insert(Arc::from(&**name), TOPIC_AUTHORIZATION_FAILED);
+                rejections.insert(Arc::from(&**name), TOPIC_AUTHORIZATION_FAILED);
             } else if image.topic(name).is_none() {
                 missing.push(Arc::from(&**name));
             }
@@ -197,7 +197,7 @@ impl TopicDescriber<'_> {
                     .filter_yielding(|name| {
                         let may = self.authorizer.may_topic(Operation::Create, name);
                         if !may {
-                            refusals.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
+                            rejections.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
                         }
                         may
                     })
@@ -208,20 +208,20 @@ impl TopicDescriber<'_> {
                 let change = || Change::AutoCreateTopic(Arc::clone(name));
                 self.authorizer.audit_change(code_of(result), change);
             }
-            refusals.extend(
+            rejections.extend(
                 created
                     .into_iter()
                     .filter_map(|(name, r)| Some((name, r.err()?.code()))),
             );
             image = self.shard.broker.image();
         }
-        let answer = |name: &StrBytes| {
-            let refusal = refusals.get(&**name).copied();
-            let is_denied = refusal == Some(TOPIC_AUTHORIZATION_FAILED);
+        let reply = |name: &StrBytes| {
+            let rejection = rejections.get(&**name).copied();
+            let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
             match image.topic(name).filter(|_| !is_denied) {
                 Some(topic) => self.known(topic),
                 None => MetadataResponseTopic::default()
-                    .with_error_code(refusal.unwrap_or_else(|| unknown_code(name)))
+                    .with_error_code(rejection.unwrap_or_else(|| unknown_code(name)))
                     .with_name(Some(TopicName::from(name.clone())))
                     .with_topic_authorized_operations(match is_denied {
                         true => AUTHORIZED_OPERATIONS_OMITTED,
@@ -229,7 +229,7 @@ impl TopicDescriber<'_> {
                     }),
             }
         };
-        names.iter().map(answer).collect_weighted(partitions).await
+        names.iter().map(reply).collect_weighted(partitions).await
     }
 
     fn known(&self, topic: &Topic) -> MetadataResponseTopic {

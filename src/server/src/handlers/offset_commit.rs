@@ -43,7 +43,7 @@ pub(crate) async fn handle(
             .iter()
             .map(|topic| topic.partitions.len())
             .sum();
-        return answer(request.topics, vec![GroupError::Denied.code(); count]);
+        return response(request.topics, vec![GroupError::Denied.code(); count]);
     }
     let mut offsets = OffsetsToCommit::default();
     let mut work = YieldBudget::default();
@@ -73,7 +73,7 @@ pub(crate) async fn handle(
         offsets,
     };
     let codes = offsets.commit(async |offsets| committed(shard, version, commit(offsets)).await);
-    answer(request.topics, codes.await)
+    response(request.topics, codes.await)
 }
 
 /// Sends the commit to the coordinator and returns an error code per offset.
@@ -123,7 +123,7 @@ fn offset(topic: TopicRef, partition: &OffsetCommitRequestPartition) -> OffsetTo
     }
 }
 
-fn answer(topics: Vec<OffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
+fn response(topics: Vec<OffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
     let mut codes = codes.into_iter();
     let topics = topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {

@@ -62,17 +62,17 @@ pub(crate) async fn handle(
         (fetch.group.clone(), Request::Fetch(fetch))
     });
     let budget = shard.large_replies.budget(context);
-    let mut answers = shard
+    let mut responses = shard
         .broker
         .call_group_coordinators(asks, &budget)
         .await
         .into_iter();
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
     let groups = groups.into_iter().zip(denied).map(|(group, denied)| {
-        let mut answer = || answers.next().expect("each request has a response");
+        let mut reply = || responses.next().expect("each request has a response");
         let fetched = match denied {
             true => Err(GroupError::Denied),
-            false => match answer() {
+            false => match reply() {
                 Ok(Reply::Fetched(fetched)) => fetched,
                 Ok(other) => unexpected_response(&other),
                 Err(error) => Err(error),
@@ -89,7 +89,7 @@ pub(crate) async fn handle(
             .filter(|topic| is_denied(topic));
         let hidden = hidden.map(|topic| failed(topic.clone(), &GroupError::TopicDenied));
         let hidden: Vec<_> = hidden.collect();
-        let mut group = answered(version, group, fetched, &id_of);
+        let mut group = responded(version, group, fetched, &id_of);
         if group.error_code == 0 && !denied {
             // When fetching all topics, omit those that the client may not describe.
             group.topics.retain(|topic| may(&topic.name));
@@ -171,7 +171,7 @@ fn translate(
     }
 }
 
-fn answered(
+fn responded(
     version: i16,
     group: OffsetFetchRequestGroup,
     fetched: Result<FetchedOffsets, GroupError>,

@@ -43,14 +43,14 @@ pub(crate) async fn handle(
             let outcome = outcomes
                 .next()
                 .expect("the broker returns a result for each query");
-            let answer = EpochEndOffset::default()
+            let response = EpochEndOffset::default()
                 .with_partition(partition.partition)
                 .with_error_code(code_of(&outcome));
             match outcome {
-                Ok(end) => answer
+                Ok(end) => response
                     .with_leader_epoch(end.leader_epoch)
                     .with_end_offset(end.end_offset),
-                Err(_) => answer,
+                Err(_) => response,
             }
         });
         OffsetForLeaderTopicResult::default()

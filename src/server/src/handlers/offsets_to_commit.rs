@@ -13,7 +13,7 @@ pub(super) struct OffsetsToCommit {
     /// The valid offsets, to be sent to the coordinator.
     offsets: Vec<OffsetToCommit>,
     /// For each offset in the request, the error that keeps it from the coordinator, if any.
-    refusals: Vec<Option<GroupError>>,
+    rejections: Vec<Option<GroupError>>,
 }
 
 impl OffsetsToCommit {
@@ -28,14 +28,15 @@ impl OffsetsToCommit {
             let topic = image
                 .topic(&name)
                 .ok_or(GroupError::UnknownTopicOrPartition)?;
-            // By id: the topic may be deleted and re-created before the coordinator gets the commit.
+            // Refer to the topic by ID, because it may be deleted and re-created before the coordinator gets the
+            // commit.
             let offset = offset(TopicRef::Id(topic.id));
             let is_there = (0..topic.partitions).contains(&offset.partition);
             is_there
                 .then_some(offset)
                 .ok_or(GroupError::UnknownTopicOrPartition)
         });
-        self.refusals.push(match checked {
+        self.rejections.push(match checked {
             Ok(offset) => {
                 self.offsets.push(offset);
                 None
@@ -55,17 +56,18 @@ impl OffsetsToCommit {
             false => ask(self.offsets).await,
         };
         let mut committed = committed.into_iter();
-        let code = |refusal: Option<GroupError>| match refusal {
+        let code = |rejection: Option<GroupError>| match rejection {
             Some(error) => error.code(),
             None => match committed
                 .next()
                 .expect("the coordinator returns a result for each offset")
             {
-                // Deleted since `add`. Older request versions have no error code for topic ids.
+                // The topic was deleted after `add` validated it. Older request versions have no error code for unknown
+                // topic IDs.
                 UNKNOWN_TOPIC_ID => UNKNOWN_TOPIC_OR_PARTITION,
                 code => code,
             },
         };
-        self.refusals.into_iter().map(code).collect()
+        self.rejections.into_iter().map(code).collect()
     }
 }

@@ -70,8 +70,8 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Polls a produce until it completes, then appends its response to `pipelined_responses`. Always ready for other APIs, whose reply
-/// is set in the ordered stage.
+/// Polls a produce until it completes, then appends its response to `pipelined_responses`. Always ready for other APIs,
+/// whose handlers have already set the reply.
 pub(crate) fn poll_reply(
     shard: &Shard,
     exchange: &mut InFlightRequest<Incoming>,
@@ -92,15 +92,16 @@ pub(crate) fn poll_reply(
         // An acks=0 producer reads no response, so an error is signalled by closing the connection.
         0 => reply.then_close = produce.outcomes().any(Result::is_err),
         _ => {
-            let answer = ProduceResponseWriter::new(
+            let response = ProduceResponseWriter::new(
                 pipelined_responses,
                 &context.header,
                 request.topics.len(),
             );
-            write(shard, answer, request, produce, wait_ms);
+            write(shard, response, request, produce, wait_ms);
         }
     }
-    // Free the frame's data together with its charge: the response may wait a long time for a slow reader.
+    // Free the frame's data and its memory reservation now, because the response may wait a long time for a slow
+    // reader.
     context.client_id = None;
     incoming.body = None;
     incoming.produce = None;
@@ -138,7 +139,7 @@ fn about(shard: &Shard, request: &ProduceRequest) -> String {
 
 fn write(
     shard: &Shard,
-    mut answer: ProduceResponseWriter<'_>,
+    mut response: ProduceResponseWriter<'_>,
     request: &ProduceRequest,
     produce: &Produce,
     wait_ms: i32,
@@ -146,25 +147,25 @@ fn write(
     let mut parts = produce.outcomes();
     let mut leaders = Vec::new();
     for topic in &request.topics {
-        let partitions = topic.partitions.iter().map(|asked| {
+        let partitions = topic.partitions.iter().map(|requested| {
             let part = parts
                 .next()
                 .expect("the broker returns a result for each partition");
-            let answer = partition(shard, &topic.topic, asked.index, part);
-            if let Some(leader) = answer.current_leader {
+            let response = partition(shard, &topic.topic, requested.index, part);
+            if let Some(leader) = response.current_leader {
                 leaders.push(leader);
             }
-            answer
+            response
         });
-        answer.topic(&topic.topic, partitions);
+        response.topic(&topic.topic, partitions);
     }
     assert!(
         parts.next().is_none(),
         "the broker returns exactly one result per partition"
     );
     match leaders.is_empty() {
-        true => answer.end(wait_ms, &[]),
-        false => answer.end(wait_ms, &endpoints(&shard.identity, leaders.iter())),
+        true => response.end(wait_ms, &[]),
+        false => response.end(wait_ms, &endpoints(&shard.identity, leaders.iter())),
     }
 }
 
@@ -182,19 +183,19 @@ fn partition(
             log_start_offset: produced.log_start_offset,
             ..ProducePartitionResponse::with_error(index, NONE)
         },
-        Err(refusal) => {
-            let error_code = refusal.error.code();
+        Err(rejection) => {
+            let error_code = rejection.error.code();
             assert_ne!(error_code, NONE, "an error has a nonzero code");
-            let record_errors = refusal.record_errors.iter().cloned();
+            let record_errors = rejection.record_errors.iter().cloned();
             ProducePartitionResponse {
-                log_start_offset: refusal.log_start_offset,
+                log_start_offset: rejection.log_start_offset,
                 record_errors: record_errors
                     .map(|(index, message)| RecordError {
                         batch_index: index,
                         message: message.map(text),
                     })
                     .collect(),
-                error_message: refusal.message.clone().map(text),
+                error_message: rejection.message.clone().map(text),
                 current_leader: (error_code == NOT_LEADER_OR_FOLLOWER)
                     .then(|| leader_of(shard, topic, index))
                     .flatten(),

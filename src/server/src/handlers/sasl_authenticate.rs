@@ -42,12 +42,12 @@ pub(crate) async fn login(
     let (response, fails) = match body {
         Request::SaslHandshake(request) => handshake(shard, context, &request),
         Request::SaslAuthenticate(request) => {
-            let (answer, fails) = authenticate(shard, context, &request).await;
+            let (result, fails) = authenticate(shard, context, &request).await;
             if header.version == BARE.version {
                 stages.stamp_done();
-                return bare(context, &answer, fails);
+                return bare(context, &result, fails);
             }
-            (Response::SaslAuthenticate(answer), fails)
+            (Response::SaslAuthenticate(result), fails)
         }
         _ => unreachable!("the router passes only SASL requests"),
     };
@@ -103,7 +103,8 @@ async fn authenticate(
     let message = match step {
         Step::Challenge(challenge) => return (response.with_auth_bytes(challenge.into()), false),
         Step::Authenticated(last, lifetime) => {
-            // A token with other groups has other permissions than those the fetch session was checked with.
+            // Re-authenticating with an OAuth token that lists different groups changes the client's permissions, so
+            // the fetch session must be authorized again.
             if session.access.principal() != previous {
                 session.fetches_at.set(None);
             }
@@ -113,7 +114,7 @@ async fn authenticate(
             let response = response.with_auth_bytes(last.into());
             return (response.with_session_lifetime_ms(lifetime_ms), false);
         }
-        // Reported now, because the client may disconnect instead of acknowledging.
+        // Report the failure now, because the client may disconnect instead of acknowledging the rejection.
         Step::TokenRejected(failure) => {
             report_failure(shard, context, &failure);
             return (response.with_auth_bytes(INVALID_TOKEN.into()), false);
@@ -162,8 +163,8 @@ fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure
 }
 
 /// Builds a headerless response: a length prefix and the SASL message. Nothing is sent if authentication failed.
-fn bare(context: &RequestContext, answer: &SaslAuthenticateResponse, fails: bool) -> Reply {
-    let message = &answer.auth_bytes;
+fn bare(context: &RequestContext, result: &SaslAuthenticateResponse, fails: bool) -> Reply {
+    let message = &result.auth_bytes;
     let mut bytes = BytesMut::with_capacity(4 + message.len());
     bytes.put_i32(i32::try_from(message.len()).expect("SASL messages are short"));
     bytes.put_slice(message);

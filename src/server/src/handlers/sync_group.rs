@@ -20,11 +20,11 @@ pub(crate) async fn handle(
 ) -> Response {
     let says = request.protocol_type.is_some() && request.protocol_name.is_some();
     if context.header.version >= PROTOCOL_FROM && !says {
-        return refused(&GroupError::InconsistentGroupProtocol);
+        return rejected(&GroupError::InconsistentGroupProtocol);
     }
     let group = owned(&request.group_id);
     if !context.authorizer(shard).may_group(Operation::Read, &group) {
-        return refused(&GroupError::Denied);
+        return rejected(&GroupError::Denied);
     }
     let assignments = request.assignments.iter().map(|one| {
         let assignment = Bytes::copy_from_slice(&one.assignment);
@@ -41,25 +41,25 @@ pub(crate) async fn handle(
     };
     // Everything has been copied, so the frame can be freed.
     drop(request);
-    let answer = shard
+    let response = shard
         .broker
         .call_group_coordinator_parked(&group, Request::Sync(sync), || {
             context.admission.borrow_mut().release_request()
         })
         .await;
-    match answer {
+    match response {
         Ok(Reply::Synced(Ok(synced))) => Response::SyncGroup(
             SyncGroupResponse::default()
                 .with_protocol_type(shown_option(synced.protocol_type.as_ref()))
                 .with_protocol_name(shown_option(synced.protocol_name.as_ref()))
                 .with_assignment(synced.assignment),
         ),
-        Ok(Reply::Synced(Err(error))) | Err(error) => refused(&error),
+        Ok(Reply::Synced(Err(error))) | Err(error) => rejected(&error),
         Ok(other) => unexpected_response(&other),
     }
 }
 
-fn refused(error: &GroupError) -> Response {
+fn rejected(error: &GroupError) -> Response {
     Response::SyncGroup(
         SyncGroupResponse::default()
             .with_error_code(error.code())

@@ -8,12 +8,12 @@ use tailwater_wire::messages::TopicName;
 
 use super::common::topic_name;
 
-/// The first EndTxn version that supports TRANSACTION_ABORTABLE. librdkafka does not support it, and treats
-/// INVALID_TXN_STATE as fatal, so older versions get an error code on which it aborts the transaction.
+/// The first EndTxn version that supports TRANSACTION_ABORTABLE. librdkafka does not know that error and treats
+/// INVALID_TXN_STATE as fatal, so older versions get an error code that makes librdkafka abort the transaction.
 const ABORTABLE_FROM: i16 = 4;
 
 /// Returns the transaction version implied by an AddPartitionsToTxn or EndTxn version. From version 5, produce requests
-/// add their own partitions, and every EndTxn bumps the epoch (KIP-890).
+/// add their own partitions, and every EndTxn bumps the producer epoch (KIP-890).
 pub(super) fn transaction_version(version: i16) -> i16 {
     if version > 4 { 2 } else { 0 }
 }

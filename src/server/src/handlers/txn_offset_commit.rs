@@ -27,7 +27,7 @@ use crate::shard::Shard;
 const ADDS_FROM: i16 = 5;
 /// The first version that supports TRANSACTION_ABORTABLE.
 const CAN_ABORT_FROM: i16 = 4;
-/// Clients of earlier versions may fail on COORDINATOR_LOAD_IN_PROGRESS (KAFKA-7296).
+/// The first version that may be sent COORDINATOR_LOAD_IN_PROGRESS. Older clients may fail on that error (KAFKA-7296).
 const LOADING_FROM: i16 = 2;
 
 pub(crate) async fn handle(
@@ -51,7 +51,7 @@ pub(crate) async fn handle(
             .iter()
             .map(|topic| topic.partitions.len())
             .sum();
-        return answer(version, request.topics, vec![code; count]);
+        return response(version, request.topics, vec![code; count]);
     }
     let mut offsets = OffsetsToCommit::default();
     for topic in &request.topics {
@@ -91,7 +91,7 @@ pub(crate) async fn handle(
             Err(error) => vec![error.code(); count],
         }
     });
-    answer(version, request.topics, codes.await)
+    response(version, request.topics, codes.await)
 }
 
 fn offset(topic: TopicRef, partition: &TxnOffsetCommitRequestPartition) -> OffsetToCommit {
@@ -104,7 +104,7 @@ fn offset(topic: TopicRef, partition: &TxnOffsetCommitRequestPartition) -> Offse
     }
 }
 
-fn answer(version: i16, topics: Vec<TxnOffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
+fn response(version: i16, topics: Vec<TxnOffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
     let known = |code: i16| match code {
         COORDINATOR_LOAD_IN_PROGRESS if version < LOADING_FROM => COORDINATOR_NOT_AVAILABLE,
         code => code,

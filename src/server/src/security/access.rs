@@ -132,7 +132,8 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Audits a change that the response does not describe, and so [`Recorder`](super::Recorder) cannot see.
+    /// Audits a change that does not appear in the response, and that [`Recorder`](super::Recorder) therefore cannot
+    /// detect.
     pub(crate) fn audit_change(&self, error_code: i16, change: impl FnOnce() -> Change) {
         if let Some(audit) = self.audit {
             audit.record_change(self.context, error_code, change);
@@ -189,12 +190,13 @@ impl Authorizer<'_> {
         self.sees(operation, ResourceType::Cluster, CLUSTER)
     }
 
-    /// Returns the metadata that this authorizer decides by.
+    /// Returns the metadata image that this authorizer's decisions are based on.
     pub(crate) fn image(&self) -> &MetadataImage {
         &self.image
     }
 
-    /// Returns [`CachingAuthorizer::topic_scope`] of the requester; `None` if no ACLs apply to it.
+    /// Returns a digest of everything that the requester's topic permissions depend on
+    /// ([`CachingAuthorizer::topic_scope`]), or `None` if ACLs do not apply to the requester.
     pub(crate) fn topic_scope(&self) -> Option<Arc<str>> {
         let rules = self.image.settings().access.as_ref()?;
         let acls = &self.image.security().acls;
@@ -251,9 +253,10 @@ impl Authorizer<'_> {
         may.map(bit).sum()
     }
 
-    /// Returns [`Authorizer::operations`] for the cluster if requested, or none if the client lacks DESCRIBE on it.
-    pub(crate) fn cluster_operations(&self, is_asked: bool) -> i32 {
-        match is_asked {
+    /// Returns [`Authorizer::operations`] for the cluster if the client requested them. The set is empty if the client
+    /// lacks DESCRIBE on the cluster.
+    pub(crate) fn cluster_operations(&self, is_requested: bool) -> i32 {
+        match is_requested {
             false => AUTHORIZED_OPERATIONS_OMITTED,
             true if !self.may_cluster(Operation::Describe) => 0,
             true => self.operations(ResourceType::Cluster, CLUSTER),

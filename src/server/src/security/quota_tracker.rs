@@ -22,7 +22,7 @@ type Quota = (Arc<Bucket>, f64);
 /// The quota state of one connection.
 #[derive(Default)]
 pub(crate) struct QuotaTracker {
-    /// The access version and client ID for which `quotas` was looked up.
+    /// The version of the access control metadata, and the client ID, for which the cached `quotas` were looked up.
     looked_up: RefCell<Option<(u64, Option<Arc<str>>)>>,
     quotas: RefCell<[Option<Quota>; QuotaKey::ALL.len()]>,
     /// The throttle time for the next response.
@@ -111,7 +111,8 @@ impl RequestContext {
             usage.waits(bucket.take(bytes as f64, rate, window, now().as_nanos()));
         }
         let control = &self.session.control;
-        // Look this quota up on every request, because the lookup enables timing for clients that have one.
+        // Look up the request-time quota on every request, because the lookup is what enables CPU timing for clients
+        // that have this quota.
         if let Some((bucket, rate)) = usage.quota(&image, self, shard, QuotaKey::Request) {
             let spent = control.spent.take().as_secs_f64() * 100.0;
             let window = image.settings().quota_window;

@@ -61,15 +61,15 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
         // One call per mechanism: as in Kafka, a request may alter a user only once.
         let altered = broker.alter_credentials(Vec::new(), vec![upsertion]).await;
         for (_, outcome) in altered.map_err(|error| refuse(error.to_string()))? {
-            outcome.map_err(|refused| refuse(refused.to_string()))?;
+            outcome.map_err(|rejected| refuse(rejected.to_string()))?;
         }
     }
     Ok(())
 }
 
 /// Returns the prefix of a listener's config keys.
-fn prefix(entrance: &ListenerSecurity) -> String {
-    format!("listener.name.{}.", entrance.name.to_lowercase())
+fn prefix(listener_security: &ListenerSecurity) -> String {
+    format!("listener.name.{}.", listener_security.name.to_lowercase())
 }
 
 /// Reloads changed certificates of all listeners, for new connections. On failure the previous certificate stays in
@@ -78,25 +78,25 @@ pub(crate) async fn renew_certificates(
     broker: &Broker,
     listener_securities: &[Arc<ListenerSecurity>],
 ) {
-    for entrance in listener_securities
+    for listener_security in listener_securities
         .iter()
-        .filter(|entrance| entrance.encrypts())
+        .filter(|listener_security| listener_security.encrypts())
     {
         let image = broker.image();
-        let own = format!("{}{KEYSTORE}", prefix(entrance));
+        let own = format!("{}{KEYSTORE}", prefix(listener_security));
         let general = || {
             image
                 .settings()
                 .value(KEYSTORE)
-                .filter(|_| !entrance.has_own_keystore)
+                .filter(|_| !listener_security.has_own_keystore)
         };
         let file = image
             .settings()
             .value(&own)
             .or_else(general)
             .map(str::to_owned);
-        let renewing = Arc::clone(entrance);
-        let name = &*entrance.name;
+        let renewing = Arc::clone(listener_security);
+        let name = &*listener_security.name;
         match spawn_blocking_io(move || renewing.renew(file.as_deref())).await {
             Ok(false) => {}
             Ok(true) => tracing::warn!(listener = name, "TLS certificate reloaded"),
@@ -109,11 +109,14 @@ pub(crate) async fn renew_certificates(
 
 /// Reloads the JWKS of each listener for which it is due. May wait for a slow identity provider.
 pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
-    for entrance in listener_securities {
-        let (Some(url), Some(tokens)) = (entrance.keys_due(now()), entrance.tokens.clone()) else {
+    for listener_security in listener_securities {
+        let (Some(url), Some(tokens)) = (
+            listener_security.keys_due(now()),
+            listener_security.tokens.clone(),
+        ) else {
             continue;
         };
-        let trust = entrance
+        let trust = listener_security
             .sasl
             .as_ref()
             .and_then(|sasl| sasl.oauth.keys_trust.clone());
@@ -124,9 +127,9 @@ pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
                 .map_err(|why| format!("{}: {why}", tailwater_security::http::redact_url(&url)))
         };
         let taken = spawn_blocking_io(read).await;
-        entrance.keys_tried(now(), taken.is_ok());
+        listener_security.keys_tried(now(), taken.is_ok());
         if let Err(error) = taken {
-            tracing::error!(listener = &*entrance.name, %error, "failed to load the JWKS");
+            tracing::error!(listener = &*listener_security.name, %error, "failed to load the JWKS");
         }
     }
 }
@@ -143,11 +146,11 @@ pub(crate) async fn check(
         let (Some(file), Some(of)) = (file, name.strip_suffix(KEYSTORE)) else {
             continue;
         };
-        for entrance in &shard.guard.listener_securities {
-            if !of.is_empty() && of != prefix(entrance) {
+        for listener_security in &shard.guard.listener_securities {
+            if !of.is_empty() && of != prefix(listener_security) {
                 continue;
             }
-            let (trying, file) = (Arc::clone(entrance), file.clone());
+            let (trying, file) = (Arc::clone(listener_security), file.clone());
             let tried = spawn_blocking(move || trying.try_keystore(&file)).await;
             tried.map_err(|why| BrokerError::InvalidConfig(format!("{name}: {why}")))?;
         }

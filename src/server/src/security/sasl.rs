@@ -194,7 +194,7 @@ impl SaslAuthenticator {
         Ok(())
     }
 
-    /// Handles the next message of the exchange, which must be [in progress](Self::is_under_way).
+    /// Handles the next message of the SASL exchange, which must be in progress (see `is_in_progress`).
     pub(crate) async fn step(&self, shard: &Shard, access: &Access, message: &[u8]) -> Step {
         let mechanism = match &*self.phase.borrow() {
             Phase::AwaitingFirstMessage(mechanism) | Phase::Rejected(mechanism) => *mechanism,
@@ -203,7 +203,7 @@ impl SaslAuthenticator {
                 unreachable!("no SASL exchange is in progress")
             }
         };
-        // Every path that does not advance the exchange leaves it rejected.
+        // Set the phase to `Rejected` first, so that any path that does not advance the exchange fails authentication.
         let step = match (self.phase.replace(Phase::Rejected(mechanism)), mechanism) {
             (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(self.invalid(mechanism))),
             (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
@@ -218,7 +218,7 @@ impl SaslAuthenticator {
         step.unwrap_or_else(|reason| Step::Failed(self.failure(mechanism, reason)))
     }
 
-    /// Returns the one message that clients get for all invalid credentials.
+    /// Returns the error message for invalid credentials, which is the same whatever the cause.
     fn invalid(&self, mechanism: Mechanism) -> String {
         let again = if self.is_authenticated() { "re-" } else { "" };
         format!(
@@ -283,7 +283,7 @@ impl SaslAuthenticator {
         if !authzid.is_empty() && authzid != user {
             return Err("the authzid is another user");
         }
-        // Only now: in a malformed message, the second field may be the password.
+        // Record the name only after validating the message: in a malformed one, the second field may be the password.
         self.attempt.borrow_mut().name = Box::from(user);
         let image = shard.broker.image();
         let scram = image.security().mechanisms_of(user).next();
@@ -327,7 +327,8 @@ impl SaslAuthenticator {
         Ok(self.complete(access, mechanism, identity, Vec::new()))
     }
 
-    /// Starts the session of a proven identity, unless its name is reserved or re-authentication would change it.
+    /// Starts the session of an authenticated client. Fails if the user name is reserved, or if re-authentication would
+    /// change the connection's identity.
     fn complete(
         &self,
         access: &Access,
@@ -336,7 +337,8 @@ impl SaslAuthenticator {
         last_message: Vec<u8>,
     ) -> Step {
         let principal = identity.principal;
-        // These two often are super users, so no identity provider or token may claim their names.
+        // The anonymous and web console users are often super users, so no identity provider or token may claim their
+        // names.
         if principal.is_anonymous() || (principal.name() == CONSOLE_USER && !identity.is_console) {
             return Step::Failed(self.failure(mechanism, "the user name is reserved"));
         }
@@ -381,7 +383,8 @@ impl SaslAuthenticator {
     }
 }
 
-/// Verifies a SCRAM proof, and that its credential is still valid: the client decides how long the exchange takes.
+/// Verifies a SCRAM proof, and checks that the credential is still valid, because the client can delay the exchange
+/// until after the credential has changed.
 fn finish_scram(
     shard: &Shard,
     exchange: &ServerExchange,

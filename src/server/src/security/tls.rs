@@ -28,9 +28,11 @@ const RECORD_BYTES: usize = 16 * 1024;
 const RECORD_OVERHEAD: usize = 128;
 /// The bytes encrypted per write, which may stay buffered when the socket is full.
 const SMALL_STEP_BYTES: usize = RECORD_BYTES;
-/// The bytes encrypted per write while the shard is below [`LARGE_STEPS_MAX`].
+/// The bytes encrypted per write while fewer than [`LARGE_STEPS_MAX`] of the shard's connections have a write of this
+/// size buffered.
 const LARGE_STEP_BYTES: usize = 4 * RECORD_BYTES;
-/// The maximum connections per shard with a large step buffered: 16 MiB in total.
+/// The maximum connections per shard that may buffer the ciphertext of a large write (`LARGE_STEP_BYTES`): 16 MiB in
+/// total.
 const LARGE_STEPS_MAX: usize = 256;
 /// Response pieces shorter than this are combined into one record.
 const PIECE_BYTES_MIN: usize = 4 * 1024;
@@ -61,7 +63,8 @@ pub(crate) enum HandshakeError {
     NoPrincipal,
 }
 
-/// State shared by a shard's TLS connections: handshake permits, buffers and the count of large steps.
+/// State shared by a shard's TLS connections: handshake permits, buffers, and the number of connections that have a
+/// large encrypted write buffered.
 #[derive(Debug)]
 pub(crate) struct TlsShared {
     turns: Semaphore,
@@ -313,8 +316,8 @@ impl Tls {
         config: Arc<rustls::ServerConfig>,
         shared: Rc<TlsShared>,
     ) -> Result<Self, HandshakeError> {
-        let refused = |error: rustls::Error| HandshakeError::Refused(error.to_string());
-        let mut records = Records::new(config).map_err(refused)?;
+        let rejected = |error: rustls::Error| HandshakeError::Refused(error.to_string());
+        let mut records = Records::new(config).map_err(rejected)?;
         let mut text = Vec::new();
         let mut received = 0;
         loop {
@@ -356,7 +359,7 @@ impl Tls {
                 let sent = stream.write_vectored_all(&[control]).await;
                 sent.map_err(|_| HandshakeError::Disconnected)?;
             }
-            if outcome.map_err(refused)? == TlsProgress::Open
+            if outcome.map_err(rejected)? == TlsProgress::Open
                 && !records.connection.is_handshaking()
             {
                 break;

@@ -104,10 +104,10 @@ fn a_topic_is_found_by_name_and_by_id_until_it_is_deleted() {
 fn metadata_auto_creates_topics_only_when_allowed() {
     let mut cluster = Cluster::start(3, config(2));
     cluster.client(|client| async move {
-        let refused = client
+        let rejected = client
             .call(METADATA, &metadata(&["new", "bad name"], false))
             .await;
-        let codes: Vec<_> = refused
+        let codes: Vec<_> = rejected
             .topics
             .iter()
             .map(|topic| topic.error_code)
@@ -217,7 +217,7 @@ fn the_broker_describes_itself() {
     let mut cluster = Cluster::start(7, config(2));
     cluster.client(|client| async move {
         let request = DescribeClusterRequest::default();
-        let asked = request
+        let requested = request
             .clone()
             .with_include_cluster_authorized_operations(true);
         let described = client.call(1, &request).await;
@@ -227,7 +227,10 @@ fn the_broker_describes_itself() {
             (1, 9092)
         );
         assert_eq!(
-            client.call(1, &asked).await.cluster_authorized_operations,
+            client
+                .call(1, &requested)
+                .await
+                .cluster_authorized_operations,
             0x1fa0
         );
         let controllers = request.with_endpoint_type(2);

@@ -166,11 +166,11 @@ async fn committed(client: &Client, version: i16, name: &str) -> (i64, Option<St
         let topic = OffsetFetchRequestTopics::default()
             .with_name(topic)
             .with_partition_indexes(vec![0]);
-        let asked = OffsetFetchRequestGroup::default()
+        let requested = OffsetFetchRequestGroup::default()
             .with_group_id(group(name))
             .with_member_epoch(-1)
             .with_topics(Some(vec![topic]));
-        OffsetFetchRequest::default().with_groups(vec![asked])
+        OffsetFetchRequest::default().with_groups(vec![requested])
     };
     let response = client.call(version, &request).await;
     match response.groups.first() {
@@ -280,13 +280,13 @@ fn offsets_topic_is_internal() {
         let topic = &found.topics[0];
         assert!(topic.is_internal);
         assert_eq!(topic.partitions.len(), 4);
-        let refused = client
+        let rejected = client
             .call(
                 PRODUCE,
                 &produce("__consumer_offsets", 0, -1, batch(&[b"x"])),
             )
             .await;
-        assert_eq!(refused.responses[0].partition_responses[0].error_code, 17);
+        assert_eq!(rejected.responses[0].partition_responses[0].error_code, 17);
         for (key_type, error) in [(2, 42), (9, 42)] {
             let request = FindCoordinatorRequest::default()
                 .with_key_type(key_type)
@@ -422,10 +422,10 @@ fn invalid_consumer_protocol_requests_get_kafka_error_codes() {
         let bad = joining
             .with_member_id(text("third"))
             .with_subscribed_topic_regex(Some(text("(")));
-        let refused = client.call(1, &bad).await;
-        assert_eq!(refused.error_code, 128);
+        let rejected = client.call(1, &bad).await;
+        assert_eq!(rejected.error_code, 128);
         assert!(
-            refused
+            rejected
                 .error_message
                 .expect("a reason")
                 .contains("not a valid")

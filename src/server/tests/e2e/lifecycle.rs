@@ -55,8 +55,8 @@ fn shutdown_completes_in_flight_requests_within_a_second() {
     for seed in 0..5 {
         let mut cluster = Cluster::start(seed, config(2));
         cluster.client(|client| async move { create_topic(&client, "t", 2).await });
-        let answered = Cell::<u32>::default();
-        let counted = answered.clone();
+        let responded = Cell::<u32>::default();
+        let counted = responded.clone();
         let shutdown = cluster.shutdown();
         let task = cluster.simulation.spawn("producer", async move {
             let client = crate::client::Client::connect().await;
@@ -77,12 +77,12 @@ fn shutdown_completes_in_flight_requests_within_a_second() {
             }
         });
         cluster.simulation.run_until_done(&task);
-        let answered = *answered.borrow();
+        let responded = *responded.borrow();
         let (simulation, took) = cluster.stop();
         assert!(took < Duration::from_secs(1), "{took:?}");
         let mut cluster = Cluster::start_on(simulation, config(2));
         assert!(
-            count_of(&mut cluster, 0) > answered as usize,
+            count_of(&mut cluster, 0) > responded as usize,
             "acknowledged records survive"
         );
     }
@@ -133,10 +133,10 @@ fn rejects_changed_node_id() {
     let mut other = config(2);
     other.node_id = 7;
     let mut cluster = Cluster::boot(simulation, other);
-    let refused = cluster.wait_for_start().unwrap_err().to_string();
+    let rejected = cluster.wait_for_start().unwrap_err().to_string();
     assert!(
-        refused.contains('7') || refused.contains("node"),
-        "{refused}"
+        rejected.contains('7') || rejected.contains("node"),
+        "{rejected}"
     );
     cluster.simulation.run_until_ended(cluster.process);
 }

@@ -190,7 +190,7 @@ fn members_with_the_same_regex_get_only_their_own_topics_also_after_a_restart() 
         assert_eq!(second.topics(alice).await, ["public"]);
         assert_eq!(first.topics(root).await, ["secret"]);
         assert_eq!((first.epoch, second.epoch), (epoch, epoch));
-        // Using another member's id does not give its permissions.
+        // A client that uses another member's ID does not gain that member's permissions.
         let topics = first.topics(alice).await;
         assert!(topics.iter().all(|name| name == "public"), "{topics:?}");
     });

@@ -12,7 +12,7 @@ use tailwater_shards::sleep;
 use crate::client::Client;
 use crate::cluster::{Cluster, config};
 
-/// The connections whose regular expressions wait for each other.
+/// The number of connections whose regular expressions queue behind one another.
 const SLOW_CLIENTS: usize = 200;
 
 fn list_transactions(producer_ids: usize) -> ListTransactionsRequest {
@@ -50,7 +50,7 @@ fn small_requests_overtake_requests_that_wait_for_patterns_or_working_memory() {
         };
         let probe = async {
             until_finished(1).await;
-            // This request takes all working memory, then waits for the other patterns.
+            // This request takes all working memory, then queues behind the other connections' regular expressions.
             let list_id = large_list.send(2, &list_transactions(15_000)).await;
             until_finished(SLOW_CLIENTS / 4).await;
             let metadata_id = large_metadata.send(9, &metadata(1_000)).await;

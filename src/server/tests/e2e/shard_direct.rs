@@ -251,8 +251,8 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
                 let expected = if own { 0 } else { NOT_COORDINATOR };
                 assert_eq!(commit(client, group).await, expected, "{group}");
                 let beat = HeartbeatRequest::default().with_group_id(GroupId(text(group)));
-                let refused = client.call(3, &beat).await.error_code;
-                assert_eq!(refused == NOT_COORDINATOR, !own);
+                let rejected = client.call(3, &beat).await.error_code;
+                assert_eq!(rejected == NOT_COORDINATOR, !own);
                 let ids = vec![GroupId(text(group))];
                 let describe = DescribeGroupsRequest::default().with_groups(ids);
                 let described = client.call(5, &describe).await.groups[0].error_code;
@@ -485,8 +485,8 @@ fn shutdown_closes_shard_ports_and_busy_port_fails_startup() {
     });
     simulation.run_for(Duration::from_millis(1));
     let mut cluster = Cluster::boot(simulation, direct(2));
-    let refused = cluster.wait_for_start().unwrap_err().to_string();
-    assert!(refused.contains("127.0.0.1:9101"), "{refused}");
+    let rejected = cluster.wait_for_start().unwrap_err().to_string();
+    assert!(rejected.contains("127.0.0.1:9101"), "{rejected}");
     cluster.simulation.run_until_ended(cluster.process);
     drop(taken);
 }

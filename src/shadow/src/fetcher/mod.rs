@@ -163,8 +163,8 @@ impl Fetcher {
         ))
     }
 
-    /// Checks each partition that has a new leader for log divergence, for sources whose Fetch version does not report
-    /// it. Returns `true` if no partition needed the check.
+    /// Checks for log divergence in each partition that has a new leader. Needed for source brokers whose Fetch version
+    /// does not report divergence. Returns `true` if no partition needed the check.
     async fn check_divergence(
         &mut self,
         connection: &mut Connection<Stream>,

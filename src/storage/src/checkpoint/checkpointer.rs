@@ -20,9 +20,9 @@ pub(crate) struct Checkpointer {
     pub(crate) changed: RefCell<Vec<TopicPartition>>,
     /// Logs dropped since the last checkpoint.
     pub(crate) dropped: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped before the last checkpoint whose extents may still be in the WAL, each with the WAL's end LSN at
-    /// that time. Every full checkpoint lists them until the WAL below that LSN is freed. Each log appears once, so the
-    /// list is bounded by the number of extents that fit in the WAL.
+    /// Logs dropped before the last checkpoint whose record batches may still be in the WAL, each with the WAL's end
+    /// LSN at that time. Every full checkpoint lists these logs until the WAL below that LSN is freed. Each log appears
+    /// once, so the list is bounded by the number of extents (runs of record batches) that fit in the WAL.
     tombstones: RefCell<Vec<(TopicPartition, u64)>>,
     pub(crate) metadata: RefCell<Metadata>,
     pub(crate) seals: RefCell<Vec<Seal>>,
@@ -36,7 +36,7 @@ pub(crate) struct Checkpointer {
 #[derive(Default)]
 pub(crate) struct Metadata {
     pub(crate) snapshot: Option<Rc<dyn Fn() -> Bytes>>,
-    /// This generation's last snapshot covers the entries below this number.
+    /// The last metadata snapshot of this broker run covers the metadata entries below this number.
     covered: Option<u64>,
 }
 
@@ -63,9 +63,10 @@ pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
 
 /// Writes a checkpoint of the changes since the last one.
 ///
-/// With `replay_lsn`, the WAL below that LSN is no longer needed on return, and the caller must free it, because this
-/// call may use up the WAL's reserved files. Without it, the replay start is unchanged, and `false` means that no
-/// checkpoint was taken because appends are waiting for a free WAL file.
+/// With `replay_lsn`, the WAL below that LSN is no longer needed on return. The caller must then free that part of the
+/// WAL, because this call may use up the WAL's reserved files. Without `replay_lsn`, the LSN at which recovery starts
+/// replay is unchanged, and a result of `false` means that no checkpoint was taken because appends are waiting for a
+/// free WAL file.
 pub(crate) async fn checkpoint(
     shared: &Rc<StorageShard>,
     replay_lsn: Option<u64>,
@@ -159,7 +160,8 @@ async fn write_checkpoint(
     Ok(true)
 }
 
-/// Adds tombstones for the `dropped` logs, and discards those whose extents can no longer be replayed.
+/// Adds the `dropped` logs to the deleted logs that checkpoints list, and removes those whose records can no longer be
+/// replayed from the WAL.
 fn update_tombstones(
     shared: &StorageShard,
     dropped: Vec<TopicPartition>,

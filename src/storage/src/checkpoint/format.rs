@@ -11,7 +11,8 @@ use crate::log::LogCheckpoint;
 const CHECKPOINT_MAGIC: u32 = 0x5457_6370;
 pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
 
-/// The final end LSN of one shard's WAL from a previous generation. Nothing beyond it is ever replayed.
+/// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never replays data beyond
+/// this LSN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) generation: Generation,
@@ -26,7 +27,7 @@ pub(crate) struct CheckpointRecord {
     pub(crate) replay_lsn: u64,
     /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// Files of generations below this one are no longer needed.
+    /// Files of generations (broker runs) below this one are no longer needed.
     pub(crate) retired_below: Generation,
     /// Shard 0 only: the end LSNs of the previous generations' WALs that are still needed.
     pub(crate) seals: Vec<Seal>,
@@ -38,8 +39,8 @@ pub(crate) struct CheckpointRecord {
 /// Header of a checkpoint record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CheckpointHeader {
-    /// The file's counter when the record was written. Stale records from an earlier use of the file have a different
-    /// counter.
+    /// The checkpoint file's counter, which increases each time a file is started afresh, when the record was written.
+    /// Stale records from an earlier use of the file have a different counter.
     pub(crate) counter: u64,
     pub(crate) seq: u64,
     pub(crate) body_len: u32,

@@ -30,7 +30,7 @@ pub(crate) struct CheckpointFile {
 }
 
 /// A checkpoint that failed validation, because of either a torn write or later corruption. Recovery uses the WAL to
-/// tell which: each WAL batch references the last durable checkpoint, and files freed by a durable checkpoint are
+/// tell whether the checkpoint was ever durable: if so, a WAL batch may reference it, or WAL files that it freed may be
 /// missing.
 #[derive(Debug)]
 pub(crate) struct InvalidCheckpoint {
@@ -115,8 +115,9 @@ pub(crate) async fn read_all(
                 Err(position) => invalid.push((path, position)),
             }
         }
-        // The very first checkpoint may be torn, and so may one file while the other is valid. But the second file is
-        // only created after the first was durable, so two invalid files mean corruption.
+        // A torn write can explain one invalid file: either the very first checkpoint, or one file while the other is
+        // valid. It cannot explain two, because the second file is created only after the first is durable. Two invalid
+        // files therefore mean corruption.
         if let (None, [(path, position), _]) = (&best, invalid.as_slice()) {
             return Err(StorageError::corrupt(
                 path,

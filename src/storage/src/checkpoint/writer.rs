@@ -76,8 +76,8 @@ impl CheckpointWriter {
         number(self.counter, self.seq + 1)
     }
 
-    /// Writes a checkpoint durably. With `full`, the checkpoint must list every partition, and it starts the other
-    /// file.
+    /// Writes a checkpoint durably. With `full`, the checkpoint must list every partition, and it becomes the first
+    /// record in the other of the shard's two checkpoint files.
     pub(crate) async fn write(
         &mut self,
         checkpoint_record: &CheckpointRecord,
@@ -115,8 +115,8 @@ impl CheckpointWriter {
         .encode_into(&mut buf);
         let buf = buf.freeze();
         let file = open_or_create(&path).await?;
-        // The kernel holds the lock until in-flight writes complete, even after a kill, so the next startup waits for
-        // them.
+        // Even after a kill, the kernel holds the file lock until in-flight writes complete, so the next startup waits
+        // for those writes.
         let locked = file
             .try_lock()
             .map_err(StorageError::io("cannot lock", &path))?;

@@ -56,8 +56,8 @@ pub(super) struct Filter {
     /// The most recently rewritten batch.
     pub(super) out: Vec<u8>,
     stays: Vec<bool>,
-    /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they may delete one of
-    /// its keys.
+    /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they may delete a key in
+    /// that batch.
     saw_unreadable_batch: bool,
 }
 

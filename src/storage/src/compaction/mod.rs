@@ -137,7 +137,8 @@ impl From<ReadError> for CleanerError {
 struct YieldBudget<'a> {
     shared: &'a StorageShard,
     log: &'a Log,
-    /// The log's timeline when the pass began. A truncation changes the timeline and invalidates the pass.
+    /// The log's timeline (truncation count) when the compaction pass began. A truncation changes the timeline and
+    /// invalidates the pass.
     timeline: Timeline,
     spent: usize,
 }
@@ -153,7 +154,8 @@ impl YieldBudget<'_> {
         Ok(())
     }
 
-    /// Waits while appends are blocked on WAL space, to leave them the disk. Called between batches.
+    /// Pauses compaction while appends are blocked on WAL space, so that it does not compete with them for the disk.
+    /// Called between batches.
     async fn rest(&mut self) -> Result<(), CleanerError> {
         self.check()?;
         while self.shared.wal.is_starved() && pause(self.shared, WAIT).await {}
@@ -306,7 +308,8 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
         let Some(name) = SegmentName::parse(&entry.name) else {
             continue;
         };
-        // Safe for concurrent flushes: a segment is added to the log's list before its file is created.
+        // This cannot delete a file that a concurrent flush is creating: a segment is added to the log's list before
+        // its file is created.
         if !log.has_segment(name) && !log.is_dropped() {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
         }

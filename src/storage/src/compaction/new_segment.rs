@@ -79,7 +79,8 @@ impl<'a> NewSegment<'a> {
 
     /// Writes the first `len` pending bytes, padded to a whole block.
     async fn write(&mut self, len: usize) -> Result<(), CleanerError> {
-        // Dropping a log waits for this permit, and the check below prevents any file creation afterwards.
+        // Dropping a log waits for this permit, and the check below ensures that no file is created once the log is
+        // dropped.
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(CleanerError::Stopped);
@@ -155,7 +156,8 @@ impl<'a> NewSegment<'a> {
             version: self.name.version,
             lease: Lease::default(),
             len: self.len,
-            // An upper bound. Timestamps of empty batches are used only if no other batch has one.
+            // The segment's maximum timestamp is an upper bound. Timestamps of empty batches are used only if no other
+            // batch has a timestamp.
             max_timestamp: match self.max_timestamp {
                 -1 => self.empty_max_timestamp,
                 max_timestamp => max_timestamp,
@@ -165,7 +167,7 @@ impl<'a> NewSegment<'a> {
                 .map(|source| source.created_ms)
                 .min()
                 .unwrap_or_default(),
-            // Keep the newest source's modification time, because compaction is not an append.
+            // Keep the latest modification time of the input segments, because compaction is not an append.
             modified_ms: of
                 .iter()
                 .map(|source| source.modified_ms)

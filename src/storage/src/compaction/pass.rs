@@ -15,7 +15,7 @@ use crate::log::{CleanSource, Log};
 use crate::segment::SegmentName;
 use crate::storage::StorageShard;
 
-/// Total size of replaced files at which they are deleted before compaction continues.
+/// Once the replaced segment files reach this total size, they are deleted before compaction continues.
 const OLD_BYTES_MAX: u64 = 64 << 20;
 /// Maximum total size of the segments merged into one, regardless of `segment.bytes`.
 const GROUP_BYTES_MAX: u64 = i32::MAX as u64;
@@ -189,7 +189,8 @@ async fn clean_group(
     let Some(first) = group.first() else {
         return Ok(());
     };
-    // The new file is at most as large as the old ones, which are deleted only later.
+    // Disk space is needed for the new file, which is at most as large as the input segments. Those are deleted only
+    // later.
     let bytes = group.iter().map(|source| source.len).sum();
     if shared.is_full() || !shared.disk_budget.take(bytes) {
         return Err(CleanerError::NoSpace);

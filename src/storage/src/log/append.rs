@@ -167,7 +167,7 @@ fn must_roll(state: &LogState, config: &LogConfig, end: i64, len: u64, now_ms: i
     if active.len == 0 {
         return false;
     }
-    // The active segment cannot be compacted, so roll it within `max.compaction.lag.ms`.
+    // The active segment cannot be compacted, so roll it no later than `max.compaction.lag.ms` after its creation.
     let lag_max_ms = config.compact.as_ref().map(|compact| compact.lag_max_ms);
     let segment_ms = lag_max_ms.map_or(config.segment_ms, |lag| lag.min(config.segment_ms));
     active.len + len > config.segment_bytes.min(SEGMENT_BYTES_MAX)

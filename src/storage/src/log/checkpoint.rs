@@ -1,4 +1,5 @@
-//! A log's entry in a checkpoint. Together with the extents in the WAL, it is enough to restore the log.
+//! A log's entry in a checkpoint. The entry and the log's record batches in the WAL are together enough to restore the
+//! log.
 
 use tailwater_record::EndTxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
@@ -14,7 +15,8 @@ pub(crate) struct SegmentMetadata {
     pub(crate) base: i64,
     /// Durable bytes in the segment file. Equals `len` for a complete segment.
     pub(crate) durable_len: u64,
-    /// Bytes appended so far. For an open segment, extents in the WAL may extend this.
+    /// Bytes appended to the segment so far. For an open segment, the WAL may hold further batches that were appended
+    /// after the checkpoint.
     pub(crate) len: u64,
     pub(crate) max_timestamp: i64,
     pub(crate) created_ms: i64,
@@ -86,7 +88,8 @@ pub(crate) struct LogCheckpoint {
     /// Whether the log was deleted. If so, the remaining fields are meaningless.
     pub(crate) dropped: bool,
     pub(crate) log_start: i64,
-    /// All data below this offset is in segment files. Replay starts with the extent that contains it.
+    /// All data below this offset is in segment files. WAL replay starts with the extent (run of record batches) that
+    /// contains this offset.
     pub(crate) tail_offset: i64,
     /// The log end offset. All data below it was durable before the checkpoint was written.
     pub(crate) end: i64,
@@ -109,9 +112,10 @@ const DROPPED: u8 = 1;
 const CLEANED: u8 = 2;
 /// Flag: some segment has no record timestamps, so each segment's last append time follows (-1 if not stored).
 const NO_TIMESTAMPS: u8 = 4;
-/// Flag: the aborted transactions and each producer batch's role in its transaction follow.
+/// Flag: the entry includes the aborted transactions, and each producer batch's role in its transaction.
 const TRANSACTIONS: u8 = 8;
-/// Flag: the log is or was a follower, so the entry ends with its timelines, gap offset and stable offsets.
+/// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines (truncation counts), the end
+/// of the last offset gap, and each segment's stable offset.
 const COPIED: u8 = 16;
 
 impl LogCheckpoint {
@@ -311,8 +315,8 @@ impl LogCheckpoint {
         self
     }
 
-    /// Returns whether the entry describes a possible log state. If not, the broker did not write it, even though its
-    /// checksum matches.
+    /// Returns whether the entry describes a possible log state. An impossible entry cannot have been written by the
+    /// broker, even if its checksum matches.
     fn is_consistent(&self) -> bool {
         let offsets = [0, self.log_start, self.end];
         let bases = self.segments.iter().map(|segment| segment.base);
@@ -438,7 +442,7 @@ fn decode_transactions(batches: &mut [BatchSummary], r: &mut Reader<'_>) -> Opti
 
 impl Log {
     /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
-    /// because its producer state is as of the log end offset.
+    /// because the entry holds the producer state as of the log end offset.
     pub(crate) fn record(&self) -> LogCheckpoint {
         let inner = &self.inner;
         let state = inner.state.borrow();
@@ -447,7 +451,8 @@ impl Log {
         if mutant::is(Mutant::CheckpointPassesTail) {
             unflushed = None;
         }
-        // With no unflushed extent, the tail starts at the durable offset: later data has no extent yet.
+        // If every extent is flushed, the log's unflushed tail starts at the durable offset: data above that offset is
+        // not in a WAL batch yet.
         let tail_offset = unflushed.unwrap_or_else(|| inner.durable.get());
         let segments = state.segments.iter().map(|segment| SegmentMetadata {
             base: segment.base,

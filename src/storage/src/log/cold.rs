@@ -81,7 +81,7 @@ impl Window {
                 "segment file is shorter than expected",
             ));
         }
-        // Do not cache bytes beyond the limit, because they may still be written.
+        // Do not cache bytes beyond the read limit, because that part of the file may still be being written.
         let bytes = bytes.slice(..len);
         let index = self.index.get();
         if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
@@ -128,8 +128,8 @@ impl Window {
         if offset.is_some_and(|offset| !self.name.follows(offset, header.base_offset, gaps_upto)) {
             return Err(self.corrupted(position, "record batch has an unexpected base offset"));
         }
-        // The CRC does not cover the leader epoch. Look it up by last offset, because the log start offset may be
-        // inside the batch.
+        // The CRC does not cover the leader epoch, so compare it with the log's epoch history. Look the epoch up by the
+        // batch's last offset, because the log start offset may be inside the batch.
         let epoch = self.log.epoch_at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
             return Err(self.corrupted(

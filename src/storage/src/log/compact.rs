@@ -213,7 +213,7 @@ impl Log {
         {
             return None;
         }
-        // Drop the cached extents of these segments, because their positions differ in the new segment.
+        // Drop the cached batches of the replaced segments, because their byte positions differ in the new segment.
         let kept_from = state.segments.get(end).map_or(i64::MAX, |next| next.base);
         let unflushed = state.tail.drop_below(kept_from);
         if !mutant::is(Mutant::ActiveSegmentCleaned) {

@@ -1,4 +1,4 @@
-//! Follower appends: batches keep the offsets and leader epochs that the source log assigned.
+//! Follower appends: batches keep the offsets and leader epochs that they have in the log being replicated.
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;

@@ -84,20 +84,20 @@ struct LogInner {
     gaps_upto: Cell<i64>,
     timeline: Cell<Timeline>,
     truncating: Cell<bool>,
-    /// Whether compaction is known to have been enabled, in this run or an earlier one, and so may have left orphan
-    /// files.
+    /// Whether compaction is known to have been enabled, in this broker run or an earlier one. If so, it may have left
+    /// orphan files.
     was_compacted: Cell<bool>,
     /// Whether the sweep for orphan files has run.
     swept: Cell<bool>,
     /// Whether compaction skips this log because a segment is corrupt.
     uncleanable: Cell<bool>,
     entry_in_plan: Cell<usize>,
-    /// Base offset of the last segment reported as retained because of a future timestamp.
+    /// Base offset of the last segment for which a warning was logged that a future timestamp blocks retention.
     future_warning_segment: Cell<i64>,
     /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
     dropped: Cell<bool>,
-    /// Whether a caller has opened the log, as opposed to recovery only.
+    /// Whether a caller has opened the log. `false` for a log that recovery restored but nobody has opened yet.
     opened: Cell<bool>,
     state: RefCell<LogState>,
     observation: RefCell<Observation>,
@@ -116,8 +116,8 @@ struct LogState {
 }
 
 impl Log {
-    /// Creates a log from the recovered state `found`, whose extents are in the `old` WAL files. `config` applies until
-    /// the log is opened.
+    /// Creates a log from the recovered state `found`, whose unflushed batches are in `old`, the WAL files of previous
+    /// broker runs. `config` applies until the log is opened.
     pub(crate) fn new(
         tp: TopicPartition,
         shared: Weak<StorageShard>,
@@ -264,8 +264,8 @@ impl Log {
             .map(|(_, wal_seq)| *wal_seq)
     }
 
-    /// Returns a WAL sequence number that covers advancing the log start offset to `offset`, or `None` if that is
-    /// already durable.
+    /// Returns the WAL sequence number to wait for until the log start offset has durably advanced to `offset`, or
+    /// `None` if it already has.
     ///
     /// # Panics
     /// Panics if the log's [`Storage`](crate::Storage) has been dropped.
@@ -445,7 +445,8 @@ impl Log {
 mod tests {
     use super::*;
 
-    /// Every partition pays this memory cost. Run `tailwater-perf parts memory` before raising the limit.
+    /// Limits the in-memory size of a log, because every partition pays that cost. Run `tailwater-perf parts memory`
+    /// before raising the limit.
     #[test]
     fn minimal_log_fits_memory_limit() {
         let bytes = size_of::<LogInner>() + size_of::<Segment>() + size_of::<WalExtent>();

@@ -24,7 +24,7 @@ pub trait LogObserver {
     fn stable_end(&self) -> i64;
 }
 
-/// A log's observer, or the state held until one is set.
+/// A log's observer or, until an observer is set, the recovered producer state.
 pub(super) enum Observation {
     /// No observer yet. Holds the producer state found by recovery.
     NotYet(Box<RecoveredProducers>),

@@ -40,7 +40,7 @@ pub(super) enum ReadSource {
     Nowhere,
 }
 
-/// The durable part of a segment file that precedes the log's tail.
+/// The durable part of a segment file, up to where the log's tail (batches read from memory or the WAL) begins.
 #[derive(Debug, Clone)]
 pub(super) struct SegmentSource {
     pub(super) name: SegmentName,
@@ -278,8 +278,8 @@ impl Log {
         ReadError::Corrupt(corruption)
     }
 
-    /// Reads an extent from its WAL file. Returns `None` if the extent moved during the read, and the caller must look
-    /// it up again.
+    /// Reads an extent (a run of record batches) from its WAL file. Returns `None` if the extent was flushed or copied
+    /// elsewhere during the read, in which case the caller must look it up again.
     pub(crate) async fn read_extent(&self, extent: &WalExtent) -> Result<Option<Bytes>, ReadError> {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
         let key = Key::WalExtent(self.inner.tp, extent.span.timeline, extent.span.base);
@@ -294,8 +294,8 @@ impl Log {
             .file
             .read(IoClass::TailRead, extent.place.position, len)
             .await;
-        // A WAL file is recycled only after all its extents have moved. If this extent's location is unchanged, the
-        // bytes just read are its data.
+        // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
+        // unchanged, the file was not reused and the bytes just read are valid.
         let unmoved = {
             let state = self.inner.state.borrow();
             state.tail.at(extent.span.base).is_some_and(|now| {

@@ -9,7 +9,7 @@ use crate::wal::file::WalFile;
 use crate::wal::listener::WalPosition;
 use crate::wal::write_queue::LogSpan;
 
-/// An extent in a WAL file of a previous generation.
+/// An extent (a run of one log's record batches) in a WAL file of a previous broker run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecoveredExtent {
     pub(crate) span: LogSpan,

@@ -18,9 +18,9 @@ fn age(now_ms: i64, newest_ms: i64) -> i64 {
 }
 
 impl Log {
-    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. It is unchanged if nothing has
-    /// expired or `cleanup.policy` lacks `delete`. Only whole segments expire; if the active one has too, the result is
-    /// the durable offset.
+    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. This is the current log start
+    /// offset if nothing has expired or `cleanup.policy` lacks `delete`. Only whole segments expire. If the active
+    /// segment has expired too, the result is the durable offset.
     pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
         let config = self.inner.config.borrow();
         let state = self.inner.state.borrow();
@@ -50,8 +50,8 @@ impl Log {
         from
     }
 
-    /// Returns the first segment's newest timestamp if it is in the future and is all that keeps `retention.ms` from
-    /// deleting the segment. Reports each segment only once.
+    /// Returns the first segment's newest timestamp if that timestamp is in the future and is the only reason why
+    /// `retention.ms` does not delete the segment. Reports each segment only once.
     pub(crate) fn future_timestamp_blocking_retention(&self, now_ms: i64) -> Option<i64> {
         let config = self.inner.config.borrow();
         let state = self.inner.state.borrow();

@@ -1,5 +1,6 @@
-//! The tail of a log: its unflushed extents, preceded by flushed extents that are still cached in memory for caught-up
-//! consumers. This module does no I/O.
+//! The tail of a log: its most recent extents (runs of record batches in the WAL). It holds the extents not yet flushed
+//! to a segment, preceded by flushed extents that are still cached in memory for caught-up consumers. This module does
+//! no I/O.
 //!
 //! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in memory.
 
@@ -110,11 +111,11 @@ impl Tail {
         }
     }
 
-    /// Drops flushed extents that are not in memory. Scans only from `newly`, the first newly flushed extent, because
-    /// earlier ones are all in memory and there may be a million of them.
+    /// Drops flushed extents that are not in memory. The scan starts at `newly`, the first newly flushed extent,
+    /// because the extents before it are all in memory and there may be a million of them.
     fn drop_evicted(&mut self, newly: usize) {
-        // Eviction is oldest first, but an extent recovered from an old WAL was never in memory. Drop all extents
-        // before such an extent too, to keep the tail contiguous.
+        // The cache evicts oldest first, but an extent recovered from a previous run's WAL was never in memory, so
+        // cached extents may precede it. Drop those too, to keep the remaining extents contiguous.
         let in_segments = self.extents.partition_point(|extent| extent.in_segment);
         let hole = self
             .extents
@@ -125,7 +126,8 @@ impl Tail {
         }
     }
 
-    /// Replaces the extents that exactly cover `span` with their relocated copy, a single extent at `place`.
+    /// Replaces the extents that exactly cover `span` with the single extent at `place`, their merged copy in a newer
+    /// WAL file.
     pub(crate) fn relocated(
         &mut self,
         span: &LogSpan,

@@ -60,8 +60,8 @@ impl Log {
                     .collect()
             };
             // Visit segments by descending maximum timestamp, earliest segment first on ties. A segment's maximum may
-            // come from batches that are not readable yet; the actual result is then lower, and other segments are
-            // checked too.
+            // come from batches that are not readable yet. The largest readable timestamp in that segment is then
+            // lower, so other segments are checked too.
             bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
             let mut best: Option<TimestampHit> = None;
             for (bound, base) in bounds {

@@ -124,7 +124,7 @@ impl Log {
             .fold(self.log_start(), i64::max)
     }
 
-    /// Returns the current timeline, which changes with every truncation.
+    /// Returns the log's current timeline, a counter that increases with every truncation.
     #[must_use]
     pub fn timeline(&self) -> Timeline {
         self.inner.timeline.get()

@@ -107,8 +107,8 @@ impl Log {
         }
     }
 
-    /// Returns whether the marker's segment is complete and has an index file. Recovery may see such a marker again in
-    /// the WAL.
+    /// Returns whether the segment that contains the abort marker is complete and has a transaction index file.
+    /// Recovery may see an already indexed marker again in the WAL.
     fn is_filed(&self, aborted: &Aborted, last_offset: i64) -> bool {
         let state = self.inner.state.borrow();
         let after = state

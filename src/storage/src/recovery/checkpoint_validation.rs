@@ -43,8 +43,8 @@ pub(super) fn classify(
     };
     let is_there = |key: &Key| is_invalid(key) || checkpoints.read.contains_key(key);
     let mut keys: Vec<Key> = keys.into_iter().collect();
-    // Handle existing, known-corrupt checkpoints before possibly torn ones, and the newest first, because it may have
-    // retired the older ones.
+    // Handle checkpoints that exist and are known to be corrupt before those that may only be torn. Handle the newest
+    // first, because it may have allowed the older ones to be deleted.
     keys.sort_by_key(|key| Reverse((is_corrupt(key) && is_there(key), *key)));
     let mut newest: Option<(Generation, PathBuf, u64)> = None;
     for key in keys
@@ -77,10 +77,11 @@ pub(super) fn classify(
             }
         }
     }
-    // Blame missing records on the corrupt checkpoint: it may have recorded that an old extent was flushed to its
-    // segment.
+    // Attribute missing records to the corrupt checkpoint: it may have recorded that they were flushed from the WAL to
+    // their segment.
     replay.fallback_location = newest.map(|(_, file, position)| (file, position));
-    // Previous generations are retired only after every shard has written a checkpoint, so each shard must have one.
+    // The files of previous generations (broker runs) are retired only after every shard has written a checkpoint, so
+    // each shard must have a checkpoint.
     let retired = checkpoints.retired_below;
     let lacks = |wal: &&OldWal| {
         let key = (wal.generation, wal.shard);
@@ -128,8 +129,8 @@ fn from_lsn(checkpoints: &Checkpoints, key: Key) -> u64 {
         .map_or(0, |known| known.from_lsn)
 }
 
-/// Returns whether a WAL file is missing that the last valid checkpoint still needs. Files are created and recycled in
-/// LSN order, so a hole is a file that a later checkpoint freed.
+/// Returns whether a WAL file that the last valid checkpoint still needs is missing. Files are created and recycled in
+/// LSN order, so a gap in the LSN ranges means that a later checkpoint freed a file.
 fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     let last = places(wals, key).last().map(|(start_lsn, _)| start_lsn);
     last.is_some_and(|last| lacks(places(wals, key), from_lsn(checkpoints, key), last))

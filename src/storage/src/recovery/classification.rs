@@ -28,8 +28,9 @@ pub(super) enum Classification {
 }
 
 impl Classification {
-    /// Classifies the invalid batch at `lsn`. Every batch that starts below one of the `proofs` was durable; they are
-    /// the durable LSNs from later batches, from the checkpoint or end marker, and from the seal.
+    /// Classifies the invalid WAL batch at `lsn`. `proofs` are three LSNs, and every batch that starts below any of
+    /// them was durable. They come from later batches, from the checkpoint or end marker, and from the seal record that
+    /// ends this WAL.
     pub(super) fn for_wal_batch(lsn: u64, proofs: [u64; 3]) -> Self {
         match proofs.iter().any(|durable| *durable > lsn) {
             true => Self::Corrupt,

@@ -185,7 +185,8 @@ pub(super) async fn lock_checkpoints(
 ) -> Result<(), StorageError> {
     let all = reader::list(&config.data_dir).await?;
     if !all.is_empty() {
-        // Sync the directory entries too, because files are deleted on the strength of the last checkpoint.
+        // Sync the checkpoint files' directory entries too, because other files are deleted on the assumption that the
+        // last checkpoint is durable.
         let names = directory(&config.data_dir);
         dir::sync(&names)
             .await
@@ -260,8 +261,8 @@ pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), Stora
     synced.map_err(StorageError::io("cannot sync", data_dir))
 }
 
-/// Holds the locks on previous generations' files until every shard has locked its own WAL, and the directory lock
-/// until the process exits.
+/// Holds the locks on the files of previous broker runs until every shard has locked its own WAL. Holds the data
+/// directory lock until the process exits.
 pub(super) fn hold_locks(held: DirLock, handoff: Arc<StartupCoordination>) {
     spawn("storage-locks", async move {
         handoff.all_started.triggered().await;

@@ -73,9 +73,11 @@ pub struct RecoveredShard {
     pub(crate) has_previous: bool,
     pub(crate) stream: StreamStart,
     pub(crate) metadata_next: u64,
-    /// Shard 0 only: the end LSNs of previous generations' WALs, which its checkpoints record until those are retired.
+    /// Shard 0 only: the end LSNs of previous broker runs' WALs. Shard 0 records them in its checkpoints until those
+    /// WALs are no longer needed.
     pub(crate) seals: Vec<Seal>,
-    /// Shard 0 only: the updated root file to store once a WAL exists, if the current one does not record that yet.
+    /// Shard 0 only: the root file contents to store once a WAL file has been created. `None` if the root file already
+    /// records that a WAL exists.
     pub(crate) mark: Option<DataDirMeta>,
     /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,

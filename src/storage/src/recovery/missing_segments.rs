@@ -1,8 +1,8 @@
-//! Detects segment files that were deleted on the strength of a checkpoint that is now invalid.
+//! Detects segment files whose deletion relied on a checkpoint that is now invalid.
 //!
 //! Compaction deletes a segment file once a checkpoint references its replacement. If that checkpoint is lost, the
 //! previous one still references the deleted file, and the records are in an unreferenced file that the cleaner would
-//! delete as an orphan. Startup therefore fails while all the data still exists.
+//! delete as an orphan. Startup therefore fails, before any of that data is deleted.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use crate::ids::TopicPartition;
 use crate::segment::SegmentName;
 
 /// Fails startup if a checkpoint is invalid and a log is missing a segment file. The error also lists `unknown`, the
-/// unattributed WAL corruption, which may hide the topic's deletion.
+/// WAL corruption not attributed to any partition, because the corrupt range may have recorded the topic's deletion.
 pub(super) async fn check_replaced_segments(
     config: &StorageConfig,
     checkpoints: &Checkpoints,

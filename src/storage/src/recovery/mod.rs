@@ -1,10 +1,10 @@
 //! Crash recovery: builds each shard's initial state from the data directory.
 //!
 //! Recovery runs on shard 0 before any client is served. It locks the directory, fsyncs every WAL, reads the
-//! checkpoints and WALs, rebuilds each log, durably increments the generation, and seals the previous generations' WALs
-//! in the new generation's first WAL batch. Apart from staging ring replay, no data is modified before the generation
-//! is incremented. Recovery reads no segments and opens no files of idle partitions. See [`classification`] for how
-//! each kind of corruption is handled.
+//! checkpoints and WALs, rebuilds each log, and durably increments the generation (the number of the broker run). It
+//! then writes seals, the records that fix where previous generations' WALs end, as the new generation's first WAL
+//! batch. Apart from staging ring replay, no data is modified before the generation is incremented. Recovery reads no
+//! segments and opens no files of idle partitions. See [`classification`] for how each kind of corruption is handled.
 #![deny(clippy::indexing_slicing)]
 
 mod checkpoint_validation;
@@ -92,7 +92,7 @@ pub struct RecoveryReport {
 
 /// Result of recovery.
 pub struct Recovered {
-    /// The new generation.
+    /// The generation (sequence number) of this broker run.
     pub generation: Generation,
     /// The data directory's cluster id.
     pub cluster_id: Uuid,
@@ -207,8 +207,8 @@ async fn recover_all(
     })
 }
 
-/// Returns the directories of unknown topics, split into those to delete and those to keep because corruption may hide
-/// their topic's creation.
+/// Returns the directories of unknown topics, split into those to delete and those to keep. A directory is kept if the
+/// metadata entry that created its topic may have been lost to corruption.
 async fn classify_directories(
     config: &StorageConfig,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
@@ -299,8 +299,8 @@ fn is_live_partition(topics: &BTreeMap<Uuid, RecoveryTopicInfo>, tp: TopicPartit
     era.is_some_and(|era| (0..era.partitions).contains(&tp.partition))
 }
 
-/// Implements the mutant [`Mutant::DeletedTopicReplayed`]: gives a deleted log that exists only in the WALs to a topic
-/// that has no WAL entries.
+/// Injects the deliberate bug [`Mutant::DeletedTopicReplayed`] for mutation tests: reassigns a deleted log that exists
+/// only in the WALs to a topic that has no WAL entries.
 fn give_to_successors(
     partitions: &mut BTreeMap<TopicPartition, Partition>,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
@@ -387,8 +387,8 @@ async fn unknown_directories(
     Ok((unknown, kept))
 }
 
-/// Durably marks directories as kept. A later recovery would no longer see the corruption and would otherwise delete
-/// them.
+/// Durably marks directories of unknown topics as kept. Without the mark, a later recovery would delete them, because
+/// it would no longer see the corruption that justified keeping them.
 async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);

@@ -135,9 +135,9 @@ enum Opened {
     Unused(PathBuf),
 }
 
-/// Fails startup if a needed, unsealed WAL has a headerless file. Recovery would otherwise stop early and drop
-/// acknowledged data, with possibly no later batch to reveal the loss. In a sealed WAL everything below the seal was
-/// durable, so missing data is reported as ordinary corruption.
+/// Fails startup if a WAL has a file without a readable header, is still needed, and has no seal (a recorded end LSN).
+/// Recovery would otherwise stop early and drop acknowledged data, possibly with no later batch to reveal the loss. If
+/// the WAL has a seal, everything below that LSN was durable, so missing data is reported as ordinary corruption.
 pub(super) fn reject_headerless(
     headerless: &[HeaderlessFile],
     checkpoints: &Checkpoints,
@@ -154,8 +154,9 @@ pub(super) fn reject_headerless(
     Ok(())
 }
 
-/// Opens a WAL file, taking its LSN range from the header or else from its first batch. A file with neither was either
-/// being created at the crash or is corrupt, in which case the scan finds a hole in the LSN sequence.
+/// Opens a WAL file, taking its LSN range from the header or else from its first batch. If both are invalid, the file
+/// either was being created at the crash or is corrupt. For a corrupt file, the scan later finds a hole in the LSN
+/// sequence.
 async fn open_old(
     cluster_id: Uuid,
     name: WalName,
@@ -208,7 +209,8 @@ async fn without_header(
     let block = read_retry.read(&file, &path, BLOCK, len).await;
     let is_readable = is_readable && block.is_ok();
     let Some((first, _)) = WalBatchHeader::decode(&block.unwrap_or_default()) else {
-        // A tail copy is used only if its WAL is sealed, so it never needs the headerless check.
+        // Recovery's copy of a WAL's unsynced tail is used only once that WAL's end LSN is recorded (sealed), so a copy
+        // never needs the check for a missing header.
         if is_readable || name.is_copy() || bytes <= BLOCK {
             return Ok(Opened::Unused(path));
         }
@@ -223,8 +225,8 @@ async fn without_header(
     Ok(Opened::Whole(old))
 }
 
-/// Searches a file for any valid batch header. A file torn during creation has none. A file torn during recycling still
-/// has a valid first batch from its previous use, and does not get here.
+/// Searches a WAL file for any valid batch header. A file torn during creation has none. This is not called for a file
+/// torn during recycling, which still has a valid first batch from its previous use.
 async fn find_wal_batch(mut old: OldFile) -> Opened {
     let mut at = 0;
     while at < old.search_end() {

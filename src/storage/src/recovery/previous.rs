@@ -140,8 +140,8 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
     all
 }
 
-/// Adds a seal. Two generations that sealed the same WAL should agree; if they do not, the lower LSN wins, because
-/// nothing beyond it was served.
+/// Adds a seal, which records the end LSN of a previous run's WAL. If two later runs sealed the same WAL at different
+/// LSNs, which should not happen, the lower LSN wins, because no data beyond it was served.
 pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal) {
     seals
         .entry((seal.generation, seal.shard))
@@ -150,7 +150,7 @@ pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal)
 }
 
 impl Checkpoints {
-    /// Returns the LSN at which a later generation sealed the WAL, if one did.
+    /// Returns the end LSN that a later broker run recorded for this WAL in a seal, if any.
     pub(super) fn seal_of(&self, wal: &(Generation, u16)) -> Option<u64> {
         let seal = self.seals.get(wal).copied();
         seal.filter(|_| !mutant::is(Mutant::StaleBatchPastSeal))

@@ -1,9 +1,9 @@
-//! Reconciles the extents found in the WAL with the segment metadata from a log's checkpoint.
+//! Reconciles the extents (runs of record batches) found in the WAL with the segment metadata from a log's checkpoint.
 
 use crate::log::{RecoveredExtent, RecoveredLog, SegmentMetadata};
 
-/// Returns whether the last segment's length matches the end of its data. If not, the broker did not write the
-/// checkpoint, even though its checksum matches.
+/// Returns whether the last segment's length matches the end of its data. A checkpoint with a mismatch cannot have been
+/// written by the broker, even if its checksum is valid.
 pub(super) fn length_fits(log: &RecoveredLog) -> bool {
     log.segments.last().is_none_or(|last| {
         let extent = log.extents.last();
@@ -15,7 +15,7 @@ pub(super) fn length_fits(log: &RecoveredLog) -> bool {
     })
 }
 
-/// Returns whether the extent's segment position continues the log.
+/// Returns whether the extent's segment and byte position follow on from the data recovered so far.
 pub(super) fn fits_segments(log: &RecoveredLog, extent: &RecoveredExtent) -> bool {
     let Some(last) = log
         .segments

@@ -1,8 +1,8 @@
 //! Merges checkpoints and WAL entries into the cluster metadata and the recovered state of each log. This module does
 //! no I/O.
 //!
-//! Extents are ordered by offset, regardless of their file, shard or generation. Duplicates created by relocation are
-//! dropped by offset.
+//! Extents (runs of record batches) are ordered by offset, regardless of which file, shard or broker run wrote them.
+//! Relocation, which copies an extent to a newer WAL file, leaves duplicates; these are detected by offset and dropped.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,8 @@ pub(crate) struct Replay {
     pub(crate) unattributed_losses: Vec<Corrupt>,
     /// Unreadable ranges of the WAL being scanned, in LSN order.
     lost_ranges: Vec<LostRange>,
-    /// The number below which metadata entries were durable, and the lost WAL range that may have held the last one.
+    /// The metadata entry number below which all entries were durable, and the unreadable WAL range that may have held
+    /// the last of those entries.
     metadata_end: (u64, Option<Corrupt>),
     /// File and position to report for missing records whose location is unknown.
     pub(crate) fallback_location: Option<(PathBuf, u64)>,
@@ -210,7 +211,8 @@ impl Partition {
             let bytes = body.get(found.range).unwrap_or_default();
             self.summaries.extend(BatchSummary::of(&batch, bytes));
         }
-        // The checksum matches but the body does not contain the declared batches, so the broker did not write it.
+        // The checksum matches but the body does not contain the declared batches, so the broker cannot have written
+        // this entry.
         if next != header.end || header.base < 0 || header.segment > header.base {
             let what = "WAL extent does not contain the record batches that its header declares"
                 .to_owned();
@@ -230,8 +232,8 @@ impl Partition {
         });
     }
 
-    /// Applies an end marker row: a lower bound of the log's end offset, and the lost range that may have held its last
-    /// records.
+    /// Applies this log's row from the WAL end marker, which gives a lower bound of the log end offset. `lost` is the
+    /// unreadable WAL range that may have held the log's last records.
     fn ended(&mut self, row: &LogEndEntry, lost: Option<&Corrupt>) {
         self.log_start = self.log_start.max(row.log_start);
         if self.ended.as_ref().is_none_or(|(end, _)| *end < row.end) {
@@ -320,7 +322,8 @@ impl Partition {
             if extent.span.base > log.end {
                 return gap(log, extent);
             }
-            // Relocation merges extents but never splits them, so a longer copy replaces the extents that it covers.
+            // Copying extents to a newer WAL file can merge them but never splits them, so a longer copy replaces the
+            // extents that it covers.
             while log
                 .extents
                 .last()
@@ -400,7 +403,8 @@ impl Partition {
         let gap = gap.or_else(|| is_short.then(at_the_end))?;
         let until = gap.until;
         let mut unread = replay.unread_about(&gap).into_iter();
-        // The end marker has the LSN of the last records, so prefer its location for a missing tail.
+        // The WAL end marker has the LSN of the log's last records, so prefer that location when records are missing
+        // from the end of the log.
         let marker_coverage = ended.and_then(|(_, lost)| lost.as_ref());
         let (lost, others) = match marker_coverage {
             Some(lost) if !is_between => (Some(lost), String::new()),
@@ -423,8 +427,8 @@ impl Partition {
 }
 
 impl Replay {
-    /// Returns whether an entry in this timeline belongs to the log in the partition's checkpoint. A newer timeline
-    /// marks the truncation's checkpoint as missing.
+    /// Returns whether a WAL entry with this timeline (truncation count) belongs to the log in the partition's
+    /// checkpoint. If the entry's timeline is newer, records that the checkpoint of that truncation is missing.
     fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
         if self.dropped.contains(&tp) {
             return false;
@@ -450,7 +454,8 @@ impl Replay {
             if !self.counts(row.tp, row.timeline) {
                 continue;
             }
-            // If the entry is in a lost range, it is in the last one that starts at or before its LSN.
+            // If the log's last WAL entry was lost, it was in the last unreadable range that starts at or before the
+            // row's LSN.
             let own = lost.iter().rev().find(|lost| lost.from <= row.lsn);
             let own = own.map(|lost| &lost.corruption).or(last);
             self.partitions.entry(row.tp).or_default().ended(row, own);
@@ -460,8 +465,9 @@ impl Replay {
         }
     }
 
-    /// Returns the unreadable WAL ranges that may have held the missing records. Ranges between the neighbouring
-    /// extents come first. The rest are included because relocation writes old records after newer ones.
+    /// Returns the unreadable WAL ranges that may have held the missing records. Ranges between the records before and
+    /// after the gap come first. All other ranges follow, because freeing a WAL file copies old records to positions
+    /// after newer ones.
     fn unread_about(&self, gap: &Gap) -> Vec<&Corrupt> {
         let mut unread: Vec<&Unread> = self.unread.iter().collect();
         unread.sort_by_key(|unread| !unread.lies_in(gap));
@@ -507,8 +513,8 @@ impl Replay {
         }
     }
 
-    /// Builds the error for the lost metadata entries `from..upto`. It gives their own positions if their headers are
-    /// valid, or else the unreadable ranges between the neighbouring entries.
+    /// Builds the error for the lost metadata entries `from..upto`. The error gives the entries' positions if their
+    /// headers are valid, or else the unreadable ranges between the neighbouring entries.
     fn metadata_lost(&self, from: u64, upto: u64) -> StorageError {
         let own = self.lost_metadata.range(from..upto).map(|(_, lost)| lost);
         let mut places: Vec<&Corrupt> = own.collect();

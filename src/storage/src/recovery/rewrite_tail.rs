@@ -47,7 +47,8 @@ struct Copied {
     to: usize,
 }
 
-/// Selects a WAL's files: tail copies replace the original data if the WAL is sealed, and are ignored otherwise.
+/// Selects the files to read for a WAL. Copies of its unsynced tail replace the original data if the WAL is sealed (its
+/// end LSN is recorded), and are ignored otherwise.
 pub(super) fn select_copies(wal: &mut OldWal, is_sealed: bool) {
     let all = std::mem::take(&mut wal.files);
     let (copies, mut files): (Vec<_>, Vec<_>) =
@@ -66,7 +67,8 @@ pub(super) fn select_copies(wal: &mut OldWal, is_sealed: bool) {
     wal.files = files;
 }
 
-/// Durably copies the unsynced tails, and points the logs' extents at the copies.
+/// Durably copies the end of each previous WAL that may not have been fsynced, and updates the logs to read those
+/// records from the copies.
 pub(super) async fn rewrite_tail(
     config: &StorageConfig,
     cluster_id: Uuid,
@@ -121,7 +123,8 @@ pub(super) async fn rewrite_tail(
     Ok(())
 }
 
-/// Deletes tail copies left by a recovery that was interrupted before it wrote the seals.
+/// Deletes the copies of WAL tails left by a recovery that was interrupted before it recorded the WALs' end LSNs (the
+/// seals).
 async fn remove_unsealed(
     config: &StorageConfig,
     checkpoints: &Checkpoints,

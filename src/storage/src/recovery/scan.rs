@@ -50,7 +50,7 @@ pub(crate) struct KnownBounds {
     pub(crate) from_lsn: u64,
     /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// LSN at which a later generation sealed the WAL.
+    /// The WAL's final end LSN, if a later broker run recorded one (a seal).
     pub(crate) seal: Option<u64>,
     /// The LSN range that the end marker covers.
     pub(crate) marker_coverage: Option<LsnRange>,
@@ -84,7 +84,8 @@ struct ScanState {
     lsn: u64,
     proven_lsn: u64,
     content_end: u64,
-    /// The valid batches after the first invalid position. Searched once, however many invalid positions follow.
+    /// The valid batches after the first invalid position. The search for them runs only once, and later invalid
+    /// positions reuse the result.
     ahead: Option<Vec<LaterBatch>>,
 }
 
@@ -206,9 +207,9 @@ impl OldWal {
                     None => at += BLOCK,
                 }
             }
-            // Writes in flight at a crash can complete out of order, but a file is only started once something in the
-            // previous file is durable. One file without a valid batch may have had a single, now corrupt, batch. After
-            // two such files there can be no more batches.
+            // Decide when to stop searching. Writes in flight at a crash can complete out of order, but a file is
+            // started only once some batch in the previous file is durable. One file without a valid batch does not end
+            // the search, because its only batch may be corrupt. After two such files there can be no more batches.
             without = match began_after && seen.len() == found_before {
                 true => without + 1,
                 false => 0,
@@ -218,7 +219,7 @@ impl OldWal {
             }
         }
         seen.sort_unstable_by_key(|seen| seen.at);
-        // Give each batch the maximum values of itself and all later batches.
+        // Give each batch the highest durable LSN and checkpoint number found in it or any later batch.
         let mut behind = (0, 0);
         for seen in seen.iter_mut().rev() {
             behind = (
@@ -246,7 +247,7 @@ impl OldWal {
                 return None;
             }
         }
-        // Without a later batch, the known durable LSN is at or after the end of this one.
+        // If no later batch exists, the known durable LSN is an upper bound for the end of this batch.
         let upto = next.unwrap_or(durable);
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
@@ -259,7 +260,8 @@ impl OldWal {
         let rest = usize_of(upto.min(file.end_lsn()) - lsn);
         let headers = block.get(WAL_BATCH_HEADER_BYTES..)?;
         let (count, length) = if headers.iter().all(|byte| *byte == 0) {
-            // Possibly an empty batch. Require a repairable header, because a block of zeros could be any lost batch.
+            // This may have been an empty batch. Accept that only if the header can be repaired, because a block of
+            // zeros could be any lost batch.
             let (header, _) = repair_header(&block, WalBatchHeader::decode)?;
             (header.lsn == lsn && header.entries == 0).then_some((0, block.len()))?
         } else {
@@ -296,8 +298,9 @@ impl OldWal {
         fits.then_some((header, wal_batch))
     }
 
-    /// Returns the start LSN of the next file if its first batch header is invalid, since the corruption may be there.
-    /// The flag is `true` if nothing was ever written at `lsn`, which confirms it.
+    /// Returns the start LSN of the next file if that file's first batch header is invalid, since the corrupt batch may
+    /// be there instead of at `lsn`. The flag is `true` if nothing was ever written at `lsn`, which confirms that the
+    /// corruption is in the next file.
     async fn next_file_is_damaged(&mut self, lsn: u64) -> Option<(u64, bool)> {
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
@@ -381,8 +384,9 @@ impl OldWal {
                 walk.advance_to(begin);
                 return true;
             }
-            // Stale data from an earlier use of the file also looks like a corrupt batch. Report the start of the next
-            // file as a separate lost range, so that a lookup by LSN finds the right one.
+            // The invalid data here may only be stale data from an earlier use of the file, with the real corruption at
+            // the start of the next file. Report the two as separate lost ranges, so that a lookup by LSN finds the
+            // right one.
             next = next.min(begin);
         }
         let what = "a previously durable WAL batch is corrupt";
@@ -560,7 +564,8 @@ impl ScanState {
     }
 }
 
-/// Returns whether the batch has any entry other than seals, which the next recovery gets from other sources.
+/// Returns whether the batch has any entry other than seals (end LSNs of earlier WALs). Seals do not count, because the
+/// next recovery can obtain them elsewhere.
 fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
     let mut entries = entry_headers(header, wal_batch).flatten();
     entries.any(|entry| entry.kind != EntryKind::Seal)

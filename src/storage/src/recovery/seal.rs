@@ -1,5 +1,6 @@
-//! Seals, which fix the end LSNs of previous generations' WALs. They form a generation's first WAL batch, in a small
-//! separate file before the ring's first file, and are durable before any request is served.
+//! Seals: the records that fix where the WALs of previous generations (broker runs) end. They form a generation's first
+//! WAL batch, stored in a small separate file that precedes its regular WAL files, and are durable before any request
+//! is served.
 #![deny(clippy::indexing_slicing)]
 
 use tailwater_shards::{File, IoClass};
@@ -37,15 +38,17 @@ fn seal_of(entry: &EntryHeader) -> Option<Seal> {
     })
 }
 
-/// Reads the seals from the first WAL batch of every generation on shard 0, before any WAL is replayed.
+/// Reads the seals, which record where earlier WALs end, from the first WAL batch of every generation (broker run) on
+/// shard 0. Runs before any WAL is replayed.
 ///
-/// A generation with an incomplete first batch served no requests, unless it wrote more data. In that case its seals
-/// are lost, the ends of earlier WALs are unknown, and recovery fails.
+/// If a generation's first batch is incomplete and it wrote nothing else, it served no requests. If it did write more
+/// data, its seals have been lost, the ends of earlier WALs are unknown, and recovery fails.
 pub(super) async fn read_seals(
     wals: &mut [OldWal],
     checkpoints: &mut Checkpoints,
 ) -> Result<(), StorageError> {
-    // Newest first: a newer generation's seals determine which tail copies of older WALs are valid.
+    // Go from newest to oldest: the end LSNs (seals) that a newer run recorded determine which copies of older WALs'
+    // unsynced tails are valid.
     for index in (0..wals.len()).rev() {
         if let Some(wal) = wals.get_mut(index) {
             let key = (wal.generation, wal.shard);
@@ -95,7 +98,8 @@ pub(super) async fn read_seals(
     Ok(())
 }
 
-/// Returns whether the generation wrote any checkpoint or WAL batch after its seals were durable.
+/// Returns whether this broker run wrote any checkpoint or WAL batch after its first batch, which holds the seals, was
+/// durable.
 async fn has_served(
     wals: &mut [OldWal],
     checkpoints: &Checkpoints,
@@ -115,7 +119,8 @@ async fn has_served(
     false
 }
 
-/// Durably writes the seals, and returns the position at which shard 0's WAL continues.
+/// Durably writes the seal records that end the previous runs' WALs, and returns the position at which shard 0's WAL
+/// continues.
 pub(super) async fn seal_previous_wals(
     config: &StorageConfig,
     dir_meta: &DataDirMeta,

@@ -55,13 +55,15 @@ async fn read_staged(place: &StagingLocation, wal: &OldWal) -> Result<Vec<Staged
     let path = place.path(wal.shard);
     match staging::read(&path, RING_BYTES_MAX).await {
         Ok(ring) => Ok(staged_batches(&ring, wal.generation, wal.shard)),
-        // The machine has rebooted since, or the process shut down cleanly.
+        // A missing ring file is normal: the machine has rebooted since the ring was created, or the process shut down
+        // cleanly.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(StorageError::io("cannot read", &path)(error)),
     }
 }
 
-/// Keeps the staged batches whose predecessor is in the WAL, among the kept batches, or in an already freed file.
+/// Keeps only the staged batches that continue the WAL: the preceding batch must be in the WAL, be another kept batch,
+/// or have been in a file that is already freed.
 async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     let mut taken: Vec<Staged> = Vec::new();
     for wal_batch in staged {

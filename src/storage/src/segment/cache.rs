@@ -16,8 +16,8 @@ use crate::ids::{Timeline, TopicPartition};
 
 /// Size and alignment of cold reads.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
-/// Maximum read-ahead in chunks. Each prefetched chunk that is used adds a fraction of a chunk to the window, and one
-/// that is evicted unused resets it to one chunk.
+/// Maximum read-ahead in chunks. The read-ahead window grows by a fraction of a chunk whenever a prefetched chunk is
+/// used, and resets to one chunk whenever a prefetched chunk is evicted unused.
 const AHEAD_MAX: u64 = 4;
 const AHEAD_PARTS: u64 = 4;
 const FILES_MAX: usize = 128;
@@ -326,7 +326,7 @@ mod tests {
     fn small_read_is_copied_and_charged_with_overhead() {
         Simulation::new(1).run(async {
             let cache = ReadCache::new(1 << 20);
-            // Many small extents, each read together with its surrounding blocks.
+            // Cache many small WAL ranges, each of which was read together with the rest of its disk blocks.
             for base in 0..10_000 {
                 let read = DmaBuf::zeroed(8192).freeze().bytes().slice(4000..4170);
                 let kept = cache.keep_bytes(run(base), read.clone());

@@ -21,7 +21,8 @@ use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
 const INTERVAL_BYTES: u64 = 8 << 10;
-/// Limits the index to 64 KiB per segment. When it is exceeded, every second entry is dropped and the interval doubles.
+/// Maximum number of entries, which limits the index to 64 KiB per segment. Above this number, every second entry is
+/// dropped and the interval between entries doubles.
 const ENTRIES_MAX: usize = 4096;
 const ENTRY_BYTES: usize = 16;
 

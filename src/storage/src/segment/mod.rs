@@ -16,7 +16,7 @@ use crate::ids::{Timeline, TopicPartition};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(crate) base: i64,
-    /// The timeline in which the segment was created or truncated.
+    /// The log's timeline (truncation count) when the segment was created or truncated.
     pub(crate) timeline: Timeline,
     /// Number of times the segment was compacted; 0 for the original.
     pub(crate) version: u32,

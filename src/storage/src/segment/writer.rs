@@ -160,9 +160,9 @@ async fn handle_missing_segment(
     Err(StorageError::Offline(corruption))
 }
 
-/// Truncates data that an earlier process wrote but no checkpoint covers, before it is rewritten. If that process's
-/// fsync failed, no later fsync persists the file's growth, so data overwritten in place could end up beyond the
-/// durable file size.
+/// Truncates segment data that an earlier process wrote but no checkpoint covers, before that range is written again.
+/// If the earlier process's fsync failed, no later fsync persists the file size it had reached, so data overwritten in
+/// place could lie beyond the durable file size.
 async fn truncate_uncheckpointed(file: &File, path: &Path, from: u64) -> Result<(), StorageError> {
     let size = file
         .size()
@@ -176,8 +176,8 @@ async fn truncate_uncheckpointed(file: &File, path: &Path, from: u64) -> Result<
     Ok(())
 }
 
-/// Collects the segment's bytes `at..end` from the tail's extents, padded to a block. Returns `None` if the log was
-/// trimmed or dropped concurrently.
+/// Collects the segment's bytes `at..end` from the log's unflushed batches in memory or the WAL, padded to a block.
+/// Returns `None` if the log was trimmed or dropped concurrently.
 async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBuf>, StorageError> {
     let len = usize::try_from(end - at).expect("length is bounded by the write size");
     let (mut pieces, mut filled) = (Vec::new(), 0);
@@ -241,7 +241,8 @@ pub(crate) async fn open(
     let file = file.map_err(StorageError::io("cannot open", path))?;
     lock(shared, &file, path).await?;
     if fresh && !mutant::is(Mutant::SegmentDirectoryNotSynced) {
-        // Sync even if the file already existed, because its creator may have been killed before doing so.
+        // Sync the directories even if the file already existed, because the process that created it may have been
+        // killed before syncing them.
         sync_upwards(parent, &shared.config.data_dir).await?;
     }
     Ok(file)

@@ -1,4 +1,4 @@
-//! Moves a shard's data out of previous generations' files, and deletes those files.
+//! Moves a shard's data out of the files of previous generations (broker runs), and deletes those files.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use crate::wal::ring::FREE_FROM_PERCENT;
 pub(crate) struct PreviousGenerations {
     /// Whether this shard still needs WAL or checkpoint files of previous generations.
     pub(crate) is_needed: Cell<bool>,
-    /// Whether no shard needs those files, so that they can be deleted.
+    /// Whether all shards have stopped needing the previous generations' files, so that the files can be deleted.
     pub(super) is_removable: Cell<bool>,
     handoff: Arc<StartupCoordination>,
 }
@@ -43,14 +43,14 @@ pub(super) async fn retire_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
     if shared.wal.shard == 0 && shared.checkpoints.metadata.borrow().snapshot.is_none() {
-        // The metadata exists only in the old WAL until a snapshot can be taken.
+        // Keep the old WAL for now: until a metadata snapshot can be taken, it holds the only copy of the metadata.
         return Ok(());
     }
     let current = shared.generation;
     let is_old = |file: &WalFile| file.name.generation < current;
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     if shared.wal.is_starved() || shared.wal.used_percent() >= FREE_FROM_PERCENT {
-        // Relocation needs WAL space, so free some first.
+        // Copying old records into the current WAL needs space there, so return and let WAL files be freed first.
         return Ok(());
     }
     Box::pin(clear(shared, &logs, true, is_old)).await?;

@@ -17,10 +17,11 @@ use super::write_queue::{LogSpan, Mark, PendingEntry, Relocation};
 use crate::fields::{blocks, crc};
 use crate::ids::{Generation, TopicPartition};
 
-/// An entry of the WAL batch being built.
+/// One entry of the WAL batch being built, such as a run of one log's record batches or a metadata change.
 pub(crate) struct PlannedEntry {
     pub(crate) header: EntryHeader,
-    /// The log that the entry belongs to; `None` for metadata and seals.
+    /// The log that the entry belongs to. `None` for metadata entries and for the seal records that end previous runs'
+    /// WALs.
     pub(crate) log: Option<Rc<dyn WalListener>>,
 }
 
@@ -55,7 +56,7 @@ fn extent_header(kind: EntryKind, tp: TopicPartition, span: &LogSpan, len: usize
     }
 }
 
-/// Returns whether `header` is an extent that `span` directly continues.
+/// Returns whether `header` describes a run of record batches (an extent) that `span` directly follows.
 fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &LogSpan) -> bool {
     header.kind == EntryKind::WalExtent
         && header.tp == tp
@@ -123,7 +124,7 @@ impl BatchLayout {
         Self::placed(entries, entry_of_item)
     }
 
-    /// Lays out one entry per relocated extent.
+    /// Lays out one entry for each extent that is being relocated (copied from an older WAL file).
     pub(crate) fn from_relocations(items: &[Relocation]) -> Self {
         let entries: Entries = items
             .iter()
@@ -140,7 +141,8 @@ impl BatchLayout {
         Self::placed(entries, entry_of_item)
     }
 
-    /// Lays out entries without bodies: seals, or no entries for a no-op batch.
+    /// Lays out a batch whose entries have no bodies: either the seal records that end previous runs' WALs, or a no-op
+    /// batch with no entries at all.
     pub(crate) fn from_headers(headers: Vec<EntryHeader>) -> Self {
         let entries = headers
             .into_iter()

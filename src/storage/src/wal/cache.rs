@@ -26,7 +26,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// A chunk is at most the cache size divided by this, rounded down to whole blocks.
 const CHUNK_DIVISOR: usize = 12;
 
-/// Bookkeeping bytes per WAL batch. This and the cost per extent are doubled because short queues may be half empty.
+/// Bookkeeping bytes charged per cached WAL batch. This cost and the per-extent cost are twice the item size, because a
+/// short queue may use only half of its allocated capacity.
 const WAL_BATCH_COST: usize = 2 * size_of::<CachedWalBatch>() + 128;
 const EXTENT_COST: usize = 2 * size_of::<WalExtent>() + size_of::<(Rc<dyn WalListener>, i64)>();
 
@@ -60,7 +61,7 @@ enum Weight {
     Shared(Rc<Chunk>),
 }
 
-/// Accounting guard for a chunk, which is charged until the cache holds no part of it.
+/// Guard that counts a shared chunk against the cache's memory until no cached batch uses the chunk.
 struct Chunk {
     all: Rc<Cell<usize>>,
     bytes: usize,
@@ -119,7 +120,7 @@ pub(crate) struct TailCache {
     /// The chunk that is being filled.
     open: Option<Rc<Chunk>>,
     bytes_max: usize,
-    /// The part of `bytes_max` that is lent out.
+    /// The part of `bytes_max` that is temporarily used outside the cache.
     lent: usize,
 }
 
@@ -180,8 +181,9 @@ impl TailCache {
         self.wal_batches.push_back(wal_batch);
     }
 
-    /// Evicts the oldest batches until the cache is within its limit. Unwritten batches are never evicted: staged data
-    /// is already readable, and the cache is its only readable copy.
+    /// Evicts the oldest batches until the cache is within its limit. Batches not yet written to disk are never
+    /// evicted: consumers may already read them once they are in the staging ring, and only the cache can serve those
+    /// reads.
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {
             let is_written =
@@ -214,7 +216,7 @@ impl TailCache {
     pub(crate) fn check_invariants(&self) {
         let bytes: usize = self.wal_batches.iter().map(CachedWalBatch::bytes).sum();
         assert_eq!(bytes, self.bytes);
-        // Count distinct chunks, because relocation batches can be inserted out of chunk order.
+        // Count distinct chunks, because batches of relocated (copied) records can be inserted out of chunk order.
         let chunks = self
             .wal_batches
             .iter()

@@ -31,7 +31,8 @@ use crate::read_retry::read_whole;
 
 /// Maximum number of logs in a slot.
 const ROWS_MAX: usize = 680;
-/// Size of a row without its timeline. Timelines are stored after all rows, and early versions have none.
+/// Size of a log's row without its timeline (truncation count). Timelines are stored after all rows, and are absent in
+/// files from early versions.
 const ROW_BYTES: usize = 44;
 pub(crate) const SLOT_BYTES: usize = 32 << 10;
 /// Size of a slot's prefix, which holds the length and checksum of the rest.
@@ -54,7 +55,7 @@ pub(crate) struct WalEndMarker {
     seq: u64,
     /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// The rows and `metadata_end` cover all batches from this LSN up to `durable_lsn`.
+    /// The per-log rows and `metadata_end` reflect every WAL batch from this LSN up to `durable_lsn`.
     pub(crate) complete_from: u64,
     /// Metadata entries below this number were durable.
     pub(crate) metadata_end: u64,
@@ -277,7 +278,8 @@ impl LogEnds {
             Ordering::Greater => *row = unknown,
         }
         row.log_start = row.log_start.max(log_start.unwrap_or(0));
-        // Records below a log start offset were appended before it, so the end offset is at least as high.
+        // Records below the log start offset must have been appended earlier, so the log end offset is at least the log
+        // start offset.
         row.end = row.end.max(end.unwrap_or(0)).max(row.log_start);
         row.lsn = row.lsn.max(lsn);
     }

@@ -18,7 +18,8 @@ use crate::file_header::{FileHeader, FileKind};
 use crate::ids::{Generation, TopicPartition};
 use crate::pacing::WriteStep;
 
-/// Sequence number bit that marks a tail copy. No generation creates enough files to reach it.
+/// Bit in a WAL file's sequence number that marks the file as recovery's copy of an unsynced WAL tail. No broker run
+/// creates enough files for an ordinary sequence number to reach this bit.
 const COPY: u64 = 1 << 32;
 
 /// The parsed name of a WAL file.
@@ -141,10 +142,10 @@ const WINDOW_BYTES: usize = 64 << 10;
 
 /// The part of a new file that is zero-filled before it is used.
 pub(crate) enum Fill<'a> {
-    /// The whole file. The function returns the pacing for the number of bytes remaining.
+    /// Zero-fill the whole file. The callback returns the write pacing, given the number of bytes remaining.
     Whole(&'a dyn Fn(u64) -> WriteStep),
-    /// The first eighth, if the file system can preallocate the rest. [`WalFile::fill_next`] fills the rest later, so
-    /// that startup need not wait.
+    /// Zero-fill only the first eighth, if the file system can preallocate the rest. [`WalFile::fill_next`] fills the
+    /// rest later, so that startup need not wait.
     Begun,
 }
 
@@ -221,7 +222,8 @@ impl WalFile {
     }
 
     /// Zero-fills the next range that [`Fill::Begun`] left out, paced by the WAL's write `position`. Returns `None`
-    /// when the file is completely filled. The range is usable before the returned step's pause.
+    /// when the file is completely filled. The range is usable on return, without waiting for the pause in the returned
+    /// step.
     pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
         let from = self.filled.get();
         let step = WriteStep::of(0, from.saturating_sub(position));
@@ -410,9 +412,9 @@ async fn fill_with_zeros(
     Ok(())
 }
 
-/// Reads an unaligned range with direct I/O by reading the enclosing blocks. A range smaller than half of those blocks
-/// is copied out, because a slice would keep them all alive: ten thousand small extents once retained 100 MB of
-/// unaccounted memory that way.
+/// Reads an unaligned range with direct I/O by reading the enclosing blocks. If the range is less than half the size of
+/// those blocks, it is copied, because a slice would keep the whole buffer alive. Ten thousand small reads once
+/// retained 100 MB of unaccounted memory that way.
 pub(crate) async fn read_unaligned(
     file: &File,
     class: IoClass,

@@ -25,9 +25,10 @@ use super::writer::InFlightWrite;
 use super::{ChainState, Wal};
 use crate::fields::blocks;
 
-/// Number of staged batches that are built without delay while the in-flight limit is reached. Further batches are
-/// spaced out so that each collects more appends. Without the spacing, 64 clients each used a whole WAL block per
-/// record and ran out of WAL files; without any such batches, they waited for the disk.
+/// Number of WAL batches that are built and copied to the staging ring without delay while the in-flight write limit is
+/// reached. Further batches are spaced out so that each collects more appends. In a test with 64 clients, no spacing
+/// made each record take a whole WAL block until the WAL ran out of files, while building no batches beyond the limit
+/// made the clients wait for the disk.
 const HELD_UNDELAYED_MAX: usize = 2;
 const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
 
@@ -150,7 +151,8 @@ impl Wal {
 
     fn next_step(&self) -> FlusherAction {
         let is_empty = self.write_queue.borrow().is_empty();
-        // In both cases, the completion of an in-flight write wakes the flusher.
+        // Wait if the queue is empty but some batch is not durable yet, or if unwritten batches are at their limit. In
+        // both cases, the completion of an in-flight write wakes the flusher.
         if (is_empty && !self.progress.borrow().is_all_durable()) || self.is_unwritten_at_limit() {
             return FlusherAction::Wait;
         }
@@ -276,8 +278,8 @@ impl Wal {
         Some(self.outgoing(content, placement, plan.length, built))
     }
 
-    /// Returns whether the batch would start a new file while nothing in the current one is durable. It must then wait,
-    /// because recovery's search for later batches stops at files without a valid batch.
+    /// Returns whether the batch would start a new WAL file while nothing in the current file is durable. The batch
+    /// must then wait, because recovery's search for later batches stops at files without a valid batch.
     fn must_wait_to_roll(&self, plan: &BatchLayout) -> bool {
         let ring = self.ring.borrow();
         if ring.fits_current(plan.length as u64)
@@ -367,7 +369,7 @@ impl Wal {
         let last_end_lsn = chain.last_end_lsn;
         let content = BatchEffects::none(chain.last_completes);
         let outgoing = self.outgoing(content, placement, plan.length, built);
-        // A no-op batch acknowledges nothing, so it needs no no-op batch after it.
+        // A no-op batch holds no acknowledged data, so it needs no further no-op batch to prove that it was durable.
         self.chain.set(ChainState {
             last_end_lsn,
             ..self.chain.get()
@@ -388,7 +390,7 @@ impl Wal {
         }
     }
 
-    /// Notifies each log of its new extents' locations, and adds their memory to the tail cache.
+    /// Tells each log where its newly appended records are in the WAL, and adds their memory to the tail cache.
     fn place_extents(
         &self,
         plan: &BatchLayout,
@@ -461,8 +463,8 @@ impl Wal {
             recorded_checkpoint: self.checkpoint.get(),
             last_completes: completes,
         });
-        // Combine write and fsync in one operation, unless an earlier batch needs an fsync that it might not cover or a
-        // caller is waiting for the write alone.
+        // Combine the write and the fsync in one operation, with two exceptions: a caller is waiting for the write
+        // alone, or an earlier batch still needs an fsync, which the combined operation might not provide.
         let with_fsync =
             urgent && progress.written_waiters.is_empty() && !progress.has_deferred_fsync();
         let id = progress.next_id();

@@ -23,8 +23,8 @@ pub(crate) struct WalBatchHeader {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) lsn: u64,
-    /// LSN of the previous batch, or the batch's own LSN if it is the first of the WAL. Distinguishes a jump to the
-    /// next file from a hole.
+    /// LSN of the previous batch, or the batch's own LSN if it is the first of the WAL. Lets recovery distinguish
+    /// unused space at the end of a file from a lost batch.
     pub(crate) prev_lsn: u64,
     /// Header checksum of the previous batch; 0 for the first.
     pub(crate) prev_crc: u32,
@@ -103,18 +103,18 @@ fn seal(header: &mut [u8]) -> u32 {
 pub(crate) enum EntryKind {
     /// Consecutive record batches of one partition and segment.
     WalExtent,
-    /// An extent that was rewritten so that an older WAL file can be freed.
+    /// An extent (a run of record batches) that was copied from an older WAL file so that the file can be freed.
     Relocated,
     /// The partition's log start offset has moved to `base`.
     LogStart,
-    /// The WAL of generation `base` and shard `partition` ends at LSN `end`.
+    /// Marks the end of a previous run's WAL: the WAL of generation `base` and shard `partition` ends at LSN `end`.
     Seal,
-    /// The metadata entry number `base`.
+    /// A cluster metadata entry, whose entry number is `base`.
     Metadata,
-    /// The partition was truncated to `base`, as recorded in a durable checkpoint. This is the first entry of the new
-    /// timeline.
+    /// The partition was truncated to offset `base`, as recorded in a durable checkpoint. This is the partition's first
+    /// WAL entry after the truncation.
     Truncated,
-    /// The partition's leader epoch `segment` begins at `base`.
+    /// A leader epoch of the partition begins at offset `base`. The `segment` field holds the epoch.
     EpochStart,
 }
 

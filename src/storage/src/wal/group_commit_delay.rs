@@ -24,7 +24,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// Minimum writes per window for the delay to help. A device that completes fewer is simply slow.
 const WRITES_MIN: u32 = 1000;
 
-/// The delay is activated when stalls take at least the window length divided by this.
+/// The delay is activated when stalled writes take up at least 1/`STALL_DIVISOR` of a measurement window.
 const STALL_DIVISOR: u32 = 50;
 
 /// Initial length of the delay's active period. It doubles up to [`ACTIVE_PERIOD_MAX`].

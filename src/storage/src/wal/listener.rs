@@ -16,24 +16,24 @@ pub(crate) trait WalListener {
 
     fn timeline(&self) -> Timeline;
 
-    /// Returns a cell that caches the index of the log's last entry in the batch being laid out, to avoid a search. The
+    /// Returns the cached index of this log's last entry in the WAL batch being laid out, which avoids a search. The
     /// value may be stale.
     fn entry_in_plan(&self) -> &Cell<usize>;
 
-    /// Called when an extent has been placed in a WAL batch.
+    /// Called when a run of the log's record batches (an extent) has been placed in a WAL batch.
     fn placed(&self, extent: WalExtent);
 
     /// Called when all data below offset `end` survives a process crash.
     fn written(&self, end: i64);
 
-    /// Called when all data below offset `end` is durable, which adds `bytes` durable bytes and reaches the given
-    /// sequence number.
+    /// Called when all data below offset `end` is durable. `bytes` is the amount of newly durable data, and `wal_seq`
+    /// is the WAL sequence number reached.
     fn durable(&self, end: i64, bytes: u64, wal_seq: WalSeq);
 
     /// Called when a new log start offset is durable.
     fn durable_log_start(&self, offset: i64);
 
-    /// Called when an extent has been durably relocated to the WAL batch at `lsn`.
+    /// Called when an extent's copy in the WAL batch at `lsn` is durable and replaces the original.
     fn relocated(&self, span: &LogSpan, position: WalPosition, lsn: u64, mem: Bytes);
 
     /// Called when the tail cache evicts the WAL batch at `lsn`, which holds the extent that starts at offset `base`.

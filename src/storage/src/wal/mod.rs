@@ -113,23 +113,25 @@ pub(crate) struct WalSignals {
     waiting: Notify,
     /// Signals to shutdown that the flusher has stopped.
     ended: Notify,
-    /// Signals that appends are blocked on a free file, for tasks that must not wait for one.
+    /// Signals that appends are blocked waiting for a free WAL file. Tasks that must not block on a free file listen
+    /// for this.
     starving: Notify,
-    /// Whether the segment flush task does not need a wakeup each time a batch becomes durable.
+    /// Whether the segment flush task is idle, so that it need not be woken each time a batch becomes durable.
     pub(crate) flush_task_idle: Cell<bool>,
 }
 
 /// State that decides which batches get WAL space when it is scarce.
 #[derive(Default)]
 struct PlacementState {
-    /// Whether the last batch held relocations. Relocations and appends alternate when both are queued.
+    /// Whether the last batch held relocations (records copied from an older WAL file). Relocations and appends
+    /// alternate when both are queued.
     relocated_last: Cell<bool>,
     /// A checkpoint is waiting for the batches up to this sequence number.
     drain_upto: Cell<u64>,
-    /// Batches up to this sequence number do not wait for a new file when the disk has no space for one. They are
-    /// metadata and log start changes, which free space, and everything queued before those.
+    /// Batches up to this sequence number do not wait for a new WAL file when the disk has no space for one. This
+    /// covers metadata entries and log start offset changes, which can free space, and everything queued before them.
     exempt_upto: Cell<u64>,
-    /// Whether the next pending batch does not fit in the ring.
+    /// Whether the next pending batch is blocked because the WAL files have no space for it.
     starved: Cell<bool>,
 }
 
@@ -150,7 +152,7 @@ impl WalLimits {
         Self {
             wal_batch_bytes_max: config.wal_batch_bytes_max.min(body_bytes_max),
             wal_in_flight_max: config.wal_in_flight_max.max(1),
-            // The queue must fit in the file that is reserved for draining it.
+            // The write queue must fit in the WAL space that is reserved for writing it out before a checkpoint.
             pending_bytes_max: config
                 .pending_bytes_max
                 .min(body_bytes_max / file::usize_of(ring::RESERVE_DIVISOR))
@@ -230,8 +232,9 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Queues an item, fixing its order. With `cached`, the item is visible once it survives a process crash, and its
-    /// fsync may be deferred by that long. With `None` or zero, its WAL batch is fsynced immediately.
+    /// Queues an item, fixing its order in the WAL. If `cached` is a duration, the item is visible once it survives a
+    /// process crash, and its fsync may be deferred by up to that duration. If `cached` is `None` or zero, the item's
+    /// WAL batch is fsynced immediately.
     pub(crate) fn push(&self, item: PendingEntry, cached: Option<Duration>) -> WalSeq {
         let need = WriteRequirement {
             urgent: cached.is_none_or(|delay| delay.is_zero()),
@@ -336,10 +339,10 @@ impl Wal {
         self.times.of(wal_seq.0)
     }
 
-    /// Waits until the write queue is below its limit, or `refused` reports that appends are rejected anyway. Counts
+    /// Waits until the write queue is below its limit, or `rejected` reports that appends are rejected anyway. Counts
     /// each wait.
-    pub(crate) async fn wait_for_capacity(&self, refused: impl Fn() -> bool) {
-        let is_full = || self.is_pending_full() && !refused();
+    pub(crate) async fn wait_for_capacity(&self, rejected: impl Fn() -> bool) {
+        let is_full = || self.is_pending_full() && !rejected();
         if !is_full() {
             return;
         }
@@ -484,7 +487,7 @@ impl Wal {
 
     /// Sets how much of the tail cache's budget is lent out.
     pub(crate) fn lend_tail_cache(&self, bytes: usize) {
-        // No need to evict now: the cache only grows with the next batch, which also shrinks it.
+        // No need to evict now: the cache grows only when the next WAL batch is added, and eviction runs at that point.
         self.tail_cache.borrow_mut().lend(bytes);
     }
 

@@ -41,10 +41,10 @@ impl Wal {
 
     async fn preallocate_files(&self) {
         while !self.stopping.get() {
-            let asked = self.signals.preallocate.notified();
+            let requested = self.signals.preallocate.notified();
             let next = self.ring.borrow_mut().prepare();
             match next {
-                Prepare::Nothing => asked.await,
+                Prepare::Nothing => requested.await,
                 other => {
                     let grows = matches!(other, Prepare::Create { .. });
                     match self.prepare_file(other).await {
@@ -74,10 +74,11 @@ impl Wal {
         self.placement_state.starved.get()
     }
 
-    /// Returns the pacing for zero-filling the next file, with `left` bytes to go. Appends will eventually block on
-    /// that file; `had` is their headroom at `began`, when filling started.
+    /// Returns the pacing for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is
+    /// not ready in time. `had` is the number of bytes that could still be appended at `began`, when filling started.
     fn fill_step(&self, left: u64, began: Instant, had: u64) -> WriteStep {
-        // The first file after startup is small, and many clients may reconnect at once.
+        // Skip pacing if appends are blocked, the shard is stopping, or the first WAL file is still current. That file
+        // is small, and many clients may reconnect at once after startup.
         if self.is_starved() || self.stopping.get() || self.ring.borrow().is_first() {
             return WriteStep::URGENT;
         }

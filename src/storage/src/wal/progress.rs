@@ -45,7 +45,7 @@ pub(crate) struct RelocatedExtent {
 /// A WAL batch that is built but not yet durable.
 pub(crate) struct InFlightBatch {
     pub(crate) id: u64,
-    /// The sequence number that is reached once the prefix includes this batch.
+    /// The WAL sequence number that is reached once this batch and all earlier ones have completed.
     pub(crate) completes: u64,
     pub(crate) lsn: u64,
     pub(crate) end_lsn: u64,
@@ -62,7 +62,7 @@ pub(crate) struct InFlightBatch {
     pub(crate) staged: bool,
     /// Whether the batch's write has completed.
     pub(crate) written: bool,
-    /// Whether an fsync submitted after the write completed is in flight or done.
+    /// Whether an fsync that covers this batch (one submitted after its write completed) is in flight or done.
     pub(crate) covered: bool,
     pub(crate) durable: bool,
 }
@@ -76,7 +76,8 @@ impl InFlightBatch {
 /// The tasks woken by a WAL batch, usually few.
 type Wakers = SmallVec<[Waker; 8]>;
 
-/// Notifications to deliver after a prefix advances, once no state is borrowed.
+/// Notifications to deliver after the written or durable position advances. They are delivered once the WAL's state is
+/// no longer borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
     pub(crate) written: SmallVec<[LogUpdate; 1]>,
@@ -244,8 +245,8 @@ impl Progress {
         self.flights.back().is_some_and(|last| last.staged) && id > self.sync_wanted
     }
 
-    /// Stages batches in order with `put` until one does not fit. `put` receives the first unwritten LSN, which it must
-    /// not overwrite, and the batch's LSN and bytes.
+    /// Copies batches to the staging ring with `put`, in order, until one does not fit. `put` receives the LSN of the
+    /// first unwritten batch, which it must not overwrite, followed by the LSN and bytes of the batch to copy.
     pub(crate) fn stage(&mut self, put: impl Fn(u64, u64, &[u8]) -> bool) -> Advance {
         let Some(unwritten_lsn) = self.unwritten_lsn() else {
             return Advance::default();

@@ -24,24 +24,27 @@ pub(crate) struct Placement {
     pub(crate) lsn: u64,
 }
 
-/// Number of files that appends leave for freeing WAL space. Freeing a file itself writes to the WAL: it relocates
-/// small extents, and it drains the write queue for a checkpoint. Each of these is limited to 1/[`RESERVE_DIVISOR`] of a
-/// file, so freeing gains more space than it uses.
+/// Number of WAL files that appends may not use, because they are reserved for freeing WAL space. Freeing a file itself
+/// writes to the WAL: it copies small unflushed ranges to the head of the WAL, and it writes out the write queue for a
+/// checkpoint. Each of the two is limited to 1/[`RESERVE_DIVISOR`] of a file, so freeing gains more space than it uses.
 pub(crate) const RESERVED_FILES: usize = 3;
 
 /// The purpose of a WAL batch, which determines the reserves that it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Appends, which must leave [`RESERVED_FILES`] files and half a file of already allocated space.
+    /// Ordinary appends. They must leave [`RESERVED_FILES`] files unused, as well as half a file of already allocated
+    /// space.
     Appends,
-    /// Deletions, and the appends queued before them, when no new file may be created. They may use the half file that
-    /// appends leave, except for a quarter of it that is kept for freeing.
+    /// Deletions, and the appends queued before them, when no new file may be created. They may use the half file of
+    /// space that ordinary appends leave unused, except for a quarter of that space, which is kept for freeing WAL
+    /// files.
     Deletions,
     /// Writes needed to free a file.
     Freeing,
 }
 
-/// Divisor of the file size that limits both the relocated bytes per freed file and the write queue.
+/// The write queue, and the bytes copied forward when a WAL file is freed, are each limited to the file size divided by
+/// this.
 pub(crate) const RESERVE_DIVISOR: u64 = 4;
 
 pub(crate) struct Ring {
@@ -186,14 +189,15 @@ impl Ring {
 
     /// Returns whether allocating `len` bytes leaves the required reserves.
     ///
-    /// Appends may not use the rest of a reserved file that freeing has started on, except that a ring with one file in
-    /// use has nothing to free. They also leave half a file of already allocated space, so that deletions can be logged
-    /// after another process fills the disk.
+    /// Once the writes that free a WAL file have started to use a reserved file, appends may not use the rest of that
+    /// file. The exception is a WAL with only one file in use, which has nothing to free. Appends also leave half a
+    /// file of already allocated space, so that deletions can be logged after another process fills the disk.
     fn leaves_reserve(&self, len: u64, purpose: Purpose) -> bool {
         let file = self.file_bytes.min(self.current().bytes);
         let at_hand = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
         let left = self.current().bytes - self.position + at_hand;
-        // A batch almost as large as a file would need two files to leave the reserve, so it may use whatever exists.
+        // A batch almost as large as a file would need two files in order to leave the reserve, so a large batch may
+        // use any existing space.
         let large = len > file / RESERVE_DIVISOR;
         let single = self.in_use.len() == 1;
         match purpose {
@@ -219,7 +223,8 @@ impl Ring {
     }
 
     fn can_grow(&self) -> bool {
-        // A ring with a single file may use the disk reserve, because it could otherwise never be freed.
+        // If the WAL has only one file, a second may be created from the disk reserve, because the first could
+        // otherwise never be freed.
         let alone = self.in_use.len() == 1 && self.freed.is_empty();
         (!self.growth_stopped || (alone && !self.growth_failed))
             && self.bytes + self.file_bytes <= self.bytes_max

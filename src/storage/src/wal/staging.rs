@@ -32,8 +32,8 @@ use crate::ids::Generation;
 pub(crate) struct StagingLocation {
     pub(crate) dir: PathBuf,
     pub(crate) id: Uuid,
-    /// Identity of the data directory that owns the rings. A copy of that directory may replay them too, but does not
-    /// delete them.
+    /// Identity of the data directory that owns the staging rings. A broker started on a copy of that directory may
+    /// also replay the rings, but does not delete them.
     pub(crate) owner: u128,
 }
 

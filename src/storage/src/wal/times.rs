@@ -33,7 +33,8 @@ struct Entry {
 pub(super) struct BatchTimeHistory {
     /// Sorted by batch ID and sequence number.
     entries: RefCell<VecDeque<Entry>>,
-    /// Cache of the last durable batch looked up, since all its requests ask for it.
+    /// The sequence number and timestamps of the last durable batch looked up. They are cached because every request in
+    /// a batch looks up the same timestamps.
     last: Cell<(u64, WalBatchTimes)>,
 }
 

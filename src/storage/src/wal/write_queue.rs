@@ -59,7 +59,7 @@ pub(crate) struct BatchStamp {
     pub(crate) epoch: i32,
 }
 
-/// A change to a log at an offset that carries no records.
+/// A change to a log that has an offset but no records, such as a new log start offset.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mark {
     LogStart,
@@ -100,7 +100,8 @@ impl PendingEntry {
     }
 }
 
-/// An extent to be rewritten at the head of the WAL. Its offsets and epochs are already patched.
+/// A run of record batches to be copied from an older WAL file to the head of the WAL. Their offsets and leader epochs
+/// are already set.
 pub(crate) struct Relocation {
     pub(crate) log: Rc<dyn WalListener>,
     pub(crate) span: LogSpan,

@@ -25,7 +25,8 @@ use super::progress::Advance;
 use super::ring::{FREE_FROM_PERCENT, Placement};
 use super::{Wal, WalSeq};
 
-/// Time that a staged batch that no caller needs on disk waits, so that later batches can share its write.
+/// Linger time of a WAL batch that is already in the staging ring and that no caller needs on disk yet. The wait lets
+/// later batches share its disk write.
 const LINGER: Duration = Duration::from_millis(1);
 
 /// Maximum number of lingering batches, because each takes whole blocks of the WAL.
@@ -251,8 +252,8 @@ impl Wal {
         self.apply_advance(advance);
     }
 
-    /// Fsyncs these batches, along with everything else written to their files, if durability was requested for one of
-    /// them and no fsync issued after its write is in flight.
+    /// Fsyncs these batches, along with everything else written to their files. Does nothing unless one of the batches
+    /// has been requested to be durable and is not covered by an in-flight fsync issued after its write.
     async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) {
         let begun = {
             let mut progress = self.progress.borrow_mut();

@@ -80,7 +80,7 @@ fn last_wal_batches(world: &mut World) -> Option<WalBatches> {
     best.map(|(_, wal_batches)| wal_batches)
 }
 
-/// Makes the last WAL batches unreadable, including the no-op batch.
+/// Makes the last WAL batches unreadable, including the trailing no-op batch that proves they were durable.
 fn lose_end(world: &mut World, chance: u64) -> bool {
     let Some((path, wal_batches)) = last_wal_batches(world) else {
         return false;

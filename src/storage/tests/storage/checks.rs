@@ -56,9 +56,9 @@ pub async fn check_after_corruption(log: &Log, model: &Rc<RefCell<Model>>) {
         Ok(read) => {
             assert!(expected.starts_with(&read), "{tp}: wrong data was served");
             // An offline log whose start offset equals its end offset has nothing to read.
-            let refused = log.health().is_err();
+            let rejected = log.health().is_err();
             assert!(
-                (refused && read.is_empty()) || read.len() == expected.len(),
+                (rejected && read.is_empty()) || read.len() == expected.len(),
                 "{tp}: records were lost without an error"
             );
         }
@@ -99,8 +99,8 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
         log.log_start() >= partition.log_start_durable,
         "{tp}: a durable log start offset was lost"
     );
-    assert!(log.log_start() <= partition.log_start_asked);
-    partition.log_start_asked = log.log_start();
+    assert!(log.log_start() <= partition.log_start_requested);
+    partition.log_start_requested = log.log_start();
     partition.log_start_durable = log.log_start();
     let expected: Vec<_> = partition
         .batches

@@ -306,7 +306,7 @@ fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     let wal_seq = log.advance_log_start(to).unwrap();
     let mut model_ref = model.borrow_mut();
     let known = model_ref.partitions.entry(partition).or_default();
-    known.log_start_asked = known.log_start_asked.max(to);
+    known.log_start_requested = known.log_start_requested.max(to);
     drop(model_ref);
     let (model, storage) = (Rc::clone(model), storage.clone());
     spawn("log-start", async move {

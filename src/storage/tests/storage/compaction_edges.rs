@@ -11,7 +11,7 @@ use tailwater_storage::{Compaction, Durability, Log, LogConfig, ReadError, Stora
 
 use crate::corruption::{checkpoint, groups, large_wal};
 use crate::harness::{DATA, small};
-use crate::single_shard::{Started, append, refused, solo, tp};
+use crate::single_shard::{Started, append, rejected, solo, tp};
 
 fn compacted() -> LogConfig {
     LogConfig {
@@ -194,8 +194,9 @@ fn compaction_aborts_on_enospc_without_data_loss() {
         faults.fail_all(Matching::kind(IoKind::Write).on(".1.log"), ENOSPC);
         log.configure(compacted());
         sleep(Duration::from_secs(3)).await;
-        // Segments with no retained records need no space. The next segment has the latest record of each key so far,
-        // and stays unchanged.
+        // Writes of the new segment file fail with an injected `ENOSPC`. Segments with no retained records are still
+        // removed, because that needs no space. The next segment has the latest record of each key so far, and stays
+        // unchanged.
         assert_eq!(offsets(&log).await, (75..100).collect::<Vec<_>>());
         faults.clear();
         sleep(Duration::from_secs(3)).await;
@@ -495,7 +496,7 @@ fn corrupt_checkpoint_after_compaction_fails_startup_and_keeps_files() {
             .collect::<Vec<_>>()
     };
     let before = listed(&mut sim);
-    let error = refused(&mut sim, &config, 1).to_string();
+    let error = rejected(&mut sim, &config, 1).to_string();
     assert!(error.contains("0000000002-00000.a"), "{error}");
     assert!(error.contains("segment 00000000000000000000 of"), "{error}");
     assert_eq!(listed(&mut sim), before);

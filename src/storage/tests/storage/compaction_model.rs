@@ -33,7 +33,7 @@ pub type Record = (Vec<u8>, Option<Vec<u8>>, i64);
 pub struct Partition {
     pub batches: BTreeMap<i64, Batch>,
     pub records: BTreeMap<i64, Record>,
-    pub log_start_asked: i64,
+    pub log_start_requested: i64,
     pub log_start_durable: i64,
     pub sequences: BTreeMap<i64, i32>,
 }
@@ -77,8 +77,8 @@ pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
             .values_mut()
             .for_each(|batch| batch.durable = true);
         assert!(log.log_start() >= known.log_start_durable);
-        assert!(log.log_start() <= known.log_start_asked);
-        known.log_start_asked = log.log_start();
+        assert!(log.log_start() <= known.log_start_requested);
+        known.log_start_requested = log.log_start();
         known.log_start_durable = log.log_start();
         // Sequence continuity is irrelevant here; only the retention of each producer's batches is checked.
         let batches = known.batches.values();
@@ -211,8 +211,9 @@ fn check_retained(model: &RefCell<Model>, log: &Log, held: &Held, start_before: 
     for (base, batch) in known.batches.range(..end) {
         last.insert(batch.producer, (*base, batch.last));
     }
-    // A producer's new batch supersedes its last batch as soon as it is appended. If the new batch is lost, so is the
-    // compaction, because no checkpoint is written before the batch is durable. The next recovery checks this again.
+    // A producer's new batch supersedes its previous one as soon as it is appended. If a crash loses the new batch, it
+    // also undoes the compaction that removed the previous one, because no checkpoint is written before the new batch
+    // is durable. The check after the next recovery verifies this.
     let later: BTreeSet<_> = known
         .batches
         .range(end..)

@@ -10,7 +10,7 @@ use tailwater_storage::{Durability, LogConfig, ReadError, StorageConfig, Storage
 use crate::checks::read_all;
 use crate::harness::{DATA, small};
 use crate::single_shard::{
-    append, fill, logged, one, refused, restore, solo, tp, until_files_are_ready,
+    append, fill, logged, one, rejected, restore, solo, tp, until_files_are_ready,
 };
 
 /// Returns a configuration whose WAL is large enough that no file is freed.
@@ -65,8 +65,8 @@ fn corrupt_record_takes_only_its_partition_offline() {
                 corrupted.read(0, 9, 100, true).await,
                 Err(ReadError::Corrupt(_))
             ));
-            let refused = append(&corrupted, one(10, 0), Durability::Durable);
-            assert!(matches!(refused, Err(StorageError::Offline(_))));
+            let rejected = append(&corrupted, one(10, 0), Durability::Durable);
+            assert!(matches!(rejected, Err(StorageError::Offline(_))));
             for partition in [0, 2] {
                 let log = started.log(partition);
                 log.health().unwrap();
@@ -86,7 +86,8 @@ fn corrupt_record_takes_only_its_partition_offline() {
     }
 }
 
-/// Corrupts any record except a partition's last, and checks that other partitions' later records are still served.
+/// Corrupts one record that is not the last of its partition, and checks that other partitions' later records are still
+/// served.
 pub fn check_replay_continues_after_corrupt_record(seed: u64) {
     let mut sim = Simulation::new(seed);
     write_three(&mut sim);
@@ -193,7 +194,7 @@ fn transient_read_errors_lose_no_data() {
         faults.fail(reads(), first, EIO);
         faults.fail(reads(), first + 1, EIO);
         solo(&mut sim, &large_wal(), |started| async move {
-            // Only reads during recovery should fail.
+            // Clear the injected faults, so that only the reads during recovery fail.
             faults.clear();
             assert!(started.report.corruption.is_empty());
             for partition in 0..3 {
@@ -229,7 +230,7 @@ fn used_wal_file_with_unreadable_start_fails_startup() {
         }
         let root = sim.read_file(Path::new("/data/root")).unwrap();
         for _ in 0..2 {
-            let error = refused(&mut sim, &large_wal(), 1);
+            let error = rejected(&mut sim, &large_wal(), 1);
             let StorageError::Corrupt(corruption) = error else {
                 panic!("{error}");
             };
@@ -252,7 +253,8 @@ fn detects_corruption_in_last_acknowledged_batch() {
     });
 }
 
-/// Batches of almost one file each are unsynced at power loss, so any of their files may survive.
+/// Several WAL batches, each almost filling a file, are not yet fsynced at power loss, so any subset of the files may
+/// survive.
 #[test]
 fn reports_corrupt_record_before_unsynced_files() {
     let mut left = 0;
@@ -345,7 +347,8 @@ fn torn_tail_is_not_corruption() {
     });
 }
 
-/// A torn WAL batch is cut off by a seal, its offsets are reused, and then it becomes valid again.
+/// Checks that a torn WAL batch is never replayed once recovery has sealed the WAL (recorded its end) before that
+/// batch, even if the batch's offsets are reused and the batch later becomes valid again.
 pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, &large_wal(), |started| async move {
@@ -365,7 +368,8 @@ pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
         read_all(&log).await
     });
     sim.power_cut();
-    // Even if the old WAL batch becomes valid again, it is beyond the seal and must not be replayed.
+    // Undo the injected corruption. The old WAL batch is valid again, but it lies beyond the WAL's recorded end (its
+    // seal) and must not be replayed.
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
     let third = solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
@@ -429,7 +433,8 @@ async fn segments_are_there(log: &tailwater_storage::Log) -> bool {
 
 #[test]
 fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
-    // In the second generation, a file of seals precedes the ring and the first generation's files are deleted.
+    // The second broker run differs from the first: its WAL starts with a separate file of seal records, and the first
+    // run's files are deleted.
     for generation in [1, 2] {
         let mut sim = Simulation::new(8 + generation);
         for _ in 0..generation {
@@ -447,7 +452,7 @@ fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
         for place in [20, first + 20, first + 60] {
             sim.faults().corrupt(&path, place, 1).unwrap();
             let before = sim.read_file(Path::new("/data/root")).unwrap();
-            let error = refused(&mut sim, &small(), 1);
+            let error = rejected(&mut sim, &small(), 1);
             let StorageError::Corrupt(corruption) = error else {
                 panic!("{error}");
             };
@@ -463,8 +468,9 @@ fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
     }
 }
 
-/// Power loss can undo the deletion of only some retired files, restoring a WAL without its checkpoint. If the
-/// checkpoint that retired both is corrupt, the error must name that checkpoint, not the missing one.
+/// Power loss can undo the deletion of only some obsolete files, bringing back an old WAL without its checkpoint. If
+/// the newer checkpoint that made both obsolete is corrupt, the error must name that newer checkpoint, not the missing
+/// one.
 #[test]
 fn reports_corrupt_checkpoint_instead_of_the_one_it_retired() {
     let mut sim = Simulation::new(10);
@@ -496,7 +502,7 @@ fn reports_corrupt_checkpoint_instead_of_the_one_it_retired() {
     }
     let last = *groups(&mut sim, &checkpoint(2)).last().unwrap();
     sim.faults().corrupt(&checkpoint(2), last + 60, 1).unwrap();
-    let StorageError::Corrupt(corruption) = refused(&mut sim, &small(), 1) else {
+    let StorageError::Corrupt(corruption) = rejected(&mut sim, &small(), 1) else {
         panic!("startup failed with an unexpected error");
     };
     assert_eq!(

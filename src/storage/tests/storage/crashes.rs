@@ -43,7 +43,7 @@ fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
         } else {
             CutMoment::Completed
         };
-        // Early crashes hit recovery itself, and late ones a recycled WAL.
+        // An early crash interrupts recovery itself, and a late one happens after WAL files have been recycled.
         let nth = match next(3) {
             0 => next(60) + 1,
             1 => next(400) + 1,

@@ -13,7 +13,7 @@ use tailwater_storage::{Corrupt, StorageConfig, StorageError, verify};
 use crate::checks::read_all;
 use crate::corruption::{large_wal, wal, write_three};
 use crate::harness::DATA;
-use crate::single_shard::{boot, fill, refused, solo, tp, until_files_are_ready};
+use crate::single_shard::{boot, fill, rejected, solo, tp, until_files_are_ready};
 
 /// Position of the first entry header in a WAL batch. `RELOCATED` is the entry kind code of a relocated extent.
 const ENTRY: usize = 96;
@@ -88,7 +88,7 @@ fn lost_final_metadata_fails_startup() {
     });
     sim.run_until_idle();
     unreadable(&sim, 1, 3..5);
-    let StorageError::Corrupt(corruption) = refused(&mut sim, &large_wal(), 1) else {
+    let StorageError::Corrupt(corruption) = rejected(&mut sim, &large_wal(), 1) else {
         panic!("startup failed with an unexpected error");
     };
     assert_eq!(
@@ -180,8 +180,8 @@ fn zeroed_batch_is_not_mistaken_for_noop() {
         solo(&mut sim, &large_wal(), move |started| async move {
             let report = &started.report;
             assert_eq!(report.offline_partitions, [tp(partition)], "{report:?}");
-            let told = report.corruption.iter().any(|d| d.what.contains(records));
-            assert!(told && !report.unknown_losses, "{report:?}");
+            let reported = report.corruption.iter().any(|d| d.what.contains(records));
+            assert!(reported && !report.unknown_losses, "{report:?}");
         });
     }
 }
@@ -191,7 +191,7 @@ fn busy_wal_writes_end_marker_periodically() {
     let mut sim = Simulation::new(8);
     solo(&mut sim, &large_wal(), |started| async move {
         fill(&started, &started.log(1), 1, 100).await;
-        // Never idle long enough for a no-op batch.
+        // Append often enough that the WAL is never idle long enough to write a no-op batch.
         for _ in 0..200 {
             fill(&started, &started.log(0), 1, 100).await;
             sleep(Duration::from_millis(10)).await;
@@ -282,8 +282,8 @@ fn lost_first_batch_of_file_is_detected_by_later_batches() {
     }
 }
 
-/// Builds a WAL in which records were relocated after newer records of their partitions. Also returns the locations of
-/// the relocation batches.
+/// Builds a WAL in which old records were relocated (copied forward) to positions after newer records of their
+/// partitions. Also returns the locations of the WAL batches that hold the copies.
 fn with_relocations(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>) {
     let mut sim = Simulation::new(11);
     solo(&mut sim, config, |started| async move {
@@ -291,7 +291,7 @@ fn with_relocations(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>)
         fill(&started, &started.log(0), 2, 100).await;
         fill(&started, &started.log(1), 20, 6_000).await;
         fill(&started, &started.log(0), 1, 100).await;
-        // Force files to be freed, which relocates the data that only they hold.
+        // Force WAL files to be freed, so that data held only in those files is copied to the head of the WAL.
         fill(&started, &started.log(1), 38, 6_000).await;
         for _ in 0..3 {
             fill(&started, &started.log(2), 1, 100).await;

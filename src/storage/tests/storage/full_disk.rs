@@ -229,7 +229,7 @@ fn removes_previous_generations_when_wal_cannot_grow() {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
-    // More unflushed data than can be relocated at once, and no space for another WAL file.
+    // Leave more unflushed data than can be copied into the new WAL at once, and no disk space for another WAL file.
     write_tails_and_limit_disk(&mut sim, &config, 4 << 20);
     solo(&mut sim, &config, |started| async move {
         sleep(Duration::from_secs(5)).await;
@@ -254,7 +254,8 @@ fn startup_on_full_disk_allows_reads_and_deletions_only() {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
-    // Enough space for the `root` file, the seals and a much smaller first WAL file than configured.
+    // Leave only enough space for the `root` file, the seal records that end the previous run's WAL, and a much smaller
+    // first WAL file than configured.
     write_tails_and_limit_disk(&mut sim, &config, 160 << 10);
     let faults = sim.faults();
     solo(&mut sim, &config, move |started| async move {
@@ -262,12 +263,12 @@ fn startup_on_full_disk_allows_reads_and_deletions_only() {
             assert_eq!(read_all(&started.log(partition)).await.len(), 3);
         }
         sleep(Duration::from_secs(2)).await;
-        let refused = append(
+        let rejected = append(
             &started.log(0),
             one(100, wall_clock_ms()),
             Durability::Durable,
         );
-        assert!(matches!(refused, Err(StorageError::DiskFull)));
+        assert!(matches!(rejected, Err(StorageError::DiskFull)));
         for partition in 0..10 {
             let wal_seq = started.log(partition).advance_log_start(1).unwrap();
             let durable = timeout(Duration::from_secs(5), started.storage.durable(wal_seq));
@@ -293,11 +294,11 @@ fn startup_without_free_space_fails_without_data_loss() {
     let mut sim = Simulation::new(10);
     let config = small();
     write_tails_and_limit_disk(&mut sim, &config, 0);
-    let refused = sim.run(async {
+    let rejected = sim.run(async {
         let recovered = tailwater_storage::recover(&small(), 1, 1, |_| Ok(both())).await;
         recovered.err().map(|error| error.to_string())
     });
-    assert!(refused.unwrap().contains("No space left"));
+    assert!(rejected.unwrap().contains("No space left"));
     sim.faults().disk_bytes(64 << 20);
     solo(&mut sim, &config, |started| async move {
         for partition in 0..10 {

@@ -59,7 +59,7 @@ pub struct Known {
 #[derive(Debug, Default)]
 pub struct Partition {
     pub batches: Vec<Known>,
-    pub log_start_asked: i64,
+    pub log_start_requested: i64,
     pub log_start_durable: i64,
     pub sequence: i32,
 }
@@ -505,8 +505,8 @@ fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     let wal_seq = log.advance_log_start(to).unwrap();
     {
         let mut model = model.borrow_mut();
-        let asked = &mut model.partitions.entry(tp).or_default().log_start_asked;
-        *asked = to.max(*asked);
+        let requested = &mut model.partitions.entry(tp).or_default().log_start_requested;
+        *requested = to.max(*requested);
     }
     let (model, storage) = (Rc::clone(model), storage.clone());
     spawn("log-start", async move {

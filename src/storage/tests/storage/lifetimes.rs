@@ -32,7 +32,8 @@ fn directory(partition: i32) -> PathBuf {
 fn small_wal_is_recycled() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &small(), |started| async move {
-        // Many small logs, which are relocated, and a large one, which is flushed.
+        // Write many small logs, whose data is copied forward within the WAL, and a large one, which is flushed to its
+        // segment.
         for _ in 0..150 {
             for partition in 0..60 {
                 fill(&started, &started.log(partition), 1, 300).await;
@@ -148,8 +149,8 @@ fn dropped_topic_is_removed_and_new_id_starts_empty() {
             log.read(0, 9, 100, true).await,
             Err(ReadError::Dropped)
         ));
-        let refused = append(&log, one(10, 0), Durability::Durable);
-        assert!(matches!(refused, Err(StorageError::Dropped)));
+        let rejected = append(&log, one(10, 0), Durability::Durable);
+        assert!(matches!(rejected, Err(StorageError::Dropped)));
         sleep(Duration::from_secs(1)).await;
         assert!(!dir::exists(&directory(0)).await.unwrap());
         // A topic with a new ID starts empty.
@@ -178,7 +179,7 @@ fn dropped_topic_is_removed_and_new_id_starts_empty() {
 #[test]
 fn flush_survives_concurrent_topic_directory_removal() {
     let mut sim = Simulation::new(6);
-    // Slow enough for the other partition's first segment to be created during the removal.
+    // Slow down directory removal, so that the other partition's first segment is created while the removal runs.
     for kind in [IoKind::RemoveDir, IoKind::RemoveDirAll] {
         let removals = Matching::kind(kind);
         sim.faults().slow(removals, 9, Duration::from_millis(20));

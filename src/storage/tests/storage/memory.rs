@@ -120,7 +120,7 @@ fn small_batches_are_cached_without_block_padding() {
                 first_bytes = started.storage.cached_bytes();
             }
         }
-        // At one block each, these batches would take 8 MiB.
+        // If each cached batch kept a whole block of memory, these batches would take 8 MiB.
         let all = log
             .try_read(0, 2000, 1 << 20, true)
             .expect("in memory")

@@ -1,4 +1,5 @@
-//! Mutation tests: the generic crash histories must catch every storage mutant within a limited number of seeds.
+//! Mutation tests: the generic randomized crash tests must catch every storage mutant (a deliberately injected bug)
+//! within a limited number of seeds.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,7 +9,7 @@ use tailwater_shards::mutant::{self, Mutant};
 
 use crate::{bit_rot, compaction, corruption, crashes, reads};
 
-/// The storage mutants that this crate's histories can reach.
+/// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
 const BUGS: [Mutant; 39] = [
     Mutant::TruncationNotCheckpointed,
     Mutant::OldTimelineReplayed,
@@ -51,7 +52,7 @@ const BUGS: [Mutant; 39] = [
     Mutant::LastSequenceCleaned,
 ];
 
-/// Compaction mutants, which use the compaction histories.
+/// Injected compaction bugs, which the randomized compaction tests must catch.
 const COMPACTION_BUGS: [Mutant; 5] = [
     Mutant::OldSegmentUnlinkedFirst,
     Mutant::TombstoneRemovedTooEarly,
@@ -60,7 +61,7 @@ const COMPACTION_BUGS: [Mutant; 5] = [
     Mutant::LastSequenceCleaned,
 ];
 
-/// Truncation mutants, which use the truncation histories.
+/// Injected truncation bugs, which the randomized truncation tests must catch.
 const TRUNCATION_BUGS: [Mutant; 3] = [
     Mutant::TruncationNotCheckpointed,
     Mutant::OldTimelineReplayed,
@@ -84,7 +85,8 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         _ if bug == Mutant::StaleBatchPastSeal => {
             corruption::check_sealed_torn_batch_is_not_replayed(seed)
         }
-        // The end marker detects most of the loss, so check that unaffected partitions keep their records.
+        // With this injected bug, the end marker still detects most of the loss. Use a targeted test, which checks that
+        // unaffected partitions keep their records.
         _ if bug == Mutant::CorruptionTreatedAsTornTail => {
             corruption::check_replay_continues_after_corrupt_record(seed);
         }

@@ -61,7 +61,7 @@ fn acknowledge_and_exit(seed: u64, config: &StorageConfig) -> Simulation {
 #[test]
 fn staged_data_survives_kill_and_config_change() {
     let mut sim = acknowledge_and_exit(1, &staged());
-    // Kill the following startups before they serve anything.
+    // Kill each of the next four startups before it serves any request.
     for nth in [1, 4, 9, 16] {
         sim.cut_at_io(nth, CutMoment::Submitted, CutKind::Kill);
         let (process, _) = boot(&mut sim, &staged(), both(), |_| {

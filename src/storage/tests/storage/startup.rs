@@ -9,7 +9,7 @@ use tailwater_storage::{StorageConfig, StorageError, verify};
 
 use crate::checks::read_all;
 use crate::harness::{DATA, small};
-use crate::single_shard::{boot, both, fill, refused, solo};
+use crate::single_shard::{boot, both, fill, rejected, solo};
 
 /// Returns the path and contents of every file.
 fn snapshot(sim: &mut Simulation) -> Vec<(PathBuf, Vec<u8>)> {
@@ -50,7 +50,7 @@ fn startup_error_without_changes(
     node_id: i32,
 ) -> String {
     let before = snapshot(sim);
-    let error = refused(sim, config, node_id);
+    let error = rejected(sim, config, node_id);
     assert!(
         snapshot(sim) == before,
         "a failed startup must not modify any file: {error}"
@@ -140,7 +140,7 @@ fn second_process_times_out_on_directory_lock() {
     });
     sim.run_for(Duration::from_secs(1));
     let began = sim.now();
-    let error = refused(&mut sim, &small(), 1);
+    let error = rejected(&mut sim, &small(), 1);
     assert!(matches!(error, StorageError::Locked { .. }), "{error}");
     let waited = sim.now() - began;
     assert!(
@@ -184,7 +184,7 @@ fn rejects_mismatched_wal_directory() {
         data_dir: "/other".into(),
         ..own("/fast")
     };
-    let error = refused(&mut sim, &other, 1);
+    let error = rejected(&mut sim, &other, 1);
     assert!(
         error
             .to_string()

@@ -148,7 +148,7 @@ async fn check_start(log: &Log, model: &RefCell<Model>) {
     model.appended = found;
 }
 
-/// Reads concurrently with the workload, and checks that each result comes from a single timeline.
+/// Reads concurrently with the workload, and checks that no result mixes data from before and after a truncation.
 async fn keep_reading(log: Log, models: Models, index: usize) {
     loop {
         sleep(Duration::from_micros(below(8_000) as u64)).await;
@@ -212,7 +212,8 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let mut model = model.borrow_mut();
             model.epoch += i32::from(below(10) == 0);
             let gap = if below(6) == 0 { below(5) } else { 0 };
-            // The first log is small enough to be relocated instead of flushed.
+            // The first log is so small that its data is copied forward within the WAL instead of being flushed to a
+            // segment.
             let bytes = 8 + below(if partition == 0 { 50 } else { 2_500 }) as usize;
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();

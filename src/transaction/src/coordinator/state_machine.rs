@@ -54,7 +54,8 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     }
 
     fn reply_bytes(reply: &Reply) -> usize {
-        /// The estimates for one topic without its name, and for one partition.
+        /// The estimated memory in bytes for one topic in a reply, excluding its name. The next constant is the same
+        /// for one partition.
         const TOPIC_BYTES: usize = 256;
         const PARTITION_BYTES: usize = 16;
         let Reply::Described(Ok(described)) = reply else {

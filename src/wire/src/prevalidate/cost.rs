@@ -15,7 +15,8 @@ const ELEMENT_BYTES: usize = 512;
 /// Copies of a string that can exist at once: in the work list, an error message and the response.
 const STRING_COPIES: usize = 4;
 
-/// Bytes of a string that [`ELEMENT_BYTES`] already allows for in each element nested below it.
+/// Handlers may repeat a string, such as a topic name, for each array element nested below it. [`ELEMENT_BYTES`]
+/// already covers this many bytes of such a string.
 const INHERITED_STRING_BYTES_FREE: usize = 128;
 
 /// Returns the estimated working memory of a request in bytes, not counting the frame itself.
@@ -43,9 +44,11 @@ pub fn working_bytes(
     }
 }
 
-/// Charges one field to `reader`. Handlers repeat the strings of the enclosing structures for each element (a topic
-/// name in each partition's error, a group id in each offset record), so each element also costs `inherited` bytes.
-/// Returns what this field adds to that cost for the fields after it.
+/// Charges the estimated memory of one field to `reader`.
+///
+/// Handlers repeat the strings of the enclosing structures for each array element (a topic name in each partition's
+/// error, a group ID in each offset record), so each element also costs `inherited` bytes. Returns the bytes that this
+/// field adds to `inherited` for the following fields.
 fn walk(
     api: ApiKey,
     schema: &Schema,
@@ -56,7 +59,7 @@ fn walk(
         Schema::Fixed(bytes) => _ = reader.take(*bytes)?,
         Schema::Str { lengths, .. } => {
             let text = reader.nullable_str_bytes(*lengths)?.unwrap_or_default();
-            // Each invalid byte may become a replacement character of three.
+            // Each invalid UTF-8 byte may become a three-byte replacement character.
             let bytes = text.len() * str::from_utf8(text).map_or(3, |_| 1);
             reader.charge(STRING_COPIES * bytes)?;
             return Ok(STRING_COPIES * bytes.saturating_sub(INHERITED_STRING_BYTES_FREE));

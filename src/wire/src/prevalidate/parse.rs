@@ -11,7 +11,7 @@ use crate::primitives::LengthEncoding;
 
 /// An error in a schema file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("messages.txt line {line}, at {rest:?}: {what}")]
+#[error("schema line {line}, at {rest:?}: {what}")]
 pub(super) struct ParseError {
     /// The line number, starting at 1.
     pub(super) line: usize,
@@ -21,7 +21,7 @@ pub(super) struct ParseError {
     pub(super) what: &'static str,
 }
 
-/// A lookup of the size in memory of an array's structure, by API and field path.
+/// A function that returns the in-memory size of an array's element struct, given the API and the array's field path.
 type ElementBytes = fn(ApiKey, &str) -> Option<usize>;
 
 impl SchemaTable {
@@ -30,7 +30,7 @@ impl SchemaTable {
         SchemaTable::parse_with(text, element_bytes)
     }
 
-    /// Parses `text`, taking the sizes of its arrays' structures from `element_bytes`.
+    /// Parses schemas from `text`, taking the in-memory sizes of array elements from `element_bytes`.
     pub(super) fn parse_with(
         text: &str,
         element_bytes: ElementBytes,

@@ -40,9 +40,9 @@ pub struct ProducePartition {
     pub records: Option<Bytes>,
 }
 
-/// A type whose size is the charge per partition against the decoded-size limit. It covers the partition's struct and
-/// its result, which is held until the response is sent. Partitions that contain a batch never reach the limit; about
-/// 50 empty ones do.
+/// A type whose size is charged against the decoded-size limit for each partition. The charge covers the partition's
+/// struct and its result, which is held until the response is sent. A request whose partitions all contain a batch
+/// never reaches the limit; one with about 50 empty partitions does.
 pub(crate) type PartitionCost = [u8; 512];
 
 /// The first Produce version that identifies topics by ID.

@@ -42,8 +42,8 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
     let in_session = client.index == IN_SESSION && fetch.from == From::Next;
     if in_session {
         let (mut session, positions) = (client.session.borrow_mut(), client.positions.borrow());
-        let asked = session.ask(request, &wants, &positions, fetch.forgets);
-        (request, wants) = (asked.request, asked.wants);
+        let requested = session.ask(request, &wants, &positions, fetch.forgets);
+        (request, wants) = (requested.request, requested.wants);
     }
     let id = world.next_fetch.get();
     world.next_fetch.set(id + 1);
@@ -64,8 +64,8 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
     }
     if in_session {
         let generation = world.model.borrow().generation;
-        let answered = client.session.borrow_mut().answered(&outcome, generation);
-        if let Err(code) = answered {
+        let responded = client.session.borrow_mut().responded(&outcome, generation);
+        if let Err(code) = responded {
             world.report(Event::SessionLost { code });
         }
     }
@@ -75,8 +75,8 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
             continue;
         };
         let tp = (topic, part.partition);
-        let asked = wants.iter().find(|(wanted, _, _)| *wanted == tp);
-        let (_, from, last_epoch) = asked.copied().unwrap_or((tp, -1, -1));
+        let requested = wants.iter().find(|(wanted, _, _)| *wanted == tp);
+        let (_, from, last_epoch) = requested.copied().unwrap_or((tp, -1, -1));
         let Some(fetched) = to_fetched(&world, id, client.index, tp, from, last_epoch, &part)
         else {
             continue;
@@ -113,8 +113,8 @@ fn wanted(client: &Client, fetch: &Fetch, topic: &Topic) -> Vec<(Tp, i64, i32)> 
     places.map(want).collect()
 }
 
-/// Returns the memory that the fetched records keep alive. A slice of one of this shard's buffers counts as the whole
-/// buffer.
+/// Returns the bytes of memory that the fetched records keep allocated. A slice of one of this shard's buffers counts
+/// as the whole buffer.
 fn kept_bytes(outcome: &FetchOutcome) -> usize {
     let slices = outcome.partitions.iter().flat_map(|part| &part.records);
     let mut buffers = BTreeMap::new();
@@ -218,8 +218,8 @@ fn to_fetched(
     })
 }
 
-/// Parses fetched data and matches each batch to the one that a client sent. Compares every byte that the topic's
-/// configuration does not rewrite.
+/// Parses fetched data and matches each batch to the one that a client sent. Compares all bytes except those that the
+/// broker rewrites because of the topic's configuration.
 pub(crate) fn parse(model: &Model, tp: Tp, records: &[Bytes]) -> Result<Vec<FetchedBatch>, String> {
     let bytes: Bytes = match records {
         [] => return Ok(Vec::new()),

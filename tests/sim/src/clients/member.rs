@@ -28,7 +28,7 @@ pub(super) struct Membership {
     /// The generation or member epoch of the current assignment; 0 if the member must join.
     epoch: i32,
     owned: BTreeSet<i32>,
-    /// The number of times the member has reset its identity. The next field counts its offset commits.
+    /// The number of times the member has discarded its member ID and started over.
     lives: u32,
     commits: usize,
 }
@@ -63,7 +63,8 @@ pub(super) async fn execute(broker: &Broker, client: &Rc<Client>, step: GroupSte
         GroupAction::Heartbeat => turn.heartbeat_consumer().await,
         GroupAction::Commit => turn.commit(0).await,
         GroupAction::CommitLate if step.protocol == Protocol::Classic => turn.commit(1).await,
-        // Skipped for KIP-848, which accepts an older epoch for partitions that the member has owned since then.
+        // Stale commits are not tested with KIP-848, which accepts an older member epoch for partitions that the member
+        // has owned since that epoch.
         GroupAction::CommitLate => {}
         GroupAction::Read => drop(read_offsets(broker, &client.world(), step.protocol).await),
         GroupAction::Leave => turn.leave().await,
@@ -275,7 +276,7 @@ impl StepRunner<'_> {
         }
     }
 
-    /// Commits the next offset for one owned partition, using a generation that is `late` behind the current one.
+    /// Commits the next offset for one owned partition, using the current group generation minus `late`.
     async fn commit(&self, late: i32) {
         let member = self.has();
         let epoch = member.epoch - late;

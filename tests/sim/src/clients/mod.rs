@@ -77,7 +77,7 @@ pub(crate) struct Client {
     connection: Cell<u64>,
     /// Whether the connection broke and has not been replaced yet.
     wants_connection: Cell<bool>,
-    /// The number of times the client has moved to the next shard.
+    /// The number of times the client has reconnected to a different shard.
     hops: Cell<u16>,
     busy: Cell<bool>,
     sent: Cell<u64>,
@@ -208,7 +208,7 @@ impl Client {
         )
     }
 
-    /// Looks up the topic for `slot` in this shard's metadata image and reports it to the model.
+    /// Looks up the topic with index `slot` in this shard's metadata image and reports the topic to the model.
     fn topic(&self, broker: &Broker, slot: u8) -> Option<Arc<Topic>> {
         let topic = broker.image().topic(&name(slot)).cloned()?;
         self.world().report(Event::TopicSeen(topic.clone()));
@@ -220,7 +220,7 @@ impl Client {
     }
 }
 
-/// Returns the topic name for `slot`.
+/// Returns the name of the topic with index `slot`.
 pub(crate) fn name(slot: u8) -> String {
     format!("t{slot}")
 }
@@ -229,7 +229,7 @@ fn tp_of(topic: &Topic, partition: u8) -> Tp {
     (topic.id, i32::from(partition) % topic.partitions)
 }
 
-/// Returns whether the command results in a request, which it does not if its topic is missing.
+/// Returns whether the command sends a request. A command whose topic is missing sends none.
 fn sends_request(broker: &Broker, command: &Command) -> bool {
     let slot = match command {
         Command::Produce(produce) => produce.topic,
@@ -245,8 +245,8 @@ fn sends_request(broker: &Broker, command: &Command) -> bool {
     broker.image().topic(&name(slot)).is_some()
 }
 
-/// Runs a client's commands in order on one connection. The next command starts as soon as a produce has been ordered,
-/// without waiting for its response.
+/// Runs a client's commands in order on one connection. After a produce, the next command starts as soon as the broker
+/// has fixed the append order, without waiting for the response.
 pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
     let connection = client.connection.get();
     loop {

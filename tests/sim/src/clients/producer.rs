@@ -1,6 +1,7 @@
 //! Simulated producers. A non-idempotent producer sends each batch once. An idempotent producer keeps up to five
-//! unacknowledged batches per partition and resends them in order, like the Java client. It bumps its epoch if the
-//! broker has lost earlier sequences, which happens when a power loss discards a write-cached tail.
+//! unacknowledged batches per partition and resends them in order, like the Java client. It bumps its producer epoch if
+//! the broker has lost earlier sequences, which happens when a power loss discards the unflushed records of a topic
+//! with `write.caching`.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -40,15 +41,15 @@ pub(super) struct Stream {
     next_sequence: i32,
     /// Unacknowledged batches, in sequence order.
     pending: VecDeque<Pending>,
-    /// The most recently acknowledged batches of this epoch, in order, as (batch, sequence, offset). Together with the
-    /// pending batches they form the broker's deduplication window, which is deliberately resent.
+    /// The most recently acknowledged batches of this producer epoch, in order, as (batch, sequence, offset). Together
+    /// with the pending batches, these are the batches that the broker deduplicates; the test resends them on purpose.
     acknowledged: VecDeque<(BatchId, i32, i64)>,
     in_flight: usize,
     /// The number of batches sent on broken connections that the broker is still processing.
     orphaned: usize,
     failed: bool,
-    /// Whether to bump the epoch and restart sequences. This waits until no pending batch can be in the log, because a
-    /// batch resent with a new sequence would be duplicated.
+    /// Whether to bump the producer epoch and restart sequences. The bump waits until no pending batch can be in the
+    /// log, because a batch resent with a new sequence would be duplicated.
     raise_epoch: bool,
 }
 
@@ -98,7 +99,8 @@ impl Stream {
         self.failed && self.in_flight == 0
     }
 
-    /// Bumps the epoch and renumbers the pending batches, if requested and no pending batch can be in the log.
+    /// Bumps the producer epoch and renumbers the pending batches, if a bump was requested and no pending batch can be
+    /// in the log.
     fn renew(&mut self, records: impl Fn(BatchId) -> usize) {
         let any_in_flight = self.in_flight + self.orphaned > 0;
         let unsure = any_in_flight || self.pending.iter().any(|pending| pending.unsure);
@@ -122,7 +124,8 @@ struct Part {
     sequence: Option<(i64, i16, i32)>,
     /// Whether the batch counts as in flight, so that its response updates the pending batches.
     counted: bool,
-    /// For a deliberate duplicate, the offset at which it was first acknowledged. The broker must return it again.
+    /// For a deliberate duplicate, the offset at which the original was acknowledged. The broker must return the same
+    /// offset again.
     remembered_at: Option<i64>,
 }
 
@@ -295,10 +298,10 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         .await;
     let client = client.clone();
     spawn("reply", async move {
-        let outcome = reply.answered().await;
+        let outcome = reply.responded().await;
         let results = outcome.into_iter().map(|outcome| match outcome {
             Ok(produced) => Ok(produced.base_offset),
-            Err(refusal) => Err(refusal.error.code()),
+            Err(rejection) => Err(rejection.error.code()),
         });
         let results: Vec<Result<i64, i16>> = results.collect();
         let is_over = || client.connection.get() != connection;
@@ -311,7 +314,7 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         let mut again = Vec::new();
         for (part, result) in parts.iter().zip(results) {
             if part.counted
-                && let Some(tp) = answered(&client, part, result)
+                && let Some(tp) = responded(&client, part, result)
             {
                 again.push(tp);
             }
@@ -351,17 +354,17 @@ fn report(client: &Client, part: &Part, result: Result<i64, i16>, orphaned: bool
     let batch = part.batch;
     client.world().report(Event::Answered { batch, result });
     if let Some(base) = part.remembered_at.filter(|_| !orphaned) {
-        let told = Event::Repeated {
+        let reported = Event::Repeated {
             batch,
             base,
             result,
         };
-        client.world().report(told);
+        client.world().report(reported);
     }
 }
 
 /// Handles a produce result. Returns the partition if it has batches to resend and none in flight.
-fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp> {
+fn responded(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp> {
     let world = client.world();
     let model = world.model.borrow();
     let tp = model.batches[part.batch].tp;
@@ -415,7 +418,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
             stream.raise_epoch |= at == 0;
         }
         (Err(_), Some(at)) => {
-            // A retry of a previously rejected batch may have been appended.
+            // This attempt may have appended the batch, even if an earlier attempt was rejected.
             stream.pending[at].unsure = true;
             stream.failed = true;
         }
@@ -466,8 +469,9 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
         let model = world.model.borrow();
         let mut parts = Vec::new();
         for (tp, stream) in streams.iter_mut() {
-            // Skip partitions that may have lost a write-cached tail. A lost batch would be appended again, possibly
-            // between the rejection of its successor and the duplicate of that successor sent here.
+            // Skip partitions that may have lost unflushed records under write caching. The broker would append a lost
+            // batch again, possibly after rejecting the next batch but before receiving the duplicate of that next
+            // batch sent here.
             if stream.raise_epoch || model.may_have_lost_data(*tp) {
                 continue;
             }

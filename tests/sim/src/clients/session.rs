@@ -17,7 +17,7 @@ pub(super) struct Session {
     /// The session ID; 0 if there is no session.
     id: i32,
     epoch: i32,
-    /// The generation of the broker process that created the session.
+    /// The generation (startup counter) of the broker process that created the session.
     generation: u64,
     /// The fetch offset and last fetched epoch most recently sent for each partition.
     sent_positions: BTreeMap<Tp, (i64, i32)>,
@@ -90,7 +90,7 @@ impl Session {
     }
 
     /// Updates the session from a response. Returns the error code if the broker lost the session without restarting.
-    pub(super) fn answered(&mut self, outcome: &FetchOutcome, generation: u64) -> Result<(), i16> {
+    pub(super) fn responded(&mut self, outcome: &FetchOutcome, generation: u64) -> Result<(), i16> {
         if let Some(error) = &outcome.error {
             let lost = std::mem::take(self);
             let unknown = matches!(

@@ -213,7 +213,7 @@ impl StepRunner<'_> {
         self.send((self.topic, partition), batch, transaction, record)
             .await;
         if waits {
-            self.answered(transaction).await;
+            self.responded(transaction).await;
         }
     }
 
@@ -224,7 +224,7 @@ impl StepRunner<'_> {
         let reply = self.broker.submit_produce(terms, [batch]).await;
         let (client, id) = (self.client.clone(), self.id);
         spawn("transactional reply", async move {
-            let outcome = reply.answered().await;
+            let outcome = reply.responded().await;
             let is_written = outcome.iter().all(Result::is_ok);
             let mut producers = client.transactional.borrow_mut();
             let producer = producers.get_mut(&id);
@@ -244,7 +244,7 @@ impl StepRunner<'_> {
     }
 
     /// Waits until all produce requests of the transaction have a response.
-    async fn answered(&self, transaction: u64) {
+    async fn responded(&self, transaction: u64) {
         let waits =
             |producer: &mut Producer| producer.open == Some(transaction) && producer.unanswered > 0;
         while self.with(waits) == Some(true) {
@@ -308,7 +308,7 @@ impl StepRunner<'_> {
             return;
         };
         if commits {
-            self.answered(transaction).await;
+            self.responded(transaction).await;
         }
         let state = self.with(|producer| {
             producer.is_ending = true;
@@ -362,7 +362,7 @@ impl StepRunner<'_> {
 
     fn ended(&self, given: (i64, i16)) {
         let is_lost = self.with(|producer| {
-            // Without an epoch bump, the producer can only continue if it knows each partition's next sequence.
+            // Without a producer epoch bump, the producer can only continue if it knows each partition's next sequence.
             let is_lost = !self.uses_txn_v2() && (producer.must_abort || producer.unanswered > 0);
             if self.uses_txn_v2() {
                 producer.given = given;

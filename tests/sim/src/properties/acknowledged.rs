@@ -9,7 +9,7 @@ use crate::model::Model;
 #[derive(Default)]
 pub(crate) struct Acknowledged;
 
-fn answered(model: &Model, batch: BatchId, base: i64) -> Result<(), String> {
+fn responded(model: &Model, batch: BatchId, base: i64) -> Result<(), String> {
     let sent = &model.batches[batch];
     match sent.acks {
         0 => Ok(()),
@@ -40,7 +40,7 @@ impl Property for Acknowledged {
             Event::Answered {
                 batch,
                 result: Ok(base),
-            } => return answered(model, *batch, *base),
+            } => return responded(model, *batch, *base),
             Event::Fetched(fetched) if fetched.error.is_none() => {
                 let mut found = fetched.batches.iter();
                 return found
@@ -56,7 +56,8 @@ impl Property for Acknowledged {
             return Ok(());
         }
         if let Some(code) = read.error {
-            // Unknown data loss can resurrect a deleted topic whose files no longer exist.
+            // When recovery reports an unknown amount of lost data, a deleted topic can reappear although its files no
+            // longer exist.
             let excused = model.failing || partition.maybe_offline || model.unknown_losses;
             return if excused {
                 Ok(())
@@ -129,13 +130,13 @@ mod tests {
                 acked: None,
             })
             .to_vec();
-        let answered = |batch, base| Event::Answered {
+        let responded = |batch, base| Event::Answered {
             batch,
             result: Ok(base),
         };
-        model.apply(&answered(0, 10));
-        assert!(Acknowledged.observe(&model, &answered(0, 10)).is_ok());
-        assert!(Acknowledged.observe(&model, &answered(1, 11)).is_ok());
-        assert!(Acknowledged.observe(&model, &answered(1, 10)).is_err());
+        model.apply(&responded(0, 10));
+        assert!(Acknowledged.observe(&model, &responded(0, 10)).is_ok());
+        assert!(Acknowledged.observe(&model, &responded(1, 11)).is_ok());
+        assert!(Acknowledged.observe(&model, &responded(1, 10)).is_err());
     }
 }

@@ -12,7 +12,7 @@ use crate::model::{CrashSinceRead, Model};
 struct Sent {
     tp: Tp,
     record: KeyedRecord,
-    /// The length of `Compacted::clocks` when the record was sent.
+    /// The number of wall-clock times in `Compacted::clocks` when the record was sent.
     clocks: usize,
     offset: Option<i64>,
 }
@@ -29,7 +29,7 @@ struct Partition {
 }
 
 impl Partition {
-    /// Returns the offset that the log must reach, given the crashes since the last full read.
+    /// Returns the minimum end offset that the log must have, given the crashes since the last full read.
     fn promised(&self) -> i64 {
         match self.since {
             CrashSinceRead::PowerCut => self.power_end,
@@ -68,7 +68,7 @@ impl Compacted {
         }
     }
 
-    fn answered(&mut self, tp: Tp, ids: &[u64], acks: i16, base: i64) -> Result<(), String> {
+    fn responded(&mut self, tp: Tp, ids: &[u64], acks: i16, base: i64) -> Result<(), String> {
         let mut end = base;
         for id in ids {
             self.place(tp, *id, end)?;
@@ -113,16 +113,16 @@ impl Compacted {
         self.newest_are_there(model, read)
     }
 
-    /// Forgets the non-durable tail of a partition that is unreadable after startup because of a read error or
-    /// corruption. A crash may have discarded that tail, so its offsets may be reused. Durable records are still
-    /// checked.
+    /// Forgets the non-durable records at the end of a partition that is unreadable after startup because of a read
+    /// error or corruption. A crash may have discarded those records, so their offsets may be reused. Durable records
+    /// are still checked.
     fn forget_non_durable_tail(&mut self, tp: Tp) {
         let partition = self.partitions.entry(tp).or_default();
         let promised = partition.promised();
         partition.placed.split_off(&promised);
     }
 
-    /// Checks the first full read after a startup and drops the records that did not survive from the model.
+    /// Checks the first full read after a startup, and removes from the model the records that did not survive.
     fn read_after_start(&mut self, read: &KeyedRead) -> Result<(), String> {
         let (tp, high) = (read.tp, read.high_watermark);
         if read.upto < high {
@@ -152,8 +152,8 @@ impl Compacted {
         latest - earliest
     }
 
-    /// Returns whether a later, unacknowledged tombstone for the same key may have been appended, deleted the record
-    /// and then expired.
+    /// Returns whether the record may have been deleted by a later, unacknowledged tombstone for the same key that has
+    /// since expired.
     fn may_be_superseded(&self, read: &KeyedRead, id: u64, stays_ms: i64) -> bool {
         let key = &self.sent[&id].record.key;
         let mut later = self.sent.range(id + 1..).map(|(_, later)| later);
@@ -241,7 +241,7 @@ impl Property for Compacted {
                 ids,
                 acks,
                 base,
-            } => return self.answered(*tp, ids, *acks, *base),
+            } => return self.responded(*tp, ids, *acks, *base),
             Event::KeyedRead(read) => return self.read(model, read),
             Event::Ended { how } => {
                 let since = match how {

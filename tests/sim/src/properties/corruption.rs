@@ -2,8 +2,9 @@
 //! One flipped bit takes at most one partition offline, and none if it is in a snapshot. Other properties check that
 //! corrupt data is never served and that nothing else is lost.
 //!
-//! After data loss of unknown extent, a deleted topic can reappear without its files, which is only discovered when it
-//! is read. Later startups may then report missing files in that partition's directory.
+//! When recovery reports an unknown amount of lost data, a deleted topic can reappear without its files. The missing
+//! files are only discovered when a partition of that topic is read. Later startups may then report missing files in
+//! that partition's directory.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Corruption {
-    /// Partitions that were unreadable after data loss of unknown extent.
+    /// Partitions that were unreadable after recovery reported an unknown amount of lost data.
     lacking: BTreeSet<Tp>,
 }
 
@@ -119,17 +120,17 @@ mod tests {
         }))
     }
 
-    /// The WAL batch that deleted a topic is corrupted, and the second startup after that reports the topic's missing
-    /// files.
+    /// Simulates corruption of the WAL batch that recorded a topic's deletion, so that the topic reappears. The second
+    /// startup after the corruption reports the topic's missing files.
     #[test]
     fn allows_missing_files_only_for_resurrected_topic() {
         let sim = Simulation::new(1);
         let mut model = Model::new(sim.durable_view(), 0);
         let mut corruption = Corruption::default();
         let mut report = |event: Event| {
-            let told = corruption.observe(&model, &event);
+            let reported = corruption.observe(&model, &event);
             model.apply(&event);
-            told
+            reported
         };
         let (back, other) = ((Uuid::from_u128(1), 0), (Uuid::from_u128(2), 0));
         let gone = |tp: Tp| {

@@ -1,6 +1,6 @@
-//! Property: records that a consumer has fetched never disappear unnoticed. On a write-cached topic a power loss may
-//! discard them. A fetch that includes the consumer's last fetched epoch must then report a diverging epoch, unless the
-//! logs still agree at the fetch offset.
+//! Property: records that a consumer has fetched never disappear unnoticed. On a topic with `write.caching`, a power
+//! loss may discard such records. A fetch that includes the consumer's last fetched epoch must then report a diverging
+//! epoch, unless the consumer's copy and the broker's log still agree at the fetch offset.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ impl Divergence {
             }
         }
         for found in &fetched.batches {
-            // Batches that overlap the new one belong to a truncated log.
+            // Stored batches that overlap the newly fetched one have since been truncated from the log, so drop them.
             log.retain(|base, (_, upto, _)| *upto <= found.base || *base >= found.end);
             log.insert(found.base, (found.batch, found.end, found.epoch));
         }

@@ -28,7 +28,8 @@ impl Property for Duplicates {
             return Ok(());
         };
         let tp = model.batches[*batch].tp;
-        // Skip batches that may have been lost, to a power loss with write caching or to data loss of unknown extent.
+        // Skip batches that may have been lost, either in a power loss with write caching or when recovery reported an
+        // unknown amount of lost data.
         let expires = model.wall_ms_max - model.wall_ms_min >= EXPIRATION_MS;
         if model.may_have_lost_data(tp) || !model.lives(tp) || expires {
             return Ok(());

@@ -9,7 +9,8 @@ use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Epochs {
-    /// Per partition, the last observed leader epoch and the broker generation that reported it.
+    /// Per partition, the last observed leader epoch and the generation (startup counter) of the broker process that
+    /// reported it.
     current: BTreeMap<Tp, (i32, u64)>,
 }
 
@@ -46,12 +47,12 @@ impl Property for Epochs {
             }
             last = found.epoch;
         }
-        for (asked, (epoch, end)) in &read.epochs {
-            let after = read.batches.iter().find(|found| found.epoch > *asked);
+        for (requested, (epoch, end)) in &read.epochs {
+            let after = read.batches.iter().find(|found| found.epoch > *requested);
             let expected = after.map_or(read.high_watermark, |found| found.base);
-            if *epoch != *asked || *end != expected {
+            if *epoch != *requested || *end != expected {
                 return Err(format!(
-                    "{:?}: epoch {asked} ends at {expected}, but the broker returned {end} for epoch {epoch}",
+                    "{:?}: epoch {requested} ends at {expected}, but the broker returned {end} for epoch {epoch}",
                     read.tp
                 ));
             }

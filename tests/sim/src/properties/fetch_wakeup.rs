@@ -66,8 +66,8 @@ impl Property for FetchWakeup {
                     ));
                 }
             }
-            // Extend the deadlines: after a restart, a full scan takes hundreds of WAL reads and may hold all response
-            // memory.
+            // Extend the waiting fetches' deadlines by the scan's duration: after a restart, a full partition scan
+            // takes hundreds of WAL reads and may hold all response memory.
             Event::PartitionScanned { took_ns } => {
                 for parked in self.parked.values_mut() {
                     parked.due_ns += took_ns;

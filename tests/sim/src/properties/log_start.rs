@@ -40,10 +40,8 @@ impl Property for LogStart {
     fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
             Event::FullRead(read) if read.error.is_none() && model.lives(read.tp) => {
-                let acknowledged_start = model
-                    .partitions
-                    .get(&read.tp)
-                    .map_or(0, |p| p.answered_start);
+                let acknowledged_start =
+                    model.partitions.get(&read.tp).map_or(0, |p| p.acked_start);
                 if read.log_start < acknowledged_start {
                     return Err(format!(
                         "{:?}: log start offset {acknowledged_start} was acknowledged but is now {}",

@@ -1,6 +1,6 @@
 //! Property: each shard stays within its memory limits. Caches hold at most their budget plus the data being written to
-//! disk. Pending appends hold at most their limit plus one request. Fetched records keep alive no more than the
-//! response memory reserved for them.
+//! disk. Pending appends hold at most their limit plus one request. The buffers that fetched records keep allocated do
+//! not exceed the response memory reserved for the fetch.
 
 use super::Property;
 use crate::event::Event;

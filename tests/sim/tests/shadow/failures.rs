@@ -1,5 +1,5 @@
-//! Failure scenarios, one per test. Each failure must be reported in the shadow's status and must not lose or change
-//! records.
+//! Failure scenarios of a shadow broker, which mirrors a source cluster; one per test. Each failure must be reported in
+//! the shadow's status and must not lose or change records.
 
 use std::num::NonZeroU64;
 
@@ -11,7 +11,7 @@ use tailwater_shards::sim::{CutKind, CutMoment};
 use crate::fixture::{Fixture, committed, connect};
 use crate::source::{Source, TOPIC};
 
-/// Returns a shadow that has copied three records.
+/// Returns a fixture whose shadow broker has copied three records from the source cluster.
 fn caught_up() -> Fixture {
     let mut lab = Fixture::new(1);
     lab.change(|source| source.partitions[0].produce(3, 8, None));
@@ -187,7 +187,7 @@ fn shadow_topic_is_read_only_even_when_not_copying() {
     lab.config.shadow = None;
     lab.restart();
     assert_stalled(&mut lab, "--topics");
-    let refusals = lab.sim.run(async {
+    let rejections = lab.sim.run(async {
         let mut client = connect().await.unwrap();
         let change = [ConfigChange::Set("retention.ms".to_owned(), "1".to_owned())];
         assert!(client.trim(TOPIC, 0, 1).await.is_err());
@@ -197,9 +197,9 @@ fn shadow_topic_is_read_only_even_when_not_copying() {
             client.alter_configs(TOPIC, &change, false).await,
         ]
     });
-    for refusal in refusals {
+    for rejection in rejections {
         assert!(
-            refusal
+            rejection
                 .unwrap_err()
                 .to_string()
                 .contains("a shadow of the cluster at 127.0.0.1:7000")
@@ -217,7 +217,8 @@ fn promotion_with_open_transaction_survives_power_loss_at_any_point() {
             let of = &mut source.partitions[0];
             of.elect(0);
             of.produce(2, 8, Some(7));
-            // The first producer IDs that the shadow allocates in its first two generations collide with these.
+            // Make the source cluster use the same producer IDs that the shadow broker would allocate first in each of
+            // its first two runs.
             for generation in [1, 2] {
                 let record = NewRecord {
                     timestamp: 1,
@@ -236,22 +237,22 @@ fn promotion_with_open_transaction_survives_power_loss_at_any_point() {
         lab.catch_up().unwrap();
         lab.sim
             .cut_at_io(nth, CutMoment::Completed, CutKind::PowerCut);
-        let was_answered = lab.promote().is_ok() && lab.is_running();
+        let got_response = lab.promote().is_ok() && lab.is_running();
         lab.sim.cancel_cut();
-        if !was_answered {
+        if !got_response {
             lab.restart();
             lab.wait(1);
             lab.promote().unwrap();
         }
         lab.sim.run(produce()).unwrap();
-        // After promotion, changes at the source have no effect.
+        // Once the shadow broker is promoted, changes in the source cluster no longer affect it.
         lab.change(|source| source.partitions[0].elect(3));
         lab.wait(3);
         lab.change(|source| source.partitions.clear());
         lab.wait(3);
         assert_eq!(lab.sim.run(committed(0, 0)).unwrap(), [0, 1, 2, 5, 6, 8]);
         assert_eq!(lab.status().promoted_at[0].0, 7);
-        if was_answered {
+        if got_response {
             let topic = lab
                 .sim
                 .run(async { connect().await?.topic(TOPIC).await })

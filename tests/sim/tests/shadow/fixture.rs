@@ -1,4 +1,4 @@
-//! The test fixture: a source cluster, its shadow, and a client of the shadow.
+//! The test fixture: a source cluster, the shadow broker that mirrors it, and a client of the shadow broker.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,7 +18,8 @@ use crate::source::{FIRST_PORT, Shared, Source, TOPIC, listen};
 
 const PORT: u16 = 9092;
 
-/// The time within which a shadow must catch up with an idle source, even at its maximum backoff.
+/// The time within which the shadow broker must catch up with an idle source cluster, even at its maximum retry
+/// backoff.
 const CATCH_UP_SECONDS: u32 = 40;
 
 pub struct Fixture {
@@ -77,7 +78,7 @@ fn config() -> ServerConfig {
 }
 
 impl Fixture {
-    /// Creates a source with two empty partitions. The shadow is not started yet.
+    /// Creates a source cluster with two empty partitions. The shadow broker is not started yet.
     pub fn new(seed: u64) -> Self {
         let source = Source {
             cluster: "first",
@@ -118,7 +119,7 @@ impl Fixture {
         self.sim.run_for(Duration::from_secs(seconds));
     }
 
-    /// Modifies the source inside the simulation, so that `change` can use the simulated clock and randomness.
+    /// Modifies the source cluster inside the simulation, so that `change` can use the simulated clock and randomness.
     pub fn change(&mut self, change: impl FnOnce(&mut Source) + 'static) {
         let source = Rc::clone(&self.source);
         self.sim
@@ -147,7 +148,7 @@ impl Fixture {
         })
     }
 
-    /// Waits until the shadow and the source look the same to any consumer.
+    /// Waits until the shadow broker and the source cluster look the same to any consumer.
     pub fn catch_up(&mut self) -> Result<(), String> {
         let mut outcome = Ok(());
         for _ in 0..CATCH_UP_SECONDS {

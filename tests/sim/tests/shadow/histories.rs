@@ -1,6 +1,6 @@
-//! Random histories. Whenever the source is idle, the shadow must converge to the same batches, leader epochs, log
-//! start offsets and committed records. It must never fetch again from below an offset that it has already fetched
-//! from.
+//! Random histories of a shadow broker that mirrors a source cluster. Whenever the source cluster is idle, the shadow
+//! must converge to the same batches, leader epochs, log start offsets and committed records. The shadow's fetch offset
+//! must not move backwards, except after a truncation or to the log start offset.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn step(source: &mut Source) {
         187..191 => source.damages += 1,
         191..198 => source.is_down = below(4) == 0,
         198 => source.partitions.push(Partition::default()),
-        // Old sources are fetched by topic name, which cannot distinguish a recreated topic.
+        // An old source cluster is fetched by topic name, so the shadow cannot detect that the topic was recreated.
         _ if source.is_old => {}
         _ => {
             (source.topic_id, source.partitions) =

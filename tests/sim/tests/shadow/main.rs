@@ -1,5 +1,6 @@
-//! Simulates a complete shadow broker, including its network layer, against a model of its source. The two source
-//! brokers randomly change leaders and truncate their logs, while the shadow suffers kills and power losses.
+//! Simulates a complete shadow broker, including its network layer, against a model of the source cluster that it
+//! mirrors. The two source brokers randomly change leaders and truncate their logs, while the simulator injects kills
+//! and power losses into the shadow.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! A model of a source partition and of the records that consumers can read from it.
+//! A model of a partition in the source cluster and of the records that consumers can read from it.
 
 use bytes::Bytes;
 use tailwater_record::{

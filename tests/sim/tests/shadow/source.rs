@@ -46,7 +46,7 @@ pub struct Source {
     pub is_down: bool,
     /// Whether requests for the topic fail authorization.
     pub denies: bool,
-    /// Whether the first broker has stale metadata without the topic.
+    /// Whether the first broker simulates stale metadata by omitting the topic.
     pub is_stale: bool,
     /// The number of upcoming non-empty fetch responses in which to flip a bit.
     pub damages: u32,
@@ -168,7 +168,7 @@ async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchRespo
             .with_partitions(topic.partitions.iter().map(answer).collect())
     });
     let response = FetchResponse::default().with_responses(topics.collect());
-    // Delay the response, so that the source can change while it is in flight.
+    // Delay the response, so that the source cluster's state can change while the response is in flight.
     sleep(Duration::from_millis(
         below(if below(20) == 0 { 600 } else { 60 }) as u64,
     ))
@@ -221,11 +221,11 @@ impl Source {
                 .with_topic_id(self.topic_id)
                 .with_partitions((0..).zip(&self.partitions).map(partition).collect())
         };
-        let is_told = topic.error_code == code::NONE || request.topics.is_some();
+        let is_reported = topic.error_code == code::NONE || request.topics.is_some();
         MetadataResponse::default()
             .with_cluster_id(Some(self.cluster.into()))
             .with_brokers(vec![broker(0), broker(1)])
-            .with_topics(Vec::from_iter(is_told.then_some(topic)))
+            .with_topics(Vec::from_iter(is_reported.then_some(topic)))
     }
 
     fn led(&self, node: i32, index: i32, epoch: i32) -> Result<&Partition, i16> {
@@ -306,7 +306,8 @@ impl Source {
         if !(of.start..=of.end).contains(&offset) {
             return Err(code::OFFSET_OUT_OF_RANGE);
         }
-        // Refetching from the log start offset is allowed: the shadow does so after compaction has overtaken it.
+        // Refetching from the log start offset is allowed: the shadow broker does so after compaction has passed its
+        // fetch position.
         assert!(
             offset >= of.asked || offset == of.start,
             "the shadow had fetched from offset {} but went back to {offset}",

@@ -36,7 +36,7 @@ impl Change {
         one.0 == directory || other.0 == directory
     }
 
-    /// Returns whether this change depends on `earlier`, because they share an inode or an entry.
+    /// Returns whether this change depends on `earlier`, because both affect the same inode or directory entry.
     fn needs(&self, earlier: &Self) -> bool {
         let ((a, b), (c, d)) = (self.slots(), earlier.slots());
         self.inode() == earlier.inode() || a == c || a == d || b == c || b == d

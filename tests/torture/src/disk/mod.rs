@@ -50,8 +50,8 @@ impl SurvivalOdds {
     }
 }
 
-/// The kind of sync that the disk acknowledges but skips. This injected bug has the same effect on the data as a
-/// missing fsync in the broker.
+/// The kind of sync that the simulated disk deliberately acknowledges but skips. This fault mimics a missing fsync in
+/// the broker, to check that the test would detect one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum InjectedBug {
     /// Skip syncs of WAL files.
@@ -83,7 +83,7 @@ pub(crate) const ROOT: u64 = 1;
 
 #[derive(Debug)]
 struct Inode {
-    /// `None` for a directory.
+    /// The file's contents, or `None` for a directory.
     content: Option<Content>,
     mode: u16,
     /// The path at which the inode was created, or to which it was last renamed.
@@ -144,7 +144,8 @@ impl Disk {
         self.names.now.values().any(|named| *named == inode)
     }
 
-    /// Writes `bytes` if there is enough free space and returns whether there was. Returns `None` for an unknown file.
+    /// Writes `bytes` if there is enough free space. Returns whether the bytes were written, or `None` for an unknown
+    /// file.
     fn write(&mut self, inode: u64, at: usize, bytes: &[u8]) -> Option<bool> {
         let number = self.arrive();
         let length = self.content(inode)?.now.len();
@@ -208,13 +209,14 @@ impl Disk {
         self.inodes.get_mut(&inode)?.content.as_mut()
     }
 
-    /// Starts a sync and returns the sequence number that it covers up to: 0 if the injected bug skips it.
+    /// Starts a sync and returns the sequence number below which it makes changes durable. Returns 0 if the disk is
+    /// configured to skip this kind of sync.
     fn begin_sync(&mut self, inode: u64) -> Option<u64> {
-        let asked = self.inodes.get(&inode)?;
-        let directory = asked.content.is_none();
+        let requested = self.inodes.get(&inode)?;
+        let directory = requested.content.is_none();
         let skipped = self
             .injected_bug
-            .is_some_and(|p| p.hits(&asked.path, directory));
+            .is_some_and(|p| p.hits(&requested.path, directory));
         self.syncs += 1;
         self.syncs_skipped += u64::from(skipped);
         let number = self.arrive();

@@ -41,10 +41,10 @@ pub(crate) struct Mount {
 
 impl Mount {
     pub(crate) fn new(disk: &Shared, at: &Path) -> Result<Self, Failure> {
-        let (syncs, asked) = channel::<(u64, u64, ReplyEmpty)>();
+        let (syncs, requested) = channel::<(u64, u64, ReplyEmpty)>();
         let (theirs, cuts) = (Arc::clone(disk), lock(disk).cuts);
         std::thread::spawn(move || {
-            for (inode, number, reply) in asked {
+            for (inode, number, reply) in requested {
                 std::thread::sleep(SYNC_TIME);
                 let mut disk = lock(&theirs);
                 if disk.cuts != cuts {
@@ -78,8 +78,8 @@ impl Mount {
         }
     }
 
-    /// Detaches the mount immediately. Files that are still open, as the kernel may keep them for a killed process, can
-    /// no longer modify the disk once `Disk::cut` has been called.
+    /// Detaches the mount immediately. The kernel may still hold files of a killed process open, but they can no longer
+    /// modify the disk once `Disk::cut` has been called.
     pub(crate) fn unmount(mut self, at: &Path) -> Result<(), Failure> {
         rustix::mount::unmount(at, rustix::mount::UnmountFlags::DETACH).map_err(io::Error::from)?;
         // The FUSE session's thread exits when the last open file is closed.
@@ -140,8 +140,8 @@ impl FuseDisk {
     }
 
     fn synced(&self, inode: INodeNo, reply: ReplyEmpty) {
-        let asked = self.powered().and_then(|mut disk| disk.begin_sync(inode.0));
-        let Some(number) = asked else {
+        let requested = self.powered().and_then(|mut disk| disk.begin_sync(inode.0));
+        let Some(number) = requested else {
             return reply.error(Errno::EIO);
         };
         if let Err(unsent) = self.syncs.send((inode.0, number, reply)) {
@@ -390,7 +390,8 @@ impl Filesystem for FuseDisk {
         _mode: i32,
         reply: ReplyEmpty,
     ) {
-        // Space need not be reserved, and KEEP_SIZE leaves the file size unchanged.
+        // `fallocate` is a no-op: the simulated disk need not reserve space, and KEEP_SIZE leaves the file size
+        // unchanged.
         reply.ok();
     }
 }

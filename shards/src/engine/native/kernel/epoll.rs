@@ -161,11 +161,11 @@ impl Epoll {
         let millis = timeout.map(|timeout| timeout.as_millis());
         match (timeout, millis) {
             (Some(timeout), Some(0)) => {
-                let mut asked = [PollFd::from_borrowed_fd(self.epoll.as_fd(), PollFlags::IN)];
+                let mut requested = [PollFd::from_borrowed_fd(self.epoll.as_fd(), PollFlags::IN)];
                 count(Counter::ReactorSyscalls);
                 let timeout = Timespec::try_from(timeout).expect("less than a millisecond");
                 // Treat a signal or a temporary memory shortage as a spurious wakeup.
-                let _waited = rustix::event::poll(&mut asked, Some(&timeout));
+                let _waited = rustix::event::poll(&mut requested, Some(&timeout));
                 self.wait(Some(Duration::ZERO));
             }
             (_, Some(millis)) => {

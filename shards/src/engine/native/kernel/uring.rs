@@ -50,8 +50,8 @@ pub(in crate::engine::native) struct Ring {
     uring: RefCell<IoUring>,
     /// The provided buffers. `None` if the kernel rejected them, for example at the locked memory limit.
     provided: Option<RefCell<Box<Provided>>>,
-    /// Sends and cross-shard wakeups queued since the last `io_uring_enter`. Each completes immediately, so a sleep
-    /// waits for one more completion than this.
+    /// Number of sends and cross-shard wakeups queued since the last `io_uring_enter`. Each completes immediately, so a
+    /// sleep must wait for this many completions plus one.
     sends: Cell<usize>,
     /// Number of socket references held by in-flight operations.
     sockets: Cell<usize>,

@@ -19,7 +19,7 @@ use bytes::{Buf, Bytes};
 use super::{Socket, Wait};
 use crate::engine::native::kernel::uring::Ring;
 
-/// The largest send buffer that an idle socket retains.
+/// The largest user-space buffer for outgoing bytes that an idle socket retains.
 const KEPT_BYTES_MAX: usize = 128;
 
 /// The io_uring send and receive state of one socket.
@@ -47,7 +47,7 @@ enum Step {
     Submitted,
     /// A send found the socket full, and a task is sending the rest.
     Stalled,
-    /// The direction has failed permanently with this errno.
+    /// Sending or receiving has failed permanently with this errno.
     Failed(i32),
 }
 
@@ -135,8 +135,9 @@ impl RingSocket {
     pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
         let (mut bytes, count) = (self.sending.borrow_mut(), result.max(0) as usize);
         if count < bytes.len() {
-            // This also handles errors, which the task then hits again. The send must not wait for buffer space in the
-            // ring: after the peer's FIN, io_uring would block a kernel worker on it.
+            // Send the rest from a new task. After a failed send, that task hits the error again and handles it.
+            // Waiting for buffer space inside io_uring is not an option: after the peer's FIN, that would block a
+            // kernel worker.
             self.send.step.set(Step::Stalled);
             let rest = Bytes::from(std::mem::take(&mut *bytes)).slice(count..);
             return crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();

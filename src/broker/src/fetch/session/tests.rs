@@ -62,9 +62,9 @@ fn rejects_unexpected_session_epoch() {
     let id = create(&mut cache, 1, 0).unwrap();
     use_once(&mut cache, id, 1, 0).unwrap();
     for wrong in [1, 3, i32::MAX] {
-        let refused = use_once(&mut cache, id, wrong, 0);
+        let rejected = use_once(&mut cache, id, wrong, 0);
         assert_eq!(
-            refused,
+            rejected,
             Err(BrokerError::InvalidFetchSessionEpoch {
                 got: wrong,
                 expected: 2
@@ -106,13 +106,13 @@ fn busy_or_cancelled_session_rejects_fetches() {
     let mut cache = cache(10);
     let id = create(&mut cache, 1, 0).unwrap();
     let waiting = cache.resume(id, 1, false, at(0)).unwrap();
-    let refused = Err(BrokerError::InvalidFetchSessionEpoch {
+    let rejected = Err(BrokerError::InvalidFetchSessionEpoch {
         got: 2,
         expected: 2,
     });
-    assert_eq!(use_once(&mut cache, id, 2, 0), refused);
+    assert_eq!(use_once(&mut cache, id, 2, 0), rejected);
     drop(waiting);
-    assert_eq!(use_once(&mut cache, id, 2, 0), refused);
+    assert_eq!(use_once(&mut cache, id, 2, 0), rejected);
 }
 
 #[test]

@@ -28,9 +28,9 @@ impl Controller {
             }
         }
         let (mut deleted, mut changes) = (BTreeSet::new(), Vec::new());
-        let refused: BTreeSet<TopicKey> =
+        let rejected: BTreeSet<TopicKey> =
             outcomes.iter().map(|outcome| outcome.key.clone()).collect();
-        for key in keys.iter().filter(|key| !refused.contains(key)) {
+        for key in keys.iter().filter(|key| !rejected.contains(key)) {
             let outcome = self.delete_topic(key, &mut deleted, &mut changes);
             outcomes.push(outcome);
         }
@@ -54,7 +54,8 @@ impl Controller {
         let result = if !image.settings().delete_topics {
             Err(BrokerError::TopicDeletionDisabled)
         } else if &*topic.name == TransactionCoordinatorShard::TOPIC.name {
-            // Kafka allows this, but open transactions would then block `read_committed` consumers forever.
+            // Kafka allows deleting `__transaction_state`, but open transactions would then block `read_committed`
+            // consumers forever.
             let message = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
             Err(BrokerError::InvalidTopic(message))
         } else {

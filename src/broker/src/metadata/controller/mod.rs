@@ -82,9 +82,9 @@ impl Controller {
         &self.state
     }
 
-    /// Returns the first producer ID of this generation. Each generation has its own range because corruption may have
-    /// lost earlier allocation records. A batch with a reused ID could be mistaken for a duplicate, and be acknowledged
-    /// without being stored.
+    /// Returns the first producer ID of this generation (process run). Each generation has its own ID range, because
+    /// corruption may have lost earlier allocation records. A batch with a reused ID could be mistaken for a duplicate,
+    /// and be acknowledged without being stored.
     fn first_producer_id(&self) -> i64 {
         if mutant::is(Mutant::ProducerIdsReused) {
             return 0;
@@ -157,7 +157,8 @@ impl Controller {
         }
     }
 
-    /// Checks that replacing a topic's `old` configs with `new` stays within the limit over all topics.
+    /// Checks that replacing a topic's `old` configs with `new` keeps the total config size of all topics within its
+    /// limit.
     fn check_topic_config_size(&self, old: &Overrides, new: &Overrides) -> Result<(), BrokerError> {
         let added = config_usage(new)
             .bytes
@@ -203,10 +204,10 @@ fn reject_duplicates<K: Clone, T>(
     duplicates: BTreeSet<&K>,
     message: &str,
 ) -> Vec<(K, Result<T, BrokerError>)> {
-    let refusal = || Err(BrokerError::InvalidRequest(message.to_owned()));
+    let rejection = || Err(BrokerError::InvalidRequest(message.to_owned()));
     duplicates
         .iter()
-        .map(|&key| (key.clone(), refusal()))
+        .map(|&key| (key.clone(), rejection()))
         .collect()
 }
 

@@ -17,8 +17,8 @@ use crate::{Broker, BrokerError};
 
 /// The maximum size of a salt and of a salted password, in bytes.
 const SALTED_BYTES_MAX: usize = 1_024;
-/// The most ACLs in one metadata log entry, and the size after which an entry takes no more. An entry has to fit
-/// one WAL file.
+/// The limits of one metadata log entry, which must fit in one WAL file: the maximum number of ACLs, and the size at
+/// which no more ACLs are added.
 const ACLS_PER_CHANGE: usize = 1_000;
 const ACL_BYTES_PER_CHANGE: usize = 256 << 10;
 
@@ -188,7 +188,7 @@ impl Broker {
         self.secure_batch(1, decide).await
     }
 
-    /// Like [`Self::secure`], for a decision that handles `items` items.
+    /// Like [`Self::secure`], for a request with `items` items. A large request is processed on a worker thread.
     async fn secure_batch<T: Send + 'static>(
         &self,
         items: usize,
@@ -216,9 +216,11 @@ impl Controller {
         filters: &[AclFilter],
         changes: &mut Changes,
     ) -> SecurityResult<Vec<Vec<Acl>>> {
-        /// Comparisons of a filter with an ACL in one request: about a second, during which other changes wait.
+        /// The most filter-to-ACL comparisons in one request. They take about a second, during which other metadata
+        /// changes wait.
         const COMPARISONS_MAX: usize = 20_000_000;
-        /// Matches beyond one per ACL. The response lists an ACL once for each filter that matches it.
+        /// The most matches in one request, in addition to one per stored ACL. This bounds the response, which lists an
+        /// ACL once for each filter that matches it.
         const REPEATED_MATCHES_MAX: usize = 10_000;
         let acls = &self.security().acls;
         let too_many = || {
@@ -345,7 +347,8 @@ impl Controller {
         ))
     }
 
-    /// Returns the change to make, if any, and adds it to `usage`, the total so far in this request.
+    /// Validates the quota changes of one entity and returns the metadata record to write, if any. Updates `usage`, the
+    /// running total of stored quotas during this request.
     pub(super) fn alter_quotas(
         &self,
         entity: &Entity,
@@ -388,7 +391,8 @@ impl Controller {
         check_token_size(&token)?;
         let tokens = || self.security().tokens.values().map(|token| &**token);
         if check_token_totals(&token, tokens()).is_err() {
-            // Expired tokens wait for the periodic sweep, and must not block a new one meanwhile.
+            // Expired tokens stay stored until the periodic sweep, but must not count against the limits for a new
+            // token.
             let (expired, live): (Vec<&Token>, Vec<&Token>) =
                 tokens().partition(|other| other.has_expired(token.issued_ms));
             check_token_totals(&token, live)?;
@@ -451,7 +455,7 @@ fn check_token_size(token: &Token) -> SecurityResult<()> {
     Ok(())
 }
 
-/// Checks that `new` fits beside the `existing` tokens: for its owner, for its requester and overall.
+/// Checks that adding `new` to the `existing` tokens stays within the per-owner, per-requester and overall limits.
 fn check_token_totals<'a>(
     new: &Token,
     existing: impl IntoIterator<Item = &'a Token>,

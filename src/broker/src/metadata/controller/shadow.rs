@@ -1,7 +1,7 @@
-//! Metadata changes for shadow topics, which mirror topics of another cluster. They are created, altered and deleted
-//! along with their source until they are promoted.
+//! Metadata changes for shadow topics, which mirror topics of another cluster. Until it is promoted, a shadow topic is
+//! created, altered and deleted along with its source topic.
 //!
-//! Invariant: no change in the source affects a topic that has left [`Phase::Following`].
+//! Invariant: no change in the source cluster affects a topic that has left [`Phase::Following`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +22,15 @@ use crate::metadata::{
 pub struct SourceTopic {
     /// The topic's name, which is the same in both clusters.
     pub name: Arc<str>,
-    /// The topic's origin, with one epoch per partition. Epochs of partitions that already exist here are ignored.
+    /// The source topic's identity, with one leader epoch per partition. The epochs of partitions that already exist
+    /// locally are ignored.
     pub origin: Origin,
     /// The topic's configuration, from [`crate::Broker::usable_overrides`].
     pub overrides: BTreeMap<String, String>,
 }
 
-/// Each method returns the records to apply; none if the topic has been deleted or has left the expected phase.
+/// Shadow topic changes. Each method returns the metadata records to apply, or none if the topic has been deleted or
+/// has left the expected phase.
 impl Controller {
     /// Deletes a shadow topic whose source topic was deleted.
     pub(crate) fn delete_shadow(&self, id: Uuid) -> Vec<MetadataRecord> {

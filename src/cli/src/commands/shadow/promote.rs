@@ -107,7 +107,8 @@ impl Promote {
             .collect()
     }
 
-    /// Waits until all topics have caught up and the source's end offsets are still unchanged `quiet` later.
+    /// Waits until all topics have caught up and the source cluster's end offsets have stayed unchanged for the `quiet`
+    /// period.
     fn wait_until_caught_up(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
         notice!(
             "waiting until there is no lag and the source has received no writes for {:?}",

@@ -1,8 +1,8 @@
-//! `shadow verify`: reads a topic from the shadow and from its source, and compares every batch by header and
-//! recomputed checksum.
+//! `shadow verify`: reads a shadow (mirrored) topic and its original in the source cluster, and compares every batch by
+//! header and recomputed checksum.
 //!
-//! The two sides compact independently. If the batches of a compacted topic differ, the last committed record of each
-//! key is compared instead, which holds one partition's keys in memory.
+//! The two clusters compact independently. If the batches of a compacted topic differ, the last committed record of
+//! each key is compared instead. That comparison keeps all keys of one partition in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -50,7 +50,7 @@ const COLUMNS: [Column; 6] = [
     ),
 ];
 
-/// A connection to either the shadow broker or the source.
+/// A connection to one side of the comparison: the shadow broker or the source cluster.
 struct Side {
     topic: Arc<str>,
     config: Config,
@@ -181,15 +181,16 @@ fn compare_keys(
     let end = both.end.min(our_end).min(their_end);
     let differs_at = |key: &Vec<u8>| {
         let lasts = [ours.get(key), theirs.get(key)];
-        // Skip keys with a record beyond the compared range, which may have superseded the copied one.
+        // Skip a key whose last record is beyond the compared range: that record may have superseded the one that was
+        // copied.
         let is_newer = lasts.iter().flatten().any(|(offset, _)| *offset >= end);
         let [own, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
         own.or(other)
             .filter(|_| !is_newer && own != other)
             .map(|(offset, _)| *offset)
     };
-    // Detect a transaction that is complete at the source but still open in the shadow, although both have the same
-    // records.
+    // Detect a transaction that has ended in the source cluster but is still open in the shadow topic, although both
+    // have the same records.
     let hangs = (our_end < their_end && their_end <= both.end).then_some(our_end);
     Ok((
         end,

@@ -48,8 +48,11 @@ fn static_member_upgrades_and_downgrades_its_group() {
         instance: Some("i".into()),
         ..crate::testing::heartbeat("g", generation, &old)
     };
-    let answer = harness.call(Request::Heartbeat(late));
-    assert_eq!(answer, Reply::Heartbeat(Err(GroupError::FencedInstanceId)));
+    let response = harness.call(Request::Heartbeat(late));
+    assert_eq!(
+        response,
+        Reply::Heartbeat(Err(GroupError::FencedInstanceId))
+    );
     harness.restart(harness.log.len());
     assert_eq!(harness.kind(), "consumer");
     // The instance rejoins with the classic protocol. Nothing else has changed, so it keeps its assignment.

@@ -1,4 +1,5 @@
-//! The effects of administrative requests. No variant has room for a password, salt or HMAC.
+//! The effects of administrative requests, as recorded in the audit log. No variant has a field that could hold a
+//! password, salt or HMAC.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::events::truncate;
 /// The maximum stored length of a name or value in a change, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// The renewers of a delegation token that are listed. Their total is always given.
+/// The maximum number of a delegation token's renewers that an audit record lists. The total count is always recorded.
 pub(super) const RENEWERS_MAX: usize = 16;
 
 /// Text from a request, bounded in size. It is a copy, so that it does not keep the request's memory.
@@ -44,7 +45,7 @@ impl Text {
     }
 }
 
-/// An ACL, with the protocol's numbers.
+/// An ACL whose enumerated fields are kept as wire codes.
 #[derive(Debug)]
 pub(crate) struct AclBinding {
     pub(super) resource_type: i8,
@@ -80,13 +81,13 @@ pub(crate) enum Change {
     },
     CreateAcl(AclBinding),
     DeleteAcl(AclBinding),
-    /// `iterations` is `None` for a deletion.
+    /// A SCRAM credential was set or deleted. `iterations` is `None` for a deletion.
     AlterCredential {
         user: Text,
         mechanism: i8,
         iterations: Option<i32>,
     },
-    /// `value` is `None` for a removal.
+    /// A client quota was set or removed. `value` is `None` for a removal.
     AlterQuota {
         entity: Text,
         key: Text,
@@ -119,7 +120,7 @@ pub(crate) enum Change {
     Interrupted,
 }
 
-/// A change, with who made it.
+/// An administrative change, together with the client that made it.
 #[derive(Debug)]
 pub(super) struct ChangeRecord {
     pub(super) time_ms: i64,

@@ -1,4 +1,5 @@
-//! Authentications and authorization decisions, merged and limited between two writes.
+//! Buffers authentications and authorization decisions between two audit log writes. Identical events are merged, and
+//! the number of distinct ones is limited.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -48,7 +49,7 @@ pub(super) enum Category {
 }
 
 impl Category {
-    /// In the order of declaration.
+    /// All categories, in declaration order.
     pub(super) const ALL: [Self; 5] = [
         Self::Authentication,
         Self::FailedAuthentication,
@@ -116,7 +117,7 @@ impl Entry {
 /// The unwritten events of one category. At its limit, new events are dropped and counted.
 pub(super) struct EventTable {
     category: Category,
-    /// Keeps clients from choosing names whose hashes collide.
+    /// The hash seed, which keeps clients from choosing names whose hashes collide.
     seed: u64,
     entries: HashTable<Entry>,
     /// The number of failure entries, by the hash of their client.
@@ -177,7 +178,7 @@ impl EventTable {
     fn reserve(&mut self, event: &Event<'_>) -> bool {
         let client = match self.category {
             Category::Denial => self.hash(&(event.user, event.host)),
-            // An unauthenticated client can claim any name.
+            // Identify the client by address only, because an unauthenticated client can claim any name.
             Category::FailedAuthentication => self.hash(&event.host),
             _ => return self.entries.len() < AUDIT_SUCCESSES_MAX,
         };

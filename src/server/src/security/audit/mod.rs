@@ -44,7 +44,7 @@ const LINES_PER_WRITE: usize = 128;
 /// One shard's part of the audit log.
 pub(crate) struct Audit {
     sink: Arc<AuditSink>,
-    /// In the order of [`Category::ALL`].
+    /// The unwritten events of each category, in the order of [`Category::ALL`].
     events: [RefCell<EventTable>; Category::ALL.len()],
     /// The unwritten changes, oldest first.
     changes: RefCell<VecDeque<ChangeRecord>>,
@@ -69,7 +69,7 @@ impl Audit {
         }
     }
 
-    /// Records an event. Allocates only for the first of equal ones.
+    /// Records an event. Allocates only for its first occurrence; repeats are merged with that one.
     pub(crate) fn record(&self, event: &Event<'_>) {
         let table = self.events.get(event.category() as usize);
         let table = table.expect("each category has a table");
@@ -211,8 +211,8 @@ impl Audit {
     }
 }
 
-/// Returns whether an operation with this outcome may have taken effect. One with a timeout of zero, for example,
-/// times out and is still carried out.
+/// Returns whether an operation that ended with this error code may have taken effect. For example, a request with a
+/// timeout of zero times out but is still carried out.
 fn may_have_changed(error_code: i16) -> bool {
     matches!(
         error_code,

@@ -63,16 +63,16 @@ pub(super) fn change(record: &ChangeRecord) -> String {
     line(&merge(parts))
 }
 
-/// Returns the API's name if the line is that of a change.
+/// Returns the API's name if this audit log line records an administrative change.
 pub(super) fn api_of_change(line: &str) -> Option<&str> {
-    // A client cannot forge either marker: inside a JSON string their quotes would be escaped.
+    // A client cannot forge the two substrings searched for here: inside a JSON string their quotes would be escaped.
     let (_, rest) = line.split_once(r#""api":{"operation":""#)?;
     let (api, _) = rest.split_once('"')?;
     let is_name = api.bytes().all(|byte| byte.is_ascii_alphanumeric());
     (is_name && line.contains(r#""message":"change""#)).then_some(api)
 }
 
-/// Returns the line that counts the events of a category that were over its limit.
+/// Returns the audit log line that reports how many events of a category were dropped for exceeding its limit.
 pub(super) fn dropped(category: Category, count: u64) -> String {
     let own = json!({
         "class_uid": 0, "class_name": "Base Event", "category_uid": 0, "activity_id": 99, "type_uid": 99,
@@ -81,7 +81,8 @@ pub(super) fn dropped(category: Category, count: u64) -> String {
     merge([common("dropped", FAILURE, wall_clock_ms(), count), own]).to_string()
 }
 
-/// Serializes an entry. JSON itself leaves some line separators and terminal controls unescaped.
+/// Serializes an audit log entry, also escaping the line separators and terminal control characters that JSON leaves
+/// unescaped.
 fn line(entry: &Value) -> String {
     one_line(&entry.to_string())
 }

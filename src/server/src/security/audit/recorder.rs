@@ -17,21 +17,22 @@ use crate::limits::AUDIT_WRITE_WAIT_MAX;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// IncrementalAlterConfigs' number for setting a value.
+/// The IncrementalAlterConfigs operation code for SET.
 const SET: i8 = 0;
 
 /// An administrative request that is being handled. If it is dropped unfinished, the interruption is recorded.
 pub(crate) struct Recorder<'a> {
     audit: &'a Audit,
     context: &'a RequestContext,
-    /// `None` once its changes have been recorded.
+    /// The request, or `None` once its changes have been recorded.
     request: Option<Box<Request>>,
     /// [`Audit::changes_recorded`] when the request began.
     recorded_before: u64,
 }
 
 impl<'a> Recorder<'a> {
-    /// Waits until the audit log has room, if there is one and the request can make an administrative change.
+    /// Starts auditing a request, if the audit log is enabled and the request can make an administrative change. Waits
+    /// until the log's queue of unwritten changes has room.
     pub(crate) async fn begin(
         shard: &'a Shard,
         context: &'a RequestContext,
@@ -50,7 +51,8 @@ impl<'a> Recorder<'a> {
         })
     }
 
-    /// Records the changes and gives the sink time to write them, so that a crash after the response loses none.
+    /// Records the request's changes and waits a limited time for them to be written, so that a crash after the
+    /// response does not lose their audit records.
     pub(crate) async fn finish(mut self, response: &Response) {
         if let Some(request) = self.request.take() {
             self.record_all(&request, response);
@@ -373,7 +375,7 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
     }
 }
 
-/// The error codes of a response that is not in the order of its request, by resource.
+/// A response's error codes indexed by resource, for responses whose results are not in request order.
 struct Outcomes<K>(BTreeMap<K, i16>);
 
 impl<K: Ord> Outcomes<K> {

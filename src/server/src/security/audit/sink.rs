@@ -20,7 +20,7 @@ use super::ocsf::api_of_change;
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The number of rotated files that are kept.
 const OLD_FILES_MAX: u32 = 9;
-/// The rotated files that are kept of each API's archive of changes.
+/// The number of rotated files that are kept for each API's archive of administrative changes (`PATH.changes.API`).
 const OLD_ARCHIVES_MAX: u32 = 1;
 /// The maximum bytes of lines per record batch when writing to a topic.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
@@ -58,7 +58,8 @@ pub(super) async fn write(
         AuditSink::Topic(topic) => produce(broker, topic, &lines).await,
         AuditSink::File(..) => {
             let sink = Arc::clone(sink);
-            // Not on the threads that hash passwords: a stalled file would block authentication.
+            // Write on the blocking I/O threads. On the threads that hash passwords, a stalled file would block
+            // authentication.
             spawn_blocking_io(move || {
                 let AuditSink::File(path, file) = &*sink else {
                     unreachable!("the sink is a file")
@@ -72,9 +73,11 @@ pub(super) async fn write(
     }
 }
 
-/// Appends lines, after rotating the file if it is full. With `keeps_changes`, the changes in the file that rotation
-/// deletes move to `PATH.changes.API`. A flood of events, or of changes that need few or no ACLs, then cannot push
-/// the changes of other APIs off the disk.
+/// Appends lines, after rotating the file if it is full.
+///
+/// With `keeps_changes`, before rotation deletes the oldest file, that file's administrative changes are moved to a
+/// per-API archive, `PATH.changes.API`. A client that floods the log with events, or with changes that need few or no
+/// ACLs, then cannot push other APIs' changes off the disk.
 #[expect(clippy::disallowed_methods, reason = "on a thread of its own")]
 fn append(
     path: &Path,
@@ -182,10 +185,10 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
     let partition = i32::from(shard().0) % found.partitions.max(1);
     let batch = (TopicTarget::Known(found.id), partition, batch.build());
     let submitted = broker.submit_produce(ProduceParams::new(-1, PRODUCE_MAX), [batch]);
-    let outcome = submitted.await.answered().await;
-    let refused = outcome.into_iter().find_map(Result::err);
-    refused.map_or(Ok(()), |refused| {
-        Err(format!("cannot write to topic {topic}: {}", refused.error))
+    let outcome = submitted.await.responded().await;
+    let rejected = outcome.into_iter().find_map(Result::err);
+    rejected.map_or(Ok(()), |rejected| {
+        Err(format!("cannot write to topic {topic}: {}", rejected.error))
     })
 }
 

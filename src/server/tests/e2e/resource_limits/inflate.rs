@@ -34,9 +34,9 @@ enum Type {
 /// The pattern of the inflated array's elements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fill {
-    /// All name the same large topic, group or other resource.
+    /// Every element names the same large topic, group or other resource.
     Repeated,
-    /// Each has its own name, id and partition index.
+    /// Each element has its own name, ID and partition index.
     Distinct,
     /// Like `Distinct`, and every string outside the array has 30,000 bytes.
     LongNames,
@@ -231,7 +231,7 @@ impl Inflated<'_> {
                 (0..self.count).for_each(|index| self.put(element, path, Some(index), out));
             }
             Type::Array { compact, element } => {
-                // An empty list of these selects the most.
+                // For these fields, an empty list selects the most results.
                 let selects = [
                     "configuration_keys",
                     "assignments",

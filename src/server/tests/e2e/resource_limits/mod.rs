@@ -114,7 +114,7 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
     let records = batch(&[b"value"]);
     let mut found = Vec::new();
     let served = api.row().served;
-    // Versions share their handler, so the oldest and the newest are enough for the other fills.
+    // All versions share a handler, so the other element patterns are tested only with the oldest and newest version.
     let is_tested =
         |version: &i16| fill == Fill::Repeated || [served.min, served.max].contains(version);
     for version in served.iter().filter(is_tested) {
@@ -131,7 +131,7 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
                 prevalidate::working_bytes(api, version, &schema.body(&request(count)), usize::MAX)
                     .unwrap()
             };
-            // Later elements have longer names, so the estimate leaves some room.
+            // Later elements have longer names and cost more, so fill only 95% of the limit.
             let per_element = (cost(101) - cost(1)) / 100;
             let count = (WORKING_BYTES_MAX - cost(1)) / per_element * 95 / 100;
             let usage = measure(cluster, schema.frame(&request(count)));

@@ -31,7 +31,7 @@ static RESPONSE_SCHEMAS: LazyLock<SchemaTable> = LazyLock::new(|| {
         .expect("built-in schemas are valid (checked by a test)")
 });
 
-/// The subscription and the assignment of `ConsumerProtocol`, under the APIs that carry them.
+/// The schemas of the `ConsumerProtocol` subscription and assignment, indexed by the API that carries each.
 static CONSUMER_PROTOCOL: LazyLock<SchemaTable> = LazyLock::new(|| {
     const SCHEMAS: &str = "## 11 JoinGroup
 0-0 (topics:[str] user_data:records?)

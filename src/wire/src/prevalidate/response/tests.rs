@@ -103,7 +103,7 @@ fn assert_bounded(bytes: Vec<u8>, decode: impl FnOnce(&Bytes) -> Result<(), Wire
     let bytes = Bytes::from(bytes);
     let mut result = Ok(());
     let allocated = allocation_counter::measure(|| result = decode(&bytes));
-    // kafka-protocol rejecting what prevalidation accepts would mean that they parse differently.
+    // If `kafka-protocol` rejects a body that prevalidation accepted, the two parse it differently.
     assert!(
         matches!(result, Ok(()) | Err(WireError::Malformed { .. })),
         "{result:?} for {bytes:?}"

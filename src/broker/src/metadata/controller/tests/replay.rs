@@ -69,9 +69,9 @@ fn alter_configs_with_null_value_is_invalid_request() {
         alteration: Alteration::Replace(vec![("segment.ms".to_owned(), None)]),
     };
     let decision = world.controller.alter_configs(&[replacement], false);
-    let refused = world.take(decision).remove(0).1.unwrap_err();
+    let rejected = world.take(decision).remove(0).1.unwrap_err();
     assert!(
-        matches!(refused, BrokerError::InvalidRequest(_)),
-        "{refused}"
+        matches!(rejected, BrokerError::InvalidRequest(_)),
+        "{rejected}"
     );
 }
