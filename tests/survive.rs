@@ -187,7 +187,7 @@ fn send(
     }
 }
 
-/// Reads every partition from the beginning and compares it with the acknowledged lines.
+/// Reads every partition from the beginning and checks that each acknowledged record (a line of the input text) is there.
 fn check(broker: &Broker, lines: &[&[u8]], acknowledged: &[Acknowledged]) {
     assert_eq!(
         acknowledged.len(),

@@ -45,10 +45,10 @@ mutant! {
     /// Injected bug (WAL): the end marker, a side file that records the WAL's durable position, includes data that is
     /// written but not fsynced.
     EndMarkerAhead,
-    /// Injected bug (staging ring): an entry of the staging ring (shared memory that survives a process kill) is
+    /// Injected bug (staging buffer): an entry of the staging buffer (shared memory that survives a process kill) is
     /// overwritten before its WAL batch has been written.
     StagingOverwritten,
-    /// Injected bug (recovery): the staging ring, the shared memory in which a killed process left its unwritten WAL
+    /// Injected bug (recovery): the staging buffer, the shared memory in which a killed process left its unwritten WAL
     /// entries, is ignored.
     StagingNotReplayed,
     /// Injected bug (recovery): a WAL entry's body is accepted without verifying its checksum.

@@ -41,7 +41,7 @@ pub struct SlowRequest {
 /// One shard's retained requests.
 #[derive(Debug, Default)]
 struct Row {
-    /// The latency that a request must exceed to be retained in the current minute.
+    /// The latency that a request must exceed to enter the current minute's list of slowest requests.
     least_ns: AtomicU64,
     /// The end of the current minute.
     over_ns: AtomicU64,

@@ -200,7 +200,7 @@ struct RunningShard {
     servers: Vec<Servers>,
 }
 
-/// A shard's servers for one listener, by kind of port.
+/// A shard's servers for one listener: one for the bootstrap port, and one for its own port with `--shard-direct`.
 #[derive(Clone)]
 struct Servers {
     /// Serves the bootstrap port, forwarding requests to any shard.

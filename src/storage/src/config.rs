@@ -19,11 +19,11 @@ pub struct StorageConfig {
     pub data_dir: PathBuf,
     /// Separate WAL directory, often on a dedicated device. `None` means `<data_dir>/wal`.
     pub wal_dir: Option<PathBuf>,
-    /// Directory of the per-shard staging rings, relative to the data directory unless absolute. A staging ring holds
+    /// Directory of the per-shard staging buffers, relative to the data directory unless absolute. A staging buffer holds
     /// copies of unwritten WAL batches in memory that survives a process crash, so appends that need only that
     /// guarantee do not wait for a disk write. `None` disables staging.
     pub staging_dir: Option<PathBuf>,
-    /// Size of a shard's staging ring, counted against `memory_bytes`. If a WAL batch does not fit in the ring, its
+    /// Size of a shard's staging buffer, counted against `memory_bytes`. If a WAL batch does not fit in the ring, its
     /// appends wait for the disk write instead.
     pub staging_bytes: usize,
     /// Maximum total size of one shard's WAL files. At 75% usage segment flushes run without pacing; at 100% appends
@@ -41,7 +41,7 @@ pub struct StorageConfig {
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
-    /// Per-shard memory budget for the tail cache (recently appended records), the read cache and the staging ring.
+    /// Per-shard memory budget for the tail cache (recently appended records), the read cache and the staging buffer.
     pub memory_bytes: usize,
     /// Unflushed bytes at which a partition's data is flushed from the WAL to its segment in the background.
     pub segment_flush_bytes: u64,
@@ -122,12 +122,12 @@ impl StorageConfig {
         self.read_cache_bytes() / 2
     }
 
-    /// Returns the tail cache's memory budget: the remainder after the read cache and the staging ring.
+    /// Returns the tail cache's memory budget: the remainder after the read cache and the staging buffer.
     pub(crate) fn tail_cache_bytes(&self) -> usize {
         self.memory_bytes - self.read_cache_bytes() - self.staging_ring_bytes()
     }
 
-    /// Returns the size of the staging ring: at most an eighth of the shard's memory, or 0 if staging is disabled.
+    /// Returns the size of the staging buffer: at most an eighth of the shard's memory, or 0 if staging is disabled.
     pub(crate) fn staging_ring_bytes(&self) -> usize {
         let wanted = self.staging_dir.as_ref().map_or(0, |_| self.staging_bytes);
         wanted.min(self.memory_bytes / 8) / BLOCK_BYTES * BLOCK_BYTES

@@ -21,7 +21,7 @@ const KAFKA_META_NAME: &str = "meta.properties";
 const NEW_NAME: &str = "root.new";
 pub(crate) const LOCK_NAME: &str = "lock";
 const WAL_DIR_NAME: &str = "wal-dir";
-/// Name of the default staging ring directory within the data directory.
+/// Name of the default staging buffer directory within the data directory.
 pub const STAGING_DIR_NAME: &str = "staging";
 
 /// Name of the subdirectory in which the broker keeps keys and certificates. Storage ignores its contents.
@@ -38,7 +38,7 @@ pub(crate) struct DataDirMeta {
     /// Whether a WAL file has ever been created. From then on there is always at least one, so an empty WAL directory
     /// means data loss.
     pub(crate) has_wal: bool,
-    /// Location of the staging rings (crash-surviving copies of unwritten WAL batches) of this broker run, if any. The
+    /// Location of the staging buffers (crash-surviving copies of unwritten WAL batches) of this broker run, if any. The
     /// next startup replays the rings from this location, even if it is configured with a different one.
     pub(crate) staging: Option<StagingLocation>,
 }

@@ -462,7 +462,7 @@ impl Storage {
         self.shared.pressure()
     }
 
-    /// Returns whether the shard has a staging ring, so that appends that need no fsync are acknowledged without
+    /// Returns whether the shard has a staging buffer, so that appends that need no fsync are acknowledged without
     /// waiting for a disk write.
     #[must_use]
     pub fn is_staged(&self) -> bool {

@@ -43,7 +43,9 @@ impl<'a> SnappySource<'a> {
                 .ok_or_else(|| Codec::Snappy.error("truncated header"))?;
             // The Java client has only ever written this version, although it reads any.
             if origin == Origin::Producer && *header != HEADER {
-                return Err(Codec::Snappy.error("header version is not supported by all clients"));
+                return Err(Codec::Snappy.error(
+                    "some Kafka clients cannot read this version of the Snappy stream header",
+                ));
             }
             rest
         } else {

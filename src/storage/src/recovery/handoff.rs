@@ -81,7 +81,7 @@ pub struct RecoveredShard {
     pub(crate) mark: Option<DataDirMeta>,
     /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,
-    /// Location of the shard's staging ring, if staging is enabled.
+    /// Location of the memory-mapped file that holds the shard's WAL batches until they are written, if there is one.
     pub(crate) staging: Option<StagingLocation>,
     pub(crate) handoff: Arc<StartupCoordination>,
 }

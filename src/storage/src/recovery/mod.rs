@@ -3,7 +3,7 @@
 //! Recovery runs on shard 0 before any client is served. It locks the directory, fsyncs every WAL, reads the
 //! checkpoints and WALs, rebuilds each log, and durably increments the generation (the number of the broker run). It
 //! then writes seals, the records that fix where previous generations' WALs end, as the new generation's first WAL
-//! batch. Apart from staging ring replay, no data is modified before the generation is incremented. Recovery reads no
+//! batch. Apart from staging buffer replay, no data is modified before the generation is incremented. Recovery reads no
 //! segments and opens no files of idle partitions. See [`classification`] for how each kind of corruption is handled.
 #![deny(clippy::indexing_slicing)]
 
@@ -72,7 +72,7 @@ pub struct RecoveryReport {
     pub partitions: usize,
     /// WAL batches read.
     pub wal_batches: u64,
-    /// Bytes of WAL batches that were only in a killed process's staging rings and were written to the WAL.
+    /// Bytes of WAL batches that were only in a killed process's staging buffers and were written to the WAL.
     pub staging_replayed_bytes: u64,
     /// Bytes of records recovered from the WAL that were not yet flushed to a segment.
     pub replayed_bytes: u64,
@@ -232,7 +232,7 @@ async fn begin_generation(
 ) -> Result<u16, StorageError> {
     dir_meta.generation = Generation(dir_meta.generation.0 + 1);
     let shards_before = std::mem::replace(&mut dir_meta.shards, shards);
-    // The old staging rings have been replayed into the WAL, and the new root file will not reference them.
+    // The old staging buffers have been replayed into the WAL, and the new root file will not reference them.
     let lock = config.data_dir.join(LOCK_NAME);
     let owner = dir::identity(&lock).await;
     let owner = owner.map_err(StorageError::io("cannot stat", &lock))?;

@@ -1,4 +1,4 @@
-//! Replays the staging rings of a killed process into its WAL files.
+//! Replays the staging buffers of a killed process into its WAL files.
 //!
 //! Each staged WAL batch is written to the file position of its LSN, unless the file already has it, and then fsynced.
 //! The WAL then looks as if the writes had completed before the kill, and recovery continues normally. Replay is
@@ -22,7 +22,7 @@ use crate::error::StorageError;
 use crate::wal::reader::OldFile;
 use crate::wal::staging::{Staged, StagingLocation, staged_batches};
 
-/// Maximum size of a staging ring. A larger file was not written by the broker.
+/// Maximum size of a staging buffer. A larger file was not written by the broker.
 const RING_BYTES_MAX: u64 = 64 << 20;
 
 /// A WAL file position and the block that belongs there.

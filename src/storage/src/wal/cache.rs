@@ -182,7 +182,7 @@ impl TailCache {
     }
 
     /// Evicts the oldest batches until the cache is within its limit. Batches not yet written to disk are never
-    /// evicted: consumers may already read them once they are in the staging ring, and only the cache can serve those
+    /// evicted: consumers may already read them once they are in the staging buffer, and only the cache can serve those
     /// reads.
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {

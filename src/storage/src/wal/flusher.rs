@@ -2,7 +2,7 @@
 //!
 //! At most `wal_in_flight_max` writes are in flight, and appends queued in the meantime form the next batch. The
 //! flusher delays a batch only while the host is stalling writes ([`super::group_commit_delay`]). Beyond the in-flight
-//! limit, it builds batches only for the staging ring. [`super::writer`] writes the batches.
+//! limit, it builds batches only for the staging buffer. [`super::writer`] writes the batches.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,10 +25,10 @@ use super::writer::InFlightWrite;
 use super::{ChainState, Wal};
 use crate::fields::blocks;
 
-/// Number of WAL batches that are built and copied to the staging ring without delay while the in-flight write limit is
-/// reached. Further batches are spaced out so that each collects more appends. In a test with 64 clients, no spacing
-/// made each record take a whole WAL block until the WAL ran out of files, while building no batches beyond the limit
-/// made the clients wait for the disk.
+/// Number of WAL batches that may be built at once while the limit of in-flight disk writes is reached. They wait in
+/// the staging buffer (a memory-mapped file that survives a process crash). Further batches are delayed so that each
+/// collects more appends. Measured with 64 clients: without that delay, each record took a whole WAL block until the
+/// WAL ran out of files; with a value of zero, the clients had to wait for the disk.
 const HELD_UNDELAYED_MAX: usize = 2;
 const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
 
@@ -118,7 +118,7 @@ impl Wal {
     }
 
     /// Applies the group commit delay, if it is active and a write is in flight. Batches that only need to reach the
-    /// staging ring are not delayed.
+    /// staging buffer are not delayed.
     async fn delay_for_group_commit(&self) {
         let has_company = self.writes.in_flight.get() > 0 && !self.write_queue.borrow().is_empty();
         if has_company
@@ -193,7 +193,7 @@ impl Wal {
         unwritten >= self.ahead_bytes_max() as u64
     }
 
-    /// Returns whether to build the next batch although it cannot be written yet: it fits in the staging ring, and a
+    /// Returns whether to build the next batch although it cannot be written yet: it fits in the staging buffer, and a
     /// caller only needs it to survive a process crash.
     fn stages_next(&self) -> bool {
         let Some(staging) = &self.staging else {

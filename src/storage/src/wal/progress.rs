@@ -1,7 +1,7 @@
 //! Tracks the WAL batches that are not durable yet, the contiguous written and durable prefixes, and the tasks that
 //! wait for them. This module does no I/O.
 //!
-//! A batch survives a process crash once its write has completed or it is in the staging ring. Higher layers call both
+//! A batch survives a process crash once its write has completed or it is in the staging buffer. Higher layers call both
 //! states "written".
 //!
 //! Invariant: the durable prefix never passes the written prefix, and neither passes a batch that has not reached that
@@ -54,11 +54,11 @@ pub(crate) struct InFlightBatch {
     pub(crate) relocated: Vec<RelocatedExtent>,
     /// All metadata entries in the batch have numbers below this; 0 if it has none.
     pub(crate) metadata_end: u64,
-    /// The encoded batch, kept for the staging ring until it is written.
+    /// The encoded batch, kept for the staging buffer until it is written.
     pub(crate) unwritten: Option<SharedBuf>,
     /// Whether a caller only needs the batch to survive a process crash.
     pub(crate) cached: bool,
-    /// Whether the batch is in the staging ring.
+    /// Whether the batch is in the staging buffer.
     pub(crate) staged: bool,
     /// Whether the batch's write has completed.
     pub(crate) written: bool,
@@ -245,7 +245,7 @@ impl Progress {
         self.flights.back().is_some_and(|last| last.staged) && id > self.sync_wanted
     }
 
-    /// Copies batches to the staging ring with `put`, in order, until one does not fit. `put` receives the LSN of the
+    /// Copies batches to the staging buffer with `put`, in order, until one does not fit. `put` receives the LSN of the
     /// first unwritten batch, which it must not overwrite, followed by the LSN and bytes of the batch to copy.
     pub(crate) fn stage(&mut self, put: impl Fn(u64, u64, &[u8]) -> bool) -> Advance {
         let Some(unwritten_lsn) = self.unwritten_lsn() else {

@@ -1,4 +1,4 @@
-//! The staging ring: copies of built but unwritten WAL batches, in memory that survives a process crash. That memory is
+//! The staging buffer: copies of built but unwritten WAL batches, in memory that survives a process crash. That memory is
 //! the page cache of a file in the data directory or on tmpfs.
 //!
 //! Staged data survives `kill -9` without a disk write, because the next startup writes each batch to its position in
@@ -27,12 +27,12 @@ use super::format::{WalBatchHeader, entry_headers};
 use crate::fields::{Reader, Writer};
 use crate::ids::Generation;
 
-/// Location of a generation's staging rings, identified by a random ID chosen at startup.
+/// Location of a generation's staging buffers, identified by a random ID chosen at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StagingLocation {
     pub(crate) dir: PathBuf,
     pub(crate) id: Uuid,
-    /// Identity of the data directory that owns the staging rings. A broker started on a copy of that directory may
+    /// Identity of the data directory that owns the staging buffers. A broker started on a copy of that directory may
     /// also replay the rings, but does not delete them.
     pub(crate) owner: u128,
 }
@@ -96,7 +96,7 @@ const fn table_bytes(ring_bytes: usize) -> usize {
     ring_bytes / BLOCK_BYTES * WORD_BYTES
 }
 
-/// One shard's staging ring.
+/// One shard's staging buffer.
 pub(crate) struct Staging {
     memory: StagingMemory,
     ring_bytes: usize,
@@ -163,7 +163,7 @@ impl Staging {
     }
 }
 
-/// A complete WAL batch found in a staging ring.
+/// A complete WAL batch found in a staging buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Staged {
     pub(crate) header: WalBatchHeader,
@@ -172,7 +172,7 @@ pub(crate) struct Staged {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Returns the complete batches of one WAL from the contents of its staging ring, in LSN order.
+/// Returns the complete batches of one WAL from the contents of its staging buffer, in LSN order.
 pub(crate) fn staged_batches(left: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
     let blocks = left.len() / (BLOCK_BYTES + WORD_BYTES);
     let Some((ring, table)) = left.split_at_checked(blocks * BLOCK_BYTES) else {

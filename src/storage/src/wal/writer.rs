@@ -1,6 +1,6 @@
 //! Writes and fsyncs WAL batches, and applies their completions.
 //!
-//! With a staging ring, batches are also built and staged while `wal_in_flight_max` writes are in flight, and they
+//! With a staging buffer, batches are also built and staged while `wal_in_flight_max` writes are in flight, and they
 //! linger while no caller needs them on disk. Such batches are held here and later coalesced into one write.
 //!
 //! A batch for which no caller needs durability is written without an fsync, until its deadline or until another fsync
@@ -25,7 +25,7 @@ use super::progress::Advance;
 use super::ring::{FREE_FROM_PERCENT, Placement};
 use super::{Wal, WalSeq};
 
-/// Linger time of a WAL batch that is already in the staging ring and that no caller needs on disk yet. The wait lets
+/// Linger time of a WAL batch that is already in the staging buffer and that no caller needs on disk yet. The wait lets
 /// later batches share its disk write.
 const LINGER: Duration = Duration::from_millis(1);
 
@@ -230,14 +230,14 @@ impl Wal {
         self.writes.group_commit_delay.on_write_completed(began);
     }
 
-    /// Copies built batches to the staging ring, if a caller only needs them to survive a process crash.
+    /// Copies built batches to the staging buffer, if a caller only needs them to survive a process crash.
     pub(super) fn stage_if_wanted(&self) {
         if self.staging.is_some() && self.progress.borrow().wants_staging() {
             self.stage();
         }
     }
 
-    /// Copies built batches to the staging ring for a caller that is about to wait for an already built batch.
+    /// Copies built batches to the staging buffer for a caller that is about to wait for an already built batch.
     pub(super) fn stage_upto(&self, wal_seq: WalSeq) {
         let is_built = self.chain.get().last_completes >= wal_seq.0;
         if is_built && self.progress.borrow().written_seq < wal_seq.0 {

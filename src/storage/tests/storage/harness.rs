@@ -168,7 +168,7 @@ impl World {
         self.ready.set(0);
         self.storages.borrow_mut().clear();
         let starts = self.model.borrow().starts;
-        // Vary the staging ring location between startups. Each must find the previous one's rings.
+        // Vary the staging buffer location between startups. Each must find the previous one's rings.
         let places = [None, Some("/memory"), Some(STAGING_DIR_NAME)];
         let place = places[(self.sim.seed() / 4 + u64::from(starts)) as usize % places.len()];
         self.config.staging_dir = place.map(PathBuf::from);

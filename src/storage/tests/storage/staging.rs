@@ -1,4 +1,4 @@
-//! Data in the staging ring survives a process crash and is acknowledged without waiting for the disk.
+//! Data in the staging buffer survives a process crash and is acknowledged without waiting for the disk.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ fn staged() -> StorageConfig {
     }
 }
 
-/// Returns a configuration with the staging ring in the data directory.
+/// Returns a configuration with the staging buffer in the data directory.
 fn staged_on_disk() -> StorageConfig {
     StorageConfig {
         staging_dir: Some(PathBuf::from(STAGING_DIR_NAME)),
