@@ -102,8 +102,7 @@ pub(super) async fn read_partitions(
     }
     // A partition whose next batch exceeded its share of the response's byte limit returned nothing. Reread the
     // first one alone, so that the fetch makes progress. If it has been deleted meanwhile, move on to the next
-    // such
-    // partition. Each is reread at most once.
+    // such partition. Each is reread at most once.
     while first_batch && let Some(slot_index) = starved_first(&ready, &results) {
         let part = part_of(broker, params, &image, interest, slot_index, false);
         let outcome = match part {

@@ -77,7 +77,7 @@ impl StagingLocation {
             let path = self.path(shard);
             match staging::remove(&path).await {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, path = %path.display(), "failed to delete staging ring");
+                    tracing::warn!(%error, path = %path.display(), "failed to delete staging buffer");
                 }
                 _ => {}
             }
@@ -117,7 +117,7 @@ impl Staging {
                 tracing::warn!(
                     %error,
                     path = %path.display(),
-                    "failed to create staging ring; acks=1 requests will wait for the disk write"
+                    "failed to create staging buffer; acks=1 requests will wait for the disk write"
                 );
                 None
             }
@@ -158,7 +158,7 @@ impl Staging {
     /// Deletes the ring. Call this only when all batches are durable.
     pub(crate) async fn remove(&self) {
         if let Err(error) = staging::remove(&self.path).await {
-            tracing::warn!(%error, path = %self.path.display(), "failed to delete staging ring");
+            tracing::warn!(%error, path = %self.path.display(), "failed to delete staging buffer");
         }
     }
 }
