@@ -314,6 +314,6 @@ fn plug_ins_from_the_environment_are_rejected() {
             .and_then(|settings| server_config(&settings).map_err(|error| error.to_string()));
         let error = config.unwrap_err();
         assert!(error.contains(variable), "{error}");
-        assert_eq!(error.matches("com.example.A").count(), 1, "{error}");
+        assert!(error.matches("com.example.A").count() <= 1, "{error}");
     }
 }

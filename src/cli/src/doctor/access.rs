@@ -63,7 +63,10 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
         .iter()
         .find(|endpoint| !endpoint.requires_authentication && !endpoint.address.is_loopback());
     findings.push(match open {
-        None => Finding::ok(LISTENERS, "all remote clients must authenticate"),
+        None => Finding::ok(
+            LISTENERS,
+            "no listener accepts unauthenticated remote clients",
+        ),
         Some(endpoint) => Finding::advice(
             LISTENERS,
             format!(
