@@ -11,7 +11,7 @@
 //! - [`timers`]: the timer queue.
 //! - event_loop.rs: the event loop.
 //! - [`blocking`]: the thread for calls that have no asynchronous form.
-//! - [`file`], [`net`]: the implementations of the public file and socket types.
+//! - [`mod@file`], [`net`]: the implementations of the public file and socket types.
 //!
 //! Invariant: everything except [`queue::RunQueue`] and the jobs that [`kernel`] gives to worker threads stays on the
 //! shard's thread.

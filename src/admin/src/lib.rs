@@ -4,7 +4,7 @@
 //! its thread has lower priority than the shards in case they occupy every CPU. It is read-only, and must not depend on
 //! how requests are served or data is stored.
 //!
-//! See [`limits`] for the protection against hostile clients. Beyond [`limits::CONNECTIONS_MAX`] the longest-idle
+//! See `limits` for the protection against hostile clients. Beyond `limits::CONNECTIONS_MAX` the longest-idle
 //! connection is evicted. A request that is too slow or too large closes its connection, and every connection has a
 //! maximum lifetime. Only one rendered metrics page is cached between requests.
 #![allow(

@@ -58,11 +58,12 @@ fn answer(broker: &Rc<BrokerShard>, from: ShardId, request: ShardRequest) -> Mes
         ShardRequest::LogSizes(tps) => {
             MeshReply::Now(ShardReply::LogSizes(handle_log_sizes(broker, &tps)))
         }
-        ShardRequest::Groups(ask) => {
-            coordinators(coordinator::answer(broker, from, *ask), ShardReply::Groups)
-        }
+        ShardRequest::Groups(ask) => coordinators(
+            coordinator::handle_message(broker, from, *ask),
+            ShardReply::Groups,
+        ),
         ShardRequest::Transactions(ask) => coordinators(
-            coordinator::answer(broker, from, *ask),
+            coordinator::handle_message(broker, from, *ask),
             ShardReply::Transactions,
         ),
         ShardRequest::TxnMarkerRequest(ending) => {

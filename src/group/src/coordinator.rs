@@ -103,7 +103,7 @@ impl CoordinatorShard for GroupCoordinatorShard {
     }
 
     /// Handles a request. The reply is part of this result or a later one, unless the request is
-    /// [cancelled](Coordinator::cancel).
+    /// cancelled.
     fn handle(
         &mut self,
         inputs: &StepContext,

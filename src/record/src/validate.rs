@@ -63,7 +63,7 @@ impl Default for ValidationRules {
     }
 }
 
-/// The change that [`crate::rewrite`] must make before the batch is appended.
+/// The change that [`crate::rewrite()`] must make before the batch is appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rewrite {
     /// No change: the batch is appended as received.

@@ -1,7 +1,7 @@
 //! Loom model checks of the cross-shard mesh, run as part of the ordinary workspace tests.
 //!
-//! [`mesh`] includes the files of `shards/src/mesh` unchanged, with a `sync` module that substitutes loom's atomics,
-//! cells and `Arc`. [`shard`] replaces the rest of `tailwater-shards` with an executor on one loom thread. The models
+//! `mesh` includes the files of `shards/src/mesh` unchanged, with a `sync` module that substitutes loom's atomics,
+//! cells and `Arc`. `shard` replaces the rest of `tailwater-shards` with an executor on one loom thread. The models
 //! are in `mesh/models`.
 //!
 //! `LOOM_MAX_PREEMPTIONS=n` overrides each model's preemption bound; higher values take much longer. `LOOM_LOG=trace`

@@ -39,7 +39,7 @@ pub(crate) use memory::CoordinatorMemory;
 pub(crate) use partition_of::partition_of;
 pub(crate) use routing::{
     CoordinatorRequest, CoordinatorResponse, ask, call_all, call_local, call_one, call_parked,
-    coordinator_of, response,
+    coordinator_of, handle_message,
 };
 pub(crate) use runtime::CoordinatorRuntime;
 

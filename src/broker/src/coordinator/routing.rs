@@ -258,7 +258,7 @@ where
 }
 
 /// Handles a coordinator message from shard `from`.
-pub(crate) fn answer<M: CoordinatorKind>(
+pub(crate) fn handle_message<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     from: ShardId,
     ask: CoordinatorRequest<M>,

@@ -138,7 +138,7 @@ where
 }
 
 /// Runs recovery, which must fail, and returns its error.
-pub fn refused(sim: &mut Simulation, config: &StorageConfig, node_id: i32) -> StorageError {
+pub fn rejected(sim: &mut Simulation, config: &StorageConfig, node_id: i32) -> StorageError {
     let output = Rc::new(RefCell::new(None));
     let slot = Rc::clone(&output);
     let config = config.clone();
