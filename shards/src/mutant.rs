@@ -1,7 +1,7 @@
 //! Mutants: deliberate bugs behind switches, used to show that the simulation tests can detect failures (mutation
 //! testing).
 //!
-//! Without the cargo feature `mutant`, every switch is the constant `false` and no mutant is compiled in. With the
+//! Without the cargo feature `mutants`, every switch is the constant `false` and no mutant is compiled in. With the
 //! feature, the active mutant is thread-local, so concurrent simulations do not affect each other. No flag, environment
 //! variable or file can enable a mutant; only a test can, by calling [`set`].
 //!
@@ -208,7 +208,7 @@ impl Mutant {
     }
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 mod switch {
     use super::Mutant;
     use std::cell::Cell;
@@ -228,7 +228,7 @@ mod switch {
     }
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(feature = "mutants"))]
 mod switch {
     use super::Mutant;
 
@@ -240,7 +240,7 @@ mod switch {
     pub fn set(mutant: Option<Mutant>) {
         assert!(
             mutant.is_none(),
-            "mutants require the cargo feature `planted`"
+            "mutants require the cargo feature `mutants`"
         );
     }
 
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!(Mutant::from_name("Nothing"), None);
     }
 
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     #[test]
     fn active_mutant_is_thread_local() {
         set(Some(Mutant::AckBeforeSync));

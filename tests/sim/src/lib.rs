@@ -32,8 +32,8 @@ pub use shrink::{Shrunk, shrink};
 /// Options for running a history.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A deliberate broker bug to enable, to test that the property checks detect it. Requires the `planted` feature.
-    pub planted: Option<Mutant>,
+    /// A deliberate broker bug to enable, to test that the property checks detect it. Requires the `mutants` feature.
+    pub mutant: Option<Mutant>,
     /// Whether to print every event.
     pub print: bool,
     /// One in this many restarts corrupts a file.
@@ -46,7 +46,7 @@ pub const CORRUPT_ONE_IN: u64 = 40;
 impl Default for Options {
     fn default() -> Self {
         Self {
-            planted: None,
+            mutant: None,
             print: false,
             corrupt_one_in: CORRUPT_ONE_IN,
         }
@@ -123,7 +123,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Stats, Violation> {
 /// # Errors
 /// The first property violation.
 pub fn run_history(history: &History, options: &Options) -> Result<Stats, Violation> {
-    mutant::set(options.planted);
+    mutant::set(options.mutant);
     let result = runner::run(history, options);
     mutant::set(None);
     result

@@ -29,9 +29,9 @@ struct Arguments {
     /// Corrupt a file at one in this many restarts.
     #[arg(long, default_value_t = CORRUPT_ONE_IN, value_parser = clap::value_parser!(u64).range(1..))]
     corrupt_one_in: u64,
-    /// Enable the named deliberate bug (requires the `planted` feature).
+    /// Enable the named deliberate bug (requires the `mutants` feature).
     #[arg(long)]
-    plant: Option<String>,
+    mutant: Option<String>,
     /// Number of histories to run in parallel; defaults to the number of CPUs.
     #[arg(long)]
     threads: Option<usize>,
@@ -57,11 +57,11 @@ struct Sums {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let planted = arguments.plant.as_deref().map(|name| {
-        Mutant::from_name(name).unwrap_or_else(|| panic!("unknown --plant name: {name}"))
+    let mutant = arguments.mutant.as_deref().map(|name| {
+        Mutant::from_name(name).unwrap_or_else(|| panic!("unknown --mutant name: {name}"))
     });
     let options = Options {
-        planted,
+        mutant,
         print: false,
         corrupt_one_in: arguments.corrupt_one_in,
     };

@@ -25,7 +25,7 @@ mod harness;
 mod lifetimes;
 mod memory;
 mod metadata;
-mod planted;
+mod mutants;
 mod reads;
 mod real_disk;
 mod single_shard;

@@ -80,7 +80,7 @@ fn shadow_converges_to_source() {
 }
 
 #[test]
-fn each_planted_bug_is_caught() {
+fn every_mutant_is_caught() {
     for bug in [
         Mutant::ProducerStateNotTruncated,
         Mutant::DivergenceIgnored,

@@ -130,15 +130,15 @@ fn first_line(text: &str) -> String {
     said.chars().take(110).collect()
 }
 
-/// `PLANTED_FROM=SEED` sets the first seed, and `PLANTED=NAME` selects a single mutant.
+/// `MUTANT_FROM=SEED` sets the first seed, and `MUTANT=NAME` selects a single mutant.
 #[test]
 fn every_mutant_is_caught() {
     capture_panic_messages();
-    let first = std::env::var("PLANTED_FROM").map_or(0, |from| from.parse().unwrap());
-    let only = std::env::var("PLANTED").ok();
+    let first = std::env::var("MUTANT_FROM").map_or(0, |from| from.parse().unwrap());
+    let only = std::env::var("MUTANT").ok();
     let wanted = |bug: &Mutant| only.as_ref().is_none_or(|name| *name == bug.name());
     let left: Vec<Mutant> = BUGS.into_iter().rev().filter(wanted).collect();
-    assert!(!left.is_empty(), "PLANTED does not name a storage mutant");
+    assert!(!left.is_empty(), "MUTANT does not name a storage mutant");
     let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..2 {

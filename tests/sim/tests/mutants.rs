@@ -69,29 +69,29 @@ fn first_seed(bug: Mutant) -> u64 {
 
 /// Searches for a history that detects `bug`. Returns the number of seeds tried and the violation.
 fn caught(bug: Mutant, wanted: &[&str], first: u64) -> Option<(u64, Violation)> {
-    let planted = Options {
-        planted: Some(bug),
+    let mutated = Options {
+        mutant: Some(bug),
         ..Options::default()
     };
     (1..=SEEDS_MAX).find_map(|count| {
-        let history = History::of_seed(first + count, planted.corrupt_one_in);
+        let history = History::of_seed(first + count, mutated.corrupt_one_in);
         // Skip irrelevant histories: generating one is cheap, but running it is not.
         if !wanted.iter().any(|property| history.exercises(property)) {
             return None;
         }
-        let violation = run_history(&history, &planted).err()?;
+        let violation = run_history(&history, &mutated).err()?;
         let holds_without = || run_history(&history, &Options::default()).is_ok();
         let is_right = wanted.contains(&violation.property) && holds_without();
         is_right.then_some((count, violation))
     })
 }
 
-/// Set `PLANTED_FROM=SEED` to start at another seed, or `PLANTED=NAME` to test a single bug.
+/// Set `MUTANT_FROM=SEED` to start at another seed, or `MUTANT=NAME` to test a single bug.
 #[test]
-fn each_planted_bug_is_caught() {
-    let from = std::env::var("PLANTED_FROM").ok();
+fn every_mutant_is_caught() {
+    let from = std::env::var("MUTANT_FROM").ok();
     let first: Option<u64> = from.map(|from| from.parse().unwrap());
-    let only = std::env::var("PLANTED").ok();
+    let only = std::env::var("MUTANT").ok();
     let requested = |(bug, _): &(Mutant, _)| only.as_ref().is_none_or(|name| *name == bug.name());
     let left: Vec<_> = BUGS.into_iter().rev().filter(requested).collect();
     assert!(!left.is_empty(), "no such bug");
