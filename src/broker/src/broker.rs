@@ -2,8 +2,8 @@
 
 use crate::config::{BrokerSettings, ConfigChange, ConfigOutcome};
 use crate::coordinator::{self, CoordinatorKind, CoordinatorMemory, Coordinators};
+use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches, ResponseMemory, ResponseReservation};
-use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
     Controller, ControllerService, CreateTopic, CreateTopicOutcome, MetadataImage, MetadataState,
     Topic, TopicTarget,

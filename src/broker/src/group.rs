@@ -1,5 +1,5 @@
-//! Binds the group coordinator to the broker: its internal topic, its cross-shard messages, and the rejection of offset
-//! commits that arrive after their transaction has ended.
+//! Binds the group coordinator to the broker: its internal topic, and the rejection of offset commits that arrive
+//! after their transaction has ended.
 
 use std::sync::Arc;
 
@@ -12,10 +12,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use crate::ResponseBudget;
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
-    CoordinatorKind, CoordinatorRequest, CoordinatorResponse, Coordinators, InternalTopic, ask,
-    call_all, call_one, call_parked,
+    CoordinatorKind, Coordinators, InternalTopic, call_all, call_each, call_one, call_parked,
 };
-use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::OFFSETS_TOPIC;
 use crate::partition::Partition;
 
@@ -37,17 +35,6 @@ impl CoordinatorKind for GroupCoordinatorShard {
 
     fn config(broker: &BrokerShard) -> Arc<GroupConfig> {
         Arc::new(broker.settings().groups.clone())
-    }
-
-    fn request(ask: CoordinatorRequest<Self>) -> ShardRequest {
-        ShardRequest::Groups(Box::new(ask))
-    }
-
-    fn unwrap_response(reply: ShardReply) -> Option<CoordinatorResponse<Self>> {
-        match reply {
-            ShardReply::Groups(unwrap_response) => Some(*unwrap_response),
-            _ => None,
-        }
     }
 
     fn rejection(partition: &Partition, request: &Request) -> Option<Reply> {
@@ -88,13 +75,18 @@ impl Broker {
     /// fit in `budget` are replaced by [`GroupError::ResponseTooLarge`].
     pub async fn call_group_coordinators(
         &self,
-        asks: impl IntoIterator<Item = (Arc<str>, Request)>,
+        requests: impl IntoIterator<Item = (Arc<str>, Request)>,
         budget: &ResponseBudget,
     ) -> Vec<GroupResult> {
-        let responses =
-            ask::<GroupCoordinatorShard>(&self.inner, self.routing, asks.into_iter(), budget).await;
+        let responses = call_each::<GroupCoordinatorShard>(
+            &self.inner,
+            self.routing,
+            requests.into_iter(),
+            budget,
+        )
+        .await;
         let convert =
-            |answer: Result<Reply, CoordinatorError>| answer.map_err(CoordinatorError::into);
+            |result: Result<Reply, CoordinatorError>| result.map_err(CoordinatorError::into);
         responses.into_iter().map(convert).collect()
     }
 
@@ -114,9 +106,9 @@ impl Broker {
         taken: impl FnOnce(),
     ) -> GroupResult {
         let (broker, routing) = (&self.inner, self.routing);
-        let answer =
+        let result =
             call_parked::<GroupCoordinatorShard>(broker, routing, group, request, taken).await;
-        answer.map_err(CoordinatorError::into)
+        result.map_err(CoordinatorError::into)
     }
 
     /// Lists the groups of all coordinators, or only this shard's on a [`Broker::direct`] handle.

@@ -16,11 +16,11 @@ mod broker;
 mod codec;
 pub mod config;
 mod coordinator;
+mod cross_shard;
 mod error;
 pub mod error_code;
 pub mod fetch;
 mod group;
-mod messages;
 pub mod metadata;
 mod nodes;
 pub mod offsets;
@@ -41,8 +41,8 @@ pub use broker::{
     Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, broker_mesh,
 };
 pub use config::BrokerSettings;
+pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, code_of};
-pub use messages::{ShardReply, ShardRequest};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use partition::{HighWatermark, LastStableOffset, PartitionStats, Truncation};
 pub use response_budget::ResponseBudget;

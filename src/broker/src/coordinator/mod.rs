@@ -27,7 +27,6 @@ use tailwater_shards::{now, spawn, timeout, yield_now};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
-use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, Topic};
 use crate::partition::Partition;
 use pending::PendingRequests;
@@ -37,10 +36,7 @@ pub(crate) use internal_topic::{InternalTopic, ensure, internal_topic};
 pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
-pub(crate) use routing::{
-    CoordinatorRequest, CoordinatorResponse, ask, call_all, call_local, call_one, call_parked,
-    coordinator_of, handle_message,
-};
+pub(crate) use routing::{call_all, call_each, call_local, call_one, call_parked, coordinator_of};
 pub(crate) use runtime::CoordinatorRuntime;
 
 /// Limit on a shard's parked requests: those in a long wait (such as JoinGroup) at another shard's coordinator. The
@@ -74,12 +70,6 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
 
     /// Returns the configuration for the state machines.
     fn config(broker: &BrokerShard) -> Arc<Self::Config>;
-
-    /// Wraps a coordinator message in a cross-shard request.
-    fn request(ask: CoordinatorRequest<Self>) -> ShardRequest;
-
-    /// Extracts the coordinator response from a cross-shard reply.
-    fn unwrap_response(reply: ShardReply) -> Option<CoordinatorResponse<Self>>;
 
     /// Returns an error reply if the partition's state shows that the request arrived too late.
     fn rejection(_partition: &Partition, _request: &Self::Request) -> Option<Self::Reply> {

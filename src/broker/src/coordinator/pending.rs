@@ -14,7 +14,7 @@ pub(crate) type ReplyResult<R> = Result<R, CoordinatorError>;
 /// A reply, with the offset up to which the coordinator's log must be durable before it is sent.
 #[derive(Debug)]
 pub(crate) struct CompletedReply<R> {
-    pub(crate) answer: ReplyResult<R>,
+    pub(crate) result: ReplyResult<R>,
     pub(crate) durable: Option<i64>,
 }
 
@@ -48,11 +48,11 @@ impl<R> Slot<R> {
     /// Waits for the reply.
     pub(crate) async fn completed(&self) -> CompletedReply<R> {
         loop {
-            let rung = self.notify.notified();
+            let notified = self.notify.notified();
             if let Some(completed) = self.take() {
                 return completed;
             }
-            rung.await;
+            notified.await;
         }
     }
 }
@@ -103,7 +103,7 @@ impl<R> PendingRequests<R> {
     pub(crate) fn fail_all(&self, error: CoordinatorError) {
         for slot in self.slots.take().into_values() {
             slot.complete(CompletedReply {
-                answer: Err(error),
+                result: Err(error),
                 durable: None,
             });
         }
@@ -122,7 +122,7 @@ mod tests {
 
     fn rejection() -> CompletedReply<()> {
         CompletedReply {
-            answer: Err(CoordinatorError::NotCoordinator),
+            result: Err(CoordinatorError::NotCoordinator),
             durable: None,
         }
     }
@@ -159,7 +159,7 @@ mod tests {
         waiting.fail_all(CoordinatorError::NotAvailable);
         for slot in slots {
             let completed = slot.take().unwrap();
-            assert_eq!(completed.answer, Err(CoordinatorError::NotAvailable));
+            assert_eq!(completed.result, Err(CoordinatorError::NotAvailable));
         }
         assert_eq!(waiting.len(), 0);
     }

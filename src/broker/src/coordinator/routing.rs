@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::{Either, FutureExt, LocalBoxFuture, join_all, select};
+use futures_util::future::{Either, join_all, select};
 use tailwater_coordinator::{CoordinatorError, CoordinatorShard};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, YieldBudget, spawn, yield_now};
@@ -24,50 +24,13 @@ use super::{CoordinatorKind, Coordinators};
 use crate::ResponseBudget;
 use crate::ack_waiter::AckWaiter;
 use crate::broker::BrokerShard;
-use crate::routing::{Routing, scatter_gather};
+use crate::cross_shard::{CallKind, scatter_gather};
+use crate::routing::Routing;
 
 /// A request addressed to the coordinator of one partition.
-#[derive(Debug)]
-pub(crate) struct AddressedRequest<M: CoordinatorShard> {
+struct AddressedRequest<M: CoordinatorShard> {
     partition: i32,
     request: M::Request,
-}
-
-/// A cross-shard message to another shard's coordinators.
-#[derive(Debug)]
-pub(crate) enum CoordinatorRequest<M: CoordinatorShard> {
-    /// A single request. The reply is sent as soon as it is durable.
-    One(AddressedRequest<M>),
-    /// Several requests, whose replies share one response memory budget.
-    Each(Vec<AddressedRequest<M>>, ResponseBudget),
-    /// A request that may wait for long. It is acknowledged at once; its reply arrives separately under this ID.
-    Park(u64, AddressedRequest<M>),
-    /// Cancels the `Park` with this ID.
-    Cancel(u64),
-    /// The reply to the `Park` with this ID.
-    Complete(u64, ReplyResult<M::Reply>),
-    /// A request for every coordinator of the shard.
-    All(M::Request),
-}
-
-impl<M: CoordinatorShard> CoordinatorRequest<M> {
-    /// Returns whether the message carries a client request rather than a follow-up to one.
-    pub(crate) fn is_client_request(&self) -> bool {
-        !matches!(self, Self::Cancel(_) | Self::Complete(..))
-    }
-}
-
-/// The response to a [`CoordinatorRequest`].
-#[derive(Debug)]
-pub(crate) enum CoordinatorResponse<M: CoordinatorShard> {
-    /// The reply to `One`.
-    One(ReplyResult<M::Reply>),
-    /// The replies to `Each`, in order.
-    Each(Vec<ReplyResult<M::Reply>>),
-    /// The replies to `All`, one per coordinator.
-    All(Result<Vec<M::Reply>, CoordinatorError>),
-    /// The acknowledgement of any other message.
-    Done,
 }
 
 /// Requests of other shards that are parked on this shard, each with its cancellation signal.
@@ -81,45 +44,28 @@ pub(crate) async fn call_one<M: CoordinatorKind>(
     request: M::Request,
 ) -> ReplyResult<M::Reply> {
     let (partition, owner) = route_to_coordinator::<M>(broker, routing, id)?;
-    let ask = AddressedRequest::<M> { partition, request };
-    if owner == broker.shard {
-        return finish(broker, begin(broker, ask)).await;
-    }
-    let reply = broker
-        .call(owner, M::request(CoordinatorRequest::One(ask)))
-        .await;
-    match reply.ok().and_then(M::unwrap_response) {
-        Some(CoordinatorResponse::One(answer)) => answer,
-        _ => Err(CoordinatorError::NotAvailable),
-    }
+    let request = AddressedRequest::<M> { partition, request };
+    let handle = async move |broker: &Rc<BrokerShard>| finish(broker, begin(broker, request)).await;
+    broker.invoke_on(owner, CallKind::Client, handle).await?
 }
 
 /// Sends each request to the coordinator of its id, in one message per shard, and returns the replies in order.
 /// Replies that do not fit in `budget` are replaced by [`CoordinatorError::ResponseTooLarge`].
-pub(crate) async fn ask<M: CoordinatorKind>(
+pub(crate) async fn call_each<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     routing: Routing,
-    asks: impl Iterator<Item = (Arc<str>, M::Request)>,
+    requests: impl Iterator<Item = (Arc<str>, M::Request)>,
     budget: &ResponseBudget,
 ) -> Vec<ReplyResult<M::Reply>> {
-    let routed = asks.map(|(id, request)| {
+    let routed = requests.map(|(id, request)| {
         let (partition, owner) = route_to_coordinator::<M>(broker, routing, &id)?;
         Ok((owner, AddressedRequest::<M> { partition, request }))
     });
-    scatter_gather(routed, async |owner, asks| {
-        if owner == broker.shard {
-            return Ok(handle_each(broker.clone(), asks, budget.clone()).await);
-        }
-        let request = M::request(CoordinatorRequest::Each(asks, budget.clone()));
-        match broker
-            .call(owner, request)
-            .await
-            .ok()
-            .and_then(M::unwrap_response)
-        {
-            Some(CoordinatorResponse::Each(responses)) => Ok(responses),
-            _ => Err(CoordinatorError::NotAvailable),
-        }
+    scatter_gather(routed, async |owner, requests| {
+        let budget = budget.clone();
+        let handle =
+            async move |broker: &Rc<BrokerShard>| handle_each(broker, requests, &budget).await;
+        Ok(broker.invoke_on(owner, CallKind::Client, handle).await?)
     })
     .await
 }
@@ -162,31 +108,27 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     taken: impl FnOnce(),
 ) -> ReplyResult<M::Reply> {
     let (partition, owner) = route_to_coordinator::<M>(broker, routing, id)?;
-    let ask = AddressedRequest { partition, request };
+    let request = AddressedRequest { partition, request };
     if owner == broker.shard {
-        let wait = begin(broker, ask);
+        let wait = begin(broker, request);
         taken();
         return finish(broker, wait).await;
     }
     let parked = &M::coordinators(broker).parked;
     let (number, slot) = parked.begin().ok_or(CoordinatorError::NotAvailable)?;
     // This guard is dropped when the reply arrives or the caller gives up.
-    let _away = RemoteWaitGuard::<M> {
+    let _guard = RemoteWaitGuard::<M> {
         broker,
         owner,
         number,
         kind: std::marker::PhantomData,
     };
-    let reply = broker
-        .call(owner, M::request(CoordinatorRequest::Park(number, ask)))
-        .await;
-    match reply.ok().and_then(M::unwrap_response) {
-        Some(CoordinatorResponse::Done) => {
-            taken();
-            slot.completed().await.answer
-        }
-        _ => Err(CoordinatorError::NotAvailable),
-    }
+    let from = broker.shard;
+    let park =
+        async move |broker: &Rc<BrokerShard>| handle_parked::<M>(broker, from, number, request);
+    broker.invoke_on(owner, CallKind::Client, park).await?;
+    taken();
+    slot.completed().await.result
 }
 
 /// Sends a request to a local coordinator and returns the reply without waiting for durability. The reply is durable
@@ -198,7 +140,7 @@ pub(crate) async fn call_local<M: CoordinatorKind>(
 ) -> Result<(M::Reply, Option<i64>), CoordinatorError> {
     let wait = begin::<M>(broker, AddressedRequest { partition, request })?;
     let completed = wait.slot.completed().await;
-    Ok((completed.answer?, completed.durable))
+    Ok((completed.result?, completed.durable))
 }
 
 /// Guard that cancels a request parked on another shard when dropped.
@@ -216,9 +158,11 @@ impl<M: CoordinatorKind> Drop for RemoteWaitGuard<'_, M> {
             return;
         }
         let (broker, owner, number) = (self.broker.clone(), self.owner, self.number);
-        spawn("coordinator forget", async move {
-            let forget = M::request(CoordinatorRequest::Cancel(number));
-            let _ = broker.call(owner, forget).await;
+        spawn("coordinator cancel", async move {
+            let from = broker.shard;
+            let cancel =
+                async move |broker: &Rc<BrokerShard>| cancel_parked::<M>(broker, from, number);
+            let _ = broker.invoke_on(owner, CallKind::Internal, cancel).await;
         })
         .detach();
     }
@@ -235,90 +179,37 @@ where
 {
     let shards = (0..broker.shards).map(ShardId);
     let shards = shards.filter(|shard| routing.covers(broker, *shard));
-    let requested = shards.map(|shard| {
+    let calls = shards.map(|shard| {
         let request = request.clone();
-        async move {
-            if shard == broker.shard {
-                return handle_all::<M>(broker.clone(), request).await;
-            }
-            let reply = broker
-                .call(shard, M::request(CoordinatorRequest::All(request)))
-                .await;
-            match reply.ok().and_then(M::unwrap_response) {
-                Some(CoordinatorResponse::All(replies)) => replies,
-                _ => Err(CoordinatorError::NotAvailable),
-            }
-        }
+        let handle = async move |broker: &Rc<BrokerShard>| handle_all::<M>(broker, request).await;
+        broker.invoke_on(shard, CallKind::Client, handle)
     });
     let mut all = Vec::new();
-    for replies in join_all(requested).await {
-        all.extend(replies?);
+    for replies in join_all(calls).await {
+        all.extend(replies??);
     }
     Ok(all)
 }
 
-/// Handles a coordinator message from shard `from`.
-pub(crate) fn handle_message<M: CoordinatorKind>(
-    broker: &Rc<BrokerShard>,
-    from: ShardId,
-    ask: CoordinatorRequest<M>,
-) -> Either<CoordinatorResponse<M>, LocalBoxFuture<'static, CoordinatorResponse<M>>>
-where
-    M::Request: Clone,
-{
-    match ask {
-        CoordinatorRequest::One(ask) => {
-            let (wait, broker) = (begin(broker, ask), broker.clone());
-            let answer = async move { CoordinatorResponse::One(finish(&broker, wait).await) };
-            return Either::Right(answer.boxed_local());
-        }
-        CoordinatorRequest::Each(asks, budget) => {
-            let responses = handle_each(broker.clone(), asks, budget);
-            return Either::Right(responses.map(CoordinatorResponse::Each).boxed_local());
-        }
-        CoordinatorRequest::All(request) => {
-            let replies = handle_all::<M>(broker.clone(), request);
-            return Either::Right(replies.map(CoordinatorResponse::All).boxed_local());
-        }
-        CoordinatorRequest::Park(number, ask) => handle_parked(broker, from, number, ask),
-        CoordinatorRequest::Cancel(number) => {
-            let remote = &M::coordinators(broker).remote;
-            let gone = remote.borrow_mut().remove(&(from, number));
-            if let Some(gone) = gone {
-                gone.notify_one();
-            }
-        }
-        CoordinatorRequest::Complete(number, answer) => {
-            // The owning shard has already waited for durability.
-            let completed = CompletedReply {
-                answer,
-                durable: None,
-            };
-            M::coordinators(broker).parked.complete(number, completed);
-        }
-    }
-    Either::Left(CoordinatorResponse::Done)
-}
-
 /// Handles a batch of requests on this shard's coordinators and returns the replies in order.
 async fn handle_each<M: CoordinatorKind>(
-    broker: Rc<BrokerShard>,
-    asks: Vec<AddressedRequest<M>>,
-    budget: ResponseBudget,
+    broker: &Rc<BrokerShard>,
+    requests: Vec<AddressedRequest<M>>,
+    budget: &ResponseBudget,
 ) -> Vec<ReplyResult<M::Reply>> {
     /// The number of reply bytes that count as one unit of work when deciding whether to yield.
     const BYTES_PER_UNIT: usize = 256;
     let mut work = YieldBudget::default();
-    let mut handled = Vec::with_capacity(asks.len());
-    for ask in asks {
+    let mut handled = Vec::with_capacity(requests.len());
+    for request in requests {
         let mut bytes = 0;
         let outcome = async {
             if budget.is_exceeded() {
                 return Err(CoordinatorError::ResponseTooLarge);
             }
-            let wait = begin(&broker, ask)?;
+            let wait = begin(broker, request)?;
             let completed = wait.slot.completed().await;
-            bytes = completed.answer.as_ref().map_or(0, M::reply_bytes);
+            bytes = completed.result.as_ref().map_or(0, M::reply_bytes);
             match budget.try_charge(bytes) {
                 true => Ok((Rc::clone(&wait.runtime), completed)),
                 false => Err(CoordinatorError::ResponseTooLarge),
@@ -331,7 +222,7 @@ async fn handle_each<M: CoordinatorKind>(
     let mut responses = Vec::with_capacity(handled.len());
     for outcome in handled {
         responses.push(match outcome {
-            Ok((runtime, completed)) => when_durable(&broker, &runtime, completed).await,
+            Ok((runtime, completed)) => when_durable(broker, &runtime, completed).await,
             Err(error) => Err(error),
         });
         work.spend(1).await;
@@ -341,29 +232,29 @@ async fn handle_each<M: CoordinatorKind>(
 
 /// Sends `request` to each coordinator of this shard and returns their replies.
 async fn handle_all<M: CoordinatorKind>(
-    broker: Rc<BrokerShard>,
+    broker: &Rc<BrokerShard>,
     request: M::Request,
 ) -> Result<Vec<M::Reply>, CoordinatorError>
 where
     M::Request: Clone,
 {
-    let own = M::coordinators(&broker);
-    let partitions: Vec<i32> = own.runtimes.borrow().keys().copied().collect();
+    let coordinators = M::coordinators(broker);
+    let partitions: Vec<i32> = coordinators.runtimes.borrow().keys().copied().collect();
     // Yield after each coordinator, because one may have thousands of groups.
     let mut waits = Vec::new();
     for partition in partitions {
         let request = request.clone();
-        waits.push(begin::<M>(&broker, AddressedRequest { partition, request }));
+        waits.push(begin::<M>(broker, AddressedRequest { partition, request }));
         yield_now().await;
     }
-    let responses = waits.into_iter().map(|wait| finish(&broker, wait));
+    let responses = waits.into_iter().map(|wait| finish(broker, wait));
     let mut all = Vec::new();
-    for answer in join_all(responses).await {
-        match answer {
+    for result in join_all(responses).await {
+        match result {
             Ok(reply) => all.push(reply),
             // The coordinator's partition was deleted in the meantime or is unreadable.
             Err(CoordinatorError::NotCoordinator) => {}
-            Err(backoff) => return Err(backoff),
+            Err(error) => return Err(error),
         }
     }
     Ok(all)
@@ -375,30 +266,55 @@ fn handle_parked<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     from: ShardId,
     number: u64,
-    ask: AddressedRequest<M>,
+    request: AddressedRequest<M>,
 ) {
-    let wait = begin(broker, ask);
-    let gone = Rc::new(Notify::new());
+    let wait = begin(broker, request);
+    let cancelled = Rc::new(Notify::new());
     let remote = &M::coordinators(broker).remote;
-    remote.borrow_mut().insert((from, number), gone.clone());
+    remote
+        .borrow_mut()
+        .insert((from, number), cancelled.clone());
     let broker = broker.clone();
     spawn("coordinator reply", async move {
-        let unwrap_response = {
-            let answer = pin!(finish(&broker, wait));
-            let gone = pin!(gone.notified());
-            match select(answer, gone).await {
-                Either::Left((answer, _)) => Some(answer),
+        let result = {
+            let finished = pin!(finish(&broker, wait));
+            match select(finished, pin!(cancelled.notified())).await {
+                Either::Left((result, _)) => Some(result),
                 Either::Right(_) => None,
             }
         };
         let remote = &M::coordinators(&broker).remote;
         remote.borrow_mut().remove(&(from, number));
-        if let Some(unwrap_response) = unwrap_response {
-            let reply = M::request(CoordinatorRequest::Complete(number, unwrap_response));
-            let _ = broker.call(from, reply).await;
+        if let Some(result) = result {
+            let complete =
+                async move |broker: &Rc<BrokerShard>| complete_parked::<M>(broker, number, result);
+            let _ = broker.invoke_on(from, CallKind::Internal, complete).await;
         }
     })
     .detach();
+}
+
+/// Cancels the request that shard `from` has parked on this shard, unless it has completed.
+fn cancel_parked<M: CoordinatorKind>(broker: &BrokerShard, from: ShardId, number: u64) {
+    let remote = &M::coordinators(broker).remote;
+    let cancelled = remote.borrow_mut().remove(&(from, number));
+    if let Some(cancelled) = cancelled {
+        cancelled.notify_one();
+    }
+}
+
+/// Delivers the reply to a request that this shard has parked on another shard.
+fn complete_parked<M: CoordinatorKind>(
+    broker: &BrokerShard,
+    number: u64,
+    result: ReplyResult<M::Reply>,
+) {
+    // The owning shard has already waited for durability.
+    let completed = CompletedReply {
+        result,
+        durable: None,
+    };
+    M::coordinators(broker).parked.complete(number, completed);
 }
 
 /// A request pending on a local coordinator. Dropping it cancels the request.
@@ -417,18 +333,18 @@ impl<M: CoordinatorKind> Drop for LocalWaitGuard<M> {
 /// Submits a request to a local coordinator. Requests are handled in the order of these calls.
 fn begin<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
-    ask: AddressedRequest<M>,
+    AddressedRequest { partition, request }: AddressedRequest<M>,
 ) -> Result<LocalWaitGuard<M>, CoordinatorError> {
     if broker.is_stopping() {
         return Err(CoordinatorError::NotAvailable);
     }
     let runtime = M::coordinators(broker)
-        .find(ask.partition)
+        .find(partition)
         .ok_or(CoordinatorError::NotCoordinator)?;
-    let (requested, step_ok) = runtime.ask(ask.request, &*broker.image());
+    let (submission, step_ok) = runtime.submit(request, &*broker.image());
     Coordinators::after_step(broker, &runtime, step_ok);
-    match requested {
-        Submission::Rejected(backoff) => Err(backoff),
+    match submission {
+        Submission::Rejected(error) => Err(error),
         Submission::Accepted(number, slot) => Ok(LocalWaitGuard {
             runtime,
             number,
@@ -457,5 +373,5 @@ async fn when_durable<M: CoordinatorKind>(
         let durable = AckWaiter::durable(broker, runtime.partition().required_offset(offset)).await;
         durable.map_err(|_| CoordinatorError::NotAvailable)?;
     }
-    completed.answer
+    completed.result
 }

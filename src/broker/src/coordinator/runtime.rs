@@ -174,7 +174,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     }
 
     /// Submits a request. The second value is false if the state machine was discarded and must be reloaded.
-    pub(crate) fn ask(
+    pub(crate) fn submit(
         &self,
         request: M::Request,
         topics: &dyn Topics,
@@ -189,10 +189,10 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         };
         if let Some(reply) = M::rejection(&self.partition, &request) {
-            let answer = Ok(reply);
+            let result = Ok(reply);
             let durable = None;
             self.waiting
-                .complete(number, CompletedReply { answer, durable });
+                .complete(number, CompletedReply { result, durable });
             return (Submission::Accepted(number, slot), true);
         }
         let begun = PendingGuard(&self.waiting, number);
@@ -297,9 +297,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
                 self.reservation.memory().record_rejection();
             }
             let durable = M::recorded(&reply, end).filter(|_| !early);
-            let answer = Ok(M::mutate_reply(reply));
+            let result = Ok(M::mutate_reply(reply));
             self.waiting
-                .complete(to.0, CompletedReply { answer, durable });
+                .complete(to.0, CompletedReply { result, durable });
         }
         true
     }
@@ -360,9 +360,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             _ => CoordinatorError::NotAvailable,
         };
         for (to, _) in replies {
-            let answer = Err(rejection);
+            let result = Err(rejection);
             let completed = CompletedReply {
-                answer,
+                result,
                 durable: None,
             };
             self.waiting.complete(to.0, completed);

@@ -7,7 +7,7 @@ use super::session::SessionCache;
 use super::{FetchOutcome, FetchRequest};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::messages::{ShardReply, ShardRequest};
+use crate::cross_shard::CallKind;
 use crate::routing::Routing;
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
@@ -107,14 +107,19 @@ async fn forward(broker: &Rc<BrokerShard>, home: ShardId, request: FetchRequest)
         return BrokerError::FetchSessionIdNotFound { id }.into();
     };
     let sent = now();
-    let reply = broker.call(home, ShardRequest::Fetch(Box::new(request)));
+    let timed_fetch = async move |broker: &Rc<BrokerShard>| {
+        let started = now();
+        let (outcome, _) = fetch(broker, Routing::AnyShard, request, &|| false).await;
+        (outcome, now() - started)
+    };
+    let reply = broker.submit_to(home, CallKind::Client, timed_fetch).await;
     match reply.await {
         // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
-        Ok(ShardReply::Fetched(outcome, took)) => FetchOutcome {
+        Ok((outcome, took)) => FetchOutcome {
             cross_shard_time: (now() - sent).saturating_sub(took) + outcome.cross_shard_time,
-            ..*outcome
+            ..outcome
         },
-        _ => BrokerError::ShuttingDown.into(),
+        Err(stopped) => BrokerError::from(stopped).into(),
     }
 }
 

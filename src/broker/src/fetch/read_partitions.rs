@@ -6,7 +6,7 @@ use super::partitions::{FetchPartitions, Slot};
 use super::read::{PendingReads, ReadOutcome, ReadPart, ReadRequest, read};
 use super::read_results::ReadResults;
 use crate::broker::BrokerShard;
-use crate::messages::{ShardReply, ShardRequest};
+use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, TopicKey};
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;

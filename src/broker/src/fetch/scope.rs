@@ -5,7 +5,7 @@ use super::partitions::FetchPartitions;
 use super::session::{FINAL_EPOCH, INITIAL_EPOCH, SessionGuard};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::messages::ShardRequest;
+use crate::cross_shard::CallKind;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -147,7 +147,8 @@ async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<TopicPartition>
         if owner == broker.shard {
             broker.unwatch(set, &tps);
         } else {
-            drop(broker.send(owner, ShardRequest::Unwatch(set, tps)).await);
+            let unwatch = async move |broker: &Rc<BrokerShard>| broker.unwatch(set, &tps);
+            drop(broker.submit_to(owner, CallKind::Internal, unwatch).await);
         }
     }
 }

@@ -24,9 +24,7 @@ pub(crate) use controller::{
 pub use image::{MetadataImage, Topic};
 pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
 pub(crate) use record::MetadataRecord;
-pub(crate) use service::{
-    ControllerReply, ControllerRequest, ControllerService, MetadataDelta, control, new_topic_id,
-};
+pub(crate) use service::{ControllerService, MetadataDelta, new_topic_id};
 pub use state::MetadataState;
 pub use topic_name::check_topic_name;
 pub use topic_ref::{TopicKey, TopicTarget};

@@ -10,11 +10,9 @@ use super::record::MetadataRecord;
 use crate::BrokerError;
 use crate::ack_waiter::{AckWaiter, RequiredOffset};
 use crate::broker::BrokerShard;
-use crate::messages::{ShardReply, ShardRequest};
-use futures_util::future::join_all;
+use crate::cross_shard::CallKind;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +25,7 @@ use uuid::Uuid;
 const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A closure to run on the controller. See [`BrokerShard::control`].
-pub(crate) struct ControllerRequest {
+struct ControllerRequest {
     decide: Box<Decide>,
     /// Whether the closure runs on a worker thread, because it could delay shard 0's other work.
     is_large: bool,
@@ -40,14 +38,8 @@ const INLINE_ITEMS_MAX: usize = 64;
 type Decide = dyn FnOnce(&mut Controller) -> Decision<Outcomes> + Send;
 
 /// The closure's result, or an error if its changes could not be made durable.
-pub(crate) type ControllerReply = Result<Outcomes, BrokerError>;
+type ControllerReply = Result<Outcomes, BrokerError>;
 type Outcomes = Box<dyn Any + Send>;
-
-impl fmt::Debug for ControllerRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ControllerRequest")
-    }
-}
 
 impl BrokerShard {
     /// Runs `decide` on the controller. Waits first if this shard has too many metadata changes in flight.
@@ -81,12 +73,10 @@ impl BrokerShard {
             }),
             is_large: items > INLINE_ITEMS_MAX,
         };
-        let Ok(ShardReply::Controlled(reply)) =
-            self.call(ShardId(0), ShardRequest::Control(request)).await
-        else {
-            return Err(BrokerError::ShuttingDown);
-        };
-        Ok(*(*reply)?
+        let run = async move |broker: &Rc<BrokerShard>| control(broker, request).await;
+        let reply = self.submit_to(ShardId(0), CallKind::Internal, run).await;
+        Ok(*reply
+            .await??
             .downcast()
             .expect("controller reply has the type that the request returns"))
     }
@@ -123,10 +113,7 @@ impl ControllerService {
 }
 
 /// Decides, logs and publishes one request. Requests run in the order of the calls.
-pub(crate) async fn control(
-    broker: Rc<BrokerShard>,
-    request: ControllerRequest,
-) -> ControllerReply {
+async fn control(broker: &Rc<BrokerShard>, request: ControllerRequest) -> ControllerReply {
     let service = broker
         .controller
         .as_ref()
@@ -160,9 +147,9 @@ pub(crate) async fn control(
     if !changes.is_empty() {
         let required_offset = RequiredOffset::Metadata(broker.storage.metadata_end());
         if !changes.iter().any(responds_early) {
-            AckWaiter::durable(&broker, required_offset).await?;
+            AckWaiter::durable(broker, required_offset).await?;
         }
-        publish(&broker, service, changes).await;
+        publish(broker, service, changes).await;
     }
     Ok(outcomes)
 }
@@ -236,11 +223,7 @@ async fn publish(
     }
     let image = Arc::new(service.controller.borrow().state().image().clone());
     let delta = Arc::new(MetadataDelta { image, changes });
-    let others = (0..broker.shards)
-        .map(ShardId)
-        .filter(|shard| *shard != broker.shard);
-    let reported = others.map(|shard| broker.call(shard, ShardRequest::Publish(delta.clone())));
-    let own = broker.apply_metadata(delta.clone());
+    let apply = async move |broker: &Rc<BrokerShard>| broker.apply_metadata(delta).await;
     // Ignore errors: a shard is unreachable only when the process is shutting down.
-    let _ = futures_util::join!(own, join_all(reported));
+    broker.broadcast(apply).await;
 }

@@ -27,8 +27,8 @@ const NOTHING: OffsetFound = OffsetFound {
 };
 
 /// Looks up the offsets sequentially.
-pub(crate) async fn handle_list_offsets(
-    broker: Rc<BrokerShard>,
+pub(super) async fn handle_list_offsets(
+    broker: &BrokerShard,
     isolation: Isolation,
     queries: Vec<(TopicPartition, OffsetQuery)>,
 ) -> Vec<Result<OffsetFound, BrokerError>> {
@@ -98,7 +98,7 @@ fn found(hit: Option<TimestampHit>) -> OffsetFound {
 }
 
 /// Looks up the end offsets of leader epochs.
-pub(crate) fn handle_epoch_ends(
+pub(super) fn handle_epoch_ends(
     broker: &BrokerShard,
     queries: &[(TopicPartition, EpochQuery)],
 ) -> Vec<Result<EpochEnd, BrokerError>> {
@@ -121,8 +121,8 @@ pub(crate) fn handle_epoch_ends(
 }
 
 /// Advances log start offsets and waits until they are durable.
-pub(crate) async fn handle_delete_records(
-    broker: Rc<BrokerShard>,
+pub(super) async fn handle_delete_records(
+    broker: &Rc<BrokerShard>,
     parts: Vec<(TopicPartition, i64)>,
 ) -> Vec<Result<i64, BrokerError>> {
     let mut moved = Vec::with_capacity(parts.len());
@@ -135,7 +135,7 @@ pub(crate) async fn handle_delete_records(
         outcomes.push(match outcome {
             Ok((low_watermark, _)) if mutant::is(Mutant::LogStartAckedEarly) => Ok(low_watermark),
             Ok((low_watermark, required_offset)) => {
-                let durable = AckWaiter::durable(&broker, required_offset).await;
+                let durable = AckWaiter::durable(broker, required_offset).await;
                 durable.map(|()| low_watermark)
             }
             Err(error) => Err(error),
@@ -165,7 +165,7 @@ fn advance_log_start(
 }
 
 /// Returns the size of each partition in bytes, or -1 if it is not on this shard.
-pub(crate) fn handle_log_sizes(broker: &BrokerShard, tps: &[TopicPartition]) -> Vec<i64> {
+pub(super) fn handle_log_sizes(broker: &BrokerShard, tps: &[TopicPartition]) -> Vec<i64> {
     let partitions = broker.partitions.borrow();
     let size = |tp: &TopicPartition| {
         let partition = partitions.find(*tp).ok()?;
@@ -175,7 +175,7 @@ pub(crate) fn handle_log_sizes(broker: &BrokerShard, tps: &[TopicPartition]) -> 
 }
 
 /// Returns the active producers of each partition, as far as they fit in `budget`.
-pub(crate) async fn handle_describe_producers(
+pub(super) async fn handle_describe_producers(
     broker: &BrokerShard,
     tps: Vec<TopicPartition>,
     budget: &ResponseBudget,

@@ -95,8 +95,3 @@ pub enum Isolation {
     /// Reads up to the last stable offset.
     ReadCommitted,
 }
-
-pub(crate) use handlers::{
-    handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_list_offsets,
-    handle_log_sizes,
-};

@@ -1,19 +1,23 @@
 //! The requesting shard's side of offset requests: sends one message per owning shard.
 
-use super::handlers::{handle_delete_records, handle_list_offsets};
+use super::handlers::{
+    handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_list_offsets,
+    handle_log_sizes,
+};
 use super::{
     DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
     OffsetQuery, TopicSizes,
 };
 use crate::broker::{Broker, BrokerShard};
-use crate::messages::{ShardReply, ShardRequest};
+use crate::cross_shard::{CallKind, scatter_gather};
 use crate::metadata::{MetadataImage, TopicTarget};
 use crate::producer_state::ActiveProducer;
-use crate::routing::scatter_gather;
 use crate::{BrokerError, ResponseBudget};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_shards::sync::Permit;
 use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
 
@@ -27,17 +31,11 @@ impl Broker {
         let broker = &self.inner;
         let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
-            if owner == broker.shard {
-                return Ok(handle_list_offsets(broker.clone(), isolation, queries).await);
-            }
-            let _turn = broker.disk_requests.acquire(1).await;
-            match broker
-                .call(owner, ShardRequest::ListOffsets(isolation, queries))
-                .await
-            {
-                Ok(ShardReply::Offsets(outcomes)) => Ok(outcomes),
-                _ => Err(BrokerError::ShuttingDown),
-            }
+            let _permit = disk_request_permit(broker, owner).await;
+            let list = async move |broker: &Rc<BrokerShard>| {
+                handle_list_offsets(broker, isolation, queries).await
+            };
+            Ok(broker.invoke_on(owner, CallKind::Client, list).await?)
         })
         .await
     }
@@ -46,14 +44,10 @@ impl Broker {
     pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
         let broker = &self.inner;
         let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
-        scatter_gather(
-            queries.into_iter().map(route),
-            async |owner, queries| match broker.call(owner, ShardRequest::EpochEnds(queries)).await
-            {
-                Ok(ShardReply::EpochEnds(outcomes)) => Ok(outcomes),
-                _ => Err(BrokerError::ShuttingDown),
-            },
-        )
+        scatter_gather(queries.into_iter().map(route), async |owner, queries| {
+            let find = async move |broker: &Rc<BrokerShard>| handle_epoch_ends(broker, &queries);
+            Ok(broker.invoke_on(owner, CallKind::Client, find).await?)
+        })
         .await
     }
 
@@ -69,17 +63,14 @@ impl Broker {
             self.route(part.topic, part.partition, part.offset)
         };
         scatter_gather(parts.into_iter().map(route), async |owner, parts| {
-            let requested = async {
-                if owner == broker.shard {
-                    return Ok(handle_delete_records(broker.clone(), parts).await);
-                }
-                let _turn = broker.disk_requests.acquire(1).await;
-                match broker.call(owner, ShardRequest::DeleteRecords(parts)).await {
-                    Ok(ShardReply::LowWatermarks(outcomes)) => Ok(outcomes),
-                    _ => Err(BrokerError::ShuttingDown),
-                }
+            let deleted = async {
+                let _permit = disk_request_permit(broker, owner).await;
+                let delete = async move |broker: &Rc<BrokerShard>| {
+                    handle_delete_records(broker, parts).await
+                };
+                Ok(broker.invoke_on(owner, CallKind::Client, delete).await?)
             };
-            timeout(wait_max, requested)
+            timeout(wait_max, deleted)
                 .await
                 .unwrap_or(Err(BrokerError::RequestTimedOut))
         })
@@ -94,11 +85,10 @@ impl Broker {
         let mut wanted = wanted_partitions(&image, query);
         wanted.retain(|(_, tp)| routing.covers_partition(broker, *tp));
         let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
-        let sizes = scatter_gather(routed, async |owner, tps| {
-            match broker.call(owner, ShardRequest::LogSizes(tps)).await {
-                Ok(ShardReply::LogSizes(outcomes)) => Ok(outcomes.into_iter().map(Ok).collect()),
-                _ => Err(BrokerError::ShuttingDown),
-            }
+        let sizes: Vec<Result<i64, BrokerError>> = scatter_gather(routed, async |owner, tps| {
+            let measure = async move |broker: &Rc<BrokerShard>| handle_log_sizes(broker, &tps);
+            let sizes = broker.invoke_on(owner, CallKind::Client, measure).await?;
+            Ok(sizes.into_iter().map(Ok).collect())
         })
         .await;
         let mut topics: Vec<TopicSizes> = Vec::new();
@@ -133,17 +123,17 @@ impl Broker {
         budget: &ResponseBudget,
     ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
         let route = |(topic, partition)| self.route(topic, partition, ());
-        scatter_gather(
-            partitions.into_iter().map(route),
-            async |owner, requested| {
-                let tps = requested.into_iter().map(|(tp, ())| tp).collect();
-                let request = ShardRequest::Producers(tps, budget.clone());
-                match self.inner.call(owner, request).await {
-                    Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
-                    _ => Err(BrokerError::ShuttingDown),
-                }
-            },
-        )
+        scatter_gather(partitions.into_iter().map(route), async |owner, queries| {
+            let tps = queries.into_iter().map(|(tp, ())| tp).collect();
+            let budget = budget.clone();
+            let describe = async move |broker: &Rc<BrokerShard>| {
+                handle_describe_producers(broker, tps, &budget).await
+            };
+            Ok(self
+                .inner
+                .invoke_on(owner, CallKind::Client, describe)
+                .await?)
+        })
         .await
     }
 
@@ -152,15 +142,24 @@ impl Broker {
         &self,
         topic: TopicTarget,
         partition: i32,
-        question: Q,
+        query: Q,
     ) -> Result<(ShardId, (TopicPartition, Q)), BrokerError> {
         let broker = &self.inner;
         let tp = TopicPartition::new(broker.image().topic_with(topic, partition)?.id, partition);
         match self.routing.covers_partition(broker, tp) {
-            true => Ok((broker.owner(tp), (tp, question))),
+            true => Ok((broker.owner(tp), (tp, query))),
             false => Err(BrokerError::NotLeaderOrFollower),
         }
     }
+}
+
+/// Waits for a permit to send `owner` a request that may wait for disk I/O. A request for this shard holds no mesh
+/// credit and needs no permit.
+async fn disk_request_permit(broker: &BrokerShard, owner: ShardId) -> Option<Permit> {
+    if owner == broker.shard {
+        return None;
+    }
+    Some(broker.disk_requests.acquire(1).await)
 }
 
 /// Rejects DeleteRecords for internal topics, which hold coordinator state, and for shadow topics.

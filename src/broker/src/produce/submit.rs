@@ -7,7 +7,7 @@ use super::part::{PendingBatch, ProducePartition};
 use super::{PartOutcome, ProduceParams, ProduceRejection, ProduceTimes, transactional};
 use crate::ack_waiter::AckWaiter;
 use crate::broker::BrokerShard;
-use crate::messages::{ShardReply, ShardRequest};
+use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, Topic, TopicTarget};
 use crate::partition::Acks;
 use crate::routing::Routing;

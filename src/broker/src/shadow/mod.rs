@@ -10,7 +10,7 @@ use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 pub use self::partition::ShadowPartition;
-pub(crate) use self::promotion::{hand_over, promote, source_entry, to_promote};
+pub(crate) use self::promotion::{promote, source_entry, to_promote};
 use crate::BrokerError;
 use crate::broker::{Broker, BrokerShard};
 use crate::config::{SET, alter_topic};

@@ -4,8 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tailwater_shards::{ShardId, now, sleep, wall_clock_ms};
+use tailwater_shards::{now, sleep, wall_clock_ms};
 use uuid::Uuid;
 
 use super::apply_on_controller;
@@ -14,7 +13,6 @@ use crate::broker::BrokerShard;
 use crate::config::{
     Alteration, ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
 };
-use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG, Topic};
 use crate::partition::Partition;
 
@@ -54,17 +52,13 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
 /// Runs all three promotion steps for topic `id`.
 pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), BrokerError> {
     apply_on_controller(broker, move |it| Ok(it.begin_promotion(id))).await?;
-    let turn = broker.disk_requests.acquire(1).await;
-    let requested =
-        (0..broker.shards).map(|shard| broker.call(ShardId(shard), ShardRequest::HandOver(id)));
+    let permit = broker.disk_requests.acquire(1).await;
+    let replies = broker.broadcast(async move |broker| hand_over(broker, id).await);
     let mut all = Vec::new();
-    for reply in join_all(requested).await {
-        let Ok(ShardReply::HandedOver(own)) = reply else {
-            return Err(BrokerError::ShuttingDown);
-        };
-        all.extend(own?);
+    for reply in replies.await {
+        all.extend(reply??);
     }
-    drop(turn);
+    drop(permit);
     all.sort_unstable_by_key(|(partition, _)| *partition);
     let handovers = all.into_iter().map(|(_, handover)| handover).collect();
     apply_on_controller(broker, move |it| {
@@ -74,10 +68,7 @@ pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), Br
 }
 
 /// Runs the second promotion step for this shard's partitions: starts a new leader epoch and aborts open transactions.
-pub(crate) async fn hand_over(
-    broker: &BrokerShard,
-    id: Uuid,
-) -> Result<Vec<(i32, Handover)>, BrokerError> {
+async fn hand_over(broker: &BrokerShard, id: Uuid) -> Result<Vec<(i32, Handover)>, BrokerError> {
     let topic = broker
         .image()
         .topic_by_id(id)

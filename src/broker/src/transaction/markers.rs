@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
+use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_record::EndTxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
@@ -20,7 +20,7 @@ use tailwater_transaction::{TransactionCoordinatorShard, TxnMarkerRequest};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::coordinator::{CoordinatorKind, CoordinatorRuntime, Coordinators};
-use crate::messages::{ShardReply, ShardRequest};
+use crate::cross_shard::{CallKind, scatter_gather};
 use crate::producer_state::TxnMarker;
 
 use crate::ack_waiter::{AckWaiter, RequiredOffset};
@@ -156,33 +156,18 @@ fn failed(tps: &[TopicPartition], ended: &Ended) -> Vec<TopicPartition> {
 
 /// Writes a marker to partitions on any shards. Returns one result per partition, in order.
 pub(crate) async fn append_markers(broker: &Rc<BrokerShard>, ending: TxnMarkerBatch) -> Ended {
-    let by_shard = by_shard(broker, ending.tps.iter().copied());
-    let asked = by_shard.into_iter().map(|(owner, tps)| {
-        let share = TxnMarkerBatch {
-            tps: tps.clone(),
-            ..ending
-        };
-        async move {
-            let ended = if owner == broker.shard {
-                append_markers_local(broker, share).await
-            } else {
-                let request = ShardRequest::TxnMarkerRequest(Box::new(share));
-                match broker.call(owner, request).await {
-                    Ok(ShardReply::TransactionEnded(ended)) => ended,
-                    _ => tps.iter().map(|_| Err(BrokerError::ShuttingDown)).collect(),
-                }
-            };
-            tps.into_iter().zip(ended)
-        }
-    });
-    let mut ended: BTreeMap<TopicPartition, Result<(), BrokerError>> =
-        join_all(asked).await.into_iter().flatten().collect();
-    let of = |tp: &TopicPartition| ended.remove(tp).unwrap_or(Ok(()));
-    ending.tps.iter().map(of).collect()
+    let routed = ending.tps.iter().map(|tp| Ok((broker.owner(*tp), *tp)));
+    scatter_gather(routed, async |owner, tps| {
+        let batch = TxnMarkerBatch { tps, ..ending };
+        let append =
+            async move |broker: &Rc<BrokerShard>| append_markers_local(broker, batch).await;
+        Ok(broker.invoke_on(owner, CallKind::Internal, append).await?)
+    })
+    .await
 }
 
 /// Appends a marker to partitions of this shard, in call order. The future completes when the markers are durable.
-pub(crate) fn append_markers_local(
+fn append_markers_local(
     broker: &Rc<BrokerShard>,
     ending: TxnMarkerBatch,
 ) -> LocalBoxFuture<'static, Ended> {

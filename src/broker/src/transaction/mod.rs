@@ -23,19 +23,18 @@ use tailwater_transaction::{
 
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
-    self, CoordinatorKind, CoordinatorRequest, CoordinatorResponse, CoordinatorRuntime,
-    Coordinators, InternalTopic, ask, call_all, call_one, call_parked, coordinator_of,
+    self, CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
+    call_one, call_parked, coordinator_of,
 };
-use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::TRANSACTIONS_TOPIC;
 use crate::producer_ids::allocate_producer_id;
 use crate::producer_state::TxnMarker;
 use crate::{BrokerError, ResponseBudget};
+use markers::{TxnMarkerBatch, append_markers};
 
 pub use crate::producer_state::ActiveProducer;
 pub use add_partitions::ProducerTransaction;
 pub(crate) use add_partitions::{add_or_verify_partitions, not_in_transaction};
-pub(crate) use markers::{TxnMarkerBatch, append_markers, append_markers_local};
 pub use tailwater_transaction::{
     AddPartitions, Described, EndRequest, Filters, Listed, Partitions, State, TransactionError,
 };
@@ -61,17 +60,6 @@ impl CoordinatorKind for TransactionCoordinatorShard {
 
     fn config(broker: &BrokerShard) -> Arc<TransactionConfig> {
         Arc::new(broker.settings().transaction_config())
-    }
-
-    fn request(ask: CoordinatorRequest<Self>) -> ShardRequest {
-        ShardRequest::Transactions(Box::new(ask))
-    }
-
-    fn unwrap_response(reply: ShardReply) -> Option<CoordinatorResponse<Self>> {
-        match reply {
-            ShardReply::Transactions(unwrap_response) => Some(*unwrap_response),
-            _ => None,
-        }
     }
 
     fn work(
@@ -231,9 +219,10 @@ impl Broker {
         ids: impl Iterator<Item = Arc<str>>,
         budget: &ResponseBudget,
     ) -> Vec<TxnResult<Described>> {
-        let asks = ids.map(|id| (id.clone(), Request::Describe(id)));
+        let requests = ids.map(|id| (id.clone(), Request::Describe(id)));
         let responses =
-            ask::<TransactionCoordinatorShard>(&self.inner, self.routing, asks, budget).await;
+            call_each::<TransactionCoordinatorShard>(&self.inner, self.routing, requests, budget)
+                .await;
         responses.into_iter().map(described).collect()
     }
 
