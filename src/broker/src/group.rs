@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tailwater_coordinator::{CoordinatorError, Record};
+use tailwater_coordinator::CoordinatorError;
 use tailwater_group::{
     GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply, Request,
 };
@@ -46,28 +46,6 @@ impl CoordinatorKind for GroupCoordinatorShard {
         let rejected = |_| Err(GroupError::TransactionEnded);
         (!is_open).then(|| Reply::Committed(commit.offsets.iter().map(rejected).collect()))
     }
-
-    fn mutate_records(records: Vec<Record>) -> Vec<Record> {
-        if !mutant::is(Mutant::GroupEpochNotWritten) {
-            return records;
-        }
-        // Deliberate bug for mutation tests: write only committed offsets, whose keys have version 0 or 1.
-        let is_offset = |record: &Record| record.key.get(1).is_some_and(|kind| *kind < 2);
-        records.into_iter().filter(is_offset).collect()
-    }
-
-    fn mutate_reply(reply: Reply) -> Reply {
-        match reply {
-            Reply::Committed(results) if mutant::is(Mutant::StaleOffsetCommitAcked) => {
-                let taken = |result| match result {
-                    Err(GroupError::IllegalGeneration) => Ok(()),
-                    result => result,
-                };
-                Reply::Committed(results.into_iter().map(taken).collect())
-            }
-            reply => reply,
-        }
-    }
 }
 
 impl Broker {
@@ -93,7 +71,13 @@ impl Broker {
     /// Sends a request to the coordinator of one group, and returns the reply once the records that it depends on are
     /// durable.
     pub async fn call_group_coordinator(&self, group: Arc<str>, request: Request) -> GroupResult {
-        Ok(call_one::<GroupCoordinatorShard>(&self.inner, self.routing, &group, request).await?)
+        let reply =
+            call_one::<GroupCoordinatorShard>(&self.inner, self.routing, &group, request).await?;
+        Ok(mutant::mutate(
+            Mutant::StaleOffsetCommitAcked,
+            reply,
+            hide_illegal_generation,
+        ))
     }
 
     /// Sends a request that may wait for other group members (JoinGroup, SyncGroup). Calls `taken` as soon as the
@@ -122,4 +106,16 @@ impl Broker {
         });
         Ok(listed.flatten().collect())
     }
+}
+
+/// Reports the commits of a stale generation as successful. Only for [`Mutant::StaleOffsetCommitAcked`].
+fn hide_illegal_generation(mut reply: Reply) -> Reply {
+    if let Reply::Committed(results) = &mut reply {
+        for result in results {
+            if matches!(result, Err(GroupError::IllegalGeneration)) {
+                *result = Ok(());
+            }
+        }
+    }
+    reply
 }

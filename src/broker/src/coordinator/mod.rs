@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{CoordinatorShard, Record};
+use tailwater_coordinator::CoordinatorShard;
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
@@ -88,20 +88,8 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
 
     /// Returns the offset up to which the coordinator's log must be durable before this reply is sent. Defaults to the
     /// log end offset, `end`.
-    fn recorded(_reply: &Self::Reply, end: i64) -> Option<i64> {
-        Some(end)
-    }
-
-    /// Fault injection hook for mutation tests: returns which of a step's records to write. Returns all of them unless
-    /// a test has enabled a deliberate bug.
-    fn mutate_records(records: Vec<Record>) -> Vec<Record> {
-        records
-    }
-
-    /// Fault injection hook for mutation tests: returns the reply to send. The reply is unchanged unless a test has
-    /// enabled a deliberate bug.
-    fn mutate_reply(reply: Self::Reply) -> Self::Reply {
-        reply
+    fn recorded(_reply: &Self::Reply, end: i64) -> i64 {
+        end
     }
 }
 

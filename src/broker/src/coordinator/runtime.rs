@@ -32,6 +32,7 @@ use uuid::Uuid;
 use super::CoordinatorKind;
 use super::memory::{CoordinatorMemory, MemoryReservation};
 use super::pending::{CompletedReply, PendingRequests, Slot};
+use crate::metadata::OFFSETS_TOPIC;
 use crate::partition::Partition;
 
 /// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.
@@ -281,9 +282,13 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             self.reservation.set(machine.bytes());
             outcome
         };
-        if !outcome.records.is_empty()
-            && let Err(error) =
-                self.append_all(M::mutate_records(outcome.records), outcome.transaction)
+        let records = mutant::mutate(
+            Mutant::GroupEpochNotWritten,
+            outcome.records,
+            drop_group_records::<M>,
+        );
+        if !records.is_empty()
+            && let Err(error) = self.append_all(records, outcome.transaction)
         {
             self.discard_state(&error, outcome.replies);
             return false;
@@ -296,8 +301,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             if M::is_at_limit(&reply) {
                 self.reservation.memory().record_rejection();
             }
-            let durable = M::recorded(&reply, end).filter(|_| !early);
-            let result = Ok(M::mutate_reply(reply));
+            let durable = (!early).then(|| M::recorded(&reply, end));
+            let result = Ok(reply);
             self.waiting
                 .complete(to.0, CompletedReply { result, durable });
         }
@@ -464,6 +469,15 @@ pub(super) fn batch_of(records: &[Record], transaction: Option<(i64, i16)>) -> B
         });
     }
     builder.build()
+}
+
+/// Keeps only a group coordinator's committed offsets, whose keys have version 0 or 1. Only for
+/// [`Mutant::GroupEpochNotWritten`].
+fn drop_group_records<M: CoordinatorKind>(mut records: Vec<Record>) -> Vec<Record> {
+    if M::TOPIC.name == OFFSETS_TOPIC {
+        records.retain(|record| record.key.get(1).is_some_and(|version| *version < 2));
+    }
+    records
 }
 
 /// Returns how many records fit in a batch of `max` bytes, but at least one.

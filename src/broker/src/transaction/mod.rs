@@ -71,11 +71,11 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         markers::write_markers(broker, runtime, work, durable);
     }
 
-    fn recorded(reply: &Reply, end: i64) -> Option<i64> {
+    fn recorded(reply: &Reply, end: i64) -> i64 {
         match reply {
-            Reply::Added(Ok(added)) => Some(added.recorded),
-            Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => None,
-            _ => Some(end),
+            Reply::Added(Ok(added)) => added.recorded,
+            Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => 0,
+            _ => end,
         }
     }
 }
