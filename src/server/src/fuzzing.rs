@@ -9,11 +9,11 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use crate::connection::{ByteSource, ConnectionControl, FrameReader, Resources, scratch};
-use crate::limits::READ_STEP_BYTES;
-use crate::request_memory::RequestMemory;
+use crate::constants::READ_STEP_BYTES;
+use crate::memory::request_memory::RequestMemory;
+use crate::net::connection::{ByteSource, ConnectionControl, FrameReader, Resources, scratch};
 
-pub use crate::security::TlsRecords;
+pub use crate::net::tls::TlsRecords;
 
 /// A source that returns one chunk per read, then end of stream.
 struct Chunks(RefCell<VecDeque<Bytes>>);

@@ -6,6 +6,18 @@
 //! Invariants: responses are sent in request order; every buffer is charged to a memory budget before it is filled,
 //! except for a few small ones per connection; input from a socket is validated, never asserted.
 //!
+//! | module | contents |
+//! |---|---|
+//! | `lifecycle` | startup, shutdown and the main task of each shard |
+//! | `handlers` | one file per Kafka API |
+//! | `request` | decoding, the API table and dispatch to handlers |
+//! | `security` | SASL, authorization, client quotas and the audit log |
+//! | `shard` | the per-shard state that handlers use |
+//! | `net` | listeners, TLS, connections and their limits |
+//! | `config` | the startup configuration and the advertised addresses |
+//! | `memory` | memory budgets |
+//! | `observability` | request timings and the admin API's queries |
+//!
 //! Start a server with a [`ServerConfig`]:
 //! ```no_run
 //! # use tailwater_server::{Server, ServerConfig};
@@ -19,52 +31,32 @@
 //! }
 //! ```
 
-mod accept;
-mod acceptor;
-mod admission;
-mod apis;
-mod barrier;
-mod boot;
 mod config;
-mod connection;
-mod connection_quotas;
+mod constants;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod handlers;
-mod identity;
-mod large_replies;
-mod latency_target;
-mod limits;
+mod lifecycle;
 mod memory;
-mod patterns;
-mod per_shard;
-mod program;
-mod registry;
-mod request_memory;
-mod router;
+mod net;
+mod observability;
+mod request;
 mod security;
-mod server;
 mod shard;
-mod shard_ports;
-mod shard_query;
-mod slow_clients;
-mod slow_request;
-mod stages;
-mod staging;
 
 pub use config::{
     Advertised, CONSOLE_USER, ConnectionLimits, ListenerConfig, SecurityConfig, ServerConfig,
     ShardDirect,
 };
 pub use error::{ServeError, StartError};
-pub use memory::MemoryPlan;
-pub use program::ServerContext;
+pub use lifecycle::server::{ListenerInfo, RunningServer, Server, ShardInfo, StartInfo};
+pub use lifecycle::shard_main::ServerContext;
+pub use memory::plan::MemoryPlan;
+pub use observability::request_stages::Stages;
+pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use security::{FirstUser, Mechanism, OAuth, Protocol, Sasl};
-pub use server::{ListenerInfo, RunningServer, Server, ShardInfo, StartInfo};
-pub use shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
-pub use stages::Stages;
 pub use tailwater_broker::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};
 pub use tailwater_shards::{Engine, PollMode};

@@ -14,23 +14,21 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, Stream, count, now, spawn_blocking, timeout};
 
 use crate::config::ConnectionLimits;
-use crate::connection::{self, CloseReason, FrameError, Resources, Scratch, Transport};
-use crate::connection_quotas::ConnectionPermit;
-use crate::identity::Identity;
-use crate::large_replies::LargeReplies;
-use crate::limits::{AUTH_TIMEOUT, AUTH_WARNING_INTERVAL, CONCURRENT_AUTHS_MAX};
-use crate::memory::MemoryPlan;
-use crate::patterns::PatternQueue;
-use crate::program::ServerContext;
-use crate::registry::Registry;
-use crate::request_memory::RequestMemory;
-use crate::router::{Router, Session};
-use crate::security::{
-    Access, Action, Audit, Event, HandshakeError, ListenerSecurity, SaslAuthenticator, Tls,
-    TlsShared,
-};
-use crate::shard_query::ShardQueries;
-use crate::slow_clients::{self, SlowClientEvictor};
+use crate::config::advertised_brokers::Identity;
+use crate::constants::{AUTH_TIMEOUT, AUTH_WARNING_INTERVAL, CONCURRENT_AUTHS_MAX};
+use crate::lifecycle::shard_main::ServerContext;
+use crate::memory::plan::MemoryPlan;
+use crate::memory::request_memory::RequestMemory;
+use crate::net::connection::{self, CloseReason, FrameError, Resources, Scratch, Transport};
+use crate::net::connection_quotas::ConnectionPermit;
+use crate::net::connection_registry::Registry;
+use crate::net::slow_client_evictor::{self, SlowClientEvictor};
+use crate::net::tls::{HandshakeError, Tls, TlsShared};
+use crate::observability::shard_query::ShardQueries;
+use crate::request::large_responses::LargeReplies;
+use crate::request::regex_queue::PatternQueue;
+use crate::request::router::{Router, Session};
+use crate::security::{Access, Action, Audit, Event, ListenerSecurity, SaslAuthenticator};
 
 /// The listener-specific state that a shard's server uses: advertised brokers and security settings.
 #[derive(Clone)]
@@ -198,7 +196,7 @@ impl Shard {
             replies: self.replies.clone(),
         };
         tailwater_shards::spawn("slow client evictor", pressure.watch()).detach();
-        let unfinished = slow_clients::close_unfinished(Rc::clone(&self.registry));
+        let unfinished = slow_client_evictor::close_unfinished(Rc::clone(&self.registry));
         tailwater_shards::spawn("unfinished frames", unfinished).detach();
         if let Some(idle_max) = self.limits.idle_max {
             let registry = Rc::clone(&self.registry);

@@ -15,7 +15,7 @@ use tailwater_wire::messages::{BrokerId, TopicName};
 use tailwater_wire::produce::CurrentLeader;
 use tailwater_wire::{NodeEndpoint, StrBytes, TopicRef};
 
-use crate::identity::{Identity, Node};
+use crate::config::advertised_brokers::{Identity, Node};
 use crate::security::Authorizer;
 use crate::shard::Shard;
 

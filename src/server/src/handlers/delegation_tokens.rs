@@ -21,8 +21,8 @@ use tailwater_wire::{Response, StrBytes};
 use uuid::Uuid;
 
 use super::common::text;
-use crate::identity::kafka_uuid;
-use crate::router::RequestContext;
+use crate::config::advertised_brokers::kafka_uuid;
+use crate::request::router::RequestContext;
 use crate::security::Change;
 use crate::shard::Shard;
 

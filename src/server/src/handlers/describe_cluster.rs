@@ -5,8 +5,8 @@ use tailwater_wire::messages::describe_cluster_response::DescribeClusterBroker;
 use tailwater_wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
 
 use super::common::{broker_id, text};
-use crate::identity::Node;
-use crate::router::RequestContext;
+use crate::config::advertised_brokers::Node;
+use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 /// The endpoint type of brokers; controllers have 2.

@@ -22,11 +22,11 @@ use tailwater_wire::produce::CurrentLeader;
 use tailwater_wire::{BorrowedTopicRef, Encoded, RequestHeader, Response, WireError};
 
 use super::common::{current_leader, endpoints, isolation, milliseconds, topic_key};
-use crate::connection::Reply;
-use crate::limits::FETCH_WAIT_MAX;
-use crate::router::{RequestContext, encode, encoded};
+use crate::constants::FETCH_WAIT_MAX;
+use crate::net::connection::Reply;
+use crate::observability::request_stages::Stages;
+use crate::request::router::{RequestContext, encode, encoded};
 use crate::shard::Shard;
-use crate::stages::Stages;
 
 /// The first version that identifies topics by ID.
 const TOPIC_IDS_FROM: i16 = 13;

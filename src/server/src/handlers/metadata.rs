@@ -20,8 +20,8 @@ use tailwater_wire::{Response, StrBytes};
 use uuid::Uuid;
 
 use super::common::{broker_id, leader, topic_name};
-use crate::identity::Node;
-use crate::router::RequestContext;
+use crate::config::advertised_brokers::Node;
+use crate::request::router::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
 use crate::shard::Shard;
 

@@ -18,10 +18,10 @@ use tailwater_wire::produce::{
 use tailwater_wire::{Request, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
-use crate::connection::InFlightRequest;
-use crate::router::Incoming;
+use crate::net::connection::InFlightRequest;
+use crate::observability::slow_request::SlowRequestInfo;
+use crate::request::router::Incoming;
 use crate::shard::Shard;
-use crate::slow_request::SlowRequestInfo;
 
 /// The first version that allows zstd compression (KIP-110).
 const ZSTD_FROM: i16 = 7;

@@ -12,11 +12,11 @@ use tailwater_wire::messages::{
 use tailwater_wire::{ApiKey, Encoded, Request, RequestHeader, Response};
 
 use super::common::text;
-use crate::connection::Reply;
-use crate::router::{RequestContext, encode};
+use crate::net::connection::Reply;
+use crate::observability::request_stages::Stages;
+use crate::request::router::{RequestContext, encode};
 use crate::security::{Action, AuthFailure, Event, Step};
 use crate::shard::Shard;
-use crate::stages::Stages;
 
 /// The first SaslHandshake version after which SASL messages are wrapped in SaslAuthenticate requests.
 const WRAPPED_FROM: i16 = 1;

@@ -22,7 +22,7 @@ use tailwater_wire::messages::{
 };
 
 use super::common::{message, text};
-use crate::router::RequestContext;
+use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn describe(

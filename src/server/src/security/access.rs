@@ -1,7 +1,7 @@
 //! Authorization of a connection's requests.
 //!
 //! Handlers check each resource in a request with an [`Authorizer`] before they act on it or reveal anything. The
-//! permissions that an API may check are listed in its row in `apis`; checking any other is a bug and panics.
+//! permissions that an API may check are listed in its row in `api_table`; checking any other is a bug and panics.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -13,8 +13,8 @@ use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
 
 use super::{Action, Audit, Change, Event};
-use crate::apis::Api;
-use crate::router::RequestContext;
+use crate::request::api_table::Api;
+use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 /// The name of the cluster resource.

@@ -12,7 +12,7 @@ use tailwater_security::{Mapping, Principal, Scram};
 use tailwater_shards::Instant;
 
 use crate::config::{CONSOLE_USER, ListenerConfig};
-use crate::limits::PROVIDER_RETRY;
+use crate::constants::PROVIDER_RETRY;
 
 /// A listener's security protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,9 @@
-//! Encryption, authentication, authorization, quotas and auditing for client connections.
+//! Authentication, authorization, quotas and auditing for client connections.
 //!
-//! Contains a listener's security settings ([`ListenerSecurity`]), TLS ([`Tls`]), SASL ([`SaslAuthenticator`]), authorization for handlers
-//! ([`Authorizer`]), quota accounting ([`QuotaTracker`]), the audit log ([`Audit`]), and the periodic reloading of
-//! certificates and keys. The rules themselves are in `tailwater_security`.
+//! Contains a listener's security settings ([`ListenerSecurity`]), SASL ([`SaslAuthenticator`]), authorization for
+//! handlers ([`Authorizer`]), quota accounting ([`QuotaTracker`]), the audit log ([`Audit`]), and the periodic
+//! reloading of certificates and keys. The rules themselves are in `tailwater_security`, and the TLS record layer is in
+//! `net`.
 
 mod access;
 mod audit;
@@ -10,7 +11,6 @@ mod listener_security;
 mod quota_tracker;
 pub(crate) mod refresh;
 mod sasl;
-mod tls;
 
 pub(crate) use access::{AUTHORIZED_OPERATIONS_OMITTED, Access, Authorizer};
 pub(crate) use audit::{Action, Audit, AuditSink, Change, Event, Recorder};
@@ -19,6 +19,3 @@ pub use listener_security::{Mechanism, OAuth, Protocol, Sasl};
 pub(crate) use quota_tracker::QuotaTracker;
 pub use refresh::FirstUser;
 pub(crate) use sasl::{AuthFailure, AuthStateError, SaslAuthenticator, Step};
-#[cfg(feature = "fuzzing")]
-pub use tls::TlsRecords;
-pub(crate) use tls::{HandshakeError, Tls, TlsShared};

@@ -12,8 +12,8 @@ use tailwater_security::{Bucket, QuotaKey};
 use tailwater_shards::{Counter, count, now};
 use tailwater_wire::ApiKey;
 
-use crate::limits::REQUEST_QUOTA_WAIT_MAX;
-use crate::router::RequestContext;
+use crate::constants::REQUEST_QUOTA_WAIT_MAX;
+use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 /// A quota's token bucket and its rate per second.

@@ -10,8 +10,8 @@ use tailwater_security::{ITERATIONS_DEFAULT, Scram, random_bytes};
 use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
 
 use super::ListenerSecurity;
+use crate::constants::SECURITY_REFRESH_INTERVAL;
 use crate::error::StartError;
-use crate::limits::SECURITY_REFRESH_INTERVAL;
 use crate::shard::Shard;
 
 /// The Kafka config key for a listener's keystore file.

@@ -19,7 +19,7 @@ use tailwater_wire::ApiKey;
 
 use super::{Access, ListenerSecurity, Mechanism};
 use crate::config::CONSOLE_USER;
-use crate::limits::SASL_MESSAGE_BYTES_MAX;
+use crate::constants::SASL_MESSAGE_BYTES_MAX;
 use crate::shard::Shard;
 
 /// The longest name of a SASL mechanism (RFC 4422, section 3.1).

@@ -10,7 +10,7 @@ use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{Counter, count, wall_clock_ms};
 use tailwater_wire::ApiKey;
 
-use crate::limits::{AUDIT_FAILURES_MAX, AUDIT_FAILURES_PER_CLIENT_MAX, AUDIT_SUCCESSES_MAX};
+use crate::constants::{AUDIT_FAILURES_MAX, AUDIT_FAILURES_PER_CLIENT_MAX, AUDIT_SUCCESSES_MAX};
 
 /// The maximum stored length of a name in an event, in bytes. A topic name always fits.
 const NAME_BYTES_MAX: usize = 256;

@@ -35,8 +35,8 @@ use events::{Category, EventTable};
 pub(crate) use recorder::Recorder;
 pub(crate) use sink::AuditSink;
 
-use crate::limits::{AUDIT_ACCESS_INTERVAL, AUDIT_CHANGES_MAX, AUDIT_INTERVAL, AUDIT_STOP_MAX};
-use crate::router::RequestContext;
+use crate::constants::{AUDIT_ACCESS_INTERVAL, AUDIT_CHANGES_MAX, AUDIT_INTERVAL, AUDIT_STOP_MAX};
+use crate::request::router::RequestContext;
 
 /// The lines that are formatted and written at a time, which bounds the work between two yields.
 const LINES_PER_WRITE: usize = 128;

@@ -11,10 +11,10 @@ use tailwater_wire::{Request, Response, messages as m};
 
 use super::Audit;
 use super::change::{AclBinding, Change, RENEWERS_MAX, Text};
+use crate::config::advertised_brokers::kafka_uuid;
+use crate::constants::AUDIT_WRITE_WAIT_MAX;
 use crate::handlers;
-use crate::identity::kafka_uuid;
-use crate::limits::AUDIT_WRITE_WAIT_MAX;
-use crate::router::RequestContext;
+use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 /// The IncrementalAlterConfigs operation code for SET.

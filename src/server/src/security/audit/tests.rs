@@ -10,7 +10,7 @@ use tailwater_wire::ApiKey;
 
 use super::change::Text;
 use super::*;
-use crate::limits::{AUDIT_FAILURES_MAX, AUDIT_FAILURES_PER_CLIENT_MAX, AUDIT_SUCCESSES_MAX};
+use crate::constants::{AUDIT_FAILURES_MAX, AUDIT_FAILURES_PER_CLIENT_MAX, AUDIT_SUCCESSES_MAX};
 
 fn audit() -> Audit {
     Audit::new(Arc::new(AuditSink::Topic("unused".to_owned())))

@@ -1,0 +1,413 @@
+//! The bound and advertised addresses: the bootstrap address and, with shard-direct routing, a port and broker ID per
+//! shard.
+//!
+//! Invalid combinations are rejected here. Unavailable ports are detected when binding.
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+
+use tailwater_broker::{Nodes, SHARD_IDS, ShardConfigs};
+use tailwater_shards::ShardId;
+use tailwater_wire::StrBytes;
+
+use crate::config::advertised_brokers::Node;
+use crate::config::{Advertised, ListenerConfig, ServerConfig};
+use crate::error::StartError;
+
+impl ServerConfig {
+    /// Validates the listeners' addresses and ports.
+    ///
+    /// # Errors
+    /// A message that names the invalid setting.
+    pub(crate) fn check_addresses(&self) -> Result<(), StartError> {
+        let shards = self.cpus.len();
+        let mut taken: Vec<(&ListenerConfig, RangeInclusive<u16>)> = Vec::new();
+        for listener in &self.listeners {
+            listener.check(shards)?;
+            for ports in listener
+                .ports(shards)
+                .into_iter()
+                .filter(|ports| *ports.start() != 0)
+            {
+                let meets = |(other, held): &&(&ListenerConfig, RangeInclusive<u16>)| {
+                    held.start() <= ports.end()
+                        && ports.start() <= held.end()
+                        && other.listen.ip() == listener.listen.ip()
+                };
+                if let Some((other, _)) = taken.iter().find(meets) {
+                    return Err(StartError::Config(format!(
+                        "listeners {} and {} both use port {}",
+                        other.name,
+                        listener.name,
+                        ports.start()
+                    )));
+                }
+                taken.push((listener, ports));
+            }
+        }
+        let spare = i32::try_from(shards)
+            .ok()
+            .and_then(|n| i32::MAX.checked_sub(n - 1));
+        let most = spare.map_or(0, |spare| spare / SHARD_IDS);
+        let is_too_large = self.node_id > most || shards > usize::try_from(SHARD_IDS).unwrap_or(0);
+        if self.has_shard_ports() && is_too_large {
+            return Err(StartError::Config(format!(
+                "node-id={} is too large for shard-direct: the broker IDs of the {shards} shards start at {SHARD_IDS} * node-id, so the maximum is {most}",
+                self.node_id
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses for each shard to bind, in listener order. Each list is empty without shard-direct
+    /// routing.
+    pub(crate) fn shard_addrs(&self) -> Vec<Vec<SocketAddr>> {
+        let of = |shard| {
+            let listeners = self.listeners.iter();
+            listeners
+                .filter_map(|own| {
+                    let port = nth_port(own.shard_direct.as_ref()?.port_base, shard);
+                    Some(SocketAddr::new(own.listen.ip(), port))
+                })
+                .collect()
+        };
+        (0..self.cpus.len()).map(of).collect()
+    }
+
+    /// Returns the brokers advertised on a listener, given the bound bootstrap address `addr` and the shards'
+    /// addresses.
+    pub(crate) fn nodes(
+        &self,
+        listener: &ListenerConfig,
+        addr: SocketAddr,
+        shards: &[SocketAddr],
+    ) -> Vec<Node> {
+        let Some(direct) = &listener.shard_direct else {
+            return vec![self.node(self.node_id, addr, listener.advertise.as_ref(), 0)];
+        };
+        let shards = shards.iter().enumerate();
+        shards
+            .map(|(shard, addr)| {
+                let id = i32::try_from(shard).expect("validated by check_addresses");
+                let id = self.node_id * SHARD_IDS + id;
+                self.node(id, *addr, direct.advertise.as_ref(), shard)
+            })
+            .collect()
+    }
+
+    fn node(
+        &self,
+        id: i32,
+        addr: SocketAddr,
+        advertise: Option<&Advertised>,
+        shard: usize,
+    ) -> Node {
+        let (host, port) = match advertise {
+            Some(Advertised { host, port: 0 }) => (host.clone(), addr.port()),
+            Some(Advertised { host, port }) => (host.clone(), nth_port(*port, shard)),
+            None => (addr.ip().to_string(), addr.port()),
+        };
+        Node {
+            id,
+            host: StrBytes::from(host),
+            port,
+            rack: self.broker.get("broker.rack").cloned().map(StrBytes::from),
+        }
+    }
+
+    /// Returns the broker IDs and per-broker configs for the `broker` crate. `shards` has the bound addresses, by shard
+    /// and then by listener.
+    pub(crate) fn broker_nodes(&self, shards: &[Vec<SocketAddr>]) -> Nodes {
+        if !self.has_shard_ports() {
+            return Nodes::one(self.node_id);
+        }
+        let of_listener = |(index, listener): (usize, &ListenerConfig)| {
+            let addrs: Vec<SocketAddr> = shards
+                .iter()
+                .filter_map(|own| own.get(index))
+                .copied()
+                .collect();
+            self.nodes(listener, listener.listen, &addrs)
+        };
+        let nodes: Vec<Vec<Node>> = self.listeners.iter().enumerate().map(of_listener).collect();
+        let configs = shards.iter().enumerate().map(|(shard, addrs)| {
+            let own = nodes.iter().filter_map(|nodes| nodes.get(shard));
+            shard_configs(&self.listeners, &own.collect::<Vec<_>>(), addrs)
+        });
+        let all = Nodes::each_shard(self.node_id, configs.collect());
+        for (index, node) in (0_u16..).zip(nodes.iter().flatten().take(shards.len())) {
+            assert_eq!(
+                all.id(ShardId(index)),
+                node.id,
+                "the server and the broker derive the same broker IDs"
+            );
+        }
+        all
+    }
+}
+
+impl ListenerConfig {
+    /// Returns the listener's port ranges: the bootstrap port and the shards' ports.
+    fn ports(&self, shards: usize) -> Vec<RangeInclusive<u16>> {
+        let own = self.listen.port();
+        let direct = self.shard_direct.as_ref().map(|direct| {
+            let last = nth_port(direct.port_base, shards.saturating_sub(1));
+            direct.port_base..=last
+        });
+        [Some(own..=own), direct].into_iter().flatten().collect()
+    }
+
+    fn check(&self, shards: usize) -> Result<(), StartError> {
+        let refuse = |error_message: String| Err(StartError::Config(error_message));
+        let Some(direct) = &self.shard_direct else {
+            if self.listen.ip().to_canonical().is_unspecified() && self.advertise.is_none() {
+                return refuse(format!(
+                    "listening on {} requires an advertised address for clients; set --advertise",
+                    self.listen
+                ));
+            }
+            return Ok(());
+        };
+        if self.advertise.is_some() {
+            return refuse(
+                "shard-direct advertises the shards' own addresses; set \
+                 advertise-shards in place of advertise"
+                    .to_owned(),
+            );
+        }
+        if self.listen.ip().to_canonical().is_unspecified() && direct.advertise.is_none() {
+            return refuse(format!(
+                "listening on {} requires an advertised address for clients; set --advertise-shards",
+                self.listen
+            ));
+        }
+        let (listen, base) = (self.listen.port(), direct.port_base);
+        let last = last_port("shard-port-base", base, shards)?;
+        if base != 0 && (base..=last).contains(&listen) {
+            return refuse(format!(
+                "shard-port-base={base} with {shards} shards uses ports {base} to {last}, which include the listen port {listen}"
+            ));
+        }
+        if let Some(Advertised { port, .. }) = &direct.advertise {
+            last_port("advertise-shards", *port, shards)?;
+            if base == 0 && *port != 0 {
+                return refuse(format!(
+                    "advertise-shards starts at port {port}, but shard-port-base=0 picks arbitrary ports; set both, or advertise port 0"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the last shard's port, or 0 if ports are assigned automatically.
+fn last_port(key: &str, base: u16, shards: usize) -> Result<u16, StartError> {
+    let last = u16::try_from(shards.saturating_sub(1)).ok();
+    match last.and_then(|last| base.checked_add(last)) {
+        _ if base == 0 => Ok(0),
+        Some(last) => Ok(last),
+        None => Err(StartError::Config(format!(
+            "{key} starts at port {base}, so {shards} shards would exceed port 65535"
+        ))),
+    }
+}
+
+fn nth_port(base: u16, shard: usize) -> u16 {
+    if base == 0 {
+        return 0;
+    }
+    let shard = u16::try_from(shard).expect("validated by check_addresses");
+    base.checked_add(shard)
+        .expect("validated by check_addresses")
+}
+
+/// Returns the configs that are specific to one shard's broker. `nodes` has that broker as advertised on each listener.
+fn shard_configs(
+    listeners: &[ListenerConfig],
+    nodes: &[&Node],
+    addrs: &[SocketAddr],
+) -> ShardConfigs {
+    let id = nodes
+        .first()
+        .map_or_else(String::new, |node| node.id.to_string());
+    let listed = |addresses: Vec<String>| {
+        let named = listeners.iter().zip(addresses);
+        let named = named.map(|(listener, address)| format!("{}://{address}", listener.name));
+        named.collect::<Vec<_>>().join(",")
+    };
+    let listens = listed(addrs.iter().map(SocketAddr::to_string).collect());
+    let advertised_listeners = listed(nodes.iter().map(|node| node.address()).collect());
+    [
+        ("broker.id", id.clone()),
+        ("node.id", id),
+        ("listeners", listens),
+        ("advertised.listeners", advertised_listeners),
+    ]
+    .map(|(name, value)| (name.to_owned(), value))
+    .to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ShardDirect;
+
+    fn config(port_base: u16, shards: usize) -> ServerConfig {
+        let mut config = crate::config::tests::config(1 << 30, None);
+        config.cpus = vec![0; shards];
+        let listener = &mut config.listeners[0];
+        listener.listen = SocketAddr::from(([127, 0, 0, 1], 9092));
+        listener.shard_direct = Some(ShardDirect {
+            port_base,
+            advertise: None,
+        });
+        config
+    }
+
+    fn advertised(host: &str, port: u16) -> Option<Advertised> {
+        let host = host.to_owned();
+        Some(Advertised { host, port })
+    }
+
+    fn nodes(config: &ServerConfig) -> Vec<Node> {
+        let listener = &config.listeners[0];
+        let shards: Vec<SocketAddr> = config.shard_addrs().iter().map(|own| own[0]).collect();
+        config.nodes(listener, listener.listen, &shards)
+    }
+
+    fn rejection(config: &ServerConfig) -> String {
+        config.check_addresses().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn each_shard_has_the_next_port_and_the_next_id() {
+        let mut config = config(9100, 3);
+        config.node_id = 7;
+        config.check_addresses().unwrap();
+        let shards = config.shard_addrs();
+        let ports: Vec<u16> = shards.iter().map(|own| own[0].port()).collect();
+        assert_eq!(ports, [9100, 9101, 9102]);
+        let advertised_listeners = |config: &ServerConfig| -> Vec<(i32, String, u16)> {
+            let nodes = nodes(config);
+            let node = |node: Node| (node.id, node.host.to_string(), node.port);
+            nodes.into_iter().map(node).collect()
+        };
+        let here = |id, port| (id, "127.0.0.1".to_owned(), port);
+        assert_eq!(
+            advertised_listeners(&config),
+            [here(7000, 9100), here(7001, 9101), here(7002, 9102)]
+        );
+        if let Some(direct) = &mut config.listeners[0].shard_direct {
+            direct.advertise = advertised("outside", 19_000);
+        }
+        config.check_addresses().unwrap();
+        assert_eq!(
+            advertised_listeners(&config)[2],
+            (7002, "outside".to_owned(), 19_002)
+        );
+        let nodes = config.broker_nodes(&shards);
+        assert!(nodes.has(7002) && !nodes.has(7));
+    }
+
+    #[test]
+    fn rejects_overlapping_or_out_of_range_ports() {
+        let message = rejection(&config(9090, 3));
+        assert!(
+            message.contains("9090 to 9092") && message.contains("9092"),
+            "{message}"
+        );
+        config(9090, 2).check_addresses().unwrap();
+        config(9093, 3).check_addresses().unwrap();
+        config(65_534, 2).check_addresses().unwrap();
+        let message = rejection(&config(65_534, 3));
+        assert!(
+            message.contains("65534") && message.contains("65535"),
+            "{message}"
+        );
+        let mut advertising = config(9100, 3);
+        if let Some(direct) = &mut advertising.listeners[0].shard_direct {
+            direct.advertise = advertised("h", 65_534);
+        }
+        assert!(rejection(&advertising).contains("advertise-shards"));
+        let mut free = config(0, 3);
+        free.check_addresses().unwrap();
+        if let Some(direct) = &mut free.listeners[0].shard_direct {
+            direct.advertise = advertised("h", 9100);
+        }
+        assert!(rejection(&free).contains("shard-port-base=0"));
+    }
+
+    #[test]
+    fn rejects_node_id_that_overflows_shard_broker_ids() {
+        let mut config = config(9100, 3);
+        config.node_id = i32::MAX / SHARD_IDS;
+        config.check_addresses().unwrap();
+        assert_eq!(nodes(&config)[2].id, 2_147_483_002);
+        config.node_id += 1;
+        let message = rejection(&config);
+        assert!(
+            message.contains("node-id=2147484") && message.contains("2147483"),
+            "{message}"
+        );
+        config.cpus = vec![0; 700];
+        config.node_id -= 1;
+        assert!(rejection(&config).contains("2147482"));
+    }
+
+    #[test]
+    fn ipv6_host_is_bare_in_metadata_and_bracketed_in_addresses() {
+        let mut config = config(9100, 1);
+        config.listeners[0]
+            .listen
+            .set_ip(std::net::Ipv6Addr::LOCALHOST.into());
+        let shards = config.shard_addrs();
+        let node = &nodes(&config)[0];
+        assert_eq!((&*node.host, &*node.address()), ("::1", "[::1]:9100"));
+        let configs = shard_configs(&config.listeners, &[node], &shards[0]);
+        let address = "PLAINTEXT://[::1]:9100".to_owned();
+        assert!(configs.contains(&("advertised.listeners".to_owned(), address)));
+        config.listeners[0].shard_direct = None;
+        config.listeners[0].advertise = advertised("fd00::7", 9092);
+        let pairs = config.broker_pairs();
+        assert_eq!(pairs["advertised.listeners"], "PLAINTEXT://[fd00::7]:9092");
+    }
+
+    #[test]
+    fn wildcard_listener_requires_advertised_address() {
+        let mut config = config(9100, 2);
+        config.listeners[0].listen.set_ip([0, 0, 0, 0].into());
+        assert!(rejection(&config).contains("advertise-shards"));
+        if let Some(direct) = &mut config.listeners[0].shard_direct {
+            direct.advertise = advertised("h", 0);
+        }
+        config.check_addresses().unwrap();
+        assert_eq!(nodes(&config)[1].port, 9101);
+        config.listeners[0].advertise = advertised("h", 9092);
+        assert!(rejection(&config).contains("in place of advertise"));
+    }
+
+    #[test]
+    fn two_listeners_have_ports_of_their_own() {
+        let mut config = config(9100, 2);
+        let mut inside = config.listeners[0].clone();
+        inside.name = "INSIDE".to_owned();
+        inside.listen.set_port(9093);
+        if let Some(direct) = &mut inside.shard_direct {
+            direct.port_base = 9101;
+        }
+        config.listeners.push(inside);
+        let message = rejection(&config);
+        assert!(
+            message.contains("INSIDE") && message.contains("9101"),
+            "{message}"
+        );
+        if let Some(direct) = &mut config.listeners[1].shard_direct {
+            direct.port_base = 9102;
+        }
+        config.check_addresses().unwrap();
+        let shards = config.shard_addrs();
+        let ports: Vec<u16> = shards.concat().iter().map(SocketAddr::port).collect();
+        assert_eq!(ports, [9100, 9102, 9101, 9103]);
+        assert!(config.broker_nodes(&shards).has(1001));
+    }
+}

@@ -1,0 +1,294 @@
+//! The server's startup configuration, as typed values with units.
+//!
+//! Reading files, flags and environment variables is left to the caller.
+
+mod addresses;
+pub(crate) mod advertised_brokers;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tailwater_security::tls::{Secret, ServerTls};
+use tailwater_shadow::ShadowConfig;
+use tailwater_shards::{Engine, PollMode};
+
+use crate::config::advertised_brokers::host_and_port;
+use crate::memory::plan::MemoryPlan;
+use crate::memory::request_memory::large_frames_bytes;
+use crate::security::{FirstUser, Protocol, Sasl};
+
+/// The Kafka config key for the maximum request size.
+const REQUEST_BYTES_MAX: &str = "socket.request.max.bytes";
+
+/// The host and port advertised to clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Advertised {
+    /// A hostname or address as it appears in Metadata responses; IPv6 addresses have no brackets.
+    pub host: String,
+    /// The port; 0 means the bound port.
+    pub port: u16,
+}
+
+/// Shard-direct routing: each shard listens on its own port and is advertised as a separate broker, so that requests
+/// arrive at the shard that owns their partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardDirect {
+    /// Shard i listens on this port + i, at the IP address of `listen`; 0 picks any free ports.
+    pub port_base: u16,
+    /// The advertised address: shard i is at this port + i, or at its bound port if this port is 0. `None` advertises
+    /// the bound addresses.
+    pub advertise: Option<Advertised>,
+}
+
+/// A listener's address and security settings.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ListenerConfig {
+    /// The listener's name in `listeners`, in upper case.
+    pub name: String,
+    /// The address to bind; port 0 picks any free port.
+    pub listen: SocketAddr,
+    /// The advertised address. `None` advertises the bound address, which must then not be 0.0.0.0. Must be `None` with
+    /// `shard_direct`, which has its own advertised address.
+    pub advertise: Option<Advertised>,
+    /// Advertises each shard as a separate broker; `None` advertises a single broker. Must be set on all listeners or
+    /// none.
+    pub shard_direct: Option<ShardDirect>,
+    /// TLS settings; `None` for plaintext.
+    pub tls: Option<ServerTls>,
+    /// SASL settings; `None` if clients do not authenticate with SASL.
+    pub sasl: Option<Sasl>,
+    /// Whether the listener overrides the global `ssl.keystore.location`.
+    pub has_own_keystore: bool,
+    /// `ssl.principal.mapping.rules`.
+    pub principal_mapping: String,
+}
+
+impl ListenerConfig {
+    /// Creates a listener without TLS or authentication.
+    pub fn plaintext(listen: SocketAddr) -> Self {
+        Self {
+            name: "PLAINTEXT".to_owned(),
+            listen,
+            advertise: None,
+            shard_direct: None,
+            tls: None,
+            sasl: None,
+            has_own_keystore: false,
+            principal_mapping: "DEFAULT".to_owned(),
+        }
+    }
+
+    /// Returns the listener's security protocol.
+    pub fn protocol(&self) -> Protocol {
+        Protocol {
+            encrypts: self.tls.is_some(),
+            logs_in: self.sasl.is_some(),
+        }
+    }
+}
+
+/// The user name of the web console on listeners that require authentication.
+pub const CONSOLE_USER: &str = "tailwater-console";
+
+/// Security settings shared by all listeners.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct SecurityConfig {
+    /// `delegation.token.secret.key`.
+    pub token_secret: Option<Secret>,
+    /// The user that is created at first startup.
+    pub first_user: Option<FirstUser>,
+    /// The audit log's destination: a file, or `topic:NAME`.
+    pub audit_log: Option<String>,
+    /// The password of [`CONSOLE_USER`], accepted only from loopback. Generated for each process.
+    pub console: Option<Secret>,
+}
+
+/// Limits on client connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// `max.connections`: the limit across all shards. Further connections are closed immediately.
+    pub connections_max: usize,
+    /// `max.connections.per.ip`: the limit per client address. Further connections are closed immediately.
+    pub connections_per_ip_max: usize,
+    /// `connections.max.idle.ms`: a connection with no request in flight is closed after this time; a waiting fetch
+    /// counts as in flight. `None` disables the timeout.
+    pub idle_max: Option<Duration>,
+    /// `socket.request.max.bytes`: a larger frame closes its connection.
+    pub request_bytes_max: usize,
+}
+
+impl Default for ConnectionLimits {
+    /// Returns Kafka's defaults, except that the number of connections is limited.
+    fn default() -> Self {
+        Self {
+            connections_max: 100_000,
+            connections_per_ip_max: usize::MAX,
+            idle_max: Some(Duration::from_secs(600)),
+            request_bytes_max: 100 * 1024 * 1024,
+        }
+    }
+}
+
+/// The complete configuration of a server.
+#[derive(Debug, Clone)]
+pub struct ServerConfig {
+    /// The listeners; at least one is required.
+    pub listeners: Vec<ListenerConfig>,
+    /// Authentication and audit settings.
+    pub security: SecurityConfig,
+    /// The data directory. Created if it does not exist.
+    pub data_dir: PathBuf,
+    /// Directory of the write-ahead log; `None` is inside the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// Directory of the shards' staging buffers, which let acks=1 produces be acknowledged before the WAL write.
+    /// Relative to the data directory. With `None`, acks=1 waits for the WAL write.
+    pub staging_dir: Option<PathBuf>,
+    /// Size of each shard's write-ahead log, in bytes.
+    pub wal_bytes: u64,
+    /// The maximum size of one WAL batch in bytes, unless a single record batch is larger.
+    pub wal_batch_bytes_max: usize,
+    /// The maximum number of concurrent WAL writes per shard.
+    pub wal_in_flight_max: usize,
+    /// Appends are rejected while free disk space is below this many bytes.
+    pub disk_reserve_bytes: u64,
+    /// This broker's id.
+    pub node_id: i32,
+    /// The CPUs to pin shards to, one per shard. The length is the number of shards.
+    pub cpus: Vec<usize>,
+    /// Whether idle shards sleep or busy-poll.
+    pub poll: PollMode,
+    /// The I/O engine; `None` selects one automatically.
+    pub engine: Option<Engine>,
+    /// The target p99.9 latency of durable acknowledgements. Background I/O is throttled to meet it. `None` disables
+    /// this throttling.
+    pub latency_target: Option<Duration>,
+    /// Memory for all shards together, in bytes: request frames, write buffers and read caches.
+    pub memory_bytes: u64,
+    /// Connection limits.
+    pub limits: ConnectionLimits,
+    /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate parses and
+    /// validates them.
+    pub broker: BTreeMap<String, String>,
+    /// The topics to mirror from another cluster, if any.
+    pub shadow: Option<ShadowConfig>,
+}
+
+impl ServerConfig {
+    /// Returns the broker configs that were set, plus this struct's fields under their Kafka names, so that
+    /// DescribeConfigs reports the effective values.
+    pub(crate) fn broker_pairs(&self) -> BTreeMap<String, String> {
+        let mut pairs = self.broker.clone();
+        let mut put = |name: &str, value: String| pairs.insert(name.to_owned(), value);
+        for name in ["broker.id", "node.id"] {
+            put(name, self.node_id.to_string());
+        }
+        for name in ["log.dir", "log.dirs"] {
+            put(name, self.data_dir.display().to_string());
+        }
+        let listeners = self.listeners.iter();
+        let listeners = listeners.map(|own| format!("{}://{}", own.name, own.listen));
+        put("listeners", listeners.collect::<Vec<_>>().join(","));
+        // A shard's memory may cap the request size below the default, so report the effective limit.
+        let request = self.request_bytes_max();
+        if request < self.limits.request_bytes_max {
+            put(REQUEST_BYTES_MAX, request.to_string());
+        }
+        let advertised_listeners = self.listeners.iter().filter_map(|own| {
+            let Advertised { host, port } = own.advertise.as_ref()?;
+            Some(format!("{}://{}", own.name, host_and_port(host, *port)))
+        });
+        let advertised_listeners = advertised_listeners.collect::<Vec<_>>().join(",");
+        // With shard-direct routing, `advertised.listeners` must be present even if empty; each shard supplies its own
+        // value.
+        if !advertised_listeners.is_empty() || self.has_shard_ports() {
+            put("advertised.listeners", advertised_listeners);
+        }
+        pairs
+    }
+
+    /// Returns whether each shard is advertised as a separate broker.
+    pub(crate) fn has_shard_ports(&self) -> bool {
+        self.listeners.iter().any(|own| own.shard_direct.is_some())
+    }
+
+    /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.
+    pub(crate) fn request_bytes_max(&self) -> usize {
+        let held = large_frames_bytes(MemoryPlan::of(self).requests_bytes);
+        let held = usize::try_from(held).unwrap_or(usize::MAX);
+        self.limits.request_bytes_max.min(held)
+    }
+
+    /// Logs a warning if `socket.request.max.bytes` was set above what a shard's memory allows.
+    pub(crate) fn warn_if_request_bytes_clamped(&self) {
+        let (value, limit) = (self.limits.request_bytes_max, self.request_bytes_max());
+        if self.broker.contains_key(REQUEST_BYTES_MAX) && value > limit {
+            tracing::warn!(
+                key = REQUEST_BYTES_MAX,
+                value,
+                limit,
+                "request size limit clamped; raise --memory or lower --shards for larger requests"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn config(memory_bytes: u64, requested: Option<usize>) -> ServerConfig {
+        let mut config = ServerConfig {
+            shadow: None,
+            listeners: vec![ListenerConfig::plaintext(([127, 0, 0, 1], 0).into())],
+            security: SecurityConfig::default(),
+            data_dir: PathBuf::new(),
+            wal_dir: None,
+            staging_dir: None,
+            wal_bytes: 0,
+            wal_batch_bytes_max: 512 << 10,
+            wal_in_flight_max: 2,
+            disk_reserve_bytes: 0,
+            node_id: 1,
+            cpus: vec![0, 1],
+            poll: PollMode::Park,
+            engine: None,
+            latency_target: None,
+            memory_bytes,
+            limits: ConnectionLimits::default(),
+            broker: BTreeMap::new(),
+        };
+        if let Some(requested) = requested {
+            config.limits.request_bytes_max = requested;
+            config
+                .broker
+                .insert(REQUEST_BYTES_MAX.to_owned(), requested.to_string());
+        }
+        config
+    }
+
+    #[test]
+    fn described_request_size_reflects_memory_limit() {
+        let small = config(64 << 20, None);
+        let advertised_listeners = small.broker_pairs();
+        assert_eq!(
+            advertised_listeners.get(REQUEST_BYTES_MAX),
+            Some(&(7 << 20).to_string())
+        );
+        let large = config(4 << 30, None);
+        assert_eq!(large.broker_pairs().get(REQUEST_BYTES_MAX), None);
+        assert_eq!(large.request_bytes_max(), 100 << 20);
+    }
+
+    #[test]
+    fn a_request_size_above_what_memory_allows_is_clamped() {
+        let config = config(64 << 20, Some(8 << 20));
+        assert_eq!(config.request_bytes_max(), 7 << 20);
+        let described = config.broker_pairs();
+        assert_eq!(
+            described.get(REQUEST_BYTES_MAX),
+            Some(&(7 << 20).to_string())
+        );
+    }
+}

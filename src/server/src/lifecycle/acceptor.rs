@@ -1,0 +1,215 @@
+//! Binds the server's ports, accepts connections and assigns them to shards.
+//!
+//! Shard 0 owns the bootstrap port and assigns its connections to the shard with the fewest. With shard-direct routing
+//! each shard also listens on its own port, whose connections stay on that shard and are served by it alone. Shard 0
+//! counts the connections of all ports, so that limits apply to their total.
+
+use std::cell::RefCell;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt, join_all, select};
+use tailwater_shards::{Accepted, Listener, Mesh, ShardId, count, now, sleep};
+
+use crate::constants::{LISTEN_RETRY_INTERVAL, LISTEN_RETRY_MAX};
+use crate::error::StartError;
+use crate::lifecycle::shard_main::{ListenerIndex, Message, ShardMain, ShardResponse};
+use crate::net::connection_quotas::{
+    ConnectionPermit, ConnectionQuotas, ConnectionRateLimits, ConnectionRejected,
+};
+use crate::net::listener::accept;
+
+/// A shard's listening sockets and connection quotas.
+pub(crate) struct Acceptor {
+    /// Connection counts and limits for all ports. Used only on shard 0.
+    connection_quotas: RefCell<ConnectionQuotas>,
+    /// The shard's own sockets, one per listener, held between binding and the start of accepting.
+    own: RefCell<Vec<Listener>>,
+}
+
+impl Acceptor {
+    pub(crate) fn new(connection_quotas: ConnectionQuotas) -> Self {
+        Self {
+            connection_quotas: RefCell::new(connection_quotas),
+            own: RefCell::default(),
+        }
+    }
+}
+
+/// Binds `addr`, retrying briefly if it is in use. The kernel releases a killed process's address only after its
+/// in-flight I/O completes, which may be after the process has exited.
+pub(crate) async fn bind(addr: SocketAddr) -> std::io::Result<Listener> {
+    let until = now() + LISTEN_RETRY_MAX;
+    loop {
+        match Listener::bind(addr) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && now() < until => {
+                sleep(LISTEN_RETRY_INTERVAL).await;
+            }
+            bound => return bound,
+        }
+    }
+}
+
+/// Makes each shard bind its own ports, if any, and returns the bound addresses. Runs on shard 0.
+pub(crate) async fn listen_at_shards(
+    mesh: &Mesh<Message, ShardResponse>,
+    addrs: Vec<Vec<SocketAddr>>,
+) -> Result<Vec<Vec<SocketAddr>>, StartError> {
+    let mut requested = Vec::with_capacity(addrs.len());
+    for (index, addrs) in (0..).zip(addrs) {
+        let response = mesh.send(ShardId(index), Message::Listen(addrs)).await;
+        requested.push(response);
+    }
+    let mut listening = Vec::with_capacity(requested.len());
+    for response in requested {
+        match response.await {
+            Ok(ShardResponse::Listening(Ok(at))) => listening.push(at),
+            Ok(ShardResponse::Listening(Err((addr, error)))) => {
+                return Err(StartError::Listen { addr, error });
+            }
+            _ => {
+                return Err(StartError::Engine(
+                    "a shard exited during startup".to_owned(),
+                ));
+            }
+        }
+    }
+    Ok(listening)
+}
+
+impl ShardMain {
+    /// Binds this shard's own ports. Clients wait in the backlog until [`ShardMain::accept_own`] runs.
+    pub(crate) async fn listen(
+        &self,
+        addrs: Vec<SocketAddr>,
+    ) -> Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)> {
+        let (mut listeners, mut listening) = (Vec::new(), Vec::new());
+        for addr in addrs {
+            let listener = bind(addr).await.map_err(|error| (addr, error))?;
+            listening.push(listener.local_addr().map_err(|error| (addr, error))?);
+            listeners.push(listener);
+        }
+        *self.acceptor.own.borrow_mut() = listeners;
+        Ok(listening)
+    }
+
+    /// Accepts on this shard's own ports, from when all shards have started until shutdown.
+    pub(crate) async fn accept_own(self: Rc<Self>, mesh: Mesh<Message, ShardResponse>) {
+        let stopped = self.program.shutdown();
+        let accepting = async {
+            self.program.opened.triggered().await;
+            let listeners = self.acceptor.own.take();
+            let accepting = listeners.into_iter().enumerate().map(|(index, listener)| {
+                let (node, mesh) = (&self, &mesh);
+                accept(listener, async move |accepted, peer| {
+                    node.admit_direct(mesh, accepted, peer, index).await;
+                })
+            });
+            join_all(accepting).await;
+        };
+        select(accepting.boxed_local(), stopped.triggered().boxed_local()).await;
+    }
+
+    /// Accepts on a listener's bootstrap port forever. Runs on shard 0.
+    pub(crate) async fn accept_for_all(
+        self: &Rc<Self>,
+        index: ListenerIndex,
+        listener: Listener,
+        mesh: &Mesh<Message, ShardResponse>,
+    ) {
+        let take =
+            async |accepted, peer| self.dispatch_connection(mesh, accepted, peer, index).await;
+        accept(listener, take).await;
+    }
+
+    /// Acquires a permit for a connection from `address` to the port of `shard`. Runs on shard 0.
+    pub(crate) async fn admit(
+        &self,
+        shard: ShardId,
+        address: IpAddr,
+    ) -> Result<ConnectionPermit, ConnectionRejected> {
+        self.pace(address).await?;
+        self.acceptor
+            .connection_quotas
+            .borrow_mut()
+            .admit_to(shard, address)
+    }
+
+    /// Applies the connection rate limits, delaying this connection and those queued after it. Runs on shard 0.
+    async fn pace(&self, address: IpAddr) -> Result<(), ConnectionRejected> {
+        let Some(image) = self.image() else {
+            return Ok(());
+        };
+        let (settings, quotas) = (image.settings(), &image.security().quotas);
+        let pace = ConnectionRateLimits {
+            all: settings.connection_rate_max,
+            of_address: match quotas.is_empty() {
+                true => None,
+                false => quotas.of_address(&address.to_canonical().to_string()),
+            },
+            window: settings.quota_window,
+        };
+        let wait = self
+            .acceptor
+            .connection_quotas
+            .borrow_mut()
+            .pace(address, &pace)?;
+        if wait > Duration::ZERO {
+            sleep(wait).await;
+        }
+        Ok(())
+    }
+
+    async fn dispatch_connection(
+        self: &Rc<Self>,
+        mesh: &Mesh<Message, ShardResponse>,
+        accepted: Accepted,
+        peer: SocketAddr,
+        listener: ListenerIndex,
+    ) {
+        let paced = self.pace(peer.ip()).await;
+        let admitted = paced.and_then(|()| {
+            self.acceptor
+                .connection_quotas
+                .borrow_mut()
+                .admit(peer.ip())
+        });
+        match admitted {
+            Err(rejected) => reject_connection(peer, rejected),
+            Ok((ShardId(0), permit)) => self.serve(accepted, permit, listener),
+            // Connections need no ordering, so the target shard's reply is not awaited. If the cross-shard queue is
+            // full, the next connection waits in the listener's backlog.
+            Ok((shard, permit)) => {
+                drop(
+                    mesh.send(shard, Message::Accepted(accepted, permit, listener))
+                        .await,
+                );
+            }
+        }
+    }
+
+    /// Requests a permit from shard 0, then serves the connection. The next connection waits in the backlog meanwhile.
+    async fn admit_direct(
+        &self,
+        mesh: &Mesh<Message, ShardResponse>,
+        accepted: Accepted,
+        peer: SocketAddr,
+        listener: ListenerIndex,
+    ) {
+        match mesh.call(ShardId(0), Message::Admit(peer.ip())).await {
+            Ok(ShardResponse::Admitted(Ok(permit))) => {
+                self.serve_direct(accepted, permit, listener)
+            }
+            Ok(ShardResponse::Admitted(Err(rejected))) => reject_connection(peer, rejected),
+            // Shard 0 is shutting down, and with it the process.
+            _ => {}
+        }
+    }
+}
+
+fn reject_connection(peer: SocketAddr, rejected: ConnectionRejected) {
+    count(rejected.counter());
+    tracing::debug!(%peer, reason = %rejected, "connection rejected");
+}

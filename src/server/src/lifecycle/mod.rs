@@ -1,0 +1,12 @@
+//! Startup and shutdown: the public [`Server`](server::Server), the main task of each shard, and the assignment of
+//! accepted connections to shards.
+//!
+//! This module assembles the others, and none of them depends on it.
+
+mod acceptor;
+mod barrier;
+mod per_shard;
+pub(crate) mod server;
+pub(crate) mod shard_main;
+mod staging_probe;
+mod startup;

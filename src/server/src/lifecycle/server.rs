@@ -1,0 +1,278 @@
+//! The public API for starting, inspecting and stopping a server.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tailwater_shadow::Shadow;
+use tailwater_shards::{
+    BootError, Counters, Engine, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
+};
+
+use crate::config::ServerConfig;
+use crate::config::advertised_brokers::{Identity, Node};
+use crate::error::{ServeError, StartError};
+use crate::lifecycle::shard_main::ServerContext;
+use crate::lifecycle::staging_probe;
+use crate::memory::plan::MemoryPlan;
+use crate::observability::shard_query::ShardQueries;
+use crate::security::Protocol;
+
+/// The entry point for starting a server.
+#[derive(Debug)]
+pub struct Server;
+
+impl Server {
+    /// Recovers the data directory, starts the shards and opens the listeners. Clients can connect once this returns.
+    ///
+    /// # Errors
+    /// Startup failed before any request was served.
+    pub fn start(mut config: ServerConfig) -> Result<RunningServer, StartError> {
+        staging_probe::settle(&mut config);
+        let mut run = RunConfig::new(config.cpus.clone());
+        run.engine = config.engine;
+        run.poll = config.poll;
+        let directories = Directories::make(&config)?;
+        run.probe_dirs = directories.all.clone();
+        let (program, started) = ServerContext::new(config)?;
+        let shutdown = program.shutdown();
+        let shard_queries = program.shard_queries.clone();
+        let shadow = program.shadow.clone();
+        let main = move |me| Arc::clone(&program).run(me);
+        let running = tailwater_shards::run(run, main)
+            .map_err(|error| StartError::Engine(error.to_string()))?;
+        match started.recv() {
+            Ok(Ok(info)) => {
+                directories.keep();
+                Ok(RunningServer {
+                    info,
+                    shutdown,
+                    shard_queries,
+                    shadow,
+                    running,
+                })
+            }
+            Ok(Err(error)) => {
+                shutdown.trigger();
+                // The startup error is more informative than the shards' exit status.
+                let _ended = running.join();
+                Err(error)
+            }
+            Err(_) => {
+                shutdown.trigger();
+                let ended = running.join().err().map(|error| error.to_string());
+                Err(StartError::Engine(ended.unwrap_or_else(|| {
+                    "shard 0 exited during startup".to_owned()
+                })))
+            }
+        }
+    }
+}
+
+/// The data and WAL directories. If startup fails, those that it created are removed again if they are empty.
+struct Directories {
+    all: Vec<PathBuf>,
+    made: Vec<PathBuf>,
+}
+
+#[expect(clippy::disallowed_methods, reason = "runs before the shards start")]
+impl Directories {
+    fn make(config: &ServerConfig) -> Result<Self, StartError> {
+        let mut directories = Self {
+            all: Vec::new(),
+            made: Vec::new(),
+        };
+        for dir in [Some(&config.data_dir), config.wal_dir.as_ref()]
+            .into_iter()
+            .flatten()
+        {
+            if !dir.exists() {
+                std::fs::create_dir_all(dir).map_err(|error| {
+                    StartError::Storage(format!(
+                        "cannot create directory {}: {error}",
+                        dir.display()
+                    ))
+                })?;
+                directories.made.push(dir.clone());
+            }
+            directories.all.push(dir.clone());
+        }
+        Ok(directories)
+    }
+
+    fn keep(mut self) {
+        self.made.clear();
+    }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "runs after the shards have stopped"
+)]
+impl Drop for Directories {
+    fn drop(&mut self) {
+        for dir in &self.made {
+            // A non-empty directory is kept.
+            let _removed = std::fs::remove_dir(dir);
+        }
+    }
+}
+
+/// A shard that is advertised as a separate broker.
+#[derive(Debug, Clone)]
+pub struct ShardInfo {
+    /// The broker ID.
+    pub id: i32,
+    /// The bound address, with its actual port.
+    pub addr: SocketAddr,
+    /// The advertised `host:port`.
+    pub advertised: String,
+}
+
+/// A bound listener.
+#[derive(Debug, Clone)]
+pub struct ListenerInfo {
+    /// The listener's name.
+    pub name: String,
+    /// The security protocol.
+    pub protocol: Protocol,
+    /// The bound address, with its actual port.
+    pub addr: SocketAddr,
+    /// The advertised `host:port`; `None` if the shards' addresses are advertised instead.
+    pub advertised: Option<String>,
+    /// The shards' own ports, in shard order. Empty without shard-direct routing.
+    pub shards: Vec<ShardInfo>,
+}
+
+/// A description of the started server, for the startup banner.
+#[derive(Debug, Clone)]
+pub struct StartInfo {
+    /// The bound listeners.
+    pub listeners: Vec<ListenerInfo>,
+    /// The CPU of each shard, in shard order.
+    pub cpus: Vec<usize>,
+    /// Whether idle shards sleep or busy-poll.
+    pub poll: PollMode,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The cluster ID in Kafka's 22-character format.
+    pub cluster_id: String,
+    /// A description of the staging buffers for acks=1, or of their absence.
+    pub staging: String,
+    /// The division of the memory budget.
+    pub memory: MemoryPlan,
+    /// A summary of recovery, in one or a few lines.
+    pub recovery: String,
+}
+
+impl StartInfo {
+    pub(crate) fn new(
+        config: &ServerConfig,
+        addrs: &[SocketAddr],
+        shard_addrs: &[Vec<SocketAddr>],
+        identities: &[Identity],
+        staged: u16,
+        recovery: String,
+    ) -> Self {
+        let of = |(index, (addr, identity)): (usize, (&SocketAddr, &Identity))| {
+            let listener = config.listeners.get(index).expect("each has an address");
+            let own = shard_addrs.iter().filter_map(|shard| shard.get(index));
+            let shards = identity.nodes().iter().zip(own);
+            let shard = |(node, addr): (&Node, &SocketAddr)| ShardInfo {
+                id: node.id,
+                addr: *addr,
+                advertised: node.address(),
+            };
+            ListenerInfo {
+                name: listener.name.clone(),
+                protocol: listener.protocol(),
+                addr: *addr,
+                advertised: listener
+                    .shard_direct
+                    .is_none()
+                    .then(|| identity.controller().address()),
+                shards: shards.map(shard).collect(),
+            }
+        };
+        let identity = identities.first().expect("there is a listener");
+        Self {
+            listeners: addrs.iter().zip(identities).enumerate().map(of).collect(),
+            cpus: config.cpus.clone(),
+            poll: config.poll,
+            data_dir: config.data_dir.clone(),
+            cluster_id: identity.cluster_id.to_string(),
+            staging: staging_probe::summary(config, staged),
+            memory: MemoryPlan::of(config),
+            recovery,
+        }
+    }
+}
+
+/// A handle to a running server.
+#[derive(Debug)]
+pub struct RunningServer {
+    info: StartInfo,
+    shutdown: Shutdown,
+    shard_queries: ShardQueries,
+    shadow: Option<Arc<Shadow>>,
+    running: Running,
+}
+
+impl RunningServer {
+    /// Returns the first listener's bound address, with its actual port.
+    pub fn addr(&self) -> SocketAddr {
+        let first = self.info.listeners.first();
+        first.expect("there is a listener").addr
+    }
+
+    /// Returns the description of the started server.
+    pub fn info(&self) -> &StartInfo {
+        &self.info
+    }
+
+    /// Returns the I/O engine in use.
+    pub fn engine(&self) -> Engine {
+        self.running.engine()
+    }
+
+    /// Returns the error of a preferred engine, if automatic selection fell back to another.
+    pub fn fallback_reason(&self) -> Option<&BootError> {
+        self.running.fallback_reason()
+    }
+
+    /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops accepting, finishes
+    /// in-flight requests, checkpoints and exits, within a second.
+    pub fn shutdown_handle(&self) -> Shutdown {
+        self.shutdown.clone()
+    }
+
+    /// Returns the queries that list connections and partitions.
+    pub fn shard_queries(&self) -> ShardQueries {
+        self.shard_queries.clone()
+    }
+
+    /// Returns the mirroring of another cluster's topics, if configured.
+    pub fn shadow(&self) -> Option<Arc<Shadow>> {
+        self.shadow.clone()
+    }
+
+    /// Returns the shards' counters, which stay readable after shutdown.
+    pub fn counters(&self) -> Counters {
+        self.running.counters()
+    }
+
+    /// Returns all metrics of the shards, including the counters.
+    pub fn metrics(&self) -> ShardMetrics {
+        self.running.metrics()
+    }
+
+    /// Waits until the server has stopped.
+    ///
+    /// # Errors
+    /// A shard exited unexpectedly.
+    pub fn join(self) -> Result<(), ServeError> {
+        self.running
+            .join()
+            .map_err(|error| ServeError::Shard(error.to_string()))
+    }
+}

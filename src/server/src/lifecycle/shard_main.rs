@@ -1,0 +1,456 @@
+//! The main task of each shard, including the startup and shutdown sequences.
+//!
+//! Startup: shard 0 runs recovery, sends each shard its recovered state, and accepts connections only once every shard
+//! has started its storage and broker. Shutdown: accepting stops, each connection finishes its in-flight requests, and
+//! once all shards have drained, each flushes its storage and exits. Every shutdown wait has a timeout; see `constants`.
+
+use std::cell::RefCell;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+
+use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select};
+use tailwater_broker::metadata::MetadataImage;
+use tailwater_broker::{Broker, BrokerMesh, BrokerMeshEnds, BrokerSettings};
+use tailwater_security::Buckets;
+use tailwater_shadow::Shadow;
+use tailwater_shards::{
+    Accepted, Listener, Mesh, ShardId, Shutdown, UnattachedMesh, spawn, timeout,
+};
+
+use crate::config::advertised_brokers::Identity;
+use crate::config::{ConnectionLimits, ServerConfig};
+use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
+use crate::error::StartError;
+use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
+use crate::lifecycle::barrier::Barrier;
+use crate::lifecycle::per_shard::PerShard;
+use crate::lifecycle::server::StartInfo;
+use crate::lifecycle::startup::{self, Booted, ShardBootState};
+use crate::memory::plan::MemoryPlan;
+use crate::net::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
+use crate::observability::latency_target;
+use crate::observability::shard_query::ShardQueries;
+use crate::security::{AuditSink, ListenerSecurity, refresh};
+use crate::shard::{Shard, ShardListener};
+
+/// An index into the configured listeners.
+pub(crate) type ListenerIndex = usize;
+
+/// A message between the shards' servers. Most are sent by shard 0.
+pub(crate) enum Message {
+    /// The shard's recovered state. Sent once, before any connection.
+    Boot(Box<ShardBootState>),
+    /// A connection to serve.
+    Accepted(Accepted, ConnectionPermit, ListenerIndex),
+    /// Bind the shard's own ports, one per listener. Sent before `Boot`.
+    Listen(Vec<SocketAddr>),
+    /// Asks shard 0 to admit a connection from this address to the sender's own port.
+    Admit(IpAddr),
+}
+
+/// The response to a message between the shards' servers.
+pub(crate) enum ShardResponse {
+    /// The result of starting a shard: whether it has an acks=1 staging buffer, or the startup error.
+    Booted(Result<bool, String>),
+    /// The connection is being served, or was dropped.
+    Taken,
+    /// The bound addresses, or the address that could not be bound.
+    Listening(Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)>),
+    /// A connection permit, or the reason for rejection.
+    Admitted(Result<ConnectionPermit, ConnectionRejected>),
+}
+
+/// State shared by all shards of one server, created before they start.
+pub struct ServerContext {
+    pub(crate) config: ServerConfig,
+    pub(crate) settings: Arc<BrokerSettings>,
+    pub(crate) shards: u16,
+    shutdown: Shutdown,
+    /// Triggered when all shards have started, so that their own ports may accept.
+    pub(crate) opened: Shutdown,
+    pub(crate) shard_queries: ShardQueries,
+    drained: Barrier,
+    quiet: Barrier,
+    mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
+    broker_mesh: PerShard<BrokerMeshEnds>,
+    /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
+    pub(crate) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
+    /// Each listener's advertised identity. Set before the first connection is accepted.
+    identities: OnceLock<Vec<Identity>>,
+    /// Each listener's security settings.
+    pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
+    /// The token buckets of client quotas.
+    pub(crate) buckets: Arc<Buckets>,
+    /// The audit log's destination, if configured.
+    pub(crate) audit: Option<Arc<AuditSink>>,
+    /// The mirroring of another cluster's topics, if configured.
+    pub(crate) shadow: Option<Arc<Shadow>>,
+    started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
+}
+
+impl ServerContext {
+    /// Creates the context for `config`, and a channel that receives the startup result. The channel disconnects
+    /// without a result if shard 0 fails.
+    ///
+    /// # Errors
+    /// The configuration is invalid.
+    #[allow(clippy::type_complexity, reason = "callers destructure the pair")]
+    pub fn new(
+        config: ServerConfig,
+    ) -> Result<(Arc<Self>, Receiver<Result<StartInfo, StartError>>), StartError> {
+        let shards = u16::try_from(config.cpus.len()).unwrap_or(0);
+        if shards == 0 {
+            return Err(StartError::Config(
+                "a server needs 1 to 65535 shards".to_owned(),
+            ));
+        }
+        config.check_addresses()?;
+        config.warn_if_request_bytes_clamped();
+        let settings = BrokerSettings::from_pairs(&config.broker_pairs())
+            .map(|settings| {
+                let bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
+                settings.with_batches_up_to(bytes_max)
+            })
+            .map_err(|error| StartError::Config(error.to_string()))?;
+        let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
+        let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
+        let listener_securities = listener_securities.map_err(StartError::Config)?;
+        let (sender, receiver) = sync_channel(1);
+        let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
+        let fetched_bytes = MemoryPlan::of(&config).shadow_bytes;
+        let program = Self {
+            shadow: config
+                .shadow
+                .clone()
+                .map(|own| Shadow::new(own, shards, fetched_bytes)),
+            buckets: Arc::default(),
+            audit: audit.map(Arc::new),
+            config,
+            settings: Arc::new(settings),
+            shards,
+            shutdown: Shutdown::new(),
+            opened: Shutdown::new(),
+            drained: Barrier::new(shards),
+            quiet: Barrier::new(shards),
+            mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
+            broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
+            shard_queries: ShardQueries::new(shards),
+            shard_addrs: OnceLock::new(),
+            identities: OnceLock::new(),
+            listener_securities: listener_securities.into_iter().map(Arc::new).collect(),
+            started: PerShard::new([sender]),
+        };
+        Ok((Arc::new(program), receiver))
+    }
+
+    /// Returns the handle that shuts the shards down when triggered.
+    pub fn shutdown(&self) -> Shutdown {
+        self.shutdown.clone()
+    }
+
+    /// Runs the main task of shard `me`.
+    pub async fn run(self: Arc<Self>, me: ShardId) {
+        let mesh = self.mesh.take(me).expect("a shard runs once").attach();
+        let ends = self.broker_mesh.take(me).expect("a shard runs once");
+        let node = Rc::new(ShardMain {
+            program: Arc::clone(&self),
+            broker_mesh: ends.attach(),
+            acceptor: Acceptor::new(ConnectionQuotas::new(self.shards, &self.config.limits)),
+            running: RefCell::new(None),
+        });
+        mesh.serve({
+            let node = Rc::clone(&node);
+            move |from, message| node.handle(from, message)
+        });
+        if self.config.has_shard_ports() {
+            let accepting = Rc::clone(&node).accept_own(mesh.clone());
+            spawn("own port", accepting).detach();
+        }
+        let copying = self
+            .shadow
+            .clone()
+            .map(|shadow| spawn("shadow", Rc::clone(&node).copy(shadow)));
+        if me == ShardId(0) {
+            let started = self.started.take(me).expect("shard 0 runs once");
+            // Dropped at shutdown, which closes the listeners.
+            let lead = node.lead(&mesh, started).boxed_local();
+            select(lead, self.shutdown.triggered().boxed_local()).await;
+        }
+        self.shutdown.triggered().await;
+        drop(copying);
+        node.stop().await;
+        mesh.close();
+    }
+}
+
+/// The state of one shard's main task.
+pub(crate) struct ShardMain {
+    pub(crate) program: Arc<ServerContext>,
+    broker_mesh: BrokerMesh,
+    pub(crate) acceptor: Acceptor,
+    /// The shard's storage, broker and servers. `None` before startup and after shutdown.
+    running: RefCell<Option<RunningShard>>,
+}
+
+struct RunningShard {
+    booted: Booted,
+    /// The shard's servers, one entry per listener. Empty until the first connection.
+    servers: Vec<Servers>,
+}
+
+/// A shard's servers for one listener: one for the bootstrap port, and one for its own port with `--shard-direct`.
+#[derive(Clone)]
+struct Servers {
+    /// Serves the bootstrap port, forwarding requests to any shard.
+    of_all: Rc<Shard>,
+    /// Serves the shard's own port, without forwarding.
+    direct: Rc<Shard>,
+}
+
+impl ShardMain {
+    fn handle(
+        self: &Rc<Self>,
+        from: ShardId,
+        message: Message,
+    ) -> LocalBoxFuture<'static, ShardResponse> {
+        let node = Rc::clone(self);
+        match message {
+            Message::Listen(addrs) => {
+                async move { ShardResponse::Listening(node.listen(addrs).await) }.boxed_local()
+            }
+            Message::Admit(address) => {
+                async move { ShardResponse::Admitted(node.admit(from, address).await) }
+                    .boxed_local()
+            }
+            Message::Boot(seed) => async move {
+                let booted = node.boot(*seed).await;
+                ShardResponse::Booted(booted.map_err(|error| error.to_string()))
+            }
+            .boxed_local(),
+            Message::Accepted(accepted, permit, listener) => {
+                node.serve(accepted, permit, listener);
+                std::future::ready(ShardResponse::Taken).boxed_local()
+            }
+        }
+    }
+
+    /// Runs this shard's shadow tasks, which mirror topics from another cluster, from when all shards have started
+    /// until the future is dropped.
+    async fn copy(self: Rc<Self>, shadow: Arc<Shadow>) {
+        self.program.opened.triggered().await;
+        if let Some(broker) = self.broker() {
+            join_all(shadow.start(&broker)).await;
+        }
+    }
+
+    /// Starts the shard's storage and broker. Returns whether the shard has a staging buffer.
+    async fn boot(&self, seed: ShardBootState) -> Result<bool, StartError> {
+        let booted = startup::start(&self.program, self.broker_mesh.clone(), seed).await?;
+        if let Some(target) = self.program.config.latency_target {
+            latency_target::start(target, booted.storage.clone());
+        }
+        let is_staged = booted.storage.is_staged();
+        *self.running.borrow_mut() = Some(RunningShard {
+            booted,
+            servers: Vec::new(),
+        });
+        Ok(is_staged)
+    }
+
+    /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts every shard down.
+    async fn lead(
+        self: &Rc<Self>,
+        mesh: &Mesh<Message, ShardResponse>,
+        started: SyncSender<Result<StartInfo, StartError>>,
+    ) {
+        let (listeners, info) = match self.start(mesh).await {
+            Ok(running) => running,
+            Err(error) => {
+                // The receiver may be gone; shut down regardless.
+                let _sent = started.send(Err(error));
+                return self.program.shutdown.trigger();
+            }
+        };
+        let _sent = started.send(Ok(info));
+        self.program.opened.trigger();
+        let accepting = listeners.into_iter().enumerate();
+        join_all(accepting.map(|(index, listener)| self.accept_for_all(index, listener, mesh)))
+            .await;
+    }
+
+    async fn start(
+        &self,
+        mesh: &Mesh<Message, ShardResponse>,
+    ) -> Result<(Vec<Listener>, StartInfo), StartError> {
+        let program = &self.program;
+        // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
+        // the backlog until the first accept.
+        let shard_addrs = listen_at_shards(mesh, program.config.shard_addrs()).await?;
+        let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
+        for own in &program.config.listeners {
+            let addr = own.listen;
+            let listen = |error| StartError::Listen { addr, error };
+            let listener = bind(addr).await.map_err(listen)?;
+            addrs.push(listener.local_addr().map_err(listen)?);
+            listeners.push(listener);
+        }
+        let shard_addrs = program.shard_addrs.get_or_init(|| shard_addrs);
+        let startup::Recovery {
+            cluster_id,
+            summary,
+            seeds,
+        } = startup::recover(program).await?;
+        let mut others = Vec::new();
+        let mut mine = None;
+        for (index, seed) in (0..program.shards).zip(seeds) {
+            if index == 0 {
+                mine = Some(seed);
+            } else {
+                others.push(
+                    mesh.send(ShardId(index), Message::Boot(Box::new(seed)))
+                        .await,
+                );
+            }
+        }
+        let mine = mine.expect("recovery returns state for every shard");
+        let mut staged = u16::from(self.boot(mine).await?);
+        for other in others {
+            match other.await {
+                Ok(ShardResponse::Booted(Ok(is_staged))) => staged += u16::from(is_staged),
+                Ok(ShardResponse::Booted(Err(error_message))) => {
+                    return Err(StartError::Storage(error_message));
+                }
+                _ => {
+                    return Err(StartError::Engine(
+                        "a shard exited during startup".to_owned(),
+                    ));
+                }
+            }
+        }
+        let broker = self.broker().expect("the broker has started");
+        if let Some(first) = &program.config.security.first_user {
+            refresh::create_first_user(&broker, first).await?;
+        }
+        refresh::renew_certificates(&broker, &program.listener_securities).await;
+        refresh::renew_keys(&program.listener_securities).await;
+        let refresh = refresh::refresh_periodically(broker, program.listener_securities.clone());
+        tailwater_shards::spawn("security refresh", refresh).detach();
+        let config = &program.config;
+        let identities = config.identities(&addrs, shard_addrs, cluster_id);
+        let info = StartInfo::new(config, &addrs, shard_addrs, &identities, staged, summary);
+        program
+            .identities
+            .set(identities)
+            .expect("a program starts once");
+        Ok((listeners, info))
+    }
+
+    fn broker(&self) -> Option<Broker> {
+        let running = self.running.borrow();
+        running
+            .as_ref()
+            .map(|running| running.booted.broker.clone())
+    }
+
+    /// Returns this shard's metadata image, once its broker has started.
+    pub(crate) fn image(&self) -> Option<Arc<MetadataImage>> {
+        Some(self.broker()?.image())
+    }
+
+    /// Serves a connection, or drops it if the shard is not running.
+    pub(crate) fn serve(
+        &self,
+        accepted: Accepted,
+        permit: ConnectionPermit,
+        listener: ListenerIndex,
+    ) {
+        if let Some(servers) = self.servers(listener) {
+            serve(&servers.of_all, accepted, permit);
+        }
+    }
+
+    /// Serves a connection that arrived on the shard's own port.
+    pub(crate) fn serve_direct(
+        &self,
+        accepted: Accepted,
+        permit: ConnectionPermit,
+        listener: ListenerIndex,
+    ) {
+        if let Some(servers) = self.servers(listener) {
+            serve(&servers.direct, accepted, permit);
+        }
+    }
+
+    /// Returns this shard's servers for `listener`. Creates those of all listeners on first use.
+    fn servers(&self, listener: ListenerIndex) -> Option<Servers> {
+        let identities = self.program.identities.get()?;
+        let mut running = self.running.borrow_mut();
+        let running = running.as_mut()?;
+        if running.servers.is_empty() {
+            let config = &self.program.config;
+            let broker = running.booted.broker.clone();
+            let limits = ConnectionLimits {
+                request_bytes_max: config.request_bytes_max(),
+                ..config.limits.clone()
+            };
+            let acceptor: Vec<ShardListener> = identities
+                .iter()
+                .zip(&self.program.listener_securities)
+                .map(|(identity, listener_security)| ShardListener {
+                    identity: identity.clone(),
+                    listener_security: Arc::clone(listener_security),
+                })
+                .collect();
+
+            let first = acceptor.first().expect("there is a listener").clone();
+            let shard = Shard::new(broker, first, &self.program, limits);
+            shard.spawn_background_tasks(self.program.shard_queries.clone());
+            running.servers = acceptor
+                .into_iter()
+                .map(|endpoint| Servers {
+                    direct: Rc::new(shard.at(endpoint.clone()).direct()),
+                    of_all: Rc::new(shard.at(endpoint)),
+                })
+                .collect();
+        }
+        running.servers.get(listener).cloned()
+    }
+
+    async fn stop(&self) {
+        let running = self.running.borrow_mut().take();
+        let servers = running.as_ref().and_then(|s| s.servers.first().cloned());
+        if let Some(servers) = servers {
+            // All of a shard's servers share one registry.
+            servers.of_all.registry.drain(DRAIN_MAX).await;
+            if let Some(audit) = &servers.of_all.guard.audit {
+                audit.close(&servers.of_all.broker).await;
+            }
+        }
+        // Another shard's connections may still wait for this shard's storage.
+        self.program.drained.pass(DRAIN_BARRIER_MAX).await;
+        if let Some(running) = &running {
+            running.booted.broker.shutdown().await;
+        }
+        self.program.quiet.pass(DRAIN_BARRIER_MAX).await;
+        let Some(RunningShard { booted, .. }) = running else {
+            return;
+        };
+        if timeout(STORAGE_SHUTDOWN_MAX, booted.storage.shutdown())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "storage shutdown timed out; the WAL will be replayed at the next startup"
+            );
+        }
+    }
+}
+
+fn serve(shard: &Rc<Shard>, accepted: Accepted, permit: ConnectionPermit) {
+    match accepted.into_stream() {
+        Ok(stream) => shard.serve(stream, permit),
+        Err(error) => tracing::debug!(%error, "connection closed before it could be served"),
+    }
+}

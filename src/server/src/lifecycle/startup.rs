@@ -1,0 +1,156 @@
+//! Recovers the data directory and starts storage and the broker on each shard.
+
+use std::time::Duration;
+
+use tailwater_broker::metadata::MetadataState;
+use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, BrokerSettings, RecoveredMetadata};
+use tailwater_storage::{
+    MetadataReplay, RecoveredShard, RecoveryReport, Storage, StorageConfig,
+    recover as recover_storage,
+};
+use uuid::Uuid;
+
+use crate::config::ServerConfig;
+use crate::error::StartError;
+use crate::lifecycle::shard_main::ServerContext;
+use crate::memory::plan::MemoryPlan;
+
+/// Startup reports its wait for the previous process's writes if it took at least this many ms.
+const REPORTED_WAIT_MS_MIN: u64 = 500;
+
+/// The recovered state that one shard starts from.
+pub(crate) struct ShardBootState {
+    storage: RecoveredShard,
+    broker: RecoveredMetadata,
+}
+
+/// The result of recovery.
+pub(crate) struct Recovery {
+    pub(crate) cluster_id: Uuid,
+    /// The recovery summary for the startup banner.
+    pub(crate) summary: String,
+    /// The recovered state of each shard, in shard order.
+    pub(crate) seeds: Vec<ShardBootState>,
+}
+
+/// A shard's storage and the broker on top of it.
+pub(crate) struct Booted {
+    pub(crate) broker: Broker,
+    pub(crate) storage: Storage,
+}
+
+/// Recovers the data directory. Runs on shard 0, before anything else.
+pub(crate) async fn recover(program: &ServerContext) -> Result<Recovery, StartError> {
+    let settings = program.settings.clone();
+    let mut state: Option<MetadataState> = None;
+    let known_topics = |replay: &MetadataReplay| {
+        let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
+            .map_err(|error| error.to_string())?;
+        Ok(state.insert(replayed).recovery_topics())
+    };
+    let config = storage_config(&program.config, &program.settings);
+    let recovered = recover_storage(
+        &config,
+        program.config.node_id,
+        program.shards,
+        known_topics,
+    )
+    .await
+    .map_err(|error| StartError::Storage(error.to_string()))?;
+    let metadata = state.expect("recovery replays the metadata log");
+    let mut summary = describe_recovery(&recovered.report);
+    if let Some(error_message) = metadata.clamped_limits_warning() {
+        tracing::warn!("{error_message}");
+        summary += &format!("; {error_message}");
+    }
+    let broker = RecoveredMetadata {
+        generation: recovered.generation,
+        cluster_id: recovered.cluster_id,
+        metadata,
+    };
+    let seeds = recovered.shard_states.into_iter();
+    let seeds = seeds.map(|storage| ShardBootState {
+        storage,
+        broker: broker.clone(),
+    });
+    Ok(Recovery {
+        cluster_id: recovered.cluster_id,
+        summary,
+        seeds: seeds.collect(),
+    })
+}
+
+/// Derives the storage configuration from the server and broker settings.
+pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -> StorageConfig {
+    let memory = MemoryPlan::of(config).caches_bytes;
+    let defaults = StorageConfig::new(&config.data_dir);
+    StorageConfig {
+        wal_dir: config.wal_dir.clone(),
+        staging_dir: config.staging_dir.clone(),
+        wal_bytes: config.wal_bytes,
+        wal_file_bytes: defaults.wal_file_bytes.min(config.wal_bytes / 4),
+        wal_batch_bytes_max: config.wal_batch_bytes_max,
+        wal_in_flight_max: config.wal_in_flight_max,
+        disk_reserve_bytes: config.disk_reserve_bytes,
+        memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),
+        retention_interval_ms: settings.retention_check_interval_ms,
+        ..defaults
+    }
+}
+
+/// Formats the recovery summary for the startup banner.
+fn describe_recovery(report: &RecoveryReport) -> String {
+    if report.new_directory {
+        return "none (new data directory)".to_owned();
+    }
+    let mut summary = format!(
+        "{} partitions; {} WAL batches, {} KiB replayed",
+        report.partitions,
+        report.wal_batches,
+        report.replayed_bytes.div_ceil(1024),
+    );
+    if report.waited_ms >= REPORTED_WAIT_MS_MIN {
+        let waited = Duration::from_millis(report.waited_ms);
+        summary += &format!("; waited {waited:?} for the previous process's writes to complete");
+    }
+    if report.torn_tails > 0 {
+        summary += &format!("; {} torn tails truncated", report.torn_tails);
+    }
+    for damage in &report.corruption {
+        summary += &format!("; {damage}");
+    }
+    for partition in &report.offline_partitions {
+        summary += &format!("; {partition} is offline");
+    }
+    if report.unknown_losses {
+        summary += "; some partitions may have lost their last records";
+    }
+    for kept in &report.kept_directories {
+        summary += &format!(
+            "; {} belongs to no known topic; kept because its metadata may be lost",
+            kept.display()
+        );
+    }
+    summary
+}
+
+/// Starts a shard's storage and the broker on top.
+pub(crate) async fn start(
+    program: &ServerContext,
+    mesh: BrokerMesh,
+    seed: ShardBootState,
+) -> Result<Booted, StartError> {
+    let config = storage_config(&program.config, &program.settings);
+    let storage = Storage::start(seed.storage, &config)
+        .await
+        .map_err(|error| StartError::Storage(error.to_string()))?;
+    let shard_addrs = program.shard_addrs.get().map_or(&[][..], |addrs| addrs);
+    let config = BrokerConfig {
+        nodes: program.config.broker_nodes(shard_addrs),
+        data_dir: program.config.data_dir.display().to_string(),
+    };
+    let broker = Broker::start(seed.broker, storage.clone(), mesh, &config)
+        .map_err(|error| StartError::Storage(error.to_string()))?;
+    broker.set_coordinator_memory_limit(MemoryPlan::of(&program.config).coordinators_bytes);
+    Ok(Booted { broker, storage })
+}

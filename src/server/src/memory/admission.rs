@@ -1,0 +1,136 @@
+//! The shard resources that a request holds, from reading its frame until its response is sent.
+//!
+//! | resource | source | held until |
+//! |---|---|---|
+//! | frame bytes | [`RequestMemory`] | the response is encoded, or a coordinator has taken the request over |
+//! | a permit, if the request is large and its client lags | [`LargeReplies`](crate::request::large_responses::LargeReplies) | the response is encoded |
+//! | working memory, if the request is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
+//! | the permit to build a large response | [`LargeReplies`](crate::request::large_responses::LargeReplies) | memory for the response is reserved |
+//! | response bytes | [`ResponseMemory`](tailwater_broker::fetch::ResponseMemory) | they are written to the socket |
+//!
+//! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A
+//! request can therefore always finish, or be closed by the slow client evictor. Dropping a request at any point
+//! cancels it.
+//!
+//! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts until the other shard
+//! replies, even if the request was dropped. The same applies to the broker's limits on such messages.
+
+use tailwater_broker::fetch::ResponseReservation;
+use tailwater_shards::sync::Permit;
+use tailwater_shards::{Counter, count};
+
+use crate::memory::request_memory::{Charge, RequestMemory};
+
+/// The resources held by one request, released on drop. The default holds nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Admission {
+    frame: Option<Charge>,
+    lagging_permit: Option<Permit>,
+    working: Option<Charge>,
+    turn: Option<Permit>,
+    answer: Option<ResponseReservation>,
+}
+
+impl Admission {
+    /// Starts tracking the resources of a request whose frame has been read.
+    pub(crate) fn new(frame: Charge) -> Self {
+        Self {
+            frame: Some(frame),
+            ..Self::default()
+        }
+    }
+
+    /// Moves the request's memory to the pool for long-polling requests. Returns `false` if that pool is full, in which
+    /// case the request must not wait.
+    pub(crate) fn park(&mut self, memory: &RequestMemory) -> bool {
+        let mut charges = self.frame.iter_mut().chain(&mut self.working);
+        let parked = charges.all(|charge| memory.park(charge));
+        if !parked {
+            count(Counter::DelayedFetchesSkipped);
+        }
+        parked
+    }
+
+    /// Releases the frame's memory, once the frame is dropped or accounted for elsewhere.
+    pub(crate) fn release_frame(&mut self) {
+        self.frame = None;
+    }
+
+    /// Releases the frame's memory and the working memory, once a coordinator has taken over the request.
+    pub(crate) fn release_request(&mut self) {
+        (self.frame, self.working) = (None, None);
+    }
+
+    /// Records the permit for a large request from a lagging client (one that is slow to read its responses).
+    pub(crate) fn take_lagging_permit(&mut self, permit: Permit) {
+        self.lagging_permit = Some(permit);
+    }
+
+    /// Records the working memory that was reserved for a large request.
+    pub(crate) fn take_working(&mut self, working: Charge) {
+        self.working = Some(working);
+    }
+
+    /// Releases the working memory.
+    pub(crate) fn release_working(&mut self) {
+        self.working = None;
+    }
+
+    /// Records the permit to build a large response.
+    pub(crate) fn take_turn(&mut self, turn: Permit) {
+        assert!(
+            self.turn.is_none() && self.answer.is_none(),
+            "resources must be acquired in order"
+        );
+        self.turn = Some(turn);
+    }
+
+    /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
+    pub(crate) fn responded(&mut self, answer: Option<ResponseReservation>) {
+        (self.frame, self.lagging_permit, self.turn) = (None, None, None);
+        self.answer = answer;
+    }
+
+    /// Returns the response's memory reservation.
+    pub(crate) fn answer(&mut self) -> Option<&mut ResponseReservation> {
+        self.answer.as_mut()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use tailwater_broker::fetch::ResponseMemory;
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::sync::Semaphore;
+
+    use super::*;
+
+    #[test]
+    fn dropped_request_releases_all_resources() {
+        Simulation::new(1).run(async {
+            const ALL: u64 = 8 << 20;
+            let (requests, replies) = (RequestMemory::new(ALL), ResponseMemory::new(ALL));
+            let line = Semaphore::new(1);
+            let taken = || {
+                (
+                    ALL - requests.available(),
+                    1 - line.available(),
+                    replies.held(),
+                )
+            };
+            for has_response in [false, true] {
+                let mut admission = Admission::new(requests.charge(100, &Rc::default()).await);
+                admission.take_turn(line.acquire(1).await);
+                assert_eq!(taken(), (100, 1, 0));
+                if has_response {
+                    admission.responded(Some(replies.reserve(5000, false).await));
+                    assert_eq!(taken(), (0, 0, 5000));
+                }
+                drop(admission);
+                assert_eq!(taken(), (0, 0, 0));
+            }
+        });
+    }
+}

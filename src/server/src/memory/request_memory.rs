@@ -1,0 +1,315 @@
+//! A shard's memory budget for requests, from admitting a frame until its response is ready.
+//!
+//! The budget has pools for small frames, large frames, working memory, and long-polling requests, which may wait for a
+//! minute. It is independent of sockets and frames: code that keeps a request's bytes keeps its [`Charge`].
+//!
+//! A frame is charged in full and atomically. One that does not fit waits unread and holds nothing of its pool, so
+//! frames cannot deadlock. Large frames are served smallest first, without starvation, so that many huge frames delay
+//! only each other. A small frame is charged when complete, a larger one after at most [`SMALL_FRAME_BYTES_MAX`] bytes.
+//! A client that declares a large frame and sends little therefore costs at most that much. One that stalls halfway
+//! through a large frame blocks only other large frames, and is evicted once there are waiters.
+
+use std::rc::Rc;
+
+use tailwater_shards::sync::{Budget, Permit, Semaphore};
+use tailwater_shards::{Counter, count};
+
+use crate::constants::{
+    PARKED_DIVISOR, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR, WORKING_BYTES_LIMIT,
+    WORKING_BYTES_PER_PARTITION,
+};
+use crate::memory::connection_usage::ConnectionUsage;
+
+/// A pool of request memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pool {
+    /// Frames of at most [`SMALL_FRAME_BYTES_MAX`].
+    Small,
+    /// Frames above the small-frame limit. Small frames also use this pool while it has spare capacity.
+    Large,
+    /// Long-polling requests. This pool never has waiters.
+    Parked,
+    /// Working memory of large requests: their decoded form and the lists that their handlers work on.
+    Working,
+}
+
+/// The number of pools.
+pub(crate) const POOLS: usize = 4;
+
+impl Pool {
+    /// Returns the pool that a frame of this size waits for.
+    fn of(bytes: usize) -> Pool {
+        if bytes <= SMALL_FRAME_BYTES_MAX {
+            Pool::Small
+        } else {
+            Pool::Large
+        }
+    }
+}
+
+/// One shard's request memory. Clones share the budget.
+#[derive(Clone)]
+pub(crate) struct RequestMemory {
+    budget: Budget,
+}
+
+/// Returns the size of the pool for large frames, given the total request memory. No frame can be larger.
+pub(crate) fn large_frames_bytes(bytes: u64) -> u64 {
+    bytes - bytes / SMALL_FRAMES_DIVISOR - bytes / PARKED_DIVISOR
+}
+
+impl RequestMemory {
+    /// Creates `bytes` of memory for frames, and no working memory.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) fn new(bytes: u64) -> Self {
+        Self::with_working(bytes, 0)
+    }
+
+    /// Creates `bytes` of memory for frames and `working_bytes` of working memory.
+    pub(crate) fn with_working(bytes: u64, working_bytes: u64) -> Self {
+        let large = large_frames_bytes(bytes);
+        let parked = bytes / PARKED_DIVISOR;
+        let pools = [
+            Semaphore::new(bytes - large - parked),
+            Semaphore::smallest_first(large),
+            Semaphore::new(parked),
+            Semaphore::smallest_first(working_bytes),
+        ];
+        Self {
+            budget: Budget::new(pools),
+        }
+    }
+
+    /// Reserves memory for a whole frame, or returns `None` if that would require waiting.
+    pub(crate) fn try_charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Option<Charge> {
+        [Pool::of(bytes), Pool::Large].into_iter().find_map(|pool| {
+            let permit = self.budget.try_take(pool as usize, bytes as u64)?;
+            Some(Charge::new(pool, permit, usage))
+        })
+    }
+
+    /// Reserves memory for a whole frame, waiting without a timeout. The caller must not hold memory that another frame
+    /// may wait for.
+    pub(crate) async fn charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
+        if let Some(charge) = self.try_charge(bytes, usage) {
+            return charge;
+        }
+        count(Counter::BackpressureRequestMemory);
+        let pool = Pool::of(bytes);
+        let permit = self.budget.take(pool as usize, bytes as u64).await;
+        Charge::new(pool, permit, usage)
+    }
+
+    /// Returns the working memory limit for one request, in bytes, in a cluster with `partitions` partitions. The limit
+    /// also bounds the request's CPU time, so it is capped however large the pool is.
+    pub(crate) fn working_bytes_max(&self, partitions: usize) -> usize {
+        let pool = usize::try_from(self.budget.total(Pool::Working as usize)).unwrap_or(usize::MAX);
+        let base = pool.clamp(*WORKING_BYTES_LIMIT.start(), *WORKING_BYTES_LIMIT.end());
+        base + partitions * WORKING_BYTES_PER_PARTITION
+    }
+
+    /// Waits for `bytes` of working memory. A request that needs more than the pool has takes all of it.
+    pub(crate) async fn charge_working(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
+        let pool = Pool::Working as usize;
+        let bytes = self.budget.total(pool).min(bytes as u64);
+        let permit = match self.budget.try_take(pool, bytes) {
+            Some(permit) => permit,
+            None => {
+                count(Counter::BackpressureRequestMemory);
+                self.budget.take(pool, bytes).await
+            }
+        };
+        Charge::new(Pool::Working, permit, usage)
+    }
+
+    /// Returns whether `bytes` may be read ahead. That is allowed only while half of the pool for large frames is free
+    /// and nothing is waiting for that pool.
+    pub(crate) fn has_room_ahead(&self, bytes: usize) -> bool {
+        let large = Pool::Large as usize;
+        let least = (self.budget.total(large) / 2).max(bytes as u64);
+        self.budget.free(large) >= least && self.budget.waiters(large) == 0
+    }
+
+    /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::has_room_ahead`] returned `true`. Never
+    /// waits, because holders of such memory could otherwise deadlock.
+    pub(crate) fn try_charge_ahead(
+        &self,
+        bytes: usize,
+        usage: &Rc<ConnectionUsage>,
+    ) -> Option<Charge> {
+        let permit = self.budget.try_take(Pool::Large as usize, bytes as u64)?;
+        Some(Charge::new(Pool::Large, permit, usage))
+    }
+
+    /// Moves a memory reservation to the long-poll pool, so that a request of unknown duration does not block other
+    /// requests. Returns `false` if that pool is full.
+    pub(crate) fn park(&self, charge: &mut Charge) -> bool {
+        let bytes = match charge.pool {
+            // Keep a quarter of the working memory: a waiting fetch holds only its partition list, and most of the
+            // estimate was for the per-partition results.
+            Pool::Working => charge.bytes() / 4,
+            _ => charge.bytes(),
+        };
+        let Some(permit) = self.budget.try_take(Pool::Parked as usize, bytes) else {
+            return false;
+        };
+        *charge = Charge::new(Pool::Parked, permit, &charge.usage);
+        true
+    }
+
+    /// Completes once any pool has a waiter.
+    pub(crate) async fn is_waited_for(&self) {
+        self.budget.is_waited_for().await;
+    }
+
+    /// Returns the number of waiters for `pool` and the total bytes that they need.
+    pub(crate) fn waiters(&self, pool: Pool) -> (usize, u64) {
+        let pool = pool as usize;
+        (self.budget.waiters(pool), self.budget.wanted(pool))
+    }
+
+    /// Returns the free bytes in all pools.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) fn available(&self) -> u64 {
+        (0..POOLS).map(|pool| self.budget.free(pool)).sum()
+    }
+}
+
+/// A reservation of request memory, released on drop.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    pool: Pool,
+    permit: Permit,
+    usage: Rc<ConnectionUsage>,
+}
+
+impl Charge {
+    fn new(pool: Pool, permit: Permit, usage: &Rc<ConnectionUsage>) -> Self {
+        usage.takes(pool, permit.count());
+        Self {
+            pool,
+            permit,
+            usage: Rc::clone(usage),
+        }
+    }
+
+    /// Returns the reserved bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.permit.count()
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.usage.release(self.pool, self.permit.count());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+    use std::time::Duration;
+
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::{sleep, spawn};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn small_frames_are_not_blocked_by_large_ones_and_can_borrow_their_pool() {
+        Simulation::new(1).run(async {
+            let memory = RequestMemory::new(8 * MIB as u64);
+            let usage = Rc::<ConnectionUsage>::default();
+            let large = memory.charge(7 * MIB, &usage).await;
+            let served: Rc<RefCell<Vec<&str>>> = Rc::default();
+            for (name, bytes) in [("large", 6 * MIB), ("small", SMALL_FRAME_BYTES_MAX)] {
+                let (memory, served) = (memory.clone(), Rc::clone(&served));
+                spawn("frame", async move {
+                    let held = memory.charge(bytes, &Rc::default()).await;
+                    served.borrow_mut().push(name);
+                    drop(held);
+                })
+                .detach();
+            }
+            memory.is_waited_for().await;
+            sleep(Duration::from_millis(1)).await;
+            assert_eq!(*served.borrow(), ["small"]);
+            assert_eq!(memory.waiters(Pool::Large), (1, 6 * MIB as u64));
+            drop(large);
+            sleep(Duration::from_millis(1)).await;
+            assert_eq!(*served.borrow(), ["small", "large"]);
+            assert_eq!(memory.waiters(Pool::Large), (0, 0));
+
+            // Small frames can fill every pool except the one for long polls.
+            let mut held = Vec::new();
+            let parked = 8 * MIB / PARKED_DIVISOR as usize;
+            for _ in 0..(8 * MIB - parked) / SMALL_FRAME_BYTES_MAX {
+                let next = memory.charge(SMALL_FRAME_BYTES_MAX, &usage);
+                held.push(tailwater_shards::timeout(Duration::from_secs(1), next).await);
+            }
+            assert!(held.iter().all(Result::is_ok));
+            assert_eq!(memory.available(), parked as u64);
+            // Moving one request to the long-poll pool frees its memory for the next request.
+            let mut parks = held.pop().unwrap().unwrap();
+            assert!(memory.park(&mut parks));
+            assert_eq!(usage.held(Pool::Parked), SMALL_FRAME_BYTES_MAX as u64);
+            let next = memory.try_charge(SMALL_FRAME_BYTES_MAX, &usage);
+            assert!(next.is_some());
+            drop((held, parks, next));
+            assert_eq!(memory.available(), 8 * MIB as u64);
+            assert_eq!(usage.held(Pool::Small) + usage.held(Pool::Large), 0);
+        });
+    }
+
+    #[test]
+    fn many_huge_frames_do_not_block_ordinary_large_frame() {
+        Simulation::new(3).run(async {
+            let memory = RequestMemory::new(8 * MIB as u64);
+            let served = Rc::new(Cell::new(0));
+            // Each huge frame stalls for the minimum stall timeout.
+            for _ in 0..2_000 {
+                let (memory, served) = (memory.clone(), Rc::clone(&served));
+                spawn("giant", async move {
+                    let held = memory.charge(7 * MIB, &Rc::default()).await;
+                    sleep(Duration::from_millis(100)).await;
+                    served.set(served.get() + 1);
+                    drop(held);
+                })
+                .detach();
+            }
+            sleep(Duration::from_millis(950)).await;
+            // An ordinary large frame waits only for the huge frame in progress.
+            for _ in 0..20 {
+                let began = tailwater_shards::now();
+                drop(memory.charge(MIB, &Rc::default()).await);
+                let waited = tailwater_shards::now() - began;
+                assert!(waited <= Duration::from_millis(100), "{waited:?}");
+            }
+            sleep(Duration::from_secs(250)).await;
+            assert_eq!(served.get(), 2_000);
+        });
+    }
+
+    #[test]
+    fn large_frames_never_hold_a_part_and_wait_for_more() {
+        Simulation::new(2).run(async {
+            let memory = RequestMemory::new(8 * MIB as u64);
+            let done = Rc::new(Cell::new(0));
+            // Each frame needs most of the pool, so partial reservations would deadlock.
+            for _ in 0..50 {
+                let (memory, done) = (memory.clone(), Rc::clone(&done));
+                spawn("frame", async move {
+                    let held = memory.charge(5 * MIB, &Rc::default()).await;
+                    sleep(Duration::from_millis(10)).await;
+                    drop(held);
+                    done.set(done.get() + 1);
+                })
+                .detach();
+            }
+            sleep(Duration::from_millis(600)).await;
+            assert_eq!(done.get(), 50);
+        });
+    }
+}

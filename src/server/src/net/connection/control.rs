@@ -1,0 +1,186 @@
+//! Connection state that is visible to the rest of the shard, and commands to the connection.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use tailwater_shards::{Instant, now, poll_began};
+
+use crate::memory::connection_usage::ConnectionUsage;
+use crate::observability::shard_query::ConnectionInfo;
+
+/// A command to a connection, in increasing severity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ConnectionCommand {
+    /// Keep serving requests.
+    Serve,
+    /// Start no new requests, finish those in flight, then close.
+    Drain,
+    /// Close immediately.
+    Close,
+}
+
+/// State shared between a connection's task and its shard's registry.
+#[derive(Debug)]
+pub(crate) struct ConnectionControl {
+    order: Cell<ConnectionCommand>,
+    waker: RefCell<Option<Waker>>,
+    last_active: Cell<Instant>,
+    busy: Cell<bool>,
+    parked: Cell<bool>,
+    opened: Instant,
+    peer: Option<SocketAddr>,
+    /// The client ID.
+    client: RefCell<Arc<str>>,
+    requests: Cell<u64>,
+    received: Cell<u64>,
+    sent: Cell<u64>,
+    /// The current frame size limit, which is lower before authentication.
+    pub(crate) frame_bytes_max: Cell<usize>,
+    /// The deadline for authentication; `None` once authenticated.
+    pub(crate) auth_deadline: Cell<Option<Instant>>,
+    /// No new request starts before this time, because the client exceeded a quota.
+    pub(crate) muted_until: Cell<Option<Instant>>,
+    /// Whether CPU time is measured for a request quota, and the time not yet charged to it.
+    pub(crate) is_timed: Cell<bool>,
+    pub(crate) spent: Cell<Duration>,
+    /// The authenticated principal, for the admin API.
+    user: RefCell<Arc<str>>,
+    /// The connection's memory usage and I/O progress.
+    pub(crate) usage: Rc<ConnectionUsage>,
+}
+
+impl ConnectionControl {
+    pub(crate) fn new(peer: Option<SocketAddr>) -> Self {
+        Self {
+            order: Cell::new(ConnectionCommand::Serve),
+            waker: RefCell::new(None),
+            last_active: Cell::new(now()),
+            busy: Cell::new(false),
+            parked: Cell::new(false),
+            opened: now(),
+            peer,
+            client: RefCell::default(),
+            requests: Cell::new(0),
+            received: Cell::new(0),
+            sent: Cell::new(0),
+            frame_bytes_max: Cell::new(usize::MAX),
+            auth_deadline: Cell::new(None),
+            muted_until: Cell::new(None),
+            is_timed: Cell::new(false),
+            spent: Cell::default(),
+            user: RefCell::default(),
+            usage: Rc::default(),
+        }
+    }
+
+    /// Returns the current command.
+    pub(crate) fn order(&self) -> ConnectionCommand {
+        self.order.get()
+    }
+
+    /// Sends a command to the connection. A command never overrides a more severe one.
+    pub(crate) fn send_command(&self, order: ConnectionCommand) {
+        if order <= self.order.get() {
+            return;
+        }
+        self.order.set(order);
+        self.wake();
+    }
+
+    /// Wakes the connection's task, so that it polls everything it waits for.
+    pub(crate) fn wake(&self) {
+        let waker = self.waker.borrow_mut().take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Registers the task to be woken by the next command.
+    pub(crate) fn register(&self, cx: &Context<'_>) {
+        let mut waker = self.waker.borrow_mut();
+        match waker.as_mut() {
+            Some(held) => held.clone_from(cx.waker()),
+            None => *waker = Some(cx.waker().clone()),
+        }
+    }
+
+    /// Records that `bytes` bytes were received.
+    pub(crate) fn record_received(&self, bytes: usize) {
+        self.last_active.set(poll_began());
+        self.received.set(self.received.get() + bytes as u64);
+    }
+
+    /// Records that a response was sent at `at`. `sent` is the connection's total of bytes sent.
+    pub(crate) fn responded(&self, sent: usize, at: Instant) {
+        self.last_active.set(at);
+        self.requests.set(self.requests.get() + 1);
+        self.sent.set(sent as u64);
+    }
+
+    /// Records a changed client ID.
+    pub(crate) fn set_client_id(&self, name: Arc<str>) {
+        *self.client.borrow_mut() = name;
+    }
+
+    /// Records the authenticated principal and lifts the pre-authentication limits.
+    pub(crate) fn set_principal(&self, user: Arc<str>) {
+        *self.user.borrow_mut() = user;
+        self.auth_deadline.set(None);
+        self.frame_bytes_max.set(usize::MAX);
+    }
+
+    /// Returns the client's address, if it is known.
+    pub(crate) fn peer(&self) -> Option<SocketAddr> {
+        self.peer
+    }
+
+    /// Returns a snapshot for the admin API.
+    pub(crate) fn info(&self, shard: u16, at: Instant) -> ConnectionInfo {
+        ConnectionInfo {
+            shard,
+            peer: self.peer,
+            client: Arc::clone(&self.client.borrow()),
+            user: Arc::clone(&self.user.borrow()),
+            open_for: at - self.opened,
+            idle_for: self.idle_for(at),
+            requests: self.requests.get(),
+            received: self.received.get(),
+            sent: self.sent.get(),
+            held: self.usage.all(),
+        }
+    }
+
+    /// Runs `work`, and measures its duration if the client has a request quota.
+    pub(crate) fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
+        let began = self.is_timed.get().then(now);
+        let done = work();
+        if let Some(began) = began {
+            self.spent.set(self.spent.get() + (now() - began));
+        }
+        done
+    }
+
+    /// Sets whether any request is in flight, including a waiting fetch.
+    pub(crate) fn set_busy(&self, busy: bool) {
+        self.busy.set(busy);
+    }
+
+    /// Sets whether the request in flight is a long poll, such as a fetch, whose duration the client controls.
+    pub(crate) fn set_parked(&self, parked: bool) {
+        self.parked.set(parked);
+    }
+
+    /// Returns whether the request in flight is a long poll.
+    pub(crate) fn is_parked(&self) -> bool {
+        self.parked.get()
+    }
+
+    /// Returns the time since the last activity, or `None` if a request is in flight.
+    pub(crate) fn idle_for(&self, at: Instant) -> Option<Duration> {
+        (!self.busy.get()).then(|| at - self.last_active.get())
+    }
+}

@@ -1,0 +1,379 @@
+//! Splits a byte stream into length-prefixed frames and charges them to the shard's request memory. Does not interpret
+//! their contents.
+//!
+//! A frame is charged in full: a small one once it is complete, a larger one once its first [`SMALL_FRAME_BYTES_MAX`]
+//! bytes have arrived. Read-ahead bytes are charged too, except up to [`READ_STEP_UNCHARGED_BYTES`] or while the
+//! connection waits for memory. A connection holds no other uncharged input.
+//!
+//! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. A frame's buffer is
+//! never larger than the first step or [`FRAME_GROWTH_FACTOR`] times the bytes received, so a declared length alone
+//! allocates nothing.
+
+use std::cell::RefCell;
+use std::io;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use tailwater_shards::{Counter, Instant, count, now, poll_began};
+use tailwater_wire::WireError;
+use tailwater_wire::frame::{LENGTH_BYTES, parse_length};
+
+use super::{ConnectionControl, Resources, Transport};
+use crate::constants::{
+    FRAME_FIRST_STEP_BYTES, FRAME_GROWTH_FACTOR, READ_STEP_BYTES, READ_STEP_UNCHARGED_BYTES,
+    SMALL_FRAME_BYTES_MAX,
+};
+use crate::memory::request_memory::{Charge, RequestMemory};
+
+const _: () = assert!(
+    READ_STEP_BYTES <= SMALL_FRAME_BYTES_MAX,
+    "one read must fit in a frame's first buffer"
+);
+
+/// A readable byte stream.
+pub(crate) trait ByteSource {
+    /// Reads some bytes; zero means end of stream.
+    fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
+
+    /// Takes the next bytes without copying, if the source has them in an owned buffer that is at least half full.
+    fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        Poll::Ready(Ok(None))
+    }
+}
+
+impl ByteSource for Rc<Transport> {
+    fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        Transport::poll_read(self, cx, into)
+    }
+
+    fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        Transport::poll_received(self, cx)
+    }
+}
+
+/// A read buffer shared by all sockets of a shard, borrowed for one poll at a time.
+pub(crate) type Scratch = Rc<RefCell<Box<[u8]>>>;
+
+/// Allocates a shard's scratch buffer.
+pub(crate) fn scratch() -> Scratch {
+    Rc::new(RefCell::new(vec![0; READ_STEP_BYTES].into_boxed_slice()))
+}
+
+/// A request's bytes without the length prefix, and their memory reservation.
+#[derive(Debug)]
+pub(crate) struct Frame {
+    pub(crate) bytes: Bytes,
+    pub(crate) charge: Charge,
+    /// When the length prefix arrived, and when the frame was complete.
+    pub(crate) began: Instant,
+    pub(crate) read: Instant,
+}
+
+/// An error while reading frames. Every variant closes the connection.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FrameError {
+    #[error("{0}")]
+    Length(#[from] WireError),
+    #[error("connection closed in the middle of a request, after {arrived} bytes")]
+    EndedInside { arrived: usize },
+    #[error("reading failed: {0}")]
+    Io(#[from] io::Error),
+    #[error(
+        "TLS client on a plaintext listener; set the client's security.protocol to PLAINTEXT or SASL_PLAINTEXT"
+    )]
+    SpeaksTls,
+}
+
+/// Reads one connection's frames.
+pub(crate) struct FrameReader<R> {
+    source: R,
+    resources: Resources,
+    control: Rc<ConnectionControl>,
+    arriving: Option<Arriving>,
+    ahead: Ahead,
+}
+
+/// Bytes read past the last frame: at most [`READ_STEP_BYTES`] plus a partial length prefix. An idle connection keeps
+/// no buffer.
+#[derive(Default)]
+struct Ahead {
+    bytes: Vec<u8>,
+    used: usize,
+    /// The buffer's reservation of request memory. Present only if the buffer exceeds [`READ_STEP_UNCHARGED_BYTES`].
+    charge: Option<Charge>,
+}
+
+/// A frame that is incomplete, or whose request memory is not yet reserved.
+struct Arriving {
+    length: usize,
+    /// The frame's buffer, sized to the current growth step.
+    body: Vec<u8>,
+    arrived: usize,
+    began: Instant,
+    charge: Option<Charge>,
+    /// The pending memory reservation, which keeps the frame's position in the queue.
+    charging: Option<LocalBoxFuture<'static, Charge>>,
+}
+
+impl<R: ByteSource> FrameReader<R> {
+    /// Creates a reader for `source` that reports progress and stalls to `control`.
+    pub(crate) fn new(source: R, resources: Resources, control: Rc<ConnectionControl>) -> Self {
+        Self {
+            source,
+            resources,
+            control,
+            arriving: None,
+            ahead: Ahead::default(),
+        }
+    }
+
+    /// Polls for the next frame. Returns `None` if the stream ends at a frame boundary.
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame>, FrameError>> {
+        while self.arriving.is_none() {
+            let arrived = self.ahead.bytes.len() - self.ahead.used;
+            let frame = if arrived >= LENGTH_BYTES {
+                self.begin_from_ahead()?
+            } else if arrived == 0
+                && let Some(came) = ready!(self.source.poll_received(cx))?
+            {
+                self.adopt_as_frame(came)?
+            } else {
+                let scratch = Rc::clone(&self.resources.scratch);
+                let mut scratch = scratch.borrow_mut();
+                match (ready!(self.poll_step(cx, &mut scratch))?, arrived) {
+                    (0, 0) => return Poll::Ready(Ok(None)),
+                    (0, _) => return Poll::Ready(Err(FrameError::EndedInside { arrived })),
+                    (count, _) => self.take_in(&scratch[..count])?,
+                }
+            };
+            if frame.is_some() {
+                return Poll::Ready(Ok(frame));
+            }
+        }
+        self.poll_arriving(cx).map_ok(Some)
+    }
+
+    /// Releases all buffers and memory. Called when no more frames will be read.
+    pub(crate) fn forget(&mut self) {
+        (self.arriving, self.ahead) = (None, Ahead::default());
+        self.control.usage.reading.end();
+    }
+
+    /// Reads the next frame, as a connection would.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
+        let next = std::future::poll_fn(|cx| self.poll_next(cx)).await;
+        next.inspect_err(|_| self.forget())
+    }
+
+    /// Performs one socket read while no frame is partially received.
+    fn poll_step(&self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<usize>> {
+        let step = match self
+            .resources
+            .request_memory
+            .has_room_ahead(READ_STEP_BYTES)
+        {
+            true => READ_STEP_BYTES,
+            false => READ_STEP_UNCHARGED_BYTES,
+        };
+        let polled = self.source.poll_read(cx, &mut scratch[..step]);
+        if polled.is_pending() && !self.ahead.bytes.is_empty() {
+            // Part of a length prefix has arrived.
+            self.control.usage.reading.begin();
+        }
+        polled
+    }
+
+    /// Turns a buffer that holds exactly one frame into that frame without copying. Reserves request memory for the
+    /// buffer's full capacity.
+    fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
+        let (memory, usage) = (&self.resources.request_memory, &self.control.usage);
+        if let Some((&prefix, rest)) = came.split_first_chunk()
+            && parse_length(prefix, self.bytes_max()).is_ok_and(|length| length == rest.len())
+            && let Some(charge) = memory.try_charge(came.capacity(), usage)
+        {
+            let began = poll_began();
+            self.control.record_received(came.len());
+            let mut bytes = Bytes::from(came);
+            bytes.advance(LENGTH_BYTES);
+            return Ok(Some(Frame {
+                bytes,
+                charge,
+                began,
+                read: began,
+            }));
+        }
+        self.take_in(&came)
+    }
+
+    fn bytes_max(&self) -> usize {
+        self.resources
+            .request_bytes_max
+            .min(self.control.frame_bytes_max.get())
+    }
+
+    /// Buffers the bytes of one read. A frame at the start is copied only once.
+    fn take_in(&mut self, mut came: &[u8]) -> Result<Option<Frame>, FrameError> {
+        self.control.record_received(came.len());
+        let frame = match self.ahead.bytes.is_empty() {
+            true => self.begin(&mut came, now())?,
+            false => None,
+        };
+        if !came.is_empty() {
+            self.ahead.bytes.reserve_exact(came.len());
+            self.ahead.bytes.extend_from_slice(came);
+        }
+        if came.len() > READ_STEP_UNCHARGED_BYTES {
+            let memory = &self.resources.request_memory;
+            self.ahead.charge = memory.try_charge_ahead(came.len(), &self.control.usage);
+        }
+        Ok(frame)
+    }
+
+    fn begin_from_ahead(&mut self) -> Result<Option<Frame>, FrameError> {
+        let mut ahead = std::mem::take(&mut self.ahead);
+        let mut rest = &ahead.bytes[ahead.used..];
+        let frame = self.begin(&mut rest, now())?;
+        if rest.len() < LENGTH_BYTES {
+            self.ahead.bytes = rest.to_vec();
+        } else {
+            ahead.used = ahead.bytes.len() - rest.len();
+            self.ahead = ahead;
+        }
+        Ok(frame)
+    }
+
+    /// Takes a frame from the start of `bytes` if they include its length prefix. A frame that cannot be completed and
+    /// charged immediately is stored as [`Arriving`].
+    fn begin(&mut self, bytes: &mut &[u8], began: Instant) -> Result<Option<Frame>, FrameError> {
+        let Some((&prefix, rest)) = bytes.split_first_chunk() else {
+            return Ok(None);
+        };
+        let (resources, control) = (&self.resources, &self.control);
+        let length = parse_length(prefix, self.bytes_max()).map_err(|error| {
+            count(Counter::ClosedBadRequest);
+            match prefix {
+                // The start of a TLS handshake record.
+                [0x16, 0x03, ..] => FrameError::SpeaksTls,
+                _ => error.into(),
+            }
+        })?;
+        let (came, rest) = rest.split_at(length.min(rest.len()));
+        *bytes = rest;
+        if came.len() == length
+            && let Some(charge) = resources.request_memory.try_charge(length, &control.usage)
+        {
+            control.usage.reading.end();
+            return Ok(Some(Frame {
+                bytes: Bytes::copy_from_slice(came),
+                charge,
+                began,
+                read: began,
+            }));
+        }
+        // Size the buffer from the bytes received, up to the size that a frame may reach before its memory is reserved.
+        let step =
+            (came.len() * FRAME_GROWTH_FACTOR).clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
+        let mut body = vec![0; length.min(step)];
+        body[..came.len()].copy_from_slice(came);
+        self.arriving = Some(Arriving {
+            length,
+            body,
+            arrived: came.len(),
+            began,
+            charge: None,
+            charging: None,
+        });
+        Ok(None)
+    }
+
+    /// Reads the rest of a frame, growing its buffer as it arrives.
+    fn poll_arriving(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, FrameError>> {
+        let frame = self.arriving.as_mut().expect("a frame is in progress");
+        loop {
+            ready!(frame.poll_fill(cx, &self.source, &self.control))?;
+            if frame.charge.is_none() && frame.arrived >= frame.length.min(SMALL_FRAME_BYTES_MAX) {
+                // While this frame waits for memory, release the reservation for read-ahead bytes, because other
+                // connections may be waiting for that memory.
+                let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
+                self.ahead.charge.take_if(|_| charge.is_pending());
+                frame.charge = Some(ready!(charge));
+            }
+            if frame.arrived == frame.length {
+                break;
+            }
+            let most = frame
+                .charge
+                .as_ref()
+                .map_or(SMALL_FRAME_BYTES_MAX, |_| usize::MAX);
+            let grown = (frame.arrived * FRAME_GROWTH_FACTOR)
+                .min(frame.length)
+                .min(most);
+            frame.body.reserve_exact(grown - frame.arrived);
+            frame.body.resize(grown, 0);
+        }
+        self.control.usage.reading.end();
+        let frame = self.arriving.take().expect("a frame is in progress");
+        Poll::Ready(Ok(Frame {
+            bytes: Bytes::from(frame.body),
+            charge: frame.charge.expect("a complete frame is charged"),
+            began: frame.began,
+            read: now(),
+        }))
+    }
+}
+
+impl Arriving {
+    /// Reads until the buffer's current growth step is full.
+    fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &impl ByteSource,
+        control: &ConnectionControl,
+    ) -> Poll<Result<(), FrameError>> {
+        while self.arrived < self.body.len() {
+            let arrived = self.arrived;
+            let Poll::Ready(count) = source.poll_read(cx, &mut self.body[arrived..])? else {
+                control.usage.reading.begin();
+                return Poll::Pending;
+            };
+            if count == 0 {
+                return Poll::Ready(Err(FrameError::EndedInside { arrived }));
+            }
+            control.record_received(count);
+            control.usage.reading.passed(count);
+            self.arrived += count;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reserves memory for the whole frame. A large frame reserves nothing while it is queued behind a long-polling
+    /// request; the frame is polled again when that request completes.
+    fn poll_charge(
+        &mut self,
+        cx: &mut Context<'_>,
+        memory: &RequestMemory,
+        control: &ConnectionControl,
+    ) -> Poll<Charge> {
+        // From here on the broker, not the peer, causes any delay.
+        control.usage.reading.end();
+        let length = self.length;
+        if length > SMALL_FRAME_BYTES_MAX && control.is_parked() && self.charging.is_none() {
+            return Poll::Pending;
+        }
+        let charging = self.charging.get_or_insert_with(|| {
+            let (memory, usage) = (memory.clone(), Rc::clone(&control.usage));
+            async move { memory.charge(length, &usage).await }.boxed_local()
+        });
+        charging.poll_unpin(cx)
+    }
+}
+
+#[cfg(test)]
+#[path = "frame_reader_tests.rs"]
+mod tests;

@@ -1,0 +1,89 @@
+//! The queue of started requests on one connection, which keeps responses in request order. Independent of sockets and
+//! APIs.
+//!
+//! Only the oldest request without a response is polled: later ones cannot be sent before it, and they make progress
+//! without being polled.
+//!
+//! Invariant: at most [`IN_FLIGHT_COUNT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes (or one larger request) are in
+//! flight.
+
+use std::collections::VecDeque;
+use std::task::Poll;
+
+use super::{InFlightRequest, Reply};
+use crate::constants::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_COUNT_MAX};
+
+/// Requests in flight on one connection.
+pub(super) struct InFlight<R> {
+    exchanges: VecDeque<Box<InFlightRequest<R>>>,
+    /// The number of requests at the front whose responses are being written.
+    ready: usize,
+    bytes: usize,
+}
+
+impl<R> Default for InFlight<R> {
+    fn default() -> Self {
+        Self {
+            exchanges: VecDeque::new(),
+            ready: 0,
+            bytes: 0,
+        }
+    }
+}
+
+impl<R> InFlight<R> {
+    /// Returns whether a request may start: a pipelined one within the in-flight limits, any other only when the queue
+    /// is empty.
+    pub(super) fn admits(&self, exchange: &InFlightRequest<R>) -> bool {
+        self.is_empty()
+            || exchange.overlaps()
+                && self.exchanges.len() < IN_FLIGHT_COUNT_MAX
+                && self.bytes + exchange.frame_bytes <= IN_FLIGHT_BYTES_MAX
+    }
+
+    /// Returns whether all responses have been sent.
+    pub(super) fn is_empty(&self) -> bool {
+        self.exchanges.is_empty()
+    }
+
+    /// Appends a request that has finished its ordered stage (the part that must run in request order).
+    pub(super) fn push(&mut self, exchange: Box<InFlightRequest<R>>) {
+        assert!(self.admits(&exchange), "the request was admitted");
+        self.bytes += exchange.frame_bytes;
+        self.exchanges.push_back(exchange);
+    }
+
+    /// Collects the ready responses at the front and returns the first. Pending if the oldest is not ready.
+    pub(super) fn poll_ready(
+        &mut self,
+        mut poll: impl FnMut(&mut InFlightRequest<R>) -> Poll<()>,
+    ) -> Poll<&mut Reply> {
+        assert_eq!(self.ready, 0, "the previous responses were sent");
+        while let Some(oldest) = self.exchanges.get_mut(self.ready)
+            && poll(oldest).is_ready()
+        {
+            let has_own_response = oldest.reply.answer.total_bytes > 0;
+            assert!(
+                self.ready == 0 || !has_own_response,
+                "only an exclusive request, which is always first, has its own response buffer"
+            );
+            self.ready += 1;
+        }
+        match self.ready {
+            0 => Poll::Pending,
+            _ => Poll::Ready(&mut self.exchanges[0].reply),
+        }
+    }
+
+    /// Removes the oldest ready request. Call only after all ready responses are sent.
+    pub(super) fn pop_sent(&mut self) -> Option<Box<InFlightRequest<R>>> {
+        self.ready = self.ready.checked_sub(1)?;
+        let exchange = self.exchanges.pop_front()?;
+        self.bytes -= exchange.frame_bytes;
+        Some(exchange)
+    }
+}
+
+#[cfg(test)]
+#[path = "in_flight_tests.rs"]
+mod tests;

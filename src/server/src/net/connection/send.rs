@@ -1,0 +1,172 @@
+//! Writes responses to the socket with vectored I/O and a timeout. Bytes are copied only under memory pressure.
+
+use std::io;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
+use tailwater_shards::{Counter, Sleep, count, now, sleep_until};
+
+use super::{Reply, Transport};
+use crate::constants::{SEND_STEP_BYTES, SEND_STEP_MAX};
+use crate::memory::admission::Admission;
+use crate::memory::connection_usage::ConnectionUsage;
+
+/// The maximum number of slices per write.
+const SLICES_MAX: usize = 256;
+
+/// The response buffer capacity that a connection retains: enough for five single-partition produce responses.
+const RESPONSE_BUFFER_BYTES_KEPT: usize = 512;
+
+/// An error while sending responses.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error("the client read less than {SEND_STEP_BYTES} bytes in {SEND_STEP_MAX:?}")]
+    TooSlow,
+    #[error("writing failed: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// Starts sending the ready responses: that of `first`, then `pipelined_responses`, which is left empty. Returns the unsent
+/// remainder, if any. Usually only one of the two is present and the socket accepts all of it.
+pub(super) fn send(
+    cx: &mut Context<'_>,
+    transport: &Transport,
+    usage: &Rc<ConnectionUsage>,
+    first: &mut Reply,
+    pipelined_responses: &mut BytesMut,
+) -> Option<Box<Unsent>> {
+    let polled = match (&first.answer.pieces[..], &pipelined_responses[..]) {
+        ([], []) => return None,
+        ([], bytes) => transport.poll_write(cx, &[bytes]),
+        (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
+        _ => Poll::Pending,
+    };
+    // An error is ignored here: `Unsent::poll` hits it again and reports it.
+    let sent = match polled {
+        Poll::Ready(Ok(count)) => count,
+        Poll::Ready(Err(_)) | Poll::Pending => 0,
+    };
+    if sent == first.answer.total_bytes + pipelined_responses.len() {
+        pipelined_responses.clear();
+        if pipelined_responses.capacity() > RESPONSE_BUFFER_BYTES_KEPT {
+            *pipelined_responses = BytesMut::new();
+        }
+        return None;
+    }
+    let admission = std::mem::take(&mut first.admission);
+    let pieces = first.answer.pieces.drain(..);
+    let pieces = pieces.chain([std::mem::take(pipelined_responses).freeze()]);
+    let mut unsent = Box::new(Unsent {
+        pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
+        sent: 0,
+        admission,
+        usage: Rc::clone(usage),
+        step_bytes: sent,
+        step_due: None,
+        copied: false,
+        taken: None,
+    });
+    unsent.advance(sent);
+    Some(unsent)
+}
+
+/// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`ConnectionUsage`].
+pub(super) struct Unsent {
+    pieces: Vec<Bytes>,
+    /// The number of response buffers that have been fully written.
+    sent: usize,
+    /// The first response's resources. The others are produce responses, which hold none.
+    admission: Admission,
+    usage: Rc<ConnectionUsage>,
+    /// The bytes written since the send timeout last restarted, and the deadline for reaching [`SEND_STEP_BYTES`].
+    step_bytes: usize,
+    step_due: Option<Sleep>,
+    /// Whether the remaining bytes were copied into exact-size buffers.
+    copied: bool,
+    /// The bytes that the peer had received at the last check. Set once the socket is full.
+    taken: Option<usize>,
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.usage.writing.end();
+        self.usage.replies.take();
+        self.usage.copies.set(false);
+    }
+}
+
+impl Unsent {
+    /// Writes the remaining bytes. Ready when all are written.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        transport: &Transport,
+    ) -> Poll<Result<(), SendError>> {
+        while let Some(next) = self.pieces[self.sent..].chunks(SLICES_MAX).next() {
+            if self.step_bytes >= SEND_STEP_BYTES {
+                (self.step_bytes, self.step_due) = (0, None);
+            }
+            let Poll::Ready(sent) = transport.poll_write(cx, next)? else {
+                self.stall(transport);
+                let timer = || sleep_until(now() + SEND_STEP_MAX);
+                ready!(self.step_due.get_or_insert_with(timer).poll_unpin(cx));
+                count(Counter::ClosedSlowReader);
+                return Poll::Ready(Err(SendError::TooSlow));
+            };
+            self.step_bytes += sent;
+            self.advance(sent);
+            if self.taken.is_some() {
+                self.look(transport);
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        while count > 0 {
+            let piece = self.pieces.get_mut(self.sent);
+            let piece = piece.expect("the sent count does not exceed the buffered bytes");
+            let taken = count.min(piece.len());
+            piece.advance(taken);
+            count -= taken;
+            if piece.is_empty() {
+                // Release the piece's reference to its buffer.
+                *piece = Bytes::new();
+                self.sent += 1;
+            }
+        }
+    }
+
+    /// Records the bytes that the peer has received since the last check. Writability is too coarse a sign of progress,
+    /// because the socket becomes writable only once a third of its buffer is free.
+    fn look(&mut self, transport: &Transport) {
+        let taken = transport.taken();
+        if let Some(before) = self.taken.replace(taken) {
+            // Clamp at zero: the count of bytes received by the peer can decrease when io_uring hands the socket a send
+            // that was already counted.
+            let more = taken.wrapping_sub(before).cast_signed().max(0);
+            self.usage.writing.passed(more.cast_unsigned());
+        }
+    }
+
+    /// Handles a full socket: reports how much memory the unsent responses hold, and copies their remaining bytes if
+    /// the slow client evictor asked for that.
+    fn stall(&mut self, transport: &Transport) {
+        self.usage.writing.begin();
+        self.look(transport);
+        let Some(held) = self.admission.answer() else {
+            return;
+        };
+        if self.usage.copies.get() && !std::mem::replace(&mut self.copied, true) {
+            for piece in &mut self.pieces[self.sent..] {
+                *piece = Bytes::copy_from_slice(piece);
+            }
+            held.shrink_to(self.pieces.iter().map(|piece| piece.len() as u64).sum());
+        }
+        let mut bytes = [0; 2];
+        bytes[usize::from(held.lags())] = held.bytes();
+        self.usage.replies.set(bytes);
+    }
+}

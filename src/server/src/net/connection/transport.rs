@@ -1,0 +1,149 @@
+//! A connection's socket, with optional TLS.
+//!
+//! Tracks how many sent bytes the peer has received. The kernel is asked for that count only when many bytes may still
+//! be undelivered.
+
+use std::cell::Cell;
+use std::io;
+use std::ops::Deref;
+use std::task::{Context, Poll};
+
+use tailwater_shards::Stream;
+
+use crate::constants::LAG_BYTES;
+use crate::net::tls::Tls;
+
+/// A plaintext or TLS byte stream to a client.
+pub(crate) struct Transport {
+    stream: Stream,
+    tls: Option<Tls>,
+    /// An upper bound on the bytes that the peer has not received.
+    unsent_max: Cell<usize>,
+    /// Total bytes written to the socket.
+    given: Cell<usize>,
+}
+
+impl Transport {
+    /// Wraps a plaintext stream, or one whose TLS handshake is complete.
+    pub(crate) fn new(stream: Stream, tls: Option<Tls>) -> Self {
+        Self {
+            stream,
+            tls,
+            unsent_max: Cell::new(0),
+            given: Cell::new(0),
+        }
+    }
+
+    /// Reads some bytes; zero means end of stream.
+    pub(crate) fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match &self.tls {
+            None => self.stream.poll_read(cx, into),
+            Some(tls) => tls.poll_read(&self.stream, cx, into),
+        }
+    }
+
+    /// See [`Stream::poll_received`].
+    pub(crate) fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        match &self.tls {
+            None => self.stream.poll_received(cx),
+            Some(_) => Poll::Ready(Ok(None)),
+        }
+    }
+
+    /// Waits until all written bytes have reached the socket, or the socket has failed.
+    pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.stream.poll_flush(cx).map(drop)
+    }
+
+    /// Writes at least one byte of `pieces`. After a pending result, the next call must pass the same bytes, though it
+    /// may split them differently.
+    pub(crate) fn poll_write(
+        &self,
+        cx: &mut Context<'_>,
+        pieces: &[impl Deref<Target = [u8]>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = match &self.tls {
+            None => self.stream.poll_write_vectored(cx, pieces),
+            Some(tls) => tls.poll_write(&self.stream, cx, pieces),
+        };
+        if let Poll::Ready(Ok(count)) = &polled {
+            self.unsent_max.set(self.unsent_max.get() + count);
+            self.given.set(self.given.get().wrapping_add(*count));
+        }
+        polled
+    }
+
+    /// Returns whether more than [`LAG_BYTES`] sent bytes have not been received by the peer.
+    pub(crate) fn lags(&self) -> bool {
+        if self.unsent_max.get() <= LAG_BYTES {
+            return false;
+        }
+        self.unsent() > LAG_BYTES
+    }
+
+    /// Returns the total bytes written to the socket.
+    pub(crate) fn given(&self) -> usize {
+        self.given.get()
+    }
+
+    /// Returns the total bytes that the peer has received. Makes a system call.
+    pub(crate) fn taken(&self) -> usize {
+        self.given.get().wrapping_sub(self.unsent())
+    }
+
+    fn unsent(&self) -> usize {
+        let sealed = self.tls.as_ref().map_or(0, Tls::unsent_bytes);
+        let unsent = self.stream.unsent_bytes().unwrap_or(0) + sealed;
+        self.unsent_max.set(unsent);
+        unsent
+    }
+
+    /// Returns whether the peer has closed its side or the connection has failed, even if unread data remains. Makes a
+    /// system call.
+    pub(crate) fn peer_has_closed(&self) -> bool {
+        self.stream.peer_has_closed().unwrap_or(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::net::{Ipv4Addr, SocketAddr};
+    use std::time::Duration;
+
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::{Listener, sleep, spawn, timeout};
+
+    use super::*;
+
+    #[test]
+    fn peer_progress_is_visible_before_socket_becomes_writable() {
+        Simulation::new(5).run(async {
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9092));
+            let listener = Listener::bind(address).unwrap();
+            let peer = spawn("peer", Stream::connect(address));
+            let stream = listener.accept().await.unwrap().into_stream().unwrap();
+            let (transport, peer) = (Transport::new(stream, None), peer.await.unwrap().unwrap());
+            assert!(!transport.lags());
+            let piece = [vec![0; LAG_BYTES]];
+            let fill =
+                async { while poll_fn(|cx| transport.poll_write(cx, &piece)).await.is_ok() {} };
+            let filled = timeout(Duration::from_millis(100), fill).await;
+            assert!(
+                filled.is_err() && transport.lags(),
+                "the peer is not reading"
+            );
+            let before = transport.taken();
+            let mut read = 0;
+            while read < 1000 {
+                read += peer.read(&mut [0; 1000]).await.unwrap();
+            }
+            sleep(Duration::from_millis(100)).await;
+            assert_eq!(transport.taken() - before, read);
+        });
+    }
+}

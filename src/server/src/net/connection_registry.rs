@@ -1,0 +1,195 @@
+//! The open connections of one shard, with idle timeouts and draining at shutdown.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Counter, count, now, sleep, timeout};
+
+use crate::constants::{IDLE_SWEEP_INTERVAL_MAX, IDLE_SWEEP_INTERVAL_MIN};
+use crate::net::connection::{ConnectionCommand, ConnectionControl};
+
+/// The shard's open connections.
+#[derive(Default)]
+pub(crate) struct Registry {
+    next_id: Cell<u64>,
+    open: RefCell<BTreeMap<u64, Rc<ConnectionControl>>>,
+    draining: Cell<bool>,
+    emptied: Notify,
+}
+
+/// A connection's registry entry, removed on drop.
+pub(crate) struct Registered {
+    registry: Rc<Registry>,
+    id: u64,
+    control: Rc<ConnectionControl>,
+}
+
+impl Registered {
+    pub(crate) fn control(&self) -> Rc<ConnectionControl> {
+        Rc::clone(&self.control)
+    }
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        let mut open = self.registry.open.borrow_mut();
+        open.remove(&self.id);
+        if open.is_empty() {
+            self.registry.emptied.notify_all();
+        }
+    }
+}
+
+impl Registry {
+    /// Registers a connection. During a drain it receives the drain command immediately.
+    pub(crate) fn register(self: &Rc<Self>, peer: Option<SocketAddr>) -> Registered {
+        let id = self.next_id.replace(self.next_id.get() + 1);
+        let control = Rc::new(ConnectionControl::new(peer));
+        if self.draining.get() {
+            control.send_command(ConnectionCommand::Drain);
+        }
+        self.open.borrow_mut().insert(id, Rc::clone(&control));
+        Registered {
+            registry: Rc::clone(self),
+            id,
+            control,
+        }
+    }
+
+    /// Returns the number of open connections.
+    pub(crate) fn len(&self) -> usize {
+        self.open.borrow().len()
+    }
+
+    /// Calls a function on every open connection. It may send commands, but must not register or remove connections.
+    pub(crate) fn each(&self, look: impl FnMut(&Rc<ConnectionControl>)) {
+        self.open.borrow().values().for_each(look);
+    }
+
+    /// Closes connections that have been idle for `idle_max`. Sweeps every quarter of that time, within fixed limits.
+    /// Never returns.
+    pub(crate) async fn close_idle(self: Rc<Self>, idle_max: Duration) {
+        let interval = (idle_max / 4).clamp(IDLE_SWEEP_INTERVAL_MIN, IDLE_SWEEP_INTERVAL_MAX);
+        loop {
+            sleep(interval).await;
+            let at = now();
+            for control in self.open.borrow().values() {
+                if control.idle_for(at).is_some_and(|idle| idle >= idle_max) {
+                    count(Counter::ClosedIdle);
+                    control.send_command(ConnectionCommand::Close);
+                }
+            }
+        }
+    }
+
+    /// Lets connections finish their in-flight requests for at most `within`, then closes them all.
+    pub(crate) async fn drain(&self, within: Duration) {
+        self.draining.set(true);
+        self.broadcast(ConnectionCommand::Drain);
+        if timeout(within, self.until_empty()).await.is_err() {
+            tracing::info!(
+                connections = self.len(),
+                "drain timed out; closing connections with requests in flight"
+            );
+            self.broadcast(ConnectionCommand::Close);
+            self.until_empty().await;
+        }
+    }
+
+    async fn until_empty(&self) {
+        loop {
+            let emptied = self.emptied.notified();
+            if self.len() == 0 {
+                return;
+            }
+            emptied.await;
+        }
+    }
+
+    fn broadcast(&self, order: ConnectionCommand) {
+        for control in self.open.borrow().values() {
+            control.send_command(order);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::task::Poll;
+
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::spawn;
+
+    use super::*;
+
+    /// Simulates a connection that closes on the command `ends_at` or a more severe one.
+    fn connection(registry: &Rc<Registry>, ends_at: ConnectionCommand) -> Rc<ConnectionControl> {
+        let registered = registry.register(None);
+        let control = registered.control();
+        spawn("connection", async move {
+            let control = registered.control();
+            poll_fn(|cx| {
+                control.register(cx);
+                if control.order() >= ends_at {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            })
+            .await;
+        })
+        .detach();
+        control
+    }
+
+    #[test]
+    fn idle_connections_are_closed_and_busy_ones_are_not() {
+        Simulation::new(1).run(async {
+            let registry = Rc::<Registry>::default();
+            let idle_max = Duration::from_secs(600);
+            let _sweeps = spawn("sweep", Rc::clone(&registry).close_idle(idle_max));
+            let _idle = connection(&registry, ConnectionCommand::Close);
+            let active = connection(&registry, ConnectionCommand::Close);
+            let parked = connection(&registry, ConnectionCommand::Close);
+            parked.set_busy(true);
+            sleep(Duration::from_secs(500)).await;
+            active.record_received(0);
+            assert_eq!(registry.len(), 3);
+            sleep(Duration::from_secs(500)).await;
+            assert_eq!(registry.len(), 2);
+            sleep(Duration::from_secs(300)).await;
+            assert_eq!(registry.len(), 1, "only the parked one is left");
+        });
+    }
+
+    #[test]
+    fn drain_ends_with_last_connection_or_timeout() {
+        Simulation::new(2).run(async {
+            let registry = Rc::<Registry>::default();
+            let within = Duration::from_millis(300);
+            let begun = now();
+            let _obedient = connection(&registry, ConnectionCommand::Drain);
+            registry.drain(within).await;
+            assert_eq!(registry.len(), 0);
+            assert!(begun.elapsed() < within);
+
+            let registry = Rc::<Registry>::default();
+            let begun = now();
+            let _stubborn = connection(&registry, ConnectionCommand::Close);
+            registry.drain(within).await;
+            assert_eq!(registry.len(), 0);
+            let took = begun.elapsed();
+            assert!(took >= within && took < within * 2, "{took:?}");
+            // A connection that registers during a drain is drained immediately.
+            assert_eq!(
+                connection(&registry, ConnectionCommand::Drain).order(),
+                ConnectionCommand::Drain
+            );
+        });
+    }
+}

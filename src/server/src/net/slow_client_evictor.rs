@@ -1,0 +1,390 @@
+//! Closes stalled connections when other connections are waiting for request or response memory.
+//!
+//! Nothing is done while there are no waiters, because usage is within budget. Once there are, connections copy their
+//! unsent response bytes, which frees the WAL batches and cache chunks that those reference. Then connections that
+//! transferred less than [`SLOW_PROGRESS_BYTES`] within the current stall timeout are closed, longest stall first,
+//! until enough memory is free. An incomplete frame must make progress even without memory pressure
+//! ([`FRAME_STALL_MAX`]).
+//!
+//! A connection is never closed because the broker itself is slow or busy with others: it polls its socket once more
+//! before it is evaluated.
+//!
+//! [`SLOW_PROGRESS_BYTES`]: crate::constants::SLOW_PROGRESS_BYTES
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::select;
+use tailwater_broker::fetch::ResponseMemory;
+use tailwater_shards::{Counter, Instant, count, now, sleep, yield_now};
+
+use crate::constants::{
+    AUTH_TIMEOUT, FRAME_STALL_CHECK_INTERVAL, FRAME_STALL_MAX, STALL_CHECK_INTERVAL,
+    STALL_TIMEOUT_MAX, STALL_TIMEOUT_MIN, STALL_TIMEOUT_WAITERS,
+};
+use crate::memory::connection_usage::ConnectionUsage;
+use crate::memory::request_memory::{Pool, RequestMemory};
+use crate::net::connection::{ConnectionCommand, ConnectionControl};
+use crate::net::connection_registry::Registry;
+
+/// Evicts a shard's stalled connections under memory pressure.
+pub(crate) struct SlowClientEvictor {
+    pub(crate) registry: Rc<Registry>,
+    pub(crate) requests: RequestMemory,
+    pub(crate) replies: ResponseMemory,
+}
+
+/// A memory pool that can have waiters.
+#[derive(Debug, Clone, Copy)]
+enum Memory {
+    Frames(Pool),
+    /// Response memory: either the pool for slow readers or the pool for clients that read promptly.
+    Replies {
+        lags: bool,
+    },
+}
+
+impl Memory {
+    const ALL: [Self; 5] = [
+        Self::Frames(Pool::Small),
+        Self::Frames(Pool::Large),
+        Self::Frames(Pool::Working),
+        Self::Replies { lags: false },
+        Self::Replies { lags: true },
+    ];
+
+    /// Returns the bytes that a connection holds in this pool, and how long its peer has been stalled at `at`.
+    fn held(self, usage: &ConnectionUsage, at: Instant) -> (u64, Duration) {
+        match self {
+            Self::Frames(pool) => (usage.held(pool), usage.stalled_for(at)),
+            Self::Replies { lags } => {
+                let still = usage.writing.stalled_for(at);
+                let held = usage.replies.get()[usize::from(lags)];
+                (held, still.unwrap_or_default())
+            }
+        }
+    }
+
+    fn counter(self) -> Counter {
+        match self {
+            Self::Frames(_) => Counter::ClosedRequestMemory,
+            Self::Replies { .. } => Counter::ClosedResponseMemory,
+        }
+    }
+}
+
+impl SlowClientEvictor {
+    /// Reclaims memory whenever there are waiters. Never returns.
+    pub(crate) async fn watch(self) {
+        loop {
+            let requests = pin!(self.requests.is_waited_for());
+            let replies = pin!(self.replies.is_waited_for());
+            select(requests, replies).await;
+            while self.relieve().await {
+                sleep(STALL_CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Reclaims memory from stalled connections. Returns whether there were waiters.
+    async fn relieve(&self) -> bool {
+        let mut any = false;
+        for memory in Memory::ALL {
+            let (waiters, _) = self.waiters(memory);
+            if waiters == 0 {
+                continue;
+            }
+            any = true;
+            if let Memory::Replies { lags } = memory {
+                self.request_copies(lags);
+            }
+            repoll_stalled(&self.registry, stall_timeout(waiters)).await;
+            // Copying may have freed enough, so count the waiters again.
+            let (waiters, wanted) = self.waiters(memory);
+            self.evict(memory, stall_timeout(waiters), wanted);
+        }
+        any
+    }
+
+    /// Returns the number of waiters and the total bytes that they need.
+    fn waiters(&self, memory: Memory) -> (usize, u64) {
+        match memory {
+            Memory::Frames(pool) => self.requests.waiters(pool),
+            Memory::Replies { lags } => self.replies.waiters(lags),
+        }
+    }
+
+    /// Asks connections to copy their unsent response bytes.
+    fn request_copies(&self, lags: bool) {
+        self.registry.each(|control| {
+            let usage = &control.usage;
+            let held = usage.replies.get()[usize::from(lags)];
+            if held > 0 && !usage.copies.replace(true) {
+                control.wake();
+            }
+        });
+    }
+
+    /// Closes stalled connections, longest stall first, until `wanted` bytes are freed.
+    fn evict(&self, memory: Memory, stall_timeout: Duration, wanted: u64) {
+        let at = now();
+        let mut still: Vec<(Duration, u64, Rc<ConnectionControl>)> = Vec::new();
+        self.registry.each(|control| {
+            let (held, stalled_for) = memory.held(&control.usage, at);
+            if held > 0 && stalled_for >= stall_timeout {
+                still.push((stalled_for, held, Rc::clone(control)));
+            }
+        });
+        still.sort_by_key(|(stalled_for, ..)| std::cmp::Reverse(*stalled_for));
+        let mut freed = 0;
+        for (stalled_for, held, control) in still {
+            if freed >= wanted {
+                break;
+            }
+            freed += held;
+            close(&control, memory.counter(), stalled_for);
+        }
+    }
+}
+
+/// Returns the stall timeout for the given number of waiters.
+fn stall_timeout(waiters: usize) -> Duration {
+    let share = STALL_TIMEOUT_MAX * STALL_TIMEOUT_WAITERS
+        / u32::try_from(waiters.max(1)).unwrap_or(u32::MAX);
+    share.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX)
+}
+
+/// Closes connections with a stalled frame or an expired authentication deadline. Never returns.
+pub(crate) async fn close_unfinished(registry: Rc<Registry>) {
+    loop {
+        sleep(FRAME_STALL_CHECK_INTERVAL).await;
+        repoll_stalled(&registry, FRAME_STALL_MAX).await;
+        // Give the woken connections time to poll their sockets.
+        sleep(STALL_CHECK_INTERVAL).await;
+        let at = now();
+        registry.each(|control| {
+            let still = control.usage.reading.stalled_for(at);
+            if control.auth_deadline.get().is_some_and(|due| due <= at) {
+                close(control, Counter::ClosedAuthenticationTimeout, AUTH_TIMEOUT);
+            }
+            if still.is_some_and(|still| still >= FRAME_STALL_MAX) {
+                close(
+                    control,
+                    Counter::ClosedSlowSender,
+                    still.unwrap_or_default(),
+                );
+            }
+        });
+    }
+}
+
+/// Wakes the connections that may have been stalled for `least`, so that they poll their sockets.
+async fn repoll_stalled(registry: &Registry, least: Duration) {
+    let at = now();
+    registry.each(|control| {
+        if control.usage.may_be_stalled(at, least) {
+            control.wake();
+        }
+    });
+    yield_now().await;
+}
+
+fn close(control: &ConnectionControl, counter: Counter, stalled_for: Duration) {
+    if control.order() == ConnectionCommand::Close {
+        return;
+    }
+    count(counter);
+    tracing::debug!(
+        reason = counter.name(),
+        duration = ?stalled_for, "closing stalled connection"
+    );
+    control.send_command(ConnectionCommand::Close);
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::spawn;
+
+    use super::*;
+    use crate::constants::{QUEUED_PROGRESS_BYTES, SLOW_PROGRESS_BYTES, STALL_TIMEOUT_MAX};
+
+    const MIB: usize = 1 << 20;
+
+    fn pressure(
+        registry: &Rc<Registry>,
+        requests: &RequestMemory,
+        replies: &ResponseMemory,
+    ) -> SlowClientEvictor {
+        SlowClientEvictor {
+            registry: Rc::clone(registry),
+            requests: requests.clone(),
+            replies: replies.clone(),
+        }
+    }
+
+    #[test]
+    fn stall_timeout_shrinks_with_more_waiters() {
+        assert_eq!(stall_timeout(1), STALL_TIMEOUT_MAX);
+        assert_eq!(stall_timeout(8), STALL_TIMEOUT_MAX);
+        assert_eq!(stall_timeout(16), STALL_TIMEOUT_MAX / 2);
+        assert_eq!(stall_timeout(1_000_000), STALL_TIMEOUT_MIN);
+    }
+
+    /// Simulates a connection that polls its socket whenever it is woken, and stays blocked.
+    fn looks(control: &Rc<ConnectionControl>) {
+        let (control, ever) = (Rc::clone(control), Instant::from_nanos(0));
+        let look = std::future::poll_fn(move |cx| {
+            control.register(cx);
+            let waits = [&control.usage.reading, &control.usage.writing];
+            let waits = waits
+                .into_iter()
+                .filter(|waits| waits.stalled_for(ever).is_some());
+            waits.for_each(|waits| waits.begin());
+            std::task::Poll::<()>::Pending
+        });
+        spawn("connection", look).detach();
+    }
+
+    #[test]
+    fn closes_only_stalled_connections_holding_contended_memory() {
+        Simulation::new(1).run(async {
+            let registry = Rc::<Registry>::default();
+            let memory = RequestMemory::new(16 * MIB as u64);
+            let replies = ResponseMemory::new(0);
+            spawn("watch", pressure(&registry, &memory, &replies).watch()).detach();
+            let registered: [_; 4] = std::array::from_fn(|_| registry.register(None));
+            let [stuck, unread, progressing, served] = &registered.each_ref().map(|r| r.control());
+            let mut held = Vec::new();
+            for control in [stuck, unread, progressing, served] {
+                looks(control);
+                held.push(memory.charge(3 * MIB, &control.usage).await);
+            }
+            stuck.usage.reading.begin();
+            unread.usage.writing.begin();
+            progressing.usage.reading.begin();
+            // Nothing is closed without waiters, and never for a delay that the broker causes.
+            sleep(STALL_TIMEOUT_MAX * 3).await;
+            let orders = || [stuck, unread, progressing, served].map(|control| control.order());
+            assert_eq!(orders(), [ConnectionCommand::Serve; 4]);
+            progressing.usage.reading.passed(SLOW_PROGRESS_BYTES);
+            let waits = spawn("waits", {
+                let memory = memory.clone();
+                async move { drop(memory.charge(6 * MIB, &Rc::default()).await) }
+            });
+            sleep(STALL_CHECK_INTERVAL * 2).await;
+            let closed = ConnectionCommand::Close;
+            assert_eq!(
+                orders(),
+                [
+                    closed,
+                    closed,
+                    ConnectionCommand::Serve,
+                    ConnectionCommand::Serve
+                ]
+            );
+            // Release the memory as closing the connections would.
+            held.drain(..2);
+            waits.await.unwrap();
+        });
+    }
+
+    #[test]
+    fn memory_pressure_compacts_responses_and_closes_stalled_readers() {
+        Simulation::new(5).run(async {
+            let registry = Rc::<Registry>::default();
+            let replies = ResponseMemory::new(8 * MIB as u64);
+            let requests = RequestMemory::new(16 * MIB as u64);
+            spawn("watch", pressure(&registry, &requests, &replies).watch()).detach();
+            let registered: [_; 3] = std::array::from_fn(|_| registry.register(None));
+            let [stuck, reads, sends] = &registered.each_ref().map(|r| r.control());
+            let mut held = Vec::new();
+            for control in [stuck, reads] {
+                looks(control);
+                control.usage.writing.begin();
+                control.usage.replies.set([2 * MIB as u64, 0]);
+                held.push(replies.reserve(2 * MIB as u64, false).await);
+            }
+            // This connection holds none of the contended memory.
+            looks(sends);
+            sends.usage.reading.begin();
+            sleep(STALL_TIMEOUT_MAX * 3).await;
+            let copies = || [stuck, reads, sends].map(|control| control.usage.copies.get());
+            assert_eq!(copies(), [false; 3], "there are no waiters");
+            reads.usage.writing.passed(SLOW_PROGRESS_BYTES);
+            let waits = spawn("waits", {
+                let replies = replies.clone();
+                async move { drop(replies.reserve(2 * MIB as u64, false).await) }
+            });
+            sleep(STALL_CHECK_INTERVAL * 2).await;
+            assert_eq!(copies(), [true, true, false]);
+            let orders = [stuck, reads, sends].map(|control| control.order());
+            assert_eq!(
+                orders,
+                [
+                    ConnectionCommand::Close,
+                    ConnectionCommand::Serve,
+                    ConnectionCommand::Serve
+                ]
+            );
+            // Release the memory as closing the connection would.
+            drop(held.remove(0));
+            waits.await.unwrap();
+        });
+    }
+
+    #[test]
+    fn scheduling_delay_does_not_count_as_stall() {
+        Simulation::new(3).run(async {
+            let registry = Rc::<Registry>::default();
+            spawn("unfinished", close_unfinished(Rc::clone(&registry))).detach();
+            let registered = registry.register(None);
+            let control = registered.control();
+            let reading = &control.usage.reading;
+            reading.begin();
+            // The connection is not polled, so its progress is unknown.
+            sleep(FRAME_STALL_MAX * 2).await;
+            assert_eq!(control.order(), ConnectionCommand::Serve);
+            // The elapsed time does not count as a stall: most of it was scheduling delay, and the next poll transfers
+            // enough bytes.
+            control
+                .usage
+                .reading
+                .look(FRAME_STALL_MAX * 2 - FRAME_STALL_CHECK_INTERVAL);
+            reading.passed(QUEUED_PROGRESS_BYTES);
+            reading.begin();
+            let ever = Instant::from_nanos(0);
+            assert_eq!(reading.stalled_for(ever), Some(FRAME_STALL_CHECK_INTERVAL));
+            // Repeat with a single byte, and with the connection polling whenever it is woken.
+            sleep(FRAME_STALL_MAX).await;
+            control.usage.reading.look(FRAME_STALL_MAX);
+            reading.passed(1);
+            looks(&control);
+            sleep(FRAME_STALL_CHECK_INTERVAL * 2).await;
+            assert_eq!(control.order(), ConnectionCommand::Close);
+        });
+    }
+
+    #[test]
+    fn stalled_partial_frame_closes_connection() {
+        Simulation::new(2).run(async {
+            let registry = Rc::<Registry>::default();
+            spawn("unfinished", close_unfinished(Rc::clone(&registry))).detach();
+            let registered: [_; 3] = std::array::from_fn(|_| registry.register(None));
+            let [stuck, progressing, between] = &registered.each_ref().map(|r| r.control());
+            [stuck, progressing, between].into_iter().for_each(looks);
+            stuck.usage.reading.begin();
+            progressing.usage.reading.begin();
+            sleep(FRAME_STALL_MAX - FRAME_STALL_CHECK_INTERVAL).await;
+            // A trickle of single bytes is not progress.
+            stuck.usage.reading.passed(1);
+            progressing.usage.reading.passed(SLOW_PROGRESS_BYTES);
+            assert_eq!(stuck.order(), ConnectionCommand::Serve);
+            sleep(FRAME_STALL_CHECK_INTERVAL * 3).await;
+            assert_eq!(stuck.order(), ConnectionCommand::Close);
+            assert_eq!(progressing.order(), ConnectionCommand::Serve);
+            assert_eq!(between.order(), ConnectionCommand::Serve);
+        });
+    }
+}

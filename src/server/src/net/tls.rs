@@ -1,0 +1,521 @@
+//! TLS for one connection, between the frame layer and the socket.
+//!
+//! Records are decrypted in place. Responses are encrypted directly from their own buffers, which is their only copy.
+//! Handshake cryptography runs on worker threads, limited by [`TlsShared`].
+//!
+//! Buffered between calls: an incomplete record (16 KiB), unread plaintext (as much), and ciphertext that the socket
+//! did not accept: [`SMALL_STEP_BYTES`], or [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::ops::Deref;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes};
+use rustls::pki_types::CertificateDer;
+use rustls::server::UnbufferedServerConnection;
+use rustls::unbuffered::{ConnectionState, EncodeError, InsufficientSizeError, UnbufferedStatus};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Stream, spawn_blocking};
+
+use crate::constants::AUTH_TIMEOUT;
+
+/// The maximum plaintext size of a TLS record.
+const RECORD_BYTES: usize = 16 * 1024;
+/// The maximum overhead of a record, including anything that may precede it.
+const RECORD_OVERHEAD: usize = 128;
+/// The bytes encrypted per write, which may stay buffered when the socket is full.
+const SMALL_STEP_BYTES: usize = RECORD_BYTES;
+/// The bytes encrypted per write while fewer than [`LARGE_STEPS_MAX`] of the shard's connections have a write of this
+/// size buffered.
+const LARGE_STEP_BYTES: usize = 4 * RECORD_BYTES;
+/// The maximum connections per shard that may buffer the ciphertext of a large write (`LARGE_STEP_BYTES`): 16 MiB in
+/// total.
+const LARGE_STEPS_MAX: usize = 256;
+/// Response pieces shorter than this are combined into one record.
+const PIECE_BYTES_MIN: usize = 4 * 1024;
+/// The maximum concurrent handshake computations per shard. Other handshakes wait.
+const HANDSHAKES_MAX: u64 = 16;
+/// The maximum bytes that a client may send during the handshake, including certificates.
+const HANDSHAKE_BYTES_MAX: usize = 64 * 1024;
+
+/// The valid first bytes of a TLS connection: a handshake record or an alert.
+const FIRST_BYTES: [u8; 2] = [0x16, 0x15];
+
+/// A failed TLS handshake.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    #[error(
+        "plaintext client on a TLS listener; set the client's security.protocol to SSL or SASL_SSL"
+    )]
+    NotTls,
+    #[error("the client disconnected during the TLS handshake")]
+    Disconnected,
+    #[error("{0}")]
+    Refused(String),
+    #[error("the TLS handshake exceeded {HANDSHAKE_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("the TLS handshake timed out after {AUTH_TIMEOUT:?}")]
+    TooSlow,
+    #[error("ssl.principal.mapping.rules gives no principal for the client certificate")]
+    NoPrincipal,
+}
+
+/// State shared by a shard's TLS connections: handshake permits, buffers, and the number of connections that have a
+/// large encrypted write buffered.
+#[derive(Debug)]
+pub(crate) struct TlsShared {
+    turns: Semaphore,
+    /// Buffers for receiving records and for combining short pieces, borrowed for one poll at a time.
+    scratch: RefCell<Vec<u8>>,
+    gathered: RefCell<Vec<u8>>,
+    large_steps: Cell<usize>,
+}
+
+impl Default for TlsShared {
+    fn default() -> Self {
+        Self {
+            turns: Semaphore::new(HANDSHAKES_MAX),
+            scratch: RefCell::default(),
+            gathered: RefCell::default(),
+            large_steps: Cell::new(0),
+        }
+    }
+}
+
+/// An established TLS session.
+pub(crate) struct Tls {
+    shared: Rc<TlsShared>,
+    inner: RefCell<Inner>,
+}
+
+struct Inner {
+    records: Records,
+    /// Plaintext that has not been read yet.
+    plain: Bytes,
+    /// Ciphertext that the socket has not accepted yet.
+    unsent: Bytes,
+    /// The plaintext length of `unsent`, reported as written once the socket has accepted all of it.
+    promised: usize,
+    /// Whether `unsent` counts towards [`LARGE_STEPS_MAX`].
+    has_large_step: bool,
+}
+
+/// The rustls connection and any incomplete record.
+struct Records {
+    connection: UnbufferedServerConnection,
+    begun: Vec<u8>,
+    /// TLS protocol messages that must be sent next.
+    control: Vec<u8>,
+    has_ended: bool,
+}
+
+/// The state of a connection after processing the available records.
+#[derive(Debug, PartialEq, Eq)]
+enum TlsProgress {
+    /// More input is needed.
+    Nothing,
+    /// Application data can be sent.
+    Open,
+}
+
+fn broken(error: &rustls::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+}
+
+impl Records {
+    fn new(config: Arc<rustls::ServerConfig>) -> Result<Self, rustls::Error> {
+        Ok(Self {
+            connection: UnbufferedServerConnection::new(config)?,
+            begun: Vec::new(),
+            control: Vec::new(),
+            has_ended: false,
+        })
+    }
+
+    /// Processes all complete records at the start of `records`, appending their plaintext to `text`. Returns the bytes
+    /// consumed and the resulting state.
+    fn take(
+        &mut self,
+        records: &mut [u8],
+        text: &mut Vec<u8>,
+    ) -> (usize, Result<TlsProgress, rustls::Error>) {
+        let mut used = 0;
+        loop {
+            let (_, rest) = records.split_at_mut(used);
+            let UnbufferedStatus {
+                mut discard, state, ..
+            } = self.connection.process_tls_records(rest);
+            let came = match state {
+                Err(error) => Some(Err(error)),
+                Ok(ConnectionState::ReadTraffic(mut traffic)) => {
+                    let mut failed = None;
+                    while let Some(record) = traffic.next_record() {
+                        match record {
+                            Ok(record) => {
+                                discard += record.discard;
+                                text.extend_from_slice(record.payload);
+                            }
+                            Err(error) => failed = Some(Err(error)),
+                        }
+                    }
+                    failed
+                }
+                Ok(ConnectionState::EncodeTlsData(mut data)) => {
+                    let before = self.control.len();
+                    let mut room = 512;
+                    loop {
+                        self.control.resize(before + room, 0);
+                        let (_, into) = self.control.split_at_mut(before);
+                        match data.encode(into) {
+                            Ok(bytes) => {
+                                self.control.truncate(before + bytes);
+                                break;
+                            }
+                            Err(EncodeError::InsufficientSize(InsufficientSizeError {
+                                required_size,
+                            })) => room = required_size,
+                            Err(EncodeError::AlreadyEncoded) => {
+                                unreachable!("it is encoded once")
+                            }
+                        }
+                    }
+                    None
+                }
+                Ok(ConnectionState::TransmitTlsData(data)) => {
+                    // Control messages are sent before any application data.
+                    data.done();
+                    None
+                }
+                Ok(ConnectionState::PeerClosed) => {
+                    self.has_ended = true;
+                    None
+                }
+                Ok(ConnectionState::WriteTraffic(_)) => Some(Ok(TlsProgress::Open)),
+                Ok(ConnectionState::BlockedHandshake) => Some(Ok(TlsProgress::Nothing)),
+                Ok(_) => {
+                    self.has_ended = true;
+                    Some(Ok(TlsProgress::Nothing))
+                }
+            };
+            used += discard;
+            if let Some(came) = came {
+                return (used, came);
+            }
+        }
+    }
+
+    /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete record.
+    fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<TlsProgress, rustls::Error> {
+        if self.begun.is_empty() {
+            let (used, outcome) = self.take(came, text);
+            let (_, rest) = came.split_at(used);
+            self.begun.extend_from_slice(rest);
+            return outcome;
+        }
+        let mut begun = std::mem::take(&mut self.begun);
+        begun.extend_from_slice(came);
+        let (used, outcome) = self.take(&mut begun, text);
+        begun.drain(..used);
+        if !begun.is_empty() {
+            self.begun = begun;
+        }
+        outcome
+    }
+
+    /// Encrypts up to `step` bytes of `pieces`. Returns the plaintext length consumed and the bytes to send.
+    fn encrypt(
+        &mut self,
+        pieces: &[impl Deref<Target = [u8]>],
+        step: usize,
+        gathered: &mut Vec<u8>,
+        text: &mut Vec<u8>,
+    ) -> io::Result<(usize, Vec<u8>)> {
+        let total: usize = pieces.iter().map(|piece| piece.len()).sum();
+        let total = total.min(step);
+        let mut begun = std::mem::take(&mut self.begun);
+        // Pending TLS protocol messages go first.
+        let (used, ready) = self.take(&mut begun, text);
+        begun.drain(..used);
+        let mut out = std::mem::take(&mut self.control);
+        let mut sealed = out.len();
+        let records = total.div_ceil(PIECE_BYTES_MIN) + 1;
+        out.resize(sealed + total + records * RECORD_OVERHEAD, 0);
+        ready.map_err(|error| broken(&error))?;
+        let status = self.connection.process_tls_records(&mut begun);
+        let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state else {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        };
+        let mut seal = |text: &[u8]| {
+            let (_, room) = out.split_at_mut(sealed);
+            let written = traffic.encrypt(text, room);
+            sealed += written.map_err(|error| io::Error::other(error.to_string()))?;
+            io::Result::Ok(())
+        };
+        gathered.clear();
+        let mut left = total;
+        for piece in pieces {
+            let (mut piece, _) = piece.split_at(piece.len().min(left));
+            left -= piece.len();
+            while !piece.is_empty() {
+                if gathered.is_empty() && piece.len() >= PIECE_BYTES_MIN {
+                    let (record, rest) = piece.split_at(piece.len().min(RECORD_BYTES));
+                    seal(record)?;
+                    piece = rest;
+                    continue;
+                }
+                let (some, rest) =
+                    piece.split_at(piece.len().min(PIECE_BYTES_MIN - gathered.len()));
+                gathered.extend_from_slice(some);
+                piece = rest;
+                if gathered.len() == PIECE_BYTES_MIN {
+                    seal(gathered)?;
+                    gathered.clear();
+                }
+            }
+            if left == 0 {
+                break;
+            }
+        }
+        if !gathered.is_empty() {
+            seal(gathered)?;
+        }
+        out.truncate(sealed);
+        self.begun = begun;
+        Ok((total, out))
+    }
+}
+
+/// The server side of a TLS connection, for fuzz targets only.
+#[cfg(feature = "fuzzing")]
+pub struct TlsRecords(Records);
+
+#[cfg(feature = "fuzzing")]
+impl TlsRecords {
+    /// Creates the state of a new connection.
+    pub fn new(config: Arc<rustls::ServerConfig>) -> Self {
+        Self(Records::new(config).expect("the TLS configuration is valid"))
+    }
+
+    /// Processes received bytes, appends their plaintext to `text`, and returns the bytes to send back.
+    ///
+    /// # Errors
+    /// A TLS error, which ends the connection.
+    pub fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<Vec<u8>, rustls::Error> {
+        self.0.came(came, text)?;
+        Ok(std::mem::take(&mut self.0.control))
+    }
+}
+
+impl Tls {
+    /// Performs the server side of the TLS handshake.
+    pub(crate) async fn accept(
+        stream: &Stream,
+        config: Arc<rustls::ServerConfig>,
+        shared: Rc<TlsShared>,
+    ) -> Result<Self, HandshakeError> {
+        let rejected = |error: rustls::Error| HandshakeError::Refused(error.to_string());
+        let mut records = Records::new(config).map_err(rejected)?;
+        let mut text = Vec::new();
+        let mut received = 0;
+        loop {
+            let mut came = vec![0; 4096];
+            let count = stream
+                .read(&mut came)
+                .await
+                .map_err(|_| HandshakeError::Disconnected)?;
+            came.truncate(count);
+            if count == 0 {
+                return Err(HandshakeError::Disconnected);
+            }
+            if received == 0
+                && came
+                    .first()
+                    .is_some_and(|first| !FIRST_BYTES.contains(first))
+            {
+                return Err(HandshakeError::NotTls);
+            }
+            received += count;
+            if received > HANDSHAKE_BYTES_MAX {
+                return Err(HandshakeError::TooLong);
+            }
+            let outcome;
+            (records, text, outcome) = {
+                let _turn = shared.turns.acquire(1).await;
+                spawn_blocking(move || {
+                    let outcome = records.came(&mut came, &mut text);
+                    if outcome.is_err() {
+                        // Queue the alert that reports the error to the client.
+                        let _sent = records.take(&mut [], &mut text);
+                    }
+                    (records, text, outcome)
+                })
+                .await
+            };
+            if !records.control.is_empty() {
+                let control = Bytes::from(std::mem::take(&mut records.control));
+                let sent = stream.write_vectored_all(&[control]).await;
+                sent.map_err(|_| HandshakeError::Disconnected)?;
+            }
+            if outcome.map_err(rejected)? == TlsProgress::Open
+                && !records.connection.is_handshaking()
+            {
+                break;
+            }
+        }
+        Ok(Self {
+            inner: RefCell::new(Inner {
+                records,
+                plain: Bytes::from(text),
+                unsent: Bytes::new(),
+                promised: 0,
+                has_large_step: false,
+            }),
+            shared,
+        })
+    }
+
+    /// Returns the client's certificate, if it presented one.
+    pub(crate) fn peer_certificate(&self) -> Option<CertificateDer<'static>> {
+        let inner = self.inner.borrow();
+        let shown = inner.records.connection.peer_certificates()?;
+        shown.first().cloned()
+    }
+
+    pub(crate) fn poll_read(
+        &self,
+        stream: &Stream,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut inner = self.inner.borrow_mut();
+        let inner = &mut *inner;
+        let mut scratch = self.shared.scratch.borrow_mut();
+        if inner.promised == 0
+            && let Poll::Ready(Err(error)) = self.poll_flush(inner, stream, cx)
+        {
+            return Poll::Ready(Err(error));
+        }
+        loop {
+            if !inner.plain.is_empty() {
+                let count = inner.plain.len().min(into.len());
+                let (to, _) = into.split_at_mut(count);
+                inner.plain.copy_to_slice(to);
+                return Poll::Ready(Ok(count));
+            }
+            if inner.records.has_ended {
+                return Poll::Ready(Ok(0));
+            }
+            scratch.resize(RECORD_BYTES + RECORD_OVERHEAD, 0);
+            let count = match stream.poll_read(cx, &mut scratch) {
+                Poll::Ready(Ok(0)) => return Poll::Ready(Ok(0)),
+                Poll::Ready(Ok(count)) => count,
+                other => return other,
+            };
+            let (came, _) = scratch.split_at_mut(count);
+            let mut text = Vec::new();
+            let outcome = inner.records.came(came, &mut text);
+            inner.plain = Bytes::from(text);
+            if let Err(error) = outcome {
+                return Poll::Ready(Err(broken(&error)));
+            }
+            // Respond to a key update even if there is no application data to send.
+            if !inner.records.control.is_empty() && inner.unsent.is_empty() {
+                inner.unsent = Bytes::from(std::mem::take(&mut inner.records.control));
+                let _sent = self.poll_flush(inner, stream, cx);
+            }
+        }
+    }
+
+    /// Writes some of `pieces` and returns the number of their bytes that the socket accepted. After a pending result
+    /// the bytes are already encrypted, so the next call must pass the same ones.
+    pub(crate) fn poll_write(
+        &self,
+        stream: &Stream,
+        cx: &mut Context<'_>,
+        pieces: &[impl Deref<Target = [u8]>],
+    ) -> Poll<io::Result<usize>> {
+        let mut inner = self.inner.borrow_mut();
+        let inner = &mut *inner;
+        match self.poll_flush(inner, stream, cx) {
+            Poll::Ready(Ok(())) => {}
+            Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
+            Poll::Pending => return Poll::Pending,
+        }
+        if inner.promised > 0 {
+            return Poll::Ready(Ok(std::mem::take(&mut inner.promised)));
+        }
+        let is_large = self.shared.large_steps.get() < LARGE_STEPS_MAX;
+        let step = if is_large {
+            LARGE_STEP_BYTES
+        } else {
+            SMALL_STEP_BYTES
+        };
+        let mut gathered = self.shared.gathered.borrow_mut();
+        let mut text = Vec::new();
+        let (taken, sealed) = inner
+            .records
+            .encrypt(pieces, step, &mut gathered, &mut text)?;
+        if !text.is_empty() {
+            let before = std::mem::take(&mut inner.plain);
+            inner.plain = Bytes::from([&before[..], &text].concat());
+        }
+        inner.unsent = Bytes::from(sealed);
+        inner.promised = taken;
+        match self.poll_flush(inner, stream, cx) {
+            Poll::Ready(Ok(())) => Poll::Ready(Ok(std::mem::take(&mut inner.promised))),
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    fn poll_flush(
+        &self,
+        inner: &mut Inner,
+        stream: &Stream,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let polled = loop {
+            if inner.unsent.is_empty() {
+                break Poll::Ready(Ok(()));
+            }
+            match stream.poll_write_vectored(cx, std::slice::from_ref(&inner.unsent)) {
+                Poll::Ready(Ok(count)) => inner.unsent.advance(count),
+                Poll::Ready(Err(error)) => break Poll::Ready(Err(error)),
+                Poll::Pending => break Poll::Pending,
+            }
+        };
+        let is_large = inner.unsent.len() > SMALL_STEP_BYTES + RECORD_OVERHEAD;
+        if is_large != inner.has_large_step {
+            inner.has_large_step = is_large;
+            let steps = &self.shared.large_steps;
+            steps.set(if is_large {
+                steps.get() + 1
+            } else {
+                steps.get() - 1
+            });
+        }
+        if inner.unsent.is_empty() {
+            // Free the buffer.
+            inner.unsent = Bytes::new();
+        }
+        polled
+    }
+
+    /// Returns the ciphertext bytes that the socket has not accepted yet.
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.inner.borrow().unsent.len()
+    }
+}
+
+impl Drop for Tls {
+    fn drop(&mut self) {
+        if self.inner.get_mut().has_large_step {
+            self.shared
+                .large_steps
+                .set(self.shared.large_steps.get() - 1);
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Measurements of the running server: request timings, slow requests, the admin API's queries, and the feedback loop
+//! that throttles background I/O by measured latency.
+//!
+//! Counters and histograms are defined in `tailwater_shards`, and served by `tailwater_admin`.
+
+pub(crate) mod latency_target;
+pub(crate) mod request_stages;
+pub(crate) mod shard_query;
+pub(crate) mod slow_request;

@@ -1,0 +1,50 @@
+//! Records the client and partition of slow requests, with their stage timings, for the admin API.
+//!
+//! Slowness is evaluated when the response is ready, so a request that is slow only in sending is not recorded.
+//! Long-polling requests are never recorded.
+
+use std::sync::Arc;
+
+use tailwater_shards::{Instant, is_slow, record_slow};
+
+use crate::observability::request_stages::Stages;
+use crate::request::router::RequestContext;
+
+/// Every request of a client whose ID has this prefix is recorded, slow or not.
+pub(crate) const EXPLAINED_CLIENT: &str = "tailwater-explain";
+
+/// The client and subject of a slow request, kept until its response is sent.
+#[derive(Debug)]
+pub(crate) struct SlowRequestInfo {
+    client: Arc<str>,
+    about: String,
+    explains: bool,
+}
+
+impl SlowRequestInfo {
+    /// Returns the details to record if the request is slow, or if its client ID asks for every request to be recorded.
+    /// `about` describes the request's subject, such as a partition.
+    pub(crate) fn of(
+        context: &RequestContext,
+        stages: &Stages,
+        about: impl FnOnce() -> String,
+    ) -> Option<Box<Self>> {
+        let took = stages.done_ns.saturating_sub(stages.began_ns);
+        let explains = context.session.explains();
+        if !explains && !is_slow(took, Instant::from_nanos(stages.done_ns)) {
+            return None;
+        }
+        Some(Box::new(Self {
+            client: context.client_id.clone().unwrap_or_default(),
+            about: about(),
+            explains,
+        }))
+    }
+
+    /// Records the request once its response is sent.
+    pub(crate) fn record(self, stages: &Stages) {
+        if let Some(kind) = stages.kind() {
+            record_slow(kind, stages.times(), self.client, self.about, self.explains);
+        }
+    }
+}

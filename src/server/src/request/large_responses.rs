@@ -1,0 +1,171 @@
+//! The memory limits for responses other than Produce and Fetch.
+//!
+//! The size of a response is known only after its handler has built it. A shard therefore builds one potentially large
+//! response at a time per queue: the request waits for the queue's permit (its *turn*), and keeps it until response
+//! memory has been reserved for the encoded bytes. Responses from the shard's own metadata image have their own queue,
+//! so that they never wait for a disk or another shard. Slow readers (clients that *lag*) have their own queues too, so
+//! that a client that reads never waits behind one that does not.
+//!
+//! Three limits apply, and a handler cannot bypass them:
+//! - The part of a response that mirrors its request is covered by the request's working memory (`router`).
+//! - State that a request can ask for repeatedly is available only through a [`ResponseBudget`].
+//! - [`LargeReplies::encode`] measures every response, and reserves memory before it encodes.
+//!
+//! A request that waits for the permit while another waits for memory also counts as waiting for memory.
+
+use std::cell::Cell;
+
+use tailwater_broker::ResponseBudget;
+use tailwater_broker::fetch::{ResponseMemory, ResponseReservation};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Counter, Instant, count, now, spawn_blocking};
+use tailwater_wire::{Encoded, MeasuredResponse, Response};
+
+use crate::constants::{
+    INLINE_ENCODE_BYTES_MAX, LIMIT_WARNING_INTERVAL, REPLY_UNCHARGED_BYTES,
+    RESPONSE_BUILD_BYTES_MIN, RESPONSE_BYTES_LIMIT_MIN,
+};
+use crate::request::api_table::{Api, ResponseClass};
+use crate::request::router::{RequestContext, encoded};
+
+/// A shard's queues for large responses, and the memory that they share.
+pub(crate) struct LargeReplies {
+    from_image: Queue,
+    others: Queue,
+    /// Admits one large request at a time from lagging clients (slow readers), so that they cannot fill the queue for
+    /// working memory.
+    lagging_requests: Semaphore,
+    memory: ResponseMemory,
+    /// The size of a [`ResponseBudget`], in bytes.
+    build_bytes_max: usize,
+    /// The size of the last large response: the estimate for the next one.
+    bytes_last: Cell<u64>,
+    warned_at: Cell<Option<Instant>>,
+}
+
+struct Queue {
+    prompt: Semaphore,
+    lagging: Semaphore,
+}
+
+impl Queue {
+    fn new() -> Self {
+        Self {
+            prompt: Semaphore::new(1),
+            lagging: Semaphore::new(1),
+        }
+    }
+}
+
+impl LargeReplies {
+    pub(crate) fn new(memory: ResponseMemory, build_bytes: u64) -> Self {
+        Self {
+            from_image: Queue::new(),
+            others: Queue::new(),
+            lagging_requests: Semaphore::new(1),
+            memory,
+            build_bytes_max: usize::try_from(build_bytes).unwrap_or(usize::MAX),
+            bytes_last: Cell::new(REPLY_UNCHARGED_BYTES as u64),
+            warned_at: Cell::new(None),
+        }
+    }
+
+    /// Waits until no other large request from a lagging client (a slow reader) is holding working memory while waiting
+    /// for response memory.
+    pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
+        if let ResponseClass::FromMembers | ResponseClass::Charged =
+            Api::of(context.header.api).answer
+        {
+            return;
+        }
+        let _queued = self.memory.queue(self.bytes_last.get(), true);
+        let permit = self.lagging_requests.acquire(1).await;
+        context.admission.borrow_mut().take_lagging_permit(permit);
+    }
+
+    /// Waits for the permit to build a response of this class, unless it needs none.
+    ///
+    /// Small requests of all users wait for this permit, so its holder must not wait for anything that a client
+    /// controls.
+    pub(crate) async fn turn(&self, context: &RequestContext, class: ResponseClass, lags: bool) {
+        context.lags.set(lags);
+        let queue = match class {
+            ResponseClass::FromImage => &self.from_image,
+            ResponseClass::FromOthers | ResponseClass::Budgeted => &self.others,
+            ResponseClass::Small | ResponseClass::FromMembers | ResponseClass::Charged => return,
+        };
+        let queue = if lags { &queue.lagging } else { &queue.prompt };
+        let _queued = self.memory.queue(self.bytes_last.get(), lags);
+        let turn = queue.acquire(1).await;
+        context.admission.borrow_mut().take_turn(turn);
+    }
+
+    /// Creates the memory budget for building a response. The request must hold the large-response permit.
+    ///
+    /// # Panics
+    /// If the API's response class is not [`ResponseClass::Budgeted`]: the memory plan allows for one budget per queue
+    /// of that class.
+    pub(crate) fn budget(&self, context: &RequestContext) -> ResponseBudget {
+        let api = context.header.api;
+        assert_eq!(
+            Api::of(api).answer,
+            ResponseClass::Budgeted,
+            "the row of {api:?}"
+        );
+        let share = self.build_bytes_max / if context.lags.get() { 2 } else { 1 };
+        ResponseBudget::new(share.max(RESPONSE_BUILD_BYTES_MIN))
+    }
+
+    /// Reserves reply memory for `response` if it is large, then encodes it. Returns `None` if it is too large or
+    /// cannot be encoded, which closes the connection.
+    pub(crate) async fn encode(
+        &self,
+        context: &RequestContext,
+        response: Response,
+        lags: impl Fn() -> bool,
+    ) -> Option<(Encoded, Option<ResponseReservation>)> {
+        let header = &context.header;
+        if Api::of(header.api).answer == ResponseClass::FromMembers {
+            // The request may have waited minutes for other group members, so it acquires the permit only now.
+            context.admission.borrow_mut().release_working();
+            self.turn(context, ResponseClass::FromImage, lags()).await;
+        }
+        let response = encoded(header, MeasuredResponse::new(header, response))?;
+        let bytes = response.total_bytes();
+        let limit = self
+            .memory
+            .reply_bytes_max()
+            .max(RESPONSE_BYTES_LIMIT_MIN as u64);
+        if bytes as u64 > limit {
+            count(Counter::ResponsesTooLarge);
+            let reason = format!(
+                "the {:?} response has {bytes} bytes and the limit is {limit}; request less or raise --memory",
+                header.api
+            );
+            self.warn(context, &reason);
+            spawn_blocking(move || drop(response)).await;
+            return None;
+        }
+        let mut held = None;
+        if bytes > REPLY_UNCHARGED_BYTES {
+            self.bytes_last.set(bytes as u64);
+            held = Some(self.memory.reserve(bytes as u64, lags()).await);
+        }
+        let result = match bytes > INLINE_ENCODE_BYTES_MAX {
+            true => spawn_blocking(move || response.encode()).await,
+            false => response.encode(),
+        };
+        context.admission.borrow_mut().release_working();
+        Some((encoded(header, result)?, held))
+    }
+
+    /// Logs that a connection is closed because of a memory limit, at most once per [`LIMIT_WARNING_INTERVAL`].
+    pub(crate) fn warn(&self, context: &RequestContext, reason: &dyn std::fmt::Display) {
+        let is_due = |last: Instant| now() - last >= LIMIT_WARNING_INTERVAL;
+        if self.warned_at.get().is_none_or(is_due) {
+            self.warned_at.set(Some(now()));
+            let peer = context.session.peer().map(tracing::field::display);
+            tracing::warn!(peer, %reason, "closing connection: memory limit exceeded");
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! Decodes frames, dispatches requests to handlers and encodes their responses, according to the table in
+//! [`api_table`](crate::request::api_table).
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes, BytesMut};
+use tailwater_broker::fetch::ResponseReservation;
+use tailwater_broker::produce::Produce;
+use tailwater_shards::{Counter, count, now, spawn_blocking};
+use tailwater_wire::messages::SaslAuthenticateRequest;
+use tailwater_wire::{
+    Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
+    prevalidate,
+};
+
+use crate::constants::{AUTH_TIMEOUT, INLINE_DECODE_BYTES_MAX};
+use crate::handlers::{self, list_transactions, metadata, sasl_authenticate};
+use crate::memory::admission::Admission;
+use crate::net::connection::{
+    CloseReason, ConnectionControl, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering,
+    Service, Transport,
+};
+use crate::observability::request_stages::Stages;
+use crate::observability::slow_request::{EXPLAINED_CLIENT, SlowRequestInfo};
+use crate::request::api_table::{Api, ResponseClass, dispatch};
+use crate::security::{Access, QuotaTracker, Recorder, SaslAuthenticator};
+use crate::shard::Shard;
+
+/// State shared by all requests of a connection.
+pub(crate) struct Session {
+    pub(crate) control: Rc<ConnectionControl>,
+    /// The client ID of the latest request.
+    client_id: RefCell<Option<Arc<str>>>,
+    /// Whether the client ID asks for the timings of every request to be recorded.
+    explains: Cell<bool>,
+    /// The ACL version at which the connection's fetch session was authorized, and the session's ID.
+    pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
+    /// The principal and its cached authorization decisions.
+    pub(crate) access: Access,
+    /// The SASL authentication state.
+    pub(crate) login: SaslAuthenticator,
+    /// The connection's quota accounting.
+    pub(crate) usage: QuotaTracker,
+}
+
+impl Session {
+    /// Creates the session of a new connection.
+    pub(crate) fn new(
+        control: Rc<ConnectionControl>,
+        access: Access,
+        login: SaslAuthenticator,
+    ) -> Self {
+        let session = Self {
+            control,
+            client_id: RefCell::default(),
+            explains: Cell::new(false),
+            fetches_at: Cell::new(None),
+            access,
+            login,
+            usage: QuotaTracker::default(),
+        };
+        if session.login.is_authenticated() {
+            session.on_authenticated();
+        } else {
+            session
+                .control
+                .auth_deadline
+                .set(Some(now() + AUTH_TIMEOUT));
+        }
+        session
+    }
+
+    /// Applies the principal after authentication succeeds, or when none is required.
+    pub(crate) fn on_authenticated(&self) {
+        self.usage.forget();
+        let principal = self.access.principal();
+        self.control.set_principal(Arc::clone(principal.full()));
+    }
+
+    /// Limits frames to `bytes` until the client has authenticated.
+    pub(crate) fn limit_frame_size(&self, bytes: usize) {
+        if !self.login.is_authenticated() {
+            self.control.frame_bytes_max.set(bytes);
+        }
+    }
+
+    /// Returns the client's address, if it is known.
+    pub(crate) fn peer(&self) -> Option<SocketAddr> {
+        self.control.peer()
+    }
+
+    /// Returns whether the timings of every request are recorded.
+    pub(crate) fn explains(&self) -> bool {
+        self.explains.get()
+    }
+
+    /// Returns the request's client ID as a cached copy, which does not keep the frame alive. Invalid UTF-8 is replaced
+    /// as in Java.
+    fn client_id(&self, said: Option<&[u8]>) -> Option<Arc<str>> {
+        let mut last = self.client_id.borrow_mut();
+        if last.as_deref().map(str::as_bytes) != said {
+            *last = said.map(|said| String::from_utf8_lossy(said).into());
+            let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT.as_bytes()));
+            self.explains.set(explains);
+            self.control.set_client_id(last.clone().unwrap_or_default());
+        }
+        last.clone()
+    }
+}
+
+/// The header, session and resources of a request.
+pub(crate) struct RequestContext {
+    pub(crate) header: RequestHeader,
+    pub(crate) client_id: Option<Arc<str>>,
+    pub(crate) session: Rc<Session>,
+    pub(crate) frame_bytes: usize,
+    pub(crate) admission: RefCell<Admission>,
+    /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
+    /// large response.
+    pub(crate) lags: Cell<bool>,
+}
+
+impl RequestContext {
+    /// Builds the reply and moves the request's resources into it. `held` is the response's memory reservation. Without
+    /// a response, the connection is closed.
+    pub(crate) fn reply(
+        &self,
+        answer: Option<Encoded>,
+        held: Option<ResponseReservation>,
+    ) -> Reply {
+        let mut admission = self.admission.take();
+        admission.responded(held);
+        Reply {
+            then_close: answer.is_none(),
+            answer: answer.unwrap_or_default(),
+            admission,
+            slow_request: None,
+        }
+    }
+}
+
+/// The router's state for one request.
+pub(crate) struct Incoming {
+    pub(crate) context: RequestContext,
+    /// The decoded body, until its handler takes it. A produce keeps it until the response is written.
+    pub(crate) body: Option<Request>,
+    /// The state of a produce that has started.
+    pub(crate) produce: Option<Produce>,
+    /// The body of a large request, until there is working memory to decode it.
+    undecoded: Option<Box<UndecodedBody>>,
+}
+
+/// The encoded body of a large request.
+struct UndecodedBody {
+    bytes: Bytes,
+    /// The estimate of [`prevalidate::working_bytes`].
+    working_bytes: usize,
+}
+
+/// Routes one connection's requests to their handlers.
+pub(crate) struct Router {
+    shard: Rc<Shard>,
+    session: Rc<Session>,
+    transport: Rc<Transport>,
+}
+
+impl Router {
+    pub(crate) fn new(shard: Rc<Shard>, session: Session, transport: Rc<Transport>) -> Self {
+        Self {
+            shard,
+            session: Rc::new(session),
+            transport,
+        }
+    }
+}
+
+impl Service for Router {
+    type Request = Incoming;
+
+    fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Incoming>>, CloseReason> {
+        let (session, mut bytes) = (&self.session, frame.bytes);
+        let frame_bytes = bytes.len();
+        // After SaslHandshake v0, SASL messages have no request header. Treat them as SaslAuthenticate requests.
+        let is_bare = session.login.expects_bare_message();
+        let (header, client_id) = if is_bare {
+            (sasl_authenticate::BARE, None)
+        } else {
+            let read = RequestFrame::decode(&bytes)?;
+            session.login.admit(read.header.api)?;
+            let (header, client_id) = (read.header, session.client_id(read.client_id));
+            // Skip the header, leaving the body.
+            bytes.advance(read.body_offset);
+            (header, client_id)
+        };
+        // Allocate first and decode the body last, so that the fields are written in place.
+        let room = Box::new_uninit();
+        let context = RequestContext {
+            header,
+            client_id,
+            session: Rc::clone(session),
+            frame_bytes,
+            admission: RefCell::new(Admission::new(frame.charge)),
+            lags: Cell::new(false),
+        };
+        let request = Incoming {
+            context,
+            body: None,
+            produce: None,
+            undecoded: None,
+        };
+        let stages = Stages::new(header.api, frame.began, frame.read);
+        let exchange =
+            InFlightRequest::new(request, Api::of(header.api).ordering, frame_bytes, stages);
+        let mut exchange = Box::write(room, exchange);
+        let request = &mut exchange.request;
+        if is_bare {
+            let message = SaslAuthenticateRequest::default().with_auth_bytes(bytes);
+            request.body = Some(Request::SaslAuthenticate(message));
+            return Ok(exchange);
+        }
+        request.body = Request::decode_if_small(&header, &bytes)?;
+        if request.body.is_none() {
+            request.undecoded = Some(self.check_large(&request.context, bytes)?);
+        }
+        Ok(exchange)
+    }
+
+    fn begin(&self, exchange: &mut InFlightRequest<Incoming>) -> bool {
+        handlers::produce::begin(&self.shard, &mut exchange.request)
+    }
+
+    /// Boxes each kind of request's future separately, to keep it small: a fetch holds its future while it waits.
+    fn finish_ordering(
+        &self,
+        mut exchange: Box<InFlightRequest<Incoming>>,
+    ) -> OrderedStage<'_, Incoming> {
+        match exchange.request.body {
+            None => Box::pin(self.finish_large(exchange)),
+            Some(Request::Produce(_)) => Box::pin(async move {
+                let produce = exchange.request.produce.as_mut();
+                produce.expect("`begin` has seen a Produce").submit().await;
+                exchange
+            }),
+            Some(Request::Fetch(_)) => stage_of_handler(exchange, async |context, body, stages| {
+                let Request::Fetch(body) = body else {
+                    unreachable!("the outer match saw a Fetch");
+                };
+                let lags = || self.transport.lags();
+                handlers::fetch::handle(&self.shard, context, body, &lags, stages).await
+            }),
+            Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
+                stage_of_handler(exchange, async |context, body, stages| {
+                    sasl_authenticate::login(&self.shard, context, body, stages).await
+                })
+            }
+            _ => stage_of_handler(exchange, async |context, body, stages| {
+                self.answer(context, body, stages).await
+            }),
+        }
+    }
+
+    fn poll_reply(
+        &self,
+        exchange: &mut InFlightRequest<Incoming>,
+        cx: &mut Context<'_>,
+        pipelined_responses: &mut BytesMut,
+    ) -> Poll<()> {
+        handlers::produce::poll_reply(&self.shard, exchange, cx, pipelined_responses)
+    }
+}
+
+/// Runs `handler` on the request and stores its reply.
+fn stage_of_handler<'a>(
+    mut exchange: Box<InFlightRequest<Incoming>>,
+    handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
+) -> OrderedStage<'a, Incoming> {
+    Box::pin(async move {
+        let (request, stages) = (&mut exchange.request, &mut exchange.stages);
+        let body = request.body.take().expect("a request begins once");
+        exchange.reply = handler(&request.context, body, stages).await;
+        // Drop the client ID, because no memory reservation covers it any more.
+        request.context.client_id = None;
+        exchange
+    })
+}
+
+impl Router {
+    /// Estimates the working memory of a large request, and rejects the request if that exceeds the limit.
+    #[cold]
+    fn check_large(
+        &self,
+        context: &RequestContext,
+        bytes: Bytes,
+    ) -> Result<Box<UndecodedBody>, WireError> {
+        let (shard, header) = (&self.shard, &context.header);
+        let partitions = shard.broker.image().partition_count();
+        let limit = shard.request_memory.working_bytes_max(partitions);
+        let estimate = prevalidate::working_bytes(header.api, header.version, &bytes, limit);
+        if let Err(error @ WireError::RequestTooLarge { .. }) = &estimate {
+            shard.large_replies.warn(context, error);
+        }
+        Ok(Box::new(UndecodedBody {
+            bytes,
+            working_bytes: estimate?,
+        }))
+    }
+
+    /// Decodes a large request, then runs its ordered stage (the part that must run in request order) as for any other
+    /// request.
+    async fn finish_large(
+        &self,
+        mut exchange: Box<InFlightRequest<Incoming>>,
+    ) -> Box<InFlightRequest<Incoming>> {
+        let request = &mut exchange.request;
+        let body = request.undecoded.take().expect("a request begins once");
+        match self.decode_large(&request.context, *body).await {
+            Ok(body) => request.body = Some(body),
+            Err(error) => {
+                count(Counter::ClosedBadRequest);
+                tracing::debug!(%error, "closing connection: malformed request");
+                exchange.reply = exchange.request.context.reply(None, None);
+                return exchange;
+            }
+        }
+        if self.begin(&mut exchange) {
+            return exchange;
+        }
+        self.finish_ordering(exchange).await
+    }
+
+    /// Waits for the request's working memory, then decodes the request. While waiting, the request holds no resource
+    /// that a small request needs.
+    async fn decode_large(
+        &self,
+        context: &RequestContext,
+        body: UndecodedBody,
+    ) -> Result<Request, WireError> {
+        let (shard, header) = (&self.shard, context.header);
+        if self.transport.lags() {
+            shard.large_replies.admit_lagging(context).await;
+        }
+        let usage = &self.session.control.usage;
+        let working = shard
+            .request_memory
+            .charge_working(body.working_bytes, usage)
+            .await;
+        context.admission.borrow_mut().take_working(working);
+        match body.working_bytes > INLINE_DECODE_BYTES_MAX {
+            true => spawn_blocking(move || Request::decode(&header, body.bytes)).await,
+            false => Request::decode(&header, body.bytes),
+        }
+    }
+
+    /// Returns the response class, which selects the permit that `request` needs before its handler runs.
+    fn response_class(&self, context: &RequestContext, request: &Request) -> ResponseClass {
+        match request {
+            Request::Metadata(request) if metadata::creates(&self.shard, request) => {
+                ResponseClass::FromOthers
+            }
+            // Regex matching may take seconds, so the handler acquires the large-response permit itself, after
+            // matching.
+            Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
+                ResponseClass::Small
+            }
+            _ => Api::of(context.header.api).answer,
+        }
+    }
+
+    /// Handles a request whose handler is in the API table.
+    async fn answer(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
+        let (header, large) = (&context.header, &self.shard.large_replies);
+        if matches!(body, Request::UnsupportedApiVersions) {
+            return context.reply(handlers::api_versions::unsupported(header), None);
+        }
+        let lags = || self.transport.lags();
+        let recorder = Recorder::begin(&self.shard, context, &body).await;
+        large
+            .turn(context, self.response_class(context, &body), lags())
+            .await;
+        let mut response = dispatch(&self.shard, context, body).await;
+        if let Some(recorder) = recorder {
+            recorder.finish(&response).await;
+        }
+        stages.stamp_done();
+        match context.throttle(&self.shard, None) {
+            0 => {}
+            wait_ms => response.throttle(wait_ms),
+        }
+        let (encoded, held) = large.encode(context, response, lags).await.unzip();
+        let mut reply = context.reply(encoded, held.flatten());
+        if Api::of(header.api).ordering != RequestOrdering::ExclusiveLongPoll {
+            reply.slow_request = SlowRequestInfo::of(context, stages, String::new);
+        }
+        reply
+    }
+}
+
+/// Encodes a response. Returns `None` if the request's version cannot represent it, which is a broker bug and closes
+/// the connection.
+pub(crate) fn encode(header: &RequestHeader, response: Response) -> Option<Encoded> {
+    encoded(header, encode_response(header, response))
+}
+
+/// Logs and discards an encoding error, as [`encode`] does, for a response that the handler encoded itself.
+pub(crate) fn encoded<T>(header: &RequestHeader, answer: Result<T, WireError>) -> Option<T> {
+    answer
+        .inspect_err(|error| tracing::error!(?header, %error, "failed to encode response"))
+        .ok()
+}
