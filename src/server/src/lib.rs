@@ -47,16 +47,15 @@ mod security;
 mod shard;
 
 pub use config::{
-    Advertised, CONSOLE_USER, ConnectionLimits, ListenerConfig, SecurityConfig, ServerConfig,
-    ShardDirect,
+    Advertised, CONSOLE_USER, ConnectionLimits, FirstUser, ListenerConfig, Mechanism, OAuth,
+    Protocol, Sasl, SecurityConfig, ServerConfig, ShardDirect,
 };
 pub use error::{ServeError, StartError};
 pub use lifecycle::server::{ListenerInfo, RunningServer, Server, ShardInfo, StartInfo};
-pub use lifecycle::shard_main::ServerContext;
+pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
 pub use observability::request_stages::Stages;
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
-pub use security::{FirstUser, Mechanism, OAuth, Protocol, Sasl};
 pub use tailwater_broker::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};
 pub use tailwater_shards::{Engine, PollMode};

@@ -1,34 +1,31 @@
 //! The per-shard server state that every handler uses.
 
-use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
 use tailwater_broker::fetch::ResponseMemory;
-use tailwater_security::tls::Secret;
-use tailwater_security::{Buckets, Principal};
+use tailwater_security::Principal;
 use tailwater_shadow::Shadow;
-use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Counter, Instant, Stream, count, now, spawn_blocking, timeout};
+use tailwater_shards::{Counter, Stream, count, now, timeout};
 
 use crate::config::ConnectionLimits;
 use crate::config::advertised_brokers::Identity;
-use crate::constants::{AUTH_TIMEOUT, AUTH_WARNING_INTERVAL, CONCURRENT_AUTHS_MAX};
-use crate::lifecycle::shard_main::ServerContext;
+use crate::constants::AUTH_TIMEOUT;
 use crate::memory::plan::MemoryPlan;
 use crate::memory::request_memory::RequestMemory;
 use crate::net::connection::{self, CloseReason, FrameError, Resources, Scratch, Transport};
 use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::Registry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
-use crate::net::tls::{HandshakeError, Tls, TlsShared};
+use crate::net::tls::{HandshakeError, Tls};
 use crate::observability::shard_query::ShardQueries;
+use crate::request::Session;
 use crate::request::large_responses::LargeReplies;
 use crate::request::regex_queue::PatternQueue;
-use crate::request::router::{Router, Session};
-use crate::security::{Access, Action, Audit, Event, ListenerSecurity, SaslAuthenticator};
+use crate::request::router::Router;
+use crate::security::{Access, Action, Event, ListenerSecurity, SaslAuthenticator, ShardSecurity};
 
 /// The listener-specific state that a shard's server uses: advertised brokers and security settings.
 #[derive(Clone)]
@@ -37,68 +34,6 @@ pub(crate) struct ShardListener {
     pub(crate) identity: Identity,
     /// The listener's TLS and SASL state.
     pub(crate) listener_security: Arc<ListenerSecurity>,
-}
-
-/// Authentication, quota and audit state shared by a shard's connections.
-pub(crate) struct ShardSecurity {
-    /// `delegation.token.secret.key`.
-    pub(crate) token_secret: Option<Secret>,
-    /// The web console's password.
-    pub(crate) console: Option<Secret>,
-    /// The token buckets of client quotas, shared by all shards.
-    pub(crate) buckets: Arc<Buckets>,
-    /// This shard's part of the audit log, if there is one.
-    pub(crate) audit: Option<Rc<Audit>>,
-    /// The security state of all listeners.
-    pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
-    handshakes: Rc<TlsShared>,
-    logins: Semaphore,
-    /// When a failed authentication was last logged as a warning.
-    warned_at: Cell<Option<Instant>>,
-}
-
-impl ShardSecurity {
-    pub(crate) fn new(program: &ServerContext) -> Self {
-        let audit = program.audit.clone();
-        let token_secret = program.config.security.token_secret.clone();
-        Self {
-            // As in Kafka, an empty secret disables tokens: anyone could compute their HMACs.
-            token_secret: token_secret.filter(|secret| !secret.0.is_empty()),
-            console: program.config.security.console.clone(),
-            buckets: Arc::clone(&program.buckets),
-            audit: audit.map(|sink| Rc::new(Audit::new(sink))),
-            listener_securities: program.listener_securities.clone(),
-            handshakes: Rc::default(),
-            logins: Semaphore::new(CONCURRENT_AUTHS_MAX),
-            warned_at: Cell::new(None),
-        }
-    }
-
-    /// Runs a password or token verification on a worker thread, with limited concurrency.
-    pub(crate) async fn prove<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        let _turn = self.logins.acquire(1).await;
-        spawn_blocking(work).await
-    }
-
-    /// Logs a failed authentication: as a warning at most once per [`AUTH_WARNING_INTERVAL`], otherwise at debug level.
-    pub(crate) fn log_auth_failure(
-        &self,
-        peer: Option<SocketAddr>,
-        listener: &str,
-        why: &dyn std::fmt::Display,
-    ) {
-        let is_due = |last: Instant| now() - last >= AUTH_WARNING_INTERVAL;
-        let peer = peer.map(tracing::field::display);
-        if self.warned_at.get().is_none_or(is_due) {
-            self.warned_at.set(Some(now()));
-            tracing::warn!(peer, listener, error = %why, "authentication failed");
-        } else {
-            tracing::debug!(peer, listener, error = %why, "authentication failed");
-        }
-    }
 }
 
 /// One shard's server: its broker, connections and memory budgets. Clones share state.
@@ -124,17 +59,18 @@ impl Shard {
     pub(crate) fn new(
         broker: Broker,
         endpoint: ShardListener,
-        program: &ServerContext,
+        security: ShardSecurity,
+        shadow: Option<Arc<Shadow>>,
+        memory: MemoryPlan,
         limits: ConnectionLimits,
     ) -> Rc<Self> {
-        let memory = MemoryPlan::of(&program.config);
         let replies = broker.set_response_memory_limit(memory.replies_bytes);
         Rc::new(Self {
             broker,
             identity: endpoint.identity,
             listener_security: endpoint.listener_security,
-            guard: Rc::new(ShardSecurity::new(program)),
-            shadow: program.shadow.clone(),
+            guard: Rc::new(security),
+            shadow,
             patterns: Rc::new(PatternQueue::new()),
             registry: Rc::new(Registry::default()),
             large_replies: Rc::new(LargeReplies::new(

@@ -4,20 +4,22 @@
 
 mod addresses;
 pub(crate) mod advertised_brokers;
+mod security;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tailwater_security::tls::{Secret, ServerTls};
+use tailwater_security::tls::ServerTls;
 use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, PollMode};
 
 use crate::config::advertised_brokers::host_and_port;
 use crate::memory::plan::MemoryPlan;
 use crate::memory::request_memory::large_frames_bytes;
-use crate::security::{FirstUser, Protocol, Sasl};
+
+pub use security::{CONSOLE_USER, FirstUser, Mechanism, OAuth, Protocol, Sasl, SecurityConfig};
 
 /// The Kafka config key for the maximum request size.
 const REQUEST_BYTES_MAX: &str = "socket.request.max.bytes";
@@ -87,22 +89,6 @@ impl ListenerConfig {
             logs_in: self.sasl.is_some(),
         }
     }
-}
-
-/// The user name of the web console on listeners that require authentication.
-pub const CONSOLE_USER: &str = "tailwater-console";
-
-/// Security settings shared by all listeners.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct SecurityConfig {
-    /// `delegation.token.secret.key`.
-    pub token_secret: Option<Secret>,
-    /// The user that is created at first startup.
-    pub first_user: Option<FirstUser>,
-    /// The audit log's destination: a file, or `topic:NAME`.
-    pub audit_log: Option<String>,
-    /// The password of [`CONSOLE_USER`], accepted only from loopback. Generated for each process.
-    pub console: Option<Secret>,
 }
 
 /// Limits on client connections.
@@ -213,9 +199,14 @@ impl ServerConfig {
         self.listeners.iter().any(|own| own.shard_direct.is_some())
     }
 
+    /// Returns the division of `memory_bytes` into each shard's budgets.
+    pub(crate) fn memory_plan(&self) -> MemoryPlan {
+        MemoryPlan::new(self.memory_bytes, self.cpus.len(), self.shadow.is_some())
+    }
+
     /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.
     pub(crate) fn request_bytes_max(&self) -> usize {
-        let held = large_frames_bytes(MemoryPlan::of(self).requests_bytes);
+        let held = large_frames_bytes(self.memory_plan().requests_bytes);
         let held = usize::try_from(held).unwrap_or(usize::MAX);
         self.limits.request_bytes_max.min(held)
     }

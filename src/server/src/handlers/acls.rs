@@ -26,7 +26,7 @@ use tailwater_wire::messages::{
 
 use super::common::text;
 use super::groups::owned_option;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// An error code and its message.

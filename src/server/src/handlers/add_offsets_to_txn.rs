@@ -12,7 +12,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 
 use super::transactions::code;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version that supports PRODUCER_FENCED.

@@ -20,7 +20,7 @@ use tailwater_wire::messages::{AddPartitionsToTxnRequest, AddPartitionsToTxnResp
 
 use super::common::join_in_chunks;
 use super::transactions::{code, partitions_of, transaction_version};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::Authorizer;
 use crate::shard::Shard;
 

@@ -12,7 +12,7 @@ use tailwater_wire::messages::{
 };
 
 use super::common::{authorize_config, config_resource, message, text};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::refresh;
 use crate::shard::Shard;
 

@@ -5,7 +5,7 @@ use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, Suppo
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
 
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version whose response includes features.

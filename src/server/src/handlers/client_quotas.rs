@@ -23,7 +23,7 @@ use tailwater_wire::messages::{
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// Kafka's quota entity types.

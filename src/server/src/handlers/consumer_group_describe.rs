@@ -15,7 +15,7 @@ use tailwater_wire::messages::{
 
 use super::common::text;
 use super::groups::{ask_each, shown, shown_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer};
 use crate::shard::Shard;
 

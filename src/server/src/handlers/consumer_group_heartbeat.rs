@@ -12,7 +12,7 @@ use tailwater_wire::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeart
 
 use super::common::text;
 use super::groups::{identity, owned, owned_option, shown, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version in which the client must supply its member ID. Before it, the coordinator may generate one.

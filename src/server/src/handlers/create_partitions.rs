@@ -11,7 +11,7 @@ use tailwater_wire::messages::create_partitions_response::CreatePartitionsTopicR
 use tailwater_wire::messages::{CreatePartitionsRequest, CreatePartitionsResponse};
 
 use super::common::{QUOTA_EXCEEDED, message, milliseconds, text, topic_name};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

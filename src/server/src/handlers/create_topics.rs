@@ -16,7 +16,7 @@ use tailwater_wire::messages::create_topics_response::{
 use tailwater_wire::messages::{CreateTopicsRequest, CreateTopicsResponse};
 
 use super::common::{QUOTA_EXCEEDED, message, milliseconds, text, topic_name};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version whose response includes the topic's partition count and configs.

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::common::text;
 use crate::config::advertised_brokers::kafka_uuid;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::Change;
 use crate::shard::Shard;
 

@@ -10,7 +10,7 @@ use tailwater_wire::messages::delete_groups_response::DeletableGroupResult;
 use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse};
 
 use super::groups::{ask_each, code_of, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

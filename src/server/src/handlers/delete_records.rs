@@ -11,7 +11,7 @@ use tailwater_wire::messages::delete_records_response::{
 use tailwater_wire::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 
 use super::common::milliseconds;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// Kafka's `INVALID_LOW_WATERMARK`.

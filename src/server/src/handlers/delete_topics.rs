@@ -12,7 +12,7 @@ use tailwater_wire::messages::delete_topics_response::DeletableTopicResult;
 use tailwater_wire::messages::{DeleteTopicsRequest, DeleteTopicsResponse};
 
 use super::common::{QUOTA_EXCEEDED, message, milliseconds, text, topic_name};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version that can identify topics by ID.

@@ -6,7 +6,7 @@ use tailwater_wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
 
 use super::common::{broker_id, text};
 use crate::config::advertised_brokers::Node;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The endpoint type of brokers; controllers have 2.

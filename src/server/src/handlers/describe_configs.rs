@@ -15,7 +15,7 @@ use tailwater_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::{authorize_config, config_resource, text};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version that allows values longer than 32 KiB.

@@ -9,7 +9,7 @@ use tailwater_wire::messages::{DescribeGroupsRequest, DescribeGroupsResponse, Gr
 
 use super::common::text;
 use super::groups::{ask_each, shown, shown_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::AUTHORIZED_OPERATIONS_OMITTED;
 use crate::shard::Shard;
 

@@ -12,7 +12,7 @@ use tailwater_wire::messages::describe_log_dirs_response::{
 use tailwater_wire::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 
 use super::common::{text, topic_name};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

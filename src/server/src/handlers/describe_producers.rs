@@ -12,7 +12,7 @@ use tailwater_wire::messages::describe_producers_response::{
 use tailwater_wire::messages::{DescribeProducersRequest, DescribeProducersResponse, ProducerId};
 
 use super::common::message;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

@@ -14,7 +14,7 @@ use tailwater_wire::{Response, StrBytes};
 
 use super::common::{broker_id, leader, text, topic_name};
 use super::metadata::unknown_code;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::Authorizer;
 use crate::shard::Shard;
 

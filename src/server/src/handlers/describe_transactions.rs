@@ -14,7 +14,7 @@ use tailwater_wire::messages::{
 
 use super::common::text;
 use super::transactions::listed;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

@@ -9,7 +9,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::{EndTxnRequest, EndTxnResponse, ProducerId};
 
 use super::transactions::{code, transaction_version};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version that supports PRODUCER_FENCED.

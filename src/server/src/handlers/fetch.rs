@@ -25,7 +25,8 @@ use super::common::{current_leader, endpoints, isolation, milliseconds, topic_ke
 use crate::constants::FETCH_WAIT_MAX;
 use crate::net::connection::Reply;
 use crate::observability::request_stages::Stages;
-use crate::request::router::{RequestContext, encode, encoded};
+use crate::request::RequestContext;
+use crate::request::router::{encode, encoded};
 use crate::shard::Shard;
 
 /// The first version that identifies topics by ID.

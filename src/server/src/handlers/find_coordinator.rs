@@ -11,7 +11,7 @@ use tailwater_wire::messages::{BrokerId, FindCoordinatorRequest, FindCoordinator
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::{broker_id, text};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version with multiple keys per request.

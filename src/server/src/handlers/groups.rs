@@ -10,7 +10,7 @@ use tailwater_wire::StrBytes;
 use tailwater_wire::messages::GroupId;
 use uuid::Uuid;
 
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// Copies a string from a request, so that group state does not keep the frame alive.

@@ -6,7 +6,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::{HeartbeatRequest, HeartbeatResponse};
 
 use super::groups::{code_of, owned, owned_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

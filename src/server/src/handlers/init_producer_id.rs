@@ -10,7 +10,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
 
 use super::transactions::code;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// Kafka's `NO_PRODUCER_ID` and `NO_PRODUCER_EPOCH`.

@@ -13,7 +13,7 @@ use tailwater_wire::messages::join_group_response::JoinGroupResponseMember;
 use tailwater_wire::messages::{JoinGroupRequest, JoinGroupResponse};
 
 use super::groups::{identity, owned, owned_option, shown, shown_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version with a rebalance timeout. Earlier ones use the session timeout instead.

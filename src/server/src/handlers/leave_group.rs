@@ -9,7 +9,7 @@ use tailwater_wire::messages::leave_group_response::MemberResponse;
 use tailwater_wire::messages::{LeaveGroupRequest, LeaveGroupResponse};
 
 use super::groups::{code_of, owned, owned_option, shown, shown_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version with multiple members per request.

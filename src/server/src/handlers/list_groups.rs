@@ -12,7 +12,7 @@ use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
 use super::groups::shown;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

@@ -14,7 +14,7 @@ use tailwater_wire::messages::list_offsets_response::{
 use tailwater_wire::messages::{ListOffsetsRequest, ListOffsetsResponse};
 
 use super::common::{duplicates, isolation};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The value of an absent offset or timestamp.

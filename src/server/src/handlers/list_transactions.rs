@@ -14,8 +14,8 @@ use tailwater_wire::messages::{
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
+use crate::request::RequestContext;
 use crate::request::api_table::ResponseClass;
-use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 /// Kafka's transient transaction states that this broker never enters, because it merges each with the following

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::common::{broker_id, leader, topic_name};
 use crate::config::advertised_brokers::Node;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
 use crate::shard::Shard;
 

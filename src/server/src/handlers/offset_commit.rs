@@ -17,7 +17,7 @@ use tailwater_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
 use super::groups::{code_of, owned, owned_option, unexpected_response};
 use super::offsets_to_commit::OffsetsToCommit;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version that identifies topics by ID.

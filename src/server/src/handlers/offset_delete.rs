@@ -12,7 +12,7 @@ use tailwater_wire::messages::offset_delete_response::{
 use tailwater_wire::messages::{OffsetDeleteRequest, OffsetDeleteResponse};
 
 use super::groups::{code_of, owned, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

@@ -22,7 +22,7 @@ use tailwater_wire::messages::{OffsetFetchRequest, OffsetFetchResponse, TopicNam
 use uuid::Uuid;
 
 use super::groups::{names, owned, owned_option, shown_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version with a top-level error code.

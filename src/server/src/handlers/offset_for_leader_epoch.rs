@@ -10,7 +10,7 @@ use tailwater_wire::messages::offset_for_leader_epoch_response::{
 };
 use tailwater_wire::messages::{OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse};
 
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

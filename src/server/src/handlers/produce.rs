@@ -19,7 +19,6 @@ use tailwater_wire::{Request, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
 use crate::net::connection::InFlightRequest;
-use crate::observability::slow_request::SlowRequestInfo;
 use crate::request::router::Incoming;
 use crate::shard::Shard;
 
@@ -86,7 +85,7 @@ pub(crate) fn poll_reply(
     ready!(produce.poll(cx));
     exchange.stages.stamp_produced(produce.times());
     let context = &mut incoming.context;
-    reply.slow_request = SlowRequestInfo::of(context, &exchange.stages, || about(shard, request));
+    reply.slow_request = context.slow_request(&exchange.stages, || about(shard, request));
     let wait_ms = context.throttle(shard, Some((QuotaKey::Produce, context.frame_bytes)));
     match request.acks {
         // An acks=0 producer reads no response, so an error is signalled by closing the connection.

@@ -14,7 +14,8 @@ use tailwater_wire::{ApiKey, Encoded, Request, RequestHeader, Response};
 use super::common::text;
 use crate::net::connection::Reply;
 use crate::observability::request_stages::Stages;
-use crate::request::router::{RequestContext, encode};
+use crate::request::RequestContext;
+use crate::request::router::encode;
 use crate::security::{Action, AuthFailure, Event, Step};
 use crate::shard::Shard;
 

@@ -7,7 +7,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::{SyncGroupRequest, SyncGroupResponse};
 
 use super::groups::{owned, owned_option, shown_option, unexpected_response};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version in which the protocol type and name are required.

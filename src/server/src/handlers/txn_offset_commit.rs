@@ -20,7 +20,7 @@ use tailwater_wire::messages::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 
 use super::groups::{code_of, owned, owned_option};
 use super::offsets_to_commit::OffsetsToCommit;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The first version in which this request adds the group to the transaction.

@@ -22,7 +22,7 @@ use tailwater_wire::messages::{
 };
 
 use super::common::{message, text};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn describe(

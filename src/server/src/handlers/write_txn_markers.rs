@@ -13,7 +13,7 @@ use tailwater_wire::messages::write_txn_markers_response::{
 use tailwater_wire::messages::{ProducerId, TopicName, WriteTxnMarkersResponse};
 
 use super::common::join_in_chunks;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 pub(crate) async fn handle(

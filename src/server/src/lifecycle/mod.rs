@@ -7,6 +7,7 @@ mod acceptor;
 mod barrier;
 mod per_shard;
 pub(crate) mod server;
-pub(crate) mod shard_main;
+pub(crate) mod server_context;
+mod shard_main;
 mod staging_probe;
 mod startup;

@@ -9,14 +9,13 @@ use tailwater_shards::{
     BootError, Counters, Engine, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
 };
 
-use crate::config::ServerConfig;
 use crate::config::advertised_brokers::{Identity, Node};
+use crate::config::{Protocol, ServerConfig};
 use crate::error::{ServeError, StartError};
-use crate::lifecycle::shard_main::ServerContext;
+use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::staging_probe;
 use crate::memory::plan::MemoryPlan;
 use crate::observability::shard_query::ShardQueries;
-use crate::security::Protocol;
 
 /// The entry point for starting a server.
 #[derive(Debug)]
@@ -202,7 +201,7 @@ impl StartInfo {
             data_dir: config.data_dir.clone(),
             cluster_id: identity.cluster_id.to_string(),
             staging: staging_probe::summary(config, staged),
-            memory: MemoryPlan::of(config),
+            memory: config.memory_plan(),
             recovery,
         }
     }

@@ -7,32 +7,25 @@
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select};
 use tailwater_broker::metadata::MetadataImage;
-use tailwater_broker::{Broker, BrokerMesh, BrokerMeshEnds, BrokerSettings};
-use tailwater_security::Buckets;
+use tailwater_broker::{Broker, BrokerMesh};
 use tailwater_shadow::Shadow;
-use tailwater_shards::{
-    Accepted, Listener, Mesh, ShardId, Shutdown, UnattachedMesh, spawn, timeout,
-};
+use tailwater_shards::{Accepted, Listener, Mesh, ShardId, spawn, timeout};
 
-use crate::config::advertised_brokers::Identity;
-use crate::config::{ConnectionLimits, ServerConfig};
-use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
+use crate::config::ConnectionLimits;
+use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
-use crate::lifecycle::barrier::Barrier;
-use crate::lifecycle::per_shard::PerShard;
 use crate::lifecycle::server::StartInfo;
+use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::startup::{self, Booted, ShardBootState};
-use crate::memory::plan::MemoryPlan;
 use crate::net::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
 use crate::observability::latency_target;
-use crate::observability::shard_query::ShardQueries;
-use crate::security::{AuditSink, ListenerSecurity, refresh};
+use crate::security::{ShardSecurity, refresh};
 use crate::shard::{Shard, ShardListener};
 
 /// An index into the configured listeners.
@@ -62,132 +55,9 @@ pub(crate) enum ShardResponse {
     Admitted(Result<ConnectionPermit, ConnectionRejected>),
 }
 
-/// State shared by all shards of one server, created before they start.
-pub struct ServerContext {
-    pub(crate) config: ServerConfig,
-    pub(crate) settings: Arc<BrokerSettings>,
-    pub(crate) shards: u16,
-    shutdown: Shutdown,
-    /// Triggered when all shards have started, so that their own ports may accept.
-    pub(crate) opened: Shutdown,
-    pub(crate) shard_queries: ShardQueries,
-    drained: Barrier,
-    quiet: Barrier,
-    mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
-    broker_mesh: PerShard<BrokerMeshEnds>,
-    /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
-    pub(crate) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
-    /// Each listener's advertised identity. Set before the first connection is accepted.
-    identities: OnceLock<Vec<Identity>>,
-    /// Each listener's security settings.
-    pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
-    /// The token buckets of client quotas.
-    pub(crate) buckets: Arc<Buckets>,
-    /// The audit log's destination, if configured.
-    pub(crate) audit: Option<Arc<AuditSink>>,
-    /// The mirroring of another cluster's topics, if configured.
-    pub(crate) shadow: Option<Arc<Shadow>>,
-    started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
-}
-
-impl ServerContext {
-    /// Creates the context for `config`, and a channel that receives the startup result. The channel disconnects
-    /// without a result if shard 0 fails.
-    ///
-    /// # Errors
-    /// The configuration is invalid.
-    #[allow(clippy::type_complexity, reason = "callers destructure the pair")]
-    pub fn new(
-        config: ServerConfig,
-    ) -> Result<(Arc<Self>, Receiver<Result<StartInfo, StartError>>), StartError> {
-        let shards = u16::try_from(config.cpus.len()).unwrap_or(0);
-        if shards == 0 {
-            return Err(StartError::Config(
-                "a server needs 1 to 65535 shards".to_owned(),
-            ));
-        }
-        config.check_addresses()?;
-        config.warn_if_request_bytes_clamped();
-        let settings = BrokerSettings::from_pairs(&config.broker_pairs())
-            .map(|settings| {
-                let bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
-                settings.with_batches_up_to(bytes_max)
-            })
-            .map_err(|error| StartError::Config(error.to_string()))?;
-        let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
-        let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
-        let listener_securities = listener_securities.map_err(StartError::Config)?;
-        let (sender, receiver) = sync_channel(1);
-        let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
-        let fetched_bytes = MemoryPlan::of(&config).shadow_bytes;
-        let program = Self {
-            shadow: config
-                .shadow
-                .clone()
-                .map(|own| Shadow::new(own, shards, fetched_bytes)),
-            buckets: Arc::default(),
-            audit: audit.map(Arc::new),
-            config,
-            settings: Arc::new(settings),
-            shards,
-            shutdown: Shutdown::new(),
-            opened: Shutdown::new(),
-            drained: Barrier::new(shards),
-            quiet: Barrier::new(shards),
-            mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
-            broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
-            shard_queries: ShardQueries::new(shards),
-            shard_addrs: OnceLock::new(),
-            identities: OnceLock::new(),
-            listener_securities: listener_securities.into_iter().map(Arc::new).collect(),
-            started: PerShard::new([sender]),
-        };
-        Ok((Arc::new(program), receiver))
-    }
-
-    /// Returns the handle that shuts the shards down when triggered.
-    pub fn shutdown(&self) -> Shutdown {
-        self.shutdown.clone()
-    }
-
-    /// Runs the main task of shard `me`.
-    pub async fn run(self: Arc<Self>, me: ShardId) {
-        let mesh = self.mesh.take(me).expect("a shard runs once").attach();
-        let ends = self.broker_mesh.take(me).expect("a shard runs once");
-        let node = Rc::new(ShardMain {
-            program: Arc::clone(&self),
-            broker_mesh: ends.attach(),
-            acceptor: Acceptor::new(ConnectionQuotas::new(self.shards, &self.config.limits)),
-            running: RefCell::new(None),
-        });
-        mesh.serve({
-            let node = Rc::clone(&node);
-            move |from, message| node.handle(from, message)
-        });
-        if self.config.has_shard_ports() {
-            let accepting = Rc::clone(&node).accept_own(mesh.clone());
-            spawn("own port", accepting).detach();
-        }
-        let copying = self
-            .shadow
-            .clone()
-            .map(|shadow| spawn("shadow", Rc::clone(&node).copy(shadow)));
-        if me == ShardId(0) {
-            let started = self.started.take(me).expect("shard 0 runs once");
-            // Dropped at shutdown, which closes the listeners.
-            let lead = node.lead(&mesh, started).boxed_local();
-            select(lead, self.shutdown.triggered().boxed_local()).await;
-        }
-        self.shutdown.triggered().await;
-        drop(copying);
-        node.stop().await;
-        mesh.close();
-    }
-}
-
 /// The state of one shard's main task.
 pub(crate) struct ShardMain {
-    pub(crate) program: Arc<ServerContext>,
+    pub(super) program: Arc<ServerContext>,
     broker_mesh: BrokerMesh,
     pub(crate) acceptor: Acceptor,
     /// The shard's storage, broker and servers. `None` before startup and after shutdown.
@@ -210,6 +80,43 @@ struct Servers {
 }
 
 impl ShardMain {
+    /// Runs the main task of shard `me`, from startup until shutdown.
+    pub(super) async fn run(program: Arc<ServerContext>, me: ShardId) {
+        let mesh = program.mesh.take(me).expect("a shard runs once").attach();
+        let ends = program.broker_mesh.take(me).expect("a shard runs once");
+        let node = Rc::new(ShardMain {
+            program: Arc::clone(&program),
+            broker_mesh: ends.attach(),
+            acceptor: Acceptor::new(ConnectionQuotas::new(
+                program.shards,
+                &program.config.limits,
+            )),
+            running: RefCell::new(None),
+        });
+        mesh.serve({
+            let node = Rc::clone(&node);
+            move |from, message| node.handle(from, message)
+        });
+        if program.config.has_shard_ports() {
+            let accepting = Rc::clone(&node).accept_own(mesh.clone());
+            spawn("own port", accepting).detach();
+        }
+        let copying = program
+            .shadow
+            .clone()
+            .map(|shadow| spawn("shadow", Rc::clone(&node).copy(shadow)));
+        if me == ShardId(0) {
+            let started = program.started.take(me).expect("shard 0 runs once");
+            // Dropped at shutdown, which closes the listeners.
+            let lead = node.lead(&mesh, started).boxed_local();
+            select(lead, program.shutdown.triggered().boxed_local()).await;
+        }
+        program.shutdown.triggered().await;
+        drop(copying);
+        node.stop().await;
+        mesh.close();
+    }
+
     fn handle(
         self: &Rc<Self>,
         from: ShardId,
@@ -405,7 +312,21 @@ impl ShardMain {
                 .collect();
 
             let first = acceptor.first().expect("there is a listener").clone();
-            let shard = Shard::new(broker, first, &self.program, limits);
+            let security = ShardSecurity::new(
+                &config.security,
+                self.program.listener_securities.clone(),
+                Arc::clone(&self.program.buckets),
+                self.program.audit.clone(),
+            );
+            let shadow = self.program.shadow.clone();
+            let shard = Shard::new(
+                broker,
+                first,
+                security,
+                shadow,
+                config.memory_plan(),
+                limits,
+            );
             shard.spawn_background_tasks(self.program.shard_queries.clone());
             running.servers = acceptor
                 .into_iter()

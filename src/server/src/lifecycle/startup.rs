@@ -12,8 +12,7 @@ use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::error::StartError;
-use crate::lifecycle::shard_main::ServerContext;
-use crate::memory::plan::MemoryPlan;
+use crate::lifecycle::server_context::ServerContext;
 
 /// Startup reports its wait for the previous process's writes if it took at least this many ms.
 const REPORTED_WAIT_MS_MIN: u64 = 500;
@@ -82,7 +81,7 @@ pub(crate) async fn recover(program: &ServerContext) -> Result<Recovery, StartEr
 
 /// Derives the storage configuration from the server and broker settings.
 pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -> StorageConfig {
-    let memory = MemoryPlan::of(config).caches_bytes;
+    let memory = config.memory_plan().caches_bytes;
     let defaults = StorageConfig::new(&config.data_dir);
     StorageConfig {
         wal_dir: config.wal_dir.clone(),
@@ -151,6 +150,6 @@ pub(crate) async fn start(
     };
     let broker = Broker::start(seed.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    broker.set_coordinator_memory_limit(MemoryPlan::of(&program.config).coordinators_bytes);
+    broker.set_coordinator_memory_limit(program.config.memory_plan().coordinators_bytes);
     Ok(Booted { broker, storage })
 }

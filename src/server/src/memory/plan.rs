@@ -3,8 +3,6 @@
 
 use std::fmt;
 
-use crate::config::ServerConfig;
-
 const MIB: u64 = 1 << 20;
 
 /// The memory budgets of each shard, in bytes. `Display` shows the totals over all shards.
@@ -31,10 +29,11 @@ pub struct MemoryPlan {
 }
 
 impl MemoryPlan {
-    pub(crate) fn of(config: &ServerConfig) -> Self {
-        let shards = config.cpus.len().max(1) as u64;
-        let each = config.memory_bytes / shards;
-        let shadow = config.shadow.as_ref().map_or(0, |_| each / 16);
+    /// Divides `total_bytes` evenly among the shards, and then into each shard's budgets.
+    pub(crate) fn new(total_bytes: u64, shards: usize, has_shadow: bool) -> Self {
+        let shards = shards.max(1) as u64;
+        let each = total_bytes / shards;
+        let shadow = if has_shadow { each / 16 } else { 0 };
         Self {
             shards,
             caches_bytes: each * 3 / 8 - shadow,
@@ -73,15 +72,12 @@ impl fmt::Display for MemoryPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::config;
 
     #[test]
     fn total_is_configured_memory_or_per_shard_minimum() {
-        let mut config = config(64 * MIB, None);
         let summary = "64 MiB = 24 caches and groups + 18 requests + 22 responses";
-        assert_eq!(MemoryPlan::of(&config).to_string(), summary);
-        config.cpus = (0..8).collect();
+        assert_eq!(MemoryPlan::new(64 * MIB, 2, false).to_string(), summary);
         let summary = "96 MiB = 24 caches and groups + 34 requests + 38 responses";
-        assert_eq!(MemoryPlan::of(&config).to_string(), summary);
+        assert_eq!(MemoryPlan::new(64 * MIB, 8, false).to_string(), summary);
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use tailwater_shards::{Instant, is_slow, record_slow};
 
 use crate::observability::request_stages::Stages;
-use crate::request::router::RequestContext;
 
 /// Every request of a client whose ID has this prefix is recorded, slow or not.
 pub(crate) const EXPLAINED_CLIENT: &str = "tailwater-explain";
@@ -22,20 +21,20 @@ pub(crate) struct SlowRequestInfo {
 }
 
 impl SlowRequestInfo {
-    /// Returns the details to record if the request is slow, or if its client ID asks for every request to be recorded.
+    /// Returns the details to record if the request is slow, or if `explains` is set ([`EXPLAINED_CLIENT`]).
     /// `about` describes the request's subject, such as a partition.
     pub(crate) fn of(
-        context: &RequestContext,
+        client_id: Option<&Arc<str>>,
+        explains: bool,
         stages: &Stages,
         about: impl FnOnce() -> String,
     ) -> Option<Box<Self>> {
         let took = stages.done_ns.saturating_sub(stages.began_ns);
-        let explains = context.session.explains();
         if !explains && !is_slow(took, Instant::from_nanos(stages.done_ns)) {
             return None;
         }
         Some(Box::new(Self {
-            client: context.client_id.clone().unwrap_or_default(),
+            client: client_id.cloned().unwrap_or_default(),
             about: about(),
             explains,
         }))

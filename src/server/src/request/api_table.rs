@@ -8,7 +8,7 @@ use tailwater_wire::{ApiKey, Request, Response};
 
 use crate::handlers;
 use crate::net::connection::RequestOrdering;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The scheduling and authorization properties of one API.

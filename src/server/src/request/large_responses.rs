@@ -25,8 +25,9 @@ use crate::constants::{
     INLINE_ENCODE_BYTES_MAX, LIMIT_WARNING_INTERVAL, REPLY_UNCHARGED_BYTES,
     RESPONSE_BUILD_BYTES_MIN, RESPONSE_BYTES_LIMIT_MIN,
 };
+use crate::request::RequestContext;
 use crate::request::api_table::{Api, ResponseClass};
-use crate::request::router::{RequestContext, encoded};
+use crate::request::router::encoded;
 
 /// A shard's queues for large responses, and the memory that they share.
 pub(crate) struct LargeReplies {

@@ -4,6 +4,11 @@
 //! Code for a single API belongs in `handlers`.
 
 pub(crate) mod api_table;
+mod context;
 pub(crate) mod large_responses;
 pub(crate) mod regex_queue;
 pub(crate) mod router;
+mod session;
+
+pub(crate) use context::RequestContext;
+pub(crate) use session::Session;

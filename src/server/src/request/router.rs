@@ -2,146 +2,29 @@
 //! [`api_table`](crate::request::api_table).
 
 use std::cell::{Cell, RefCell};
-use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
-use tailwater_broker::fetch::ResponseReservation;
 use tailwater_broker::produce::Produce;
-use tailwater_shards::{Counter, count, now, spawn_blocking};
+use tailwater_shards::{Counter, count, spawn_blocking};
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
     Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
     prevalidate,
 };
 
-use crate::constants::{AUTH_TIMEOUT, INLINE_DECODE_BYTES_MAX};
+use super::{RequestContext, Session};
+use crate::constants::INLINE_DECODE_BYTES_MAX;
 use crate::handlers::{self, list_transactions, metadata, sasl_authenticate};
 use crate::memory::admission::Admission;
 use crate::net::connection::{
-    CloseReason, ConnectionControl, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering,
-    Service, Transport,
+    CloseReason, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering, Service, Transport,
 };
 use crate::observability::request_stages::Stages;
-use crate::observability::slow_request::{EXPLAINED_CLIENT, SlowRequestInfo};
 use crate::request::api_table::{Api, ResponseClass, dispatch};
-use crate::security::{Access, QuotaTracker, Recorder, SaslAuthenticator};
+use crate::security::Recorder;
 use crate::shard::Shard;
-
-/// State shared by all requests of a connection.
-pub(crate) struct Session {
-    pub(crate) control: Rc<ConnectionControl>,
-    /// The client ID of the latest request.
-    client_id: RefCell<Option<Arc<str>>>,
-    /// Whether the client ID asks for the timings of every request to be recorded.
-    explains: Cell<bool>,
-    /// The ACL version at which the connection's fetch session was authorized, and the session's ID.
-    pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
-    /// The principal and its cached authorization decisions.
-    pub(crate) access: Access,
-    /// The SASL authentication state.
-    pub(crate) login: SaslAuthenticator,
-    /// The connection's quota accounting.
-    pub(crate) usage: QuotaTracker,
-}
-
-impl Session {
-    /// Creates the session of a new connection.
-    pub(crate) fn new(
-        control: Rc<ConnectionControl>,
-        access: Access,
-        login: SaslAuthenticator,
-    ) -> Self {
-        let session = Self {
-            control,
-            client_id: RefCell::default(),
-            explains: Cell::new(false),
-            fetches_at: Cell::new(None),
-            access,
-            login,
-            usage: QuotaTracker::default(),
-        };
-        if session.login.is_authenticated() {
-            session.on_authenticated();
-        } else {
-            session
-                .control
-                .auth_deadline
-                .set(Some(now() + AUTH_TIMEOUT));
-        }
-        session
-    }
-
-    /// Applies the principal after authentication succeeds, or when none is required.
-    pub(crate) fn on_authenticated(&self) {
-        self.usage.forget();
-        let principal = self.access.principal();
-        self.control.set_principal(Arc::clone(principal.full()));
-    }
-
-    /// Limits frames to `bytes` until the client has authenticated.
-    pub(crate) fn limit_frame_size(&self, bytes: usize) {
-        if !self.login.is_authenticated() {
-            self.control.frame_bytes_max.set(bytes);
-        }
-    }
-
-    /// Returns the client's address, if it is known.
-    pub(crate) fn peer(&self) -> Option<SocketAddr> {
-        self.control.peer()
-    }
-
-    /// Returns whether the timings of every request are recorded.
-    pub(crate) fn explains(&self) -> bool {
-        self.explains.get()
-    }
-
-    /// Returns the request's client ID as a cached copy, which does not keep the frame alive. Invalid UTF-8 is replaced
-    /// as in Java.
-    fn client_id(&self, said: Option<&[u8]>) -> Option<Arc<str>> {
-        let mut last = self.client_id.borrow_mut();
-        if last.as_deref().map(str::as_bytes) != said {
-            *last = said.map(|said| String::from_utf8_lossy(said).into());
-            let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT.as_bytes()));
-            self.explains.set(explains);
-            self.control.set_client_id(last.clone().unwrap_or_default());
-        }
-        last.clone()
-    }
-}
-
-/// The header, session and resources of a request.
-pub(crate) struct RequestContext {
-    pub(crate) header: RequestHeader,
-    pub(crate) client_id: Option<Arc<str>>,
-    pub(crate) session: Rc<Session>,
-    pub(crate) frame_bytes: usize,
-    pub(crate) admission: RefCell<Admission>,
-    /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
-    /// large response.
-    pub(crate) lags: Cell<bool>,
-}
-
-impl RequestContext {
-    /// Builds the reply and moves the request's resources into it. `held` is the response's memory reservation. Without
-    /// a response, the connection is closed.
-    pub(crate) fn reply(
-        &self,
-        answer: Option<Encoded>,
-        held: Option<ResponseReservation>,
-    ) -> Reply {
-        let mut admission = self.admission.take();
-        admission.responded(held);
-        Reply {
-            then_close: answer.is_none(),
-            answer: answer.unwrap_or_default(),
-            admission,
-            slow_request: None,
-        }
-    }
-}
 
 /// The router's state for one request.
 pub(crate) struct Incoming {
@@ -393,7 +276,7 @@ impl Router {
         let (encoded, held) = large.encode(context, response, lags).await.unzip();
         let mut reply = context.reply(encoded, held.flatten());
         if Api::of(header.api).ordering != RequestOrdering::ExclusiveLongPoll {
-            reply.slow_request = SlowRequestInfo::of(context, stages, String::new);
+            reply.slow_request = context.slow_request(stages, String::new);
         }
         reply
     }

@@ -13,8 +13,8 @@ use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
 
 use super::{Action, Audit, Change, Event};
+use crate::request::RequestContext;
 use crate::request::api_table::Api;
-use crate::request::router::RequestContext;
 use crate::shard::Shard;
 
 /// The name of the cluster resource.

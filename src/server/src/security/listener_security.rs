@@ -1,107 +1,16 @@
-//! A listener's TLS and SASL settings.
+//! A listener's TLS and SASL state: its current certificate and its identity provider's keys.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::Duration;
 
-use tailwater_security::oauth::{Expected, Validator};
-use tailwater_security::tls::{Keystore, ServerTls};
-use tailwater_security::{Mapping, Principal, Scram};
+use tailwater_security::oauth::Validator;
+use tailwater_security::tls::ServerTls;
+use tailwater_security::{Mapping, Principal};
 use tailwater_shards::Instant;
 
-use crate::config::{CONSOLE_USER, ListenerConfig};
+use crate::config::{CONSOLE_USER, ListenerConfig, Mechanism, Protocol, Sasl};
 use crate::constants::PROVIDER_RETRY;
-
-/// A listener's security protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Protocol {
-    /// Whether connections use TLS.
-    pub encrypts: bool,
-    /// Whether clients authenticate with SASL.
-    pub logs_in: bool,
-}
-
-impl Protocol {
-    /// Returns the protocol's name in Kafka.
-    pub fn name(self) -> &'static str {
-        match (self.encrypts, self.logs_in) {
-            (false, false) => "PLAINTEXT",
-            (true, false) => "SSL",
-            (false, true) => "SASL_PLAINTEXT",
-            (true, true) => "SASL_SSL",
-        }
-    }
-
-    /// Parses a Kafka security protocol name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        let all = [(false, false), (true, false), (false, true), (true, true)];
-        let all = all.map(|(encrypts, logs_in)| Self { encrypts, logs_in });
-        all.into_iter().find(|protocol| protocol.name() == name)
-    }
-}
-
-/// A listener's SASL settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sasl {
-    /// `sasl.enabled.mechanisms`.
-    pub mechanisms: Vec<Mechanism>,
-    /// The settings for validating OAUTHBEARER tokens.
-    pub oauth: OAuth,
-    /// `connections.max.reauth.ms` by mechanism: the time after which a client must re-authenticate.
-    pub session_max: BTreeMap<Mechanism, Duration>,
-}
-
-/// The settings of an OAuth identity provider.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OAuth {
-    /// The claims that tokens must have.
-    pub expected: Expected,
-    /// The URL of the provider's public keys (JWKS).
-    pub keys_url: Option<String>,
-    /// The truststore for an `https://` URL; `None` means the system's CAs.
-    pub keys_trust: Option<Keystore>,
-    /// The interval between reloads of the keys.
-    pub keys_refresh: Duration,
-}
-
-/// A SASL mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mechanism {
-    /// SCRAM: proves knowledge of the password without sending it.
-    Scram(Scram),
-    /// PLAIN: sends the password.
-    Plain,
-    /// OAUTHBEARER: sends a token from an identity provider.
-    OAuthBearer,
-}
-
-impl Mechanism {
-    /// All supported mechanisms.
-    pub const ALL: [Self; 4] = [
-        Self::Scram(Scram::Sha256),
-        Self::Scram(Scram::Sha512),
-        Self::Plain,
-        Self::OAuthBearer,
-    ];
-
-    /// Parses a mechanism name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|mechanism| mechanism.name() == name)
-    }
-
-    /// Returns the mechanism's registered name.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Scram(scram) => scram.name(),
-            Self::Plain => "PLAIN",
-            Self::OAuthBearer => "OAUTHBEARER",
-        }
-    }
-}
 
 /// A listener's TLS and SASL state, shared by all shards.
 #[derive(Debug)]

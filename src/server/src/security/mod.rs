@@ -11,11 +11,11 @@ mod listener_security;
 mod quota_tracker;
 pub(crate) mod refresh;
 mod sasl;
+mod shard_security;
 
 pub(crate) use access::{AUTHORIZED_OPERATIONS_OMITTED, Access, Authorizer};
 pub(crate) use audit::{Action, Audit, AuditSink, Change, Event, Recorder};
 pub(crate) use listener_security::ListenerSecurity;
-pub use listener_security::{Mechanism, OAuth, Protocol, Sasl};
 pub(crate) use quota_tracker::QuotaTracker;
-pub use refresh::FirstUser;
-pub(crate) use sasl::{AuthFailure, AuthStateError, SaslAuthenticator, Step};
+pub(crate) use sasl::{AuthFailure, SaslAuthenticator, Step};
+pub(crate) use shard_security::ShardSecurity;

@@ -13,7 +13,7 @@ use tailwater_shards::{Counter, count, now};
 use tailwater_wire::ApiKey;
 
 use crate::constants::REQUEST_QUOTA_WAIT_MAX;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// A quota's token bucket and its rate per second.

@@ -5,26 +5,17 @@ use std::sync::Arc;
 
 use tailwater_broker::metadata::Upsertion;
 use tailwater_broker::{Broker, BrokerError};
-use tailwater_security::tls::Secret;
 use tailwater_security::{ITERATIONS_DEFAULT, Scram, random_bytes};
 use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
 
 use super::ListenerSecurity;
+use crate::config::FirstUser;
 use crate::constants::SECURITY_REFRESH_INTERVAL;
 use crate::error::StartError;
 use crate::shard::Shard;
 
 /// The Kafka config key for a listener's keystore file.
 const KEYSTORE: &str = "ssl.keystore.location";
-
-/// A user that is created at first startup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FirstUser {
-    /// The user name.
-    pub name: String,
-    /// The password. It is hashed into SCRAM credentials at first startup, and not stored.
-    pub password: Secret,
-}
 
 /// Creates the first user's SCRAM credentials, unless the user already exists.
 ///

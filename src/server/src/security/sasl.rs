@@ -17,9 +17,10 @@ use tailwater_security::{
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use tailwater_wire::ApiKey;
 
-use super::{Access, ListenerSecurity, Mechanism};
-use crate::config::CONSOLE_USER;
+use super::{Access, ListenerSecurity};
+use crate::config::{CONSOLE_USER, Mechanism};
 use crate::constants::SASL_MESSAGE_BYTES_MAX;
+use crate::net::connection::AuthStateError;
 use crate::shard::Shard;
 
 /// The longest name of a SASL mechanism (RFC 4422, section 3.1).
@@ -28,11 +29,6 @@ const MECHANISM_CHARS_MAX: usize = 20;
 const MALFORMED: &str = "the SASL message is malformed";
 const INVALID_CREDENTIALS: &str = "unknown user or wrong password";
 const REVOKED: &str = "the credential was changed or revoked during the exchange";
-
-/// A request that is not allowed in the connection's authentication state.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct AuthStateError(String);
 
 /// A failed authentication.
 #[derive(Debug)]

@@ -38,7 +38,6 @@ pub(crate) use transport::Transport;
 
 use crate::constants::{DISCONNECT_CHECK_INTERVAL, ROUNDS_PER_POLL_MAX};
 use crate::memory::request_memory::RequestMemory;
-use crate::security::AuthStateError;
 
 /// The request processing behind a connection.
 pub(crate) trait Service {
@@ -96,6 +95,11 @@ pub(crate) enum CloseReason {
     #[error("closed by the broker: idle timeout, stalled client or shutdown")]
     Closed,
 }
+
+/// A request that is not allowed in the connection's authentication state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct AuthStateError(pub(crate) String);
 
 /// The shard resources that a connection uses.
 pub(crate) struct Resources {

@@ -36,7 +36,7 @@ pub(crate) use recorder::Recorder;
 pub(crate) use sink::AuditSink;
 
 use crate::constants::{AUDIT_ACCESS_INTERVAL, AUDIT_CHANGES_MAX, AUDIT_INTERVAL, AUDIT_STOP_MAX};
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 
 /// The lines that are formatted and written at a time, which bounds the work between two yields.
 const LINES_PER_WRITE: usize = 128;

@@ -14,7 +14,7 @@ use super::change::{AclBinding, Change, RENEWERS_MAX, Text};
 use crate::config::advertised_brokers::kafka_uuid;
 use crate::constants::AUDIT_WRITE_WAIT_MAX;
 use crate::handlers;
-use crate::request::router::RequestContext;
+use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// The IncrementalAlterConfigs operation code for SET.

@@ -1,0 +1,116 @@
+//! The state that the shards of one server share.
+
+use std::net::SocketAddr;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+
+use tailwater_broker::{BrokerMeshEnds, BrokerSettings};
+use tailwater_security::Buckets;
+use tailwater_shadow::Shadow;
+use tailwater_shards::{ShardId, Shutdown, UnattachedMesh};
+
+use super::barrier::Barrier;
+use super::per_shard::PerShard;
+use super::server::StartInfo;
+use super::shard_main::{Message, ShardMain, ShardResponse};
+use super::startup;
+use crate::config::ServerConfig;
+use crate::config::advertised_brokers::Identity;
+use crate::constants::MESH_CAPACITY;
+use crate::error::StartError;
+use crate::observability::shard_query::ShardQueries;
+use crate::security::{AuditSink, ListenerSecurity};
+
+/// State shared by all shards of one server, created before they start.
+pub struct ServerContext {
+    pub(super) config: ServerConfig,
+    pub(super) settings: Arc<BrokerSettings>,
+    pub(super) shards: u16,
+    pub(super) shutdown: Shutdown,
+    /// Triggered when all shards have started, so that their own ports may accept.
+    pub(super) opened: Shutdown,
+    pub(super) shard_queries: ShardQueries,
+    pub(super) drained: Barrier,
+    pub(super) quiet: Barrier,
+    pub(super) mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
+    pub(super) broker_mesh: PerShard<BrokerMeshEnds>,
+    /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
+    pub(super) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
+    /// Each listener's advertised identity. Set before the first connection is accepted.
+    pub(super) identities: OnceLock<Vec<Identity>>,
+    /// Each listener's security settings.
+    pub(super) listener_securities: Vec<Arc<ListenerSecurity>>,
+    /// The token buckets of client quotas.
+    pub(super) buckets: Arc<Buckets>,
+    /// The audit log's destination, if configured.
+    pub(super) audit: Option<Arc<AuditSink>>,
+    /// The mirroring of another cluster's topics, if configured.
+    pub(super) shadow: Option<Arc<Shadow>>,
+    pub(super) started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
+}
+
+impl ServerContext {
+    /// Creates the context for `config`, and a channel that receives the startup result. The channel disconnects
+    /// without a result if shard 0 fails.
+    ///
+    /// # Errors
+    /// The configuration is invalid.
+    #[allow(clippy::type_complexity, reason = "callers destructure the pair")]
+    pub fn new(
+        config: ServerConfig,
+    ) -> Result<(Arc<Self>, Receiver<Result<StartInfo, StartError>>), StartError> {
+        let shards = u16::try_from(config.cpus.len()).unwrap_or(0);
+        if shards == 0 {
+            return Err(StartError::Config(
+                "a server needs 1 to 65535 shards".to_owned(),
+            ));
+        }
+        config.check_addresses()?;
+        config.warn_if_request_bytes_clamped();
+        let settings = BrokerSettings::from_pairs(&config.broker_pairs())
+            .map(|settings| {
+                let bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
+                settings.with_batches_up_to(bytes_max)
+            })
+            .map_err(|error| StartError::Config(error.to_string()))?;
+        let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
+        let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
+        let listener_securities = listener_securities.map_err(StartError::Config)?;
+        let (sender, receiver) = sync_channel(1);
+        let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
+        let fetched_bytes = config.memory_plan().shadow_bytes;
+        let program = Self {
+            shadow: config
+                .shadow
+                .clone()
+                .map(|own| Shadow::new(own, shards, fetched_bytes)),
+            buckets: Arc::default(),
+            audit: audit.map(Arc::new),
+            config,
+            settings: Arc::new(settings),
+            shards,
+            shutdown: Shutdown::new(),
+            opened: Shutdown::new(),
+            drained: Barrier::new(shards),
+            quiet: Barrier::new(shards),
+            mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
+            broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
+            shard_queries: ShardQueries::new(shards),
+            shard_addrs: OnceLock::new(),
+            identities: OnceLock::new(),
+            listener_securities: listener_securities.into_iter().map(Arc::new).collect(),
+            started: PerShard::new([sender]),
+        };
+        Ok((Arc::new(program), receiver))
+    }
+
+    /// Returns the handle that shuts the shards down when triggered.
+    pub fn shutdown(&self) -> Shutdown {
+        self.shutdown.clone()
+    }
+
+    /// Runs the main task of shard `me`.
+    pub async fn run(self: Arc<Self>, me: ShardId) {
+        ShardMain::run(self, me).await;
+    }
+}

@@ -1,0 +1,60 @@
+//! The context that a handler receives with each request.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_broker::fetch::ResponseReservation;
+use tailwater_wire::{Encoded, RequestHeader};
+
+use super::Session;
+use crate::memory::admission::Admission;
+use crate::net::connection::Reply;
+use crate::observability::request_stages::Stages;
+use crate::observability::slow_request::SlowRequestInfo;
+
+/// The header, session and resources of a request.
+pub(crate) struct RequestContext {
+    pub(crate) header: RequestHeader,
+    pub(crate) client_id: Option<Arc<str>>,
+    pub(crate) session: Rc<Session>,
+    pub(crate) frame_bytes: usize,
+    pub(crate) admission: RefCell<Admission>,
+    /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
+    /// large response.
+    pub(crate) lags: Cell<bool>,
+}
+
+impl RequestContext {
+    /// Builds the reply and moves the request's resources into it. `held` is the response's memory reservation. Without
+    /// a response, the connection is closed.
+    pub(crate) fn reply(
+        &self,
+        answer: Option<Encoded>,
+        held: Option<ResponseReservation>,
+    ) -> Reply {
+        let mut admission = self.admission.take();
+        admission.responded(held);
+        Reply {
+            then_close: answer.is_none(),
+            answer: answer.unwrap_or_default(),
+            admission,
+            slow_request: None,
+        }
+    }
+
+    /// Returns the details to record if the request is slow, or if its client has every request recorded. `about`
+    /// describes the request's subject, such as a partition.
+    pub(crate) fn slow_request(
+        &self,
+        stages: &Stages,
+        about: impl FnOnce() -> String,
+    ) -> Option<Box<SlowRequestInfo>> {
+        SlowRequestInfo::of(
+            self.client_id.as_ref(),
+            self.session.explains(),
+            stages,
+            about,
+        )
+    }
+}

@@ -1,0 +1,95 @@
+//! The state of a connection that outlives its requests: principal, client ID and quotas.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_shards::now;
+
+use crate::constants::AUTH_TIMEOUT;
+use crate::net::connection::ConnectionControl;
+use crate::observability::slow_request::EXPLAINED_CLIENT;
+use crate::security::{Access, QuotaTracker, SaslAuthenticator};
+
+/// State shared by all requests of a connection.
+pub(crate) struct Session {
+    pub(crate) control: Rc<ConnectionControl>,
+    /// The client ID of the latest request.
+    client_id: RefCell<Option<Arc<str>>>,
+    /// Whether the client ID asks for the timings of every request to be recorded.
+    explains: Cell<bool>,
+    /// The ACL version at which the connection's fetch session was authorized, and the session's ID.
+    pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
+    /// The principal and its cached authorization decisions.
+    pub(crate) access: Access,
+    /// The SASL authentication state.
+    pub(crate) login: SaslAuthenticator,
+    /// The connection's quota accounting.
+    pub(crate) usage: QuotaTracker,
+}
+
+impl Session {
+    /// Creates the session of a new connection.
+    pub(crate) fn new(
+        control: Rc<ConnectionControl>,
+        access: Access,
+        login: SaslAuthenticator,
+    ) -> Self {
+        let session = Self {
+            control,
+            client_id: RefCell::default(),
+            explains: Cell::new(false),
+            fetches_at: Cell::new(None),
+            access,
+            login,
+            usage: QuotaTracker::default(),
+        };
+        if session.login.is_authenticated() {
+            session.on_authenticated();
+        } else {
+            session
+                .control
+                .auth_deadline
+                .set(Some(now() + AUTH_TIMEOUT));
+        }
+        session
+    }
+
+    /// Applies the principal after authentication succeeds, or when none is required.
+    pub(crate) fn on_authenticated(&self) {
+        self.usage.forget();
+        let principal = self.access.principal();
+        self.control.set_principal(Arc::clone(principal.full()));
+    }
+
+    /// Limits frames to `bytes` until the client has authenticated.
+    pub(crate) fn limit_frame_size(&self, bytes: usize) {
+        if !self.login.is_authenticated() {
+            self.control.frame_bytes_max.set(bytes);
+        }
+    }
+
+    /// Returns the client's address, if it is known.
+    pub(crate) fn peer(&self) -> Option<SocketAddr> {
+        self.control.peer()
+    }
+
+    /// Returns whether the timings of every request are recorded.
+    pub(crate) fn explains(&self) -> bool {
+        self.explains.get()
+    }
+
+    /// Returns the request's client ID as a cached copy, which does not keep the frame alive. Invalid UTF-8 is replaced
+    /// as in Java.
+    pub(super) fn client_id(&self, said: Option<&[u8]>) -> Option<Arc<str>> {
+        let mut last = self.client_id.borrow_mut();
+        if last.as_deref().map(str::as_bytes) != said {
+            *last = said.map(|said| String::from_utf8_lossy(said).into());
+            let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT.as_bytes()));
+            self.explains.set(explains);
+            self.control.set_client_id(last.clone().unwrap_or_default());
+        }
+        last.clone()
+    }
+}

@@ -1,0 +1,83 @@
+//! The security state of one shard.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_security::Buckets;
+use tailwater_security::tls::Secret;
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Instant, now, spawn_blocking};
+
+use super::{Audit, AuditSink, ListenerSecurity};
+use crate::config::SecurityConfig;
+use crate::constants::{AUTH_WARNING_INTERVAL, CONCURRENT_AUTHS_MAX};
+use crate::net::tls::TlsShared;
+
+/// Authentication, quota and audit state shared by a shard's connections.
+pub(crate) struct ShardSecurity {
+    /// `delegation.token.secret.key`.
+    pub(crate) token_secret: Option<Secret>,
+    /// The web console's password.
+    pub(crate) console: Option<Secret>,
+    /// The token buckets of client quotas, shared by all shards.
+    pub(crate) buckets: Arc<Buckets>,
+    /// This shard's part of the audit log, if there is one.
+    pub(crate) audit: Option<Rc<Audit>>,
+    /// The security state of all listeners.
+    pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
+    /// The handshake permits and buffers of the shard's TLS connections.
+    pub(crate) handshakes: Rc<TlsShared>,
+    logins: Semaphore,
+    /// When a failed authentication was last logged as a warning.
+    warned_at: Cell<Option<Instant>>,
+}
+
+impl ShardSecurity {
+    pub(crate) fn new(
+        config: &SecurityConfig,
+        listener_securities: Vec<Arc<ListenerSecurity>>,
+        buckets: Arc<Buckets>,
+        audit: Option<Arc<AuditSink>>,
+    ) -> Self {
+        let token_secret = config.token_secret.clone();
+        Self {
+            // As in Kafka, an empty secret disables tokens: anyone could compute their HMACs.
+            token_secret: token_secret.filter(|secret| !secret.0.is_empty()),
+            console: config.console.clone(),
+            buckets,
+            audit: audit.map(|sink| Rc::new(Audit::new(sink))),
+            listener_securities,
+            handshakes: Rc::default(),
+            logins: Semaphore::new(CONCURRENT_AUTHS_MAX),
+            warned_at: Cell::new(None),
+        }
+    }
+
+    /// Runs a password or token verification on a worker thread, with limited concurrency.
+    pub(crate) async fn prove<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let _turn = self.logins.acquire(1).await;
+        spawn_blocking(work).await
+    }
+
+    /// Logs a failed authentication: as a warning at most once per [`AUTH_WARNING_INTERVAL`], otherwise at debug level.
+    pub(crate) fn log_auth_failure(
+        &self,
+        peer: Option<SocketAddr>,
+        listener: &str,
+        why: &dyn std::fmt::Display,
+    ) {
+        let is_due = |last: Instant| now() - last >= AUTH_WARNING_INTERVAL;
+        let peer = peer.map(tracing::field::display);
+        if self.warned_at.get().is_none_or(is_due) {
+            self.warned_at.set(Some(now()));
+            tracing::warn!(peer, listener, error = %why, "authentication failed");
+        } else {
+            tracing::debug!(peer, listener, error = %why, "authentication failed");
+        }
+    }
+}
