@@ -55,6 +55,7 @@ fn translates_re2_specific_syntax() {
     assert!(matches("\\bfoo\\b", "foo"));
     assert!(matches("a}", "a}"));
     assert!(matches("\\pL+\\d", "ab1"));
+    assert!(matches(r"\p{Greek}\p{Yi}\P{Nd}\p{Any}", "αꀀa1"));
     assert!(matches("[\\w.]+", "a.b"));
 }
 
@@ -122,6 +123,9 @@ fn rejects_invalid_regex_with_reason() {
         "[a",
         "[a-",
         "\\p{Nonsense}",
+        "\\p{Alphabetic}",
+        "\\p{age=16.0}",
+        "\\p{age:16.0}",
         "(?",
         "(?i",
         "\\x{zz}",

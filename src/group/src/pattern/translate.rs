@@ -116,7 +116,11 @@ impl<'a> Translator<'a> {
             letter => letter.map(String::from),
         };
         let name = name.ok_or("invalid character class range")?;
-        let _ = write!(self.out, "\\{kind}{{{name}}}");
+        // RE2 has only general categories and scripts. Naming the property excludes the others, which `regex-syntax`
+        // accepts whenever any crate in the build enables their tables.
+        let is_category = name == "Any" || (name.len() <= 2 && name != "Yi");
+        let property = if is_category { "gc" } else { "sc" };
+        let _ = write!(self.out, "\\{kind}{{{property}={name}}}");
         Ok(())
     }
 
