@@ -1,7 +1,7 @@
 //! The broker's state as last reported to, or sampled by, the admin server.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
@@ -85,7 +85,7 @@ impl BrokerState {
 
     /// Returns the metrics text, from the cache if it is fresh. All callers share one buffer, so slow readers do not
     /// multiply its memory.
-    pub(crate) fn metrics(&self, now: Instant) -> Bytes {
+    pub(crate) fn metrics(self: &Arc<Self>, now: Instant) -> Bytes {
         // A poisoned lock still holds a valid cached text.
         let mut cached_metrics = self
             .cached_metrics
@@ -262,8 +262,8 @@ mod tests {
 
     use super::*;
 
-    fn state() -> BrokerState {
-        let state = BrokerState::new("1");
+    fn state() -> Arc<BrokerState> {
+        let state = Arc::new(BrokerState::new("1"));
         let mut simulation = Simulation::new(1);
         let (cached_metrics, given) = std::sync::mpsc::channel();
         simulation.boot(1, move |_| {

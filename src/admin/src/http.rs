@@ -33,10 +33,7 @@ use crate::limits::{
     SAMPLE_INTERVAL,
 };
 use crate::rates::RateSubject;
-use crate::{page, rates, slow};
-
-/// Content type of the Prometheus text format.
-const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+use crate::{metrics, page, rates, slow};
 
 /// Serves requests until `stop` is notified.
 pub(crate) async fn serve(
@@ -265,7 +262,7 @@ async fn shards_json(State(state): State<Arc<BrokerState>>) -> Response {
 
 async fn metrics_text(State(state): State<Arc<BrokerState>>) -> Response {
     let text = state.metrics(Instant::now());
-    ([(header::CONTENT_TYPE, METRICS_TYPE)], text).into_response()
+    ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
 async fn healthz(State(state): State<Arc<BrokerState>>) -> Response {

@@ -1,15 +1,26 @@
-//! `/metrics` in the Prometheus text format, version 0.0.4.
+//! `/metrics` in the OpenMetrics text format.
 //!
 //! The output size is bounded: one line per counter and shard, one histogram per used API, stage and shard, and three
 //! lines per shadow topic. Clients cannot add names or labels.
 
-use std::fmt::{self, Write};
+use std::fmt;
+use std::sync::Arc;
 
-use tailwater_shards::{Counter, FULL_SHARE, Histogram, ShardId, Stage};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::metrics::{MetricType, TypedMetric};
+use prometheus_client::registry::Registry;
+use tailwater_shards::{Counter, FULL_SHARE, Histogram, ShardId, Snapshot, Stage};
 use tailwater_wire::ApiKey;
 
 use crate::broker_state::{BrokerState, Readiness, ServingState};
 use crate::latency::name_of;
+
+/// The content type of the output of [`text`].
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Exponent of the lowest histogram bucket (`le`): 2^10 ns, about 1 us. Bucket limits are powers of two.
 const LE_FIRST: u32 = 10;
@@ -65,124 +76,141 @@ const FAMILIES: [CounterFamily; 6] = [
 ];
 
 /// Renders all metrics.
-pub(crate) fn text(state: &BrokerState) -> String {
+pub(crate) fn text(state: &Arc<BrokerState>) -> String {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(Arc::clone(state)));
     let mut text = String::new();
     // Writing to a `String` cannot fail.
-    let _written = write_all(&mut text, state);
+    let _written = prometheus_client::encoding::text::encode(&mut text, &registry);
     text
 }
 
-fn write_all(out: &mut String, state: &BrokerState) -> fmt::Result {
-    let version = state.version;
-    head(out, "tailwater_info", "gauge", "Build information.")?;
-    writeln!(out, "tailwater_info{{version=\"{version}\"}} 1")?;
-    let help = "1 if the broker is ready to serve clients, otherwise 0.";
-    head(out, "tailwater_ready", "gauge", help)?;
-    let ready = u8::from(state.readiness() == Readiness::Ready);
-    writeln!(out, "tailwater_ready {ready}")?;
-    let Some(serving) = state.serving() else {
-        return Ok(());
-    };
-    work(out, serving)?;
-    acknowledgements(out, serving)?;
-    counters(out, serving)?;
-    shadows(out, state)?;
-    requests(out, serving)?;
-    stages(out, serving)
+/// Reads the values that the shards already publish, so a scrape adds no work to a shard. The encoder appends `_total`
+/// to the name of a counter and `_info` to that of an info metric.
+impl Collector for BrokerState {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let out = &mut encoder;
+        let info = Info::new([("version", self.version)]);
+        single(out, "tailwater", "Build information.", &info)?;
+        let help = "1 if the broker is ready to serve clients, otherwise 0.";
+        let ready = u32::from(self.readiness() == Readiness::Ready);
+        single(out, "tailwater_ready", help, &ConstGauge::new(ready))?;
+        let Some(serving) = self.serving() else {
+            return Ok(());
+        };
+        utilisation(out, serving)?;
+        acknowledgements(out, serving)?;
+        counters(out, serving)?;
+        shadows(out, self)?;
+        requests(out, serving)?;
+        stages(out, serving)
+    }
 }
 
-fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
-    writeln!(out, "# HELP {name} {help}")?;
-    writeln!(out, "# TYPE {name} {kind}")
-}
-
-/// Writes a metric with one sample per shard.
-fn by_shard<T: fmt::Display>(
-    out: &mut String,
-    serving: &ServingState,
-    (name, kind, help): (&str, &str, &str),
-    value: impl Fn(ShardId) -> T,
+/// Encodes a metric with one sample.
+fn single(
+    out: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    metric: &impl EncodeMetric,
 ) -> fmt::Result {
-    head(out, name, kind, help)?;
+    metric.encode(out.encode_descriptor(name, help, None, metric.metric_type())?)
+}
+
+/// Encodes a metric with one sample per shard.
+fn by_shard<M: EncodeMetric + TypedMetric>(
+    out: &mut DescriptorEncoder<'_>,
+    serving: &ServingState,
+    name: &str,
+    help: &str,
+    metric: impl Fn(ShardId) -> M,
+) -> fmt::Result {
+    let mut family = out.encode_descriptor(name, help, None, M::TYPE)?;
     for shard in serving.shards() {
-        writeln!(out, "{name}{{shard=\"{}\"}} {}", shard.0, value(shard))?;
+        metric(shard).encode(family.encode_family(&[("shard", shard.0)])?)?;
     }
     Ok(())
 }
 
-fn work(out: &mut String, serving: &ServingState) -> fmt::Result {
-    let name = "tailwater_shard_busy_seconds_total";
+fn utilisation(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
+    let name = "tailwater_shard_busy_seconds";
     let help = "Total time the shard spent running tasks, in seconds. Excludes idle busy-polling.";
-    let worked = |shard| serving.figures.busy_time.of_shard(shard).as_secs_f64();
-    by_shard(out, serving, (name, "counter", help), worked)?;
+    by_shard(out, serving, name, help, |shard| {
+        ConstCounter::new(serving.figures.busy_time.of_shard(shard).as_secs_f64())
+    })?;
     let name = "tailwater_shard_utilisation_ratio";
     let help = "Fraction of the last second that the shard was busy.";
-    let share = |shard| serving.utilisation(shard);
-    by_shard(out, serving, (name, "gauge", help), share)
+    by_shard(out, serving, name, help, |shard| {
+        ConstGauge::new(serving.utilisation(shard))
+    })
 }
 
-/// Writes the latency target metrics, if a target is configured.
-fn acknowledgements(out: &mut String, serving: &ServingState) -> fmt::Result {
+/// Encodes the latency target metrics, if a target is configured.
+fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let acks = &serving.figures.acknowledgements;
     let Some(target) = acks.target() else {
         return Ok(());
     };
     let name = "tailwater_latency_target_seconds";
     let help = "Configured p99.9 latency target for durable acknowledgements, in seconds.";
-    head(out, name, "gauge", help)?;
-    writeln!(out, "{name} {}", target.as_secs_f64())?;
+    single(out, name, help, &ConstGauge::new(target.as_secs_f64()))?;
     let name = "tailwater_latency_error_budget_remaining_ratio";
     let help = "Fraction of the last hour's budget for late acknowledgements that is unspent. Negative if overspent.";
-    head(out, name, "gauge", help)?;
-    writeln!(out, "{name} {}", serving.budget_remaining())?;
-    let name = "tailwater_durable_acknowledgements_total";
+    single(
+        out,
+        name,
+        help,
+        &ConstGauge::new(serving.budget_remaining()),
+    )?;
+    let name = "tailwater_durable_acknowledgements";
     let help = "Total durable acknowledgements.";
-    let all = |shard| acks.of_shard(shard).all;
-    by_shard(out, serving, (name, "counter", help), all)?;
-    let name = "tailwater_late_acknowledgements_total";
+    by_shard(out, serving, name, help, |shard| {
+        ConstCounter::new(acks.of_shard(shard).all)
+    })?;
+    let name = "tailwater_late_acknowledgements";
     let help = "Total durable acknowledgements that exceeded the latency target.";
-    let late = |shard| acks.of_shard(shard).late;
-    by_shard(out, serving, (name, "counter", help), late)?;
+    by_shard(out, serving, name, help, |shard| {
+        ConstCounter::new(acks.of_shard(shard).late)
+    })?;
     let name = "tailwater_background_io_limit_ratio";
     let help = "Current background I/O limit as a fraction of its maximum. Below 1 while throttled to meet the latency target.";
-    let share = |shard| f64::from(acks.share(shard)) / f64::from(FULL_SHARE);
-    by_shard(out, serving, (name, "gauge", help), share)
+    by_shard(out, serving, name, help, |shard| {
+        ConstGauge::new(f64::from(acks.share(shard)) / f64::from(FULL_SHARE))
+    })
 }
 
-fn counters(out: &mut String, serving: &ServingState) -> fmt::Result {
-    for counter in Counter::ALL {
+fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
+    let count =
+        |shard, counter| ConstCounter::new(serving.figures.counters.of_shard(shard, counter));
+    for &counter in Counter::ALL {
         if FAMILIES
             .iter()
-            .any(|family| family.label_value(*counter).is_some())
+            .all(|family| family.label_value(counter).is_none())
         {
-            continue;
+            let name = format!("tailwater_{}", counter.name());
+            by_shard(out, serving, &name, counter.help(), |shard| {
+                count(shard, counter)
+            })?;
         }
-        let name = format!("tailwater_{}_total", counter.name());
-        let count = |shard| serving.figures.counters.of_shard(shard, *counter);
-        by_shard(out, serving, (&name, "counter", counter.help()), count)?;
     }
     for family in &FAMILIES {
-        let (name, label) = (format!("tailwater_{}_total", family.name), family.label);
-        head(out, &name, "counter", family.help)?;
-        for counter in Counter::ALL {
-            let Some(value) = family.label_value(*counter) else {
+        let name = format!("tailwater_{}", family.name);
+        let mut encoder = out.encode_descriptor(&name, family.help, None, MetricType::Counter)?;
+        for &counter in Counter::ALL {
+            let Some(value) = family.label_value(counter) else {
                 continue;
             };
             for shard in serving.shards() {
-                let count = serving.figures.counters.of_shard(shard, *counter);
-                writeln!(
-                    out,
-                    "{name}{{{label}=\"{value}\",shard=\"{}\"}} {count}",
-                    shard.0
-                )?;
+                let labels = ([(family.label, value)], [("shard", shard.0)]);
+                count(shard, counter).encode(encoder.encode_family(&labels)?)?;
             }
         }
     }
     Ok(())
 }
 
-/// Writes the shadow topic metrics, omitting values that are not known yet.
-fn shadows(out: &mut String, state: &BrokerState) -> fmt::Result {
+/// Encodes the shadow topic metrics, omitting values that are not known yet.
+fn shadows(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     let topics = state
         .views()
         .map(|views| (views.shadows)())
@@ -205,78 +233,85 @@ fn shadows(out: &mut String, state: &BrokerState) -> fmt::Result {
         ),
     ] {
         let name = format!("tailwater_shadow_{field}");
-        head(out, &name, "gauge", help)?;
-        for of in topics.iter().filter(|of| of[field].is_number()) {
-            let topic = label_value(of["topic"].as_str().unwrap_or_default());
-            writeln!(out, "{name}{{topic=\"{topic}\"}} {}", of[field])?;
+        let mut family = out.encode_descriptor(&name, help, None, MetricType::Gauge)?;
+        for status in &topics {
+            let Some(value) = status[field].as_f64() else {
+                continue;
+            };
+            // The name comes from the source cluster, and the format has no escape for most control characters.
+            let topic = status["topic"].as_str().unwrap_or_default();
+            let labels = [("topic", topic.replace(char::is_control, "?"))];
+            family.encode_family(&labels)?.encode_gauge(&value)?;
         }
     }
     Ok(())
 }
 
-/// Escapes a label's value. The text format has no escape for most control characters, so all are replaced.
-fn label_value(text: &str) -> String {
-    let escaped = text.replace('\\', r"\\").replace('"', r#"\""#);
-    escaped.replace(char::is_control, "?")
-}
-
 /// Returns the latency histograms of each API and shard.
-fn each_kind(
-    serving: &ServingState,
-) -> impl Iterator<Item = (ApiKey, ShardId, tailwater_shards::Snapshot)> {
+fn latency_snapshots(serving: &ServingState) -> impl Iterator<Item = (ApiKey, ShardId, Snapshot)> {
     ApiKey::ALL.iter().flat_map(move |api| {
         serving.shards().filter_map(move |shard| {
             let kind = usize::try_from(*api as i16).ok()?;
-            let of_shard = serving.figures.latencies.snapshot(shard, kind)?;
-            Some((*api, shard, of_shard))
+            let snapshot = serving.figures.latencies.snapshot(shard, kind)?;
+            Some((*api, shard, snapshot))
         })
     })
 }
 
-fn requests(out: &mut String, serving: &ServingState) -> fmt::Result {
+fn requests(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_request_seconds";
     let help = "Request latency in seconds, from the first byte received until the response is written to the socket.";
-    head(out, name, "histogram", help)?;
-    for (api, shard, of_kind) in each_kind(serving) {
-        let labels = format!("api=\"{}\",shard=\"{}\"", name_of(api), shard.0);
-        histogram(out, name, &labels, &of_kind.total())?;
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    for (api, shard, snapshot) in latency_snapshots(serving) {
+        let labels = ([("api", name_of(api))], [("shard", shard.0)]);
+        histogram(family.encode_family(&labels)?, &snapshot.total())?;
     }
     Ok(())
 }
 
-fn stages(out: &mut String, serving: &ServingState) -> fmt::Result {
+fn stages(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_request_stage_seconds";
     let help = "Time that requests spent in each processing stage, in seconds.";
-    head(out, name, "histogram", help)?;
-    for (api, shard, of_kind) in each_kind(serving) {
-        for stage in Stage::ALL {
-            let of_stage = of_kind.stage(*stage);
-            if of_stage.count() > 0 {
-                let (api, stage) = (name_of(api), stage.name());
-                let labels = format!("api=\"{api}\",stage=\"{stage}\",shard=\"{}\"", shard.0);
-                histogram(out, name, &labels, of_stage)?;
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    for (api, shard, snapshot) in latency_snapshots(serving) {
+        let api = name_of(api);
+        for &stage in Stage::ALL {
+            let times = snapshot.stage(stage);
+            if times.count() > 0 {
+                let labels = [("api", api.as_str()), ("stage", stage.name())];
+                histogram(
+                    family.encode_family(&(labels, [("shard", shard.0)]))?,
+                    times,
+                )?;
             }
         }
     }
     Ok(())
 }
 
-fn histogram(out: &mut String, name: &str, labels: &str, of: &Histogram) -> fmt::Result {
+fn histogram(mut out: MetricEncoder<'_>, times: &Histogram) -> fmt::Result {
+    // The encoder takes each bucket's own count, and accumulates them.
+    let (mut buckets, mut counted) = (Vec::new(), 0);
     for exponent in LE_FIRST..=LE_LAST {
-        let nanos = 1_u64 << exponent;
-        let (le, count) = (nanos as f64 / 1e9, of.count_below(nanos));
-        writeln!(out, "{name}_bucket{{{labels},le=\"{le}\"}} {count}")?;
+        let limit_ns = 1_u64 << exponent;
+        let below = times.count_below(limit_ns);
+        buckets.push((limit_ns as f64 / 1e9, below - counted));
+        counted = below;
     }
-    let count = of.count();
-    writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {count}")?;
-    writeln!(out, "{name}_sum{{{labels}}} {}", of.sum_ns as f64 / 1e9)?;
-    writeln!(out, "{name}_count{{{labels}}} {count}")
+    let count = times.count();
+    buckets.push((f64::INFINITY, count - counted));
+    out.encode_histogram::<NoLabelSet>(times.sum_ns as f64 / 1e9, count, &buckets, None)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    /// The encoder writes help texts as they are, and Prometheus rejects a whole scrape for one invalid line.
     #[test]
-    fn label_value_escapes_quotes_and_control_characters() {
-        assert_eq!(super::label_value("a\"} 1\nb\t\\"), r#"a\"} 1?b?\\"#);
+    fn counter_help_needs_no_escaping() {
+        for counter in Counter::ALL {
+            assert!(!counter.help().contains(['\\', '"', '\n']), "{counter:?}");
+        }
     }
 }

@@ -159,13 +159,15 @@ fn metrics_include_per_shard_counters_and_histograms() {
         "tailwater_authentications_total{result=\"failure\",shard=\"0\"} 0",
         "tailwater_backpressure_waits_total{resource=\"wal_space\",shard=\"0\"} 0",
         "# TYPE tailwater_request_seconds histogram",
-        "tailwater_request_seconds_bucket{api=\"Produce\",shard=\"0\",le=\"0.000065536\"} 0",
-        "tailwater_request_seconds_bucket{api=\"Produce\",shard=\"0\",le=\"0.000131072\"} 100",
+        "tailwater_request_seconds_bucket{le=\"0.000065536\",api=\"Produce\",shard=\"0\"} 0",
+        "tailwater_request_seconds_bucket{le=\"0.000131072\",api=\"Produce\",shard=\"0\"} 100",
+        "tailwater_request_seconds_bucket{le=\"0.000001024\",api=\"Produce\",shard=\"0\"} 0",
+        "tailwater_request_seconds_bucket{le=\"+Inf\",api=\"Produce\",shard=\"0\"} 100",
         "tailwater_request_seconds_count{api=\"Produce\",shard=\"1\"} 1",
         "tailwater_request_seconds_sum{api=\"Produce\",shard=\"1\"} 0.05",
         "tailwater_request_stage_seconds_count{api=\"Produce\",stage=\"validate\",shard=\"0\"} 100",
-        "tailwater_shard_utilisation_ratio{shard=\"1\"} 0",
-        "tailwater_shard_busy_seconds_total{shard=\"0\"} 0",
+        "tailwater_shard_utilisation_ratio{shard=\"1\"} 0.0",
+        "tailwater_shard_busy_seconds_total{shard=\"0\"} 0.0",
     ] {
         let found = text.lines().any(|output| output == line);
         assert!(found, "{line}\nis not in\n{text}");
@@ -178,8 +180,29 @@ fn metrics_include_per_shard_counters_and_histograms() {
     assert_well_formed(&text);
 }
 
+#[test]
+fn shadow_metrics_escape_topic_names_and_omit_unknown_values() {
+    let (admin, status) = serving();
+    let topic =
+        serde_json::json!({"topic": "a\"} 1\nb\t\\", "lag_records": 3, "lag_seconds": null});
+    status.set_views(crate::BrokerViews {
+        connections: Box::new(Vec::new),
+        partitions: Box::new(Vec::new),
+        shadows: Box::new(move || vec![topic.clone()]),
+    });
+    let (_, text) = get(&admin, "/metrics");
+    let samples = text
+        .lines()
+        .filter(|line| line.starts_with("tailwater_shadow_l"));
+    assert_eq!(
+        samples.collect::<Vec<_>>(),
+        [r#"tailwater_shadow_lag_records{topic="a\"} 1?b?\\"} 3.0"#]
+    );
+}
+
 /// Asserts that every sample has a type, that no series is duplicated and that histogram buckets are cumulative.
 fn assert_well_formed(text: &str) {
+    assert!(text.ends_with("\n# EOF\n"));
     let mut typed: Vec<&str> = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
     let mut before = ("", 0);
@@ -196,7 +219,8 @@ fn assert_well_formed(text: &str) {
         assert!(seen.insert(series), "duplicate series {series}");
         let name = series.split('{').next().expect("a name");
         assert!(typed.iter().any(|known| name.starts_with(known)), "{name}");
-        if let Some((of, _)) = series.split_once(",le=") {
+        if let Some((_, labels)) = series.split_once("{le=") {
+            let (_, of) = labels.split_once(',').expect("labels after `le`");
             let count: u64 = value.parse().expect("a count");
             assert!(before.0 != of || before.1 <= count, "{line}");
             before = (of, count);

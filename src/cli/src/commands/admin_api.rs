@@ -73,7 +73,7 @@ impl AdminApiClient {
     }
 }
 
-/// Returns each shard's value of a metric from Prometheus text.
+/// Returns each shard's value of a metric from OpenMetrics text.
 pub(super) fn shard_values(metrics: &str, name: &str) -> Vec<f64> {
     let prefix = format!("{name}{{shard=\"");
     let lines = metrics.lines().filter(|line| line.starts_with(&prefix));
