@@ -1,9 +1,14 @@
 //! Java properties files, such as Kafka's `server.properties` and `client.properties`, parsed as by
 //! `java.util.Properties`.
+//!
+//! The `java-properties` crate does the parsing. This module chooses the encoding, and corrects the crate where it
+//! rejects or drops input that Java accepts.
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
-use std::iter::Peekable;
-use std::str::Chars;
+
+use java_properties::{LineContent, PropertiesIter};
+use regex::{Captures, Regex};
 
 /// One key and its value.
 pub(crate) struct Entry {
@@ -16,15 +21,55 @@ pub(crate) struct Entry {
 /// Returns the entries in file order. If a key occurs twice, the last value counts.
 ///
 /// # Errors
-/// A `\u` without four hexadecimal digits, which Java rejects too. The message quotes no input.
+/// A `\u` without four hexadecimal digits, which Java rejects too, or an unpaired surrogate. The message quotes no
+/// input.
 pub(crate) fn parse(text: &str) -> Result<Vec<Entry>, String> {
-    let entry = |(line, text): (usize, String)| match pair(&text) {
-        Some((key, value)) => Ok(Entry { line, key, value }),
-        None => Err(format!(
-            "line {line}: `\\u` must be followed by four hexadecimal digits"
-        )),
-    };
-    logical_lines(text).into_iter().map(entry).collect()
+    // Without a final line break, the crate drops a last entry that ends in a backslash.
+    let text = format!("{}\n", decode_surrogate_pairs(text));
+    let mut entries = Vec::new();
+    for parsed in PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8) {
+        match parsed {
+            Ok(parsed) => {
+                let line = parsed.line_number();
+                if let LineContent::KVPair(key, value) = parsed.consume_content() {
+                    entries.push(Entry { line, key, value });
+                }
+            }
+            // Reading from memory cannot fail, so the error is about an escape and has a line number.
+            Err(error) => {
+                let line = error.line_number().unwrap_or(1);
+                // Unlike Java, the crate also decodes the escapes in comments, such as `# C:\users`.
+                if !is_comment(&text, line) {
+                    return Err(format!(
+                        "line {line}: `\\u` must be followed by the four hexadecimal digits of a character"
+                    ));
+                }
+            }
+        }
+    }
+    Ok(entries)
+}
+
+/// Returns whether a line, counted from 1, starts with a comment marker.
+fn is_comment(text: &str, line: usize) -> bool {
+    let mut lines = text.lines().flat_map(|line| line.split('\r'));
+    let line = lines.nth(line - 1).unwrap_or_default();
+    line.trim_ascii_start().starts_with(['#', '!'])
+}
+
+/// Replaces each escaped surrogate pair, such as `\uD83D\uDE00`, with its character. Java writes characters outside the
+/// Basic Multilingual Plane in this form, but the crate rejects it.
+fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
+    // The first alternative consumes escaped backslashes, so that they do not start an escape.
+    let pair = r"\\\\|\\u([dD][89abAB][[:xdigit:]]{2})\\u([dD][c-fC-F][[:xdigit:]]{2})";
+    let pair = Regex::new(pair).expect("the pattern is valid");
+    pair.replace_all(text, |found: &Captures<'_>| {
+        let unit = |group| u16::from_str_radix(found.get(group)?.as_str(), 16).ok();
+        match (unit(1), unit(2)) {
+            (Some(high), Some(low)) => String::from_utf16_lossy(&[high, low]),
+            _ => found[0].to_owned(),
+        }
+    })
 }
 
 /// Decodes a file as UTF-8 without its byte order mark, or as Latin-1 if it is not valid UTF-8.
@@ -41,6 +86,8 @@ pub(crate) fn decode_latin1(bytes: &[u8]) -> String {
 }
 
 /// Escapes a value so that it is read back unchanged in either encoding.
+///
+/// The crate's writer is not used, because it does not pad `\u` escapes to four digits.
 pub(crate) fn escape(value: &str) -> String {
     let mut escaped = String::new();
     for unit in value.encode_utf16() {
@@ -54,80 +101,6 @@ pub(crate) fn escape(value: &str) -> String {
         }
     }
     escaped
-}
-
-const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
-
-/// Joins continuation lines and drops comments and blank lines. Each result has the number of its first line.
-fn logical_lines(text: &str) -> Vec<(usize, String)> {
-    let mut lines = Vec::new();
-    let (mut first, mut pending) = (0, String::new());
-    for (index, line) in text.replace("\r\n", "\n").split(['\n', '\r']).enumerate() {
-        let line = line.trim_start_matches(BLANKS);
-        if pending.is_empty() {
-            if line.is_empty() || line.starts_with(['#', '!']) {
-                continue;
-            }
-            first = index + 1;
-        }
-        pending.push_str(line);
-        let backslashes = line.bytes().rev().take_while(|byte| *byte == b'\\').count();
-        if backslashes % 2 == 1 {
-            pending.pop();
-        } else {
-            lines.push((first, std::mem::take(&mut pending)));
-        }
-    }
-    lines.extend((!pending.is_empty()).then_some((first, pending)));
-    lines
-}
-
-/// Splits a line into key and value. The key ends at the first unescaped `=`, `:` or whitespace.
-fn pair(line: &str) -> Option<(String, String)> {
-    let mut escaped = false;
-    let end = line.find(|letter: char| {
-        let ends = !escaped && (letter == '=' || letter == ':' || BLANKS.contains(&letter));
-        escaped = letter == '\\' && !escaped;
-        ends
-    });
-    let (key, rest) = line.split_at(end.unwrap_or(line.len()));
-    let rest = rest.trim_start_matches(BLANKS);
-    let value = rest.strip_prefix(['=', ':']).unwrap_or(rest);
-    Some((unescape(key)?, unescape(value.trim_start_matches(BLANKS))?))
-}
-
-fn unescape(text: &str) -> Option<String> {
-    let mut letters = text.chars().peekable();
-    let mut units = Vec::new();
-    while let Some(letter) = letters.next() {
-        let letter = match letter {
-            '\\' => match letters.next() {
-                Some('u') => {
-                    units.push(unit(&mut letters)?);
-                    continue;
-                }
-                Some('t') => '\t',
-                Some('n') => '\n',
-                Some('r') => '\r',
-                Some('f') => '\u{c}',
-                Some(other) => other,
-                None => break,
-            },
-            other => other,
-        };
-        units.extend_from_slice(letter.encode_utf16(&mut [0; 2]));
-    }
-    // Characters outside the Basic Multilingual Plane are escaped as surrogate pairs.
-    Some(String::from_utf16_lossy(&units))
-}
-
-/// Parses the four hexadecimal digits after `\u`.
-fn unit(letters: &mut Peekable<Chars<'_>>) -> Option<u16> {
-    let digits: String = (0..4)
-        .map_while(|_| letters.next_if(char::is_ascii_hexdigit))
-        .collect();
-    let unit = u16::from_str_radix(&digits, 16).ok();
-    unit.filter(|_| digits.len() == 4)
 }
 
 #[cfg(test)]
@@ -185,6 +158,21 @@ mod tests {
             error.starts_with("line 3") && !error.contains("00"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn an_escaped_backslash_does_not_start_a_surrogate_pair() {
+        assert_eq!(one(r"a=\\uD83D\\uDE00").1, r"\uD83D\uDE00");
+        assert_eq!(one(r"a=\\\ud83d\ude00").1, "\\😀");
+        assert!(parse(r"a=\\uD83D\uDE00").is_err());
+    }
+
+    #[test]
+    fn escapes_in_comments_are_ignored() {
+        let entries = parse("# C:\\users\r\n\r ! \\u\na=1\\\n2\nb=3").unwrap();
+        let lines: Vec<usize> = entries.iter().map(|entry| entry.line).collect();
+        assert_eq!(lines, [4, 6]);
+        assert!(parse("a=1\\\n# \\u").is_err(), "not a comment");
     }
 
     #[test]
