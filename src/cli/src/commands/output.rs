@@ -1,15 +1,18 @@
 //! Prints command results as tables or JSON.
 
-use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
 
 use clap::{Args, ValueEnum};
+use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
 use tailwater_security::escape::is_unsafe;
 
 use super::Usage;
 use super::target::{BlockingClient, Target};
 use super::terminal::TerminalSafe;
+
+/// The number of spaces between table columns.
+const COLUMN_GAP: u16 = 2;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -200,63 +203,42 @@ fn display_value(value: &Value) -> String {
 
 /// Formats rows as aligned columns with numbers on the right. If the terminal is too narrow, prints each row as a block
 /// of name-value lines.
-fn table(columns: &[Column], rows: &[Vec<Value>], width: Option<usize>) -> String {
-    let cells: Vec<Vec<String>> = rows
-        .iter()
-        .map(|row| row.iter().map(display_value).collect())
-        .collect();
-    let length = |text: &str| text.chars().count();
-    let widths: Vec<usize> = columns
-        .iter()
-        .enumerate()
-        .map(|(at, Column(name, _))| {
-            let cells = cells.iter().filter_map(|row| row.get(at));
-            cells
-                .map(|cell| length(cell))
-                .chain([name.len()])
-                .max()
-                .unwrap_or(0)
-        })
-        .collect();
-    let mut text = String::new();
-    let whole = widths.iter().sum::<usize>() + 2 * widths.len().saturating_sub(1);
-    if width.is_some_and(|width| whole > width) {
-        let names = columns
-            .iter()
-            .map(|Column(name, _)| name.len())
-            .max()
-            .unwrap_or(0);
-        for row in &cells {
-            for (Column(name, _), cell) in columns.iter().zip(row) {
-                // Writing to a `String` cannot fail.
-                let _ = writeln!(text, "{name:names$}  {cell}");
-            }
-            text.push('\n');
-        }
-        return text;
+fn table(columns: &[Column], rows: &[Row], terminal_width: Option<usize>) -> String {
+    let mut table = Table::new();
+    table.set_header(columns.iter().map(|Column(name, _)| name.to_uppercase()));
+    table.add_rows(rows.iter().map(|row| row.iter().map(display_value)));
+    let widths = table.column_max_content_widths().into_iter();
+    let width: usize = widths.map(usize::from).sum();
+    let gaps = usize::from(COLUMN_GAP) * columns.len().saturating_sub(1);
+    if terminal_width.is_some_and(|available| width + gaps > available) {
+        return rows.iter().map(|row| block(columns, row) + "\n").collect();
     }
-    let is_number = |at: usize| {
-        let mut values = rows.iter().filter_map(|row| row.get(at));
-        values.all(|value| value.is_number() || value.is_null()) && !rows.is_empty()
-    };
-    let header: Vec<String> = columns
-        .iter()
-        .map(|Column(name, _)| name.to_uppercase())
-        .collect();
-    for row in std::iter::once(&header).chain(&cells) {
-        let mut line = String::new();
-        for (at, cell) in row.iter().enumerate() {
-            let pad = " ".repeat(widths[at].saturating_sub(length(cell)));
-            let between = if at == 0 { "" } else { "  " };
-            let _ = match is_number(at) {
-                true => write!(line, "{between}{pad}{cell}"),
-                false => write!(line, "{between}{cell}{pad}"),
-            };
+    for (index, column) in table.column_iter_mut().enumerate() {
+        let mut values = rows.iter().filter_map(|row| row.get(index));
+        if values.all(|value| value.is_number() || value.is_null()) {
+            column.set_cell_alignment(CellAlignment::Right);
         }
-        text.push_str(line.trim_end());
-        text.push('\n');
     }
-    text
+    render(table)
+}
+
+/// Formats a row as one name-value line per column.
+fn block(columns: &[Column], row: &[Value]) -> String {
+    let mut table = Table::new();
+    for (Column(name, _), value) in columns.iter().zip(row) {
+        table.add_row([(*name).to_owned(), display_value(value)]);
+    }
+    render(table)
+}
+
+/// Renders a table without borders or trailing spaces. Cells are never truncated, and wrap only at 65,535 characters,
+/// the largest column width of `comfy-table`.
+fn render(mut table: Table) -> String {
+    table.load_style(presets::NOTHING);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, COLUMN_GAP));
+    }
+    table.trim_fmt() + "\n"
 }
 
 #[cfg(test)]
@@ -280,5 +262,23 @@ mod tests {
         assert_eq!(table(&columns, &rows, None), wide);
         let narrow = table(&columns, &rows, Some(20));
         assert!(narrow.starts_with("topic       orders\npartitions  12\nown         yes\n\n"));
+        assert_eq!(table(&columns, &rows, Some(23)), wide);
+        assert_eq!(table(&columns, &[], None), "TOPIC  PARTITIONS  OWN\n");
+    }
+
+    #[test]
+    fn table_aligns_by_display_width() {
+        let columns = [Column("group", ""), Column("lag", "")];
+        let rows = [vec![json!("注文"), json!(1)]];
+        assert_eq!(table(&columns, &rows, None), "GROUP  LAG\n注文     1\n");
+    }
+
+    #[test]
+    fn table_does_not_truncate_long_values() {
+        let columns = [Column("value", ""), Column("size", "")];
+        let rows = [vec![json!("x".repeat(100_000)), json!(1)]];
+        for width in [None, Some(80)] {
+            assert_eq!(table(&columns, &rows, width).matches('x').count(), 100_000);
+        }
     }
 }
