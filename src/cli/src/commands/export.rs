@@ -7,10 +7,10 @@ use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -75,8 +75,11 @@ fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> 
 }
 
 /// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
+///
+/// Hides `progress` if the output is a terminal, where redrawing it would overwrite the records.
 fn write_output(
     path: Option<&Path>,
+    progress: &ProgressBar,
     fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     // Only regular files are replaced by renaming; devices and pipes are written directly.
@@ -94,6 +97,9 @@ fn write_output(
                 std::io::stdout().is_terminal(),
             ),
         };
+        if is_terminal {
+            progress.set_draw_target(ProgressDrawTarget::hidden());
+        }
         let mut out = TerminalSafe::new(BufWriter::new(out), is_terminal);
         fill(&mut out)?;
         return Ok(out.flush()?);
@@ -117,37 +123,10 @@ fn write_output(
     done
 }
 
-/// A record counter, shown if standard error is a terminal.
-struct Progress {
-    records: u64,
-    last_shown: Instant,
-    is_watched: bool,
-}
-
-impl Progress {
-    const EVERY: Duration = Duration::from_millis(500);
-
-    fn begin() -> Self {
-        Self {
-            records: 0,
-            last_shown: Instant::now(),
-            is_watched: std::io::stderr().is_terminal(),
-        }
-    }
-
-    fn add(&mut self) {
-        self.records += 1;
-        if self.is_watched && self.last_shown.elapsed() > Self::EVERY {
-            let _ = write!(std::io::stderr(), "\r{} records", self.records);
-            self.last_shown = Instant::now();
-        }
-    }
-
-    fn end(self) {
-        if self.is_watched {
-            let _ = writeln!(std::io::stderr(), "\r{} records", self.records);
-        }
-    }
+/// Returns a record counter that is shown if standard error is a terminal.
+fn record_counter() -> ProgressBar {
+    let style = ProgressStyle::with_template("{pos} records").expect("the template is valid");
+    ProgressBar::no_length().with_style(style)
 }
 
 impl Export {
@@ -177,8 +156,8 @@ impl Export {
             from: OffsetSpec::Start,
             to: None,
         })?;
-        let mut progress = Progress::begin();
-        write_output(self.output.as_deref(), |mut out| {
+        let progress = record_counter();
+        write_output(self.output.as_deref(), &progress, |mut out| {
             writeln!(out, "{definition}")?;
             while !reader.is_done() {
                 for fetched in reader.poll()? {
@@ -186,14 +165,14 @@ impl Export {
                     let records = fetched.records.iter();
                     for record in records.take_while(|record| record.offset < below) {
                         json::write_record(&mut out, &fetched.topic, fetched.partition, record)?;
-                        progress.add();
+                        progress.inc(1);
                     }
                 }
             }
-            writeln!(out, "{}", json!({ "exported": progress.records }))?;
+            writeln!(out, "{}", json!({ "exported": progress.position() }))?;
             Ok(())
         })?;
-        progress.end();
+        progress.finish();
         Ok(())
     }
 }
@@ -280,20 +259,14 @@ impl Import {
             block_on(client.create_topic(&topic, false))?;
         }
         let mut producer = Producer::new(client, ProducerConfig::default());
-        let mut progress = Progress::begin();
+        let progress = record_counter();
         let record = (!is_export).then_some(Ok(first));
         let numbered = (if is_export { 2.. } else { 1.. }).zip(record.into_iter().chain(lines));
-        let sent = send(
-            &mut producer,
-            &topic.name,
-            numbered,
-            is_export,
-            &mut progress,
-        );
+        let sent = send(&mut producer, &topic.name, numbered, is_export, &progress);
         // Flush after an error too, so that the reported count tells the user where to resume.
         block_on(producer.flush())?;
-        let records = progress.records;
-        progress.end();
+        let records = progress.position();
+        progress.finish();
         sent.with_context(|| format!("import failed after {records} records were imported"))
     }
 }
@@ -304,14 +277,14 @@ fn send(
     topic: &str,
     lines: impl Iterator<Item = (usize, std::io::Result<String>)>,
     is_export: bool,
-    progress: &mut Progress,
+    progress: &ProgressBar,
 ) -> anyhow::Result<()> {
     let topic: Arc<str> = Arc::from(topic);
     for (number, line) in lines {
         let line = line?;
         if is_export && line.starts_with("{\"exported\":") {
             let last: Value = serde_json::from_str(&line)?;
-            let whole = last["exported"] == progress.records;
+            let whole = last["exported"] == progress.position();
             anyhow::ensure!(
                 whole,
                 "record count mismatch: the file's trailer says {} records",
@@ -322,7 +295,7 @@ fn send(
         let (partition, record) =
             json::to_record(&line).with_context(|| format!("line {number}"))?;
         block_on(producer.send(&topic, partition, &record))?;
-        progress.add();
+        progress.inc(1);
     }
     anyhow::ensure!(
         !is_export,
