@@ -153,8 +153,6 @@ pub(crate) fn list<'a>(cores: impl IntoIterator<Item = &'a usize>) -> String {
 pub(crate) fn size(bytes: u64) -> String {
     match bytes {
         u64::MAX => "unlimited".to_owned(),
-        bytes if bytes >= 1 << 30 => format!("{:.1} GiB", bytes as f64 / (1_u64 << 30) as f64),
-        bytes if bytes >= 1 << 20 => format!("{:.1} MiB", bytes as f64 / (1_u64 << 20) as f64),
-        bytes => format!("{} KiB", bytes >> 10),
+        bytes => bytesize::ByteSize(bytes).display().iec().to_string(),
     }
 }
