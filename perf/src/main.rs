@@ -35,6 +35,7 @@ mod security;
 mod sink;
 mod store;
 mod suite;
+mod table;
 mod testbed;
 mod tune;
 

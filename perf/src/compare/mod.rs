@@ -17,6 +17,7 @@ use crate::machine::{self, Machine};
 use crate::report::{Page, number};
 use crate::store::{Configuration, ResultStore, ScenarioResult, Scratch, build_of, own_build};
 use crate::suite::Scenario;
+use crate::table::Table;
 use crate::testbed::{Testbed, TestbedPlan};
 use goals::{Comparison, Metric, Side};
 use statistics::{Goal, Ratio, ratio};
@@ -258,9 +259,9 @@ fn write_report(
     page.table(&["", "survives"], &survives.collect::<Vec<_>>());
     let path = store.dir().join("compare.html");
     std::fs::write(&path, page.end())?;
-    println!("\n| {} |\n|{}", HEAD.join(" | "), "---|".repeat(HEAD.len()));
-    rows.iter()
-        .for_each(|row| println!("| {} |", row.join(" | ")));
+    let mut table = Table::new(&HEAD);
+    rows.iter().for_each(|row| table.row(row));
+    drop(table);
     println!("\n{}", path.display());
     Ok(())
 }

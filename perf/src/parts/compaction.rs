@@ -5,11 +5,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::blocking_connection::BlockingConnection;
-use super::table::{Table, number, percentiles};
 use super::target::Target;
 use super::{PartsPlan, frames, ns, responses};
 use crate::histogram::LatencyHistogram;
 use crate::machine;
+use crate::report::{number, percentiles};
+use crate::table::Table;
 
 /// Bytes written before compaction starts. Nearly all records are superseded by later ones.
 const LOADED_BYTES: usize = 1 << 30;
@@ -51,7 +52,7 @@ pub fn measure(plan: &PartsPlan) {
         watch(plan, &mut target)
     });
     println!("\n1 KiB, acks=all, closed loop, one connection, client busy-polls");
-    let table = Table::new(&["compaction", "requests", "us p50 / p99 / p99.9", "max, us"]);
+    let mut table = Table::new(&["compaction", "requests", "us p50 / p99 / p99.9", "max, us"]);
     for (name, times) in ["before", "during", "after"].iter().zip(&phases) {
         table.row(&[
             (*name).to_owned(),
@@ -60,6 +61,7 @@ pub fn measure(plan: &PartsPlan) {
             number(times.max_us()),
         ]);
     }
+    drop(table);
     println!("\n{facts}");
 }
 

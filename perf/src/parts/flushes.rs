@@ -5,11 +5,12 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use super::blocking_connection::BlockingConnection;
-use super::table::{Table, number};
 use super::target::Target;
 use super::{PartsPlan, frames, ns, responses};
 use crate::histogram::LatencyHistogram;
 use crate::machine;
+use crate::report::number;
+use crate::table::Table;
 
 const PARTITIONS: [i32; 4] = [1, 10, 100, 1000];
 const ROUNDS: usize = 1200;
@@ -20,7 +21,7 @@ pub fn measure(plan: &PartsPlan) {
     let flushes = || device.as_deref().and_then(device_flushes);
     let rounds = plan.count(ROUNDS);
     println!("\n{rounds} produce requests, one 1 KiB batch to every partition, acks=all");
-    let table = Table::new(&[
+    let mut table = Table::new(&[
         "partitions per request",
         "device flushes/request",
         "us p50",
@@ -60,6 +61,7 @@ pub fn measure(plan: &PartsPlan) {
             number(p50 / f64::from(partitions)),
         ]);
     }
+    drop(table);
     println!(
         "\n(background rate before the benchmark: {} device flushes/s)",
         number(others)

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::blocking_connection::BlockingConnection;
 use super::members::{Protocol, SimulatedMembers};
-use super::table::{Table, number};
 use super::target::Target;
 use super::{PartsPlan, group_frames};
 use crate::control::{ControlClient, NewTopic};
 use crate::machine;
 use crate::peers::Peer;
+use crate::report::number;
+use crate::table::Table;
 
 /// Number of single-member groups, or of members in the large group. Also the partition count of the large group's
 /// topic.
@@ -59,7 +60,7 @@ pub fn measure(plan: &PartsPlan) {
         plan.broker_cpu
     );
     println!("members send one heartbeat per second, so they notice a rebalance within a second");
-    let table = Table::new(&["", "Tailwater", "Kafka", "ratio"]);
+    let mut table = Table::new(&["", "Tailwater", "Kafka", "ratio"]);
     let cell = |value: Option<f64>| value.map_or("timed out".to_owned(), number);
     for ((name, ours), (_, kafka)) in ours.into_iter().zip(kafka) {
         let ratio = ours.zip(kafka).map(|(ours, kafka)| ours / kafka);

@@ -4,10 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use super::blocking_connection::BlockingConnection;
-use super::table::{Table, number};
 use super::target::Target;
 use super::{PartsPlan, frames, options, responses, start};
 use crate::machine;
+use crate::report::number;
+use crate::table::Table;
 
 const FETCHES: usize = 1000;
 const RECORD_BYTES: usize = 100;
@@ -25,8 +26,8 @@ pub fn measure(plan: &PartsPlan) {
         "\ntwo shards, park mode, over {} s each",
         duration.as_secs()
     );
-    let table = Table::new(&["", "% of a core", "context switches/s", "goal %"]);
-    let row = |name: &str, goal: &str| {
+    let mut table = Table::new(&["", "% of a core", "context switches/s", "goal %"]);
+    let mut row = |name: &str, goal: &str| {
         std::thread::sleep(SETTLE);
         let (cpu, switches) = (target.cpu_ns(), switches(target.id()));
         std::thread::sleep(duration);
@@ -87,7 +88,7 @@ pub fn memory(plan: &PartsPlan) {
     std::thread::sleep(SETTLE);
     let id = target.id();
     println!("\ntwo shards, KiB");
-    let table = Table::new(&[
+    let mut table = Table::new(&[
         "",
         "resident",
         "anonymous",
@@ -96,7 +97,7 @@ pub fn memory(plan: &PartsPlan) {
         "open files",
         "goal",
     ]);
-    let row = |name: &str, goal: &str| {
+    let mut row = |name: &str, goal: &str| {
         let of = |field| machine::status_kib(id, field);
         let files = open_files(id).to_string();
         let cells = [of("VmRSS"), of("RssAnon"), of("VmLck"), of("VmPin")];
@@ -129,11 +130,12 @@ pub fn memory(plan: &PartsPlan) {
     let again = options(&data, &TWO_SHARDS).start();
     std::thread::sleep(SETTLE);
     let restarted = again.resident_bytes() >> 10;
+    drop(table);
     println!(
         "\nafter a restart with these partitions: {} KiB resident",
         number(restarted as f64)
     );
-    let table = Table::new(&["KiB per partition (of 10,000)", "", "goal"]);
+    let mut table = Table::new(&["KiB per partition (of 10,000)", "", "goal"]);
     for (name, kib) in [
         ("empty", empty),
         ("with a record", filled),

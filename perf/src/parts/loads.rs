@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use tailwater_kit::Broker;
 
 use super::blocking_connection::BlockingConnection;
-use super::table::{Table, number};
 use super::{PartsPlan, group_frames, groups, ns, options};
 use crate::histogram::LatencyHistogram;
 use crate::machine;
+use crate::report::number;
+use crate::table::Table;
 
 const GROUPS: usize = 1000;
 /// Every group commits an offset for each of these partitions.
@@ -34,7 +35,7 @@ pub fn measure(plan: &PartsPlan) {
         distinct as i64 * ROUNDS,
         count as i64 * ROUNDS,
     );
-    let table = Table::new(&[
+    let mut table = Table::new(&[
         "coordinators",
         "after",
         "listening, ms",

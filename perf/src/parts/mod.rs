@@ -18,7 +18,6 @@ mod loads;
 mod members;
 mod responses;
 mod start;
-mod table;
 mod target;
 mod transaction_frames;
 mod transactions;

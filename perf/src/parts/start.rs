@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::blocking_connection::BlockingConnection;
-use super::table::{Table, number};
 use super::target::Target;
 use super::{PartsPlan, frames, ns, options, responses};
 use crate::control::ControlClient;
 use crate::histogram::LatencyHistogram;
+use crate::report::number;
+use crate::table::Table;
 
 const STARTS: usize = 21;
 const RESTARTS: usize = 5;
@@ -101,8 +102,8 @@ pub fn measure(plan: &PartsPlan) {
         "\nexec to first client connection, two shards, {} runs",
         empty.len()
     );
-    let table = Table::new(&["", "median ms", "max ms", "goal ms"]);
-    let row = |name: &str, times: &LatencyHistogram, goal: &str| {
+    let mut table = Table::new(&["", "median ms", "max ms", "goal ms"]);
+    let mut row = |name: &str, times: &LatencyHistogram, goal: &str| {
         table.row(&[
             name.into(),
             number(times.us(0.5) / 1e3),
@@ -133,7 +134,7 @@ pub fn restart(plan: &PartsPlan) {
         "{} partitions, one record each: exec to first response, {RESTARTS} times",
         TOPICS as i32 * PARTITIONS
     );
-    let table = Table::new(&[
+    let mut table = Table::new(&[
         "after",
         "connected, ms",
         "topic described, ms, median",

@@ -11,7 +11,6 @@ use tailwater_record::{BatchBuilder, NewRecord};
 
 use super::blocking_connection::BlockingConnection;
 use super::groups::{await_coordinator, make_topic};
-use super::table::{Table, number, percentiles};
 use super::target::Target;
 use super::transaction_frames as frames;
 use super::{PartsPlan, ns};
@@ -19,6 +18,8 @@ use crate::clock::{now_ns, unix_ms};
 use crate::frames::SplitMix64;
 use crate::histogram::LatencyHistogram;
 use crate::peers::Peer;
+use crate::report::{number, percentiles};
+use crate::table::Table;
 
 const PRODUCERS: [usize; 2] = [1, 50];
 const RECORDS: [usize; 3] = [1, 10, 100];
@@ -89,7 +90,7 @@ fn rates(plan: &PartsPlan, sides: &[Side]) {
         "vs Kafka",
         "commit, us: p50 / p99 / p99.9",
     ]);
-    let table = Table::new(&columns);
+    let mut table = Table::new(&columns);
     for producers in PRODUCERS {
         for records in RECORDS {
             let mut all: Vec<Measured> = sides.iter().map(|_| Measured::default()).collect();
@@ -148,7 +149,7 @@ fn rate(side: &Side, producers: usize, records: usize, duration: Duration) -> Me
 /// Measures the time from sending a record until a `read_committed` consumer receives it, with one record per
 /// transaction.
 fn readers(plan: &PartsPlan, sides: &[Side]) {
-    let table = Table::new(&[
+    let mut table = Table::new(&[
         "",
         "from send to a read_committed reader, us: p50 / p99 / p99.9",
     ]);
