@@ -79,8 +79,7 @@ impl DataDirMeta {
         }))
     }
 
-    /// Replaces the root file atomically and durably.
-    pub(crate) async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
+    fn to_header(&self, data_dir: &Path) -> FileHeader {
         let mut body = Writer::default();
         body.i32(self.node_id);
         body.u16(self.shards);
@@ -89,14 +88,18 @@ impl DataDirMeta {
         if let Some(staging) = &self.staging {
             staging.encode(data_dir, &mut body);
         }
-        let header = FileHeader {
+        FileHeader {
             kind: FileKind::DataDirMeta,
             cluster_id: self.cluster_id,
             generation: self.generation,
             body: body.0,
-        };
+        }
+    }
+
+    /// Replaces the root file atomically and durably.
+    pub(crate) async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
         let new = data_dir.join(NEW_NAME);
-        write_new(&new, &header).await?;
+        write_new(&new, &self.to_header(data_dir)).await?;
         let path = path(data_dir);
         dir::rename(&new, &path)
             .await
@@ -207,4 +210,28 @@ pub(crate) async fn store_wal_dir_id(
     dir::sync(wal_dir)
         .await
         .map_err(StorageError::io("cannot sync", wal_dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden::assert_golden;
+
+    #[test]
+    fn root_file_format_is_stable() {
+        let meta = DataDirMeta {
+            cluster_id: Uuid::from_u128(1),
+            generation: Generation(2),
+            node_id: 3,
+            shards: 4,
+            wal_dir_id: Uuid::from_u128(5),
+            has_wal: true,
+            staging: Some(StagingLocation {
+                dir: "/data/staging".into(),
+                id: Uuid::from_u128(6),
+                owner: 7,
+            }),
+        };
+        assert_golden("root", &meta.to_header(Path::new("/data")).encode());
+    }
 }

@@ -35,6 +35,8 @@ mod file_header;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(test)]
+mod golden;
 mod ids;
 mod log;
 mod offsets;

@@ -453,3 +453,33 @@ impl SnapshotReader {
         StorageError::corrupt(&self.path, self.at, what)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden::assert_golden;
+
+    #[test]
+    fn checksums_are_stable() {
+        let piece = piece_crc(1, b"piece");
+        let checksums = [piece, chained(2, piece)].map(u32::to_le_bytes);
+        assert_golden("snapshot-checksums", checksums.as_flattened());
+    }
+
+    #[test]
+    fn header_layout_is_stable() {
+        let mut body = Uuid::from_u128(1).as_bytes().to_vec();
+        for (value, bytes) in (2_u64..).zip([4, 8, 8, 4, 4, 8, 8, 4]) {
+            body.extend(value.to_le_bytes().iter().take(bytes));
+        }
+        let range = SnapshotRange {
+            from: 3,
+            upto: 4,
+            epochs: (5, 6),
+        };
+        assert_eq!(
+            decode_body(&body).unwrap(),
+            ((Uuid::from_u128(1), 2), range, 7, 8, 9)
+        );
+    }
+}

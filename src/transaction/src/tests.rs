@@ -560,3 +560,29 @@ fn transaction_record_round_trips() {
         }
     }
 }
+
+#[test]
+fn transaction_record_format_is_stable() {
+    let hex = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
+    let mut metadata = TransactionMetadata::new(7, 5);
+    let record = records::record("id", &metadata);
+    let empty = hex(&record.value.unwrap());
+    metadata.state = State::Ongoing;
+    metadata.partitions = partitions(&[0, 9]);
+    (metadata.epoch, metadata.updated_ms, metadata.started_ms) = (1, 3, 4);
+    (metadata.previous_id, metadata.next_id, metadata.version) = (6, 8, 2);
+    let ongoing = hex(&records::record("id", &metadata).value.unwrap());
+    assert_eq!(
+        [hex(&record.key), empty, ongoing],
+        [
+            "000000026964",
+            "00010000000000000007ffff000000050000ffffffffffffffffffffffffffffffff00",
+            "0001000000000000000700010000000501020274030000000000000009000000000000000003000000000000000403000800000000000000060108000000000000000802020002"
+        ]
+    );
+}

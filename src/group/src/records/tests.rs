@@ -195,3 +195,31 @@ fn kafka_records_decode_to_expected_values() {
     let group = GroupValue::decode(&find(&Key::Group { group })).unwrap();
     assert_eq!((group.generation, group.members.len()), (0, 0));
 }
+
+#[test]
+fn tailwater_tagged_fields_are_stable() {
+    let offset = OffsetValue {
+        offset: 1,
+        leader_epoch: 2,
+        metadata: Arc::from("m"),
+        commit_ms: 3,
+        expire_ms: Some(4),
+        topic: uuid::Uuid::from_u128(5),
+    };
+    let member = ConsumerMemberValue {
+        instance: None,
+        rack: None,
+        client_id: Arc::from("c"),
+        client_host: Arc::from("h"),
+        topic_names: Vec::new(),
+        topic_regex: Some(Arc::from("r")),
+        scoped_regex: Some(Arc::from("(?#s)r")),
+        rebalance_timeout_ms: 1,
+        assignor: None,
+        classic: None,
+    };
+    let expected = ["0004000000000000000100000002026d000000000000000302001000000000000000000000000000000005904e080000000000000004", "0000000002630268010272000000010002000100904e0707283f23732972"].map(unhex);
+    assert_eq!([offset.encode(), member.encode()], expected);
+    assert_eq!(OffsetValue::decode(&expected[0]), Ok(offset));
+    assert_eq!(ConsumerMemberValue::decode(&expected[1]), Ok(member));
+}

@@ -386,4 +386,10 @@ mod tests {
         state.trim(13);
         assert_eq!((state.filed.len(), state.listed.len()), (0, 1));
     }
+
+    #[test]
+    fn transaction_index_file_format_is_stable() {
+        let file = encode(Uuid::from_u128(7), Generation(3), 100, &[aborted(101, 102)]);
+        crate::golden::assert_golden("transaction-index", &file);
+    }
 }

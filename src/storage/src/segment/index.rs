@@ -300,4 +300,14 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn index_file_format_is_stable() {
+        let index = MemIndex {
+            sums: vec![5, 6],
+            ..filled(20)
+        };
+        let file = index.encode(Uuid::from_u128(7), Generation(3), 100, 20_000);
+        crate::golden::assert_golden("index", &file);
+    }
 }

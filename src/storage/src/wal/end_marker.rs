@@ -531,4 +531,23 @@ mod tests {
         let said = ends.marker(0);
         assert!(said.rows.is_empty() && !said.reach().accounts_for(8192, 1 << 20));
     }
+
+    #[test]
+    fn slot_format_is_stable() {
+        let row = LogEndEntry {
+            tp: tp(5),
+            timeline: Timeline(6),
+            end: 8,
+            log_start: 7,
+            lsn: 9,
+        };
+        let marker = WalEndMarker {
+            seq: 1,
+            durable_lsn: 2,
+            complete_from: 3,
+            metadata_end: 4,
+            rows: vec![row],
+        };
+        crate::golden::assert_golden("end-marker-slot", &marker.encode(Uuid::from_u128(7), KEY));
+    }
 }
