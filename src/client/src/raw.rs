@@ -1,6 +1,8 @@
 //! A builder for raw request frames: for malformed requests in tests, and for hot paths that patch an encoded request
 //! instead of encoding it again.
 
+use tailwater_codec::kafka::{LengthEncoding, Write};
+
 /// A builder that appends fields in Kafka's wire encoding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Frame {
@@ -64,8 +66,9 @@ impl Frame {
     /// # Panics
     /// Panics if `count` exceeds `i32::MAX`.
     #[must_use]
-    pub fn count(self, count: usize) -> Self {
-        self.i32(i32::try_from(count).expect("count must fit in an i32"))
+    pub fn count(mut self, count: usize) -> Self {
+        self.bytes.put_count(LengthEncoding::Fixed, count);
+        self
     }
 
     /// Appends a string with a 16-bit length.
@@ -73,9 +76,9 @@ impl Frame {
     /// # Panics
     /// Panics if the length exceeds `i16::MAX`.
     #[must_use]
-    pub fn text(self, text: &str) -> Self {
-        let length = i16::try_from(text.len()).expect("string length must fit in an i16");
-        self.i16(length).raw(text.as_bytes())
+    pub fn text(mut self, text: &str) -> Self {
+        self.bytes.put_str(LengthEncoding::Fixed, text);
+        self
     }
 
     /// Appends bytes with a 32-bit length.
@@ -89,20 +92,21 @@ impl Frame {
 
     /// Appends an unsigned varint. Flexible versions use it for compact lengths (length plus one) and for the number of
     /// tagged fields.
+    ///
+    /// # Panics
+    /// Panics if `value` exceeds `u32::MAX`.
     #[must_use]
-    pub fn varint(mut self, mut value: usize) -> Self {
-        while value >= 0x80 {
-            self.bytes.push((value & 0x7f) as u8 | 0x80);
-            value >>= 7;
-        }
-        self.bytes.push(value as u8);
+    pub fn varint(mut self, value: usize) -> Self {
+        self.bytes
+            .put_varint(u32::try_from(value).expect("varint must fit in a u32"));
         self
     }
 
     /// Appends a compact string.
     #[must_use]
-    pub fn compact(self, text: &str) -> Self {
-        self.varint(text.len() + 1).raw(text.as_bytes())
+    pub fn compact(mut self, text: &str) -> Self {
+        self.bytes.put_str(LengthEncoding::Compact, text);
+        self
     }
 
     /// Returns the current length, which is the position of the next field.

@@ -3,6 +3,8 @@
 //! Kafka closes the connection when it cannot parse a request, and so does Tailwater for nearly every variant.
 //! [`WireError`] carries the details for the debug log line that gives the reason.
 
+use tailwater_codec::DecodeError;
+
 use crate::api::ApiKey;
 
 /// The reason that a frame was rejected or a response could not be encoded.
@@ -47,14 +49,10 @@ pub enum WireError {
         /// The version received.
         version: i16,
     },
-    /// The bytes do not match the schema of the message's API and version.
-    #[error("malformed message at byte {at}: {problem}")]
-    Malformed {
-        /// The byte position of the error, relative to the frame for a header and to the body for a body.
-        at: usize,
-        /// The kind of malformation.
-        problem: MalformedReason,
-    },
+    /// The bytes do not match the schema of the message's API and version. The position is relative to the frame for
+    /// a header and to the body for a body.
+    #[error("malformed message at byte {}: {}", .0.at, .0.reason)]
+    Malformed(DecodeError),
     /// The `kafka-protocol` crate rejected a body that passed prevalidation.
     #[error("cannot decode {api:?} version {version}: {reason}")]
     Decode {
@@ -77,48 +75,9 @@ pub enum WireError {
     },
 }
 
-/// The reason that a message is malformed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum MalformedReason {
-    /// The message ends in the middle of a field.
-    #[error("truncated field: {needed} bytes needed, {remaining} remaining")]
-    Truncated {
-        /// The size of the field, in bytes.
-        needed: usize,
-        /// The number of bytes left in the message.
-        remaining: usize,
-    },
-    /// A non-nullable field is null.
-    #[error("null in a non-nullable field")]
-    UnexpectedNull,
-    /// An array declares more elements than can fit in the rest of the message.
-    #[error(
-        "{count} elements of at least {min_bytes_each} bytes each exceed the remaining {remaining} bytes"
-    )]
-    CountTooLarge {
-        /// The declared number of elements.
-        count: usize,
-        /// The minimum encoded size of one element, in bytes.
-        min_bytes_each: usize,
-        /// The number of bytes left in the message.
-        remaining: usize,
-    },
-    /// A string longer than the 32,767 bytes that the protocol allows.
-    #[error("a string of {0} bytes exceeds the limit of 32767 bytes")]
-    StringTooLong(usize),
-    /// A variable-length integer of more than five bytes.
-    #[error("a variable-length integer exceeds five bytes")]
-    VarintTooLong,
-    /// The decoded message would use far more memory than its encoded size.
-    #[error("decoding would allocate more than {limit} bytes")]
-    DecodedTooLarge {
-        /// The decoded-size limit for a message of this length, in bytes.
-        limit: usize,
-    },
-}
-
-impl MalformedReason {
-    pub(crate) fn at(self, at: usize) -> WireError {
-        WireError::Malformed { at, problem: self }
+impl From<DecodeError> for WireError {
+    #[inline]
+    fn from(error: DecodeError) -> Self {
+        WireError::Malformed(error)
     }
 }

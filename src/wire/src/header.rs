@@ -1,10 +1,10 @@
 //! Request and response headers.
 
 use bytes::{BufMut, BytesMut};
+use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::api::ApiKey;
 use crate::error::WireError;
-use crate::primitives::{LengthEncoding, Reader};
 
 /// The request header fields that are needed to encode the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl<'a> RequestFrame<'a> {
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
         // The header allocates nothing; the limit caps the number of its tagged fields.
-        let mut reader = Reader::new(frame, crate::prevalidate::DECODED_BYTES_FLOOR);
+        let mut reader = Reader::with_limit(frame, crate::prevalidate::DECODED_BYTES_FLOOR);
         let api = ApiKey::try_from(reader.i16()?)?;
         let version = reader.i16()?;
         let correlation_id = reader.i32()?;
@@ -55,7 +55,7 @@ impl<'a> RequestFrame<'a> {
                 correlation_id,
             },
             client_id,
-            body_offset: reader.at(),
+            body_offset: reader.position(),
         })
     }
 }

@@ -35,7 +35,7 @@ pub mod response;
 mod testing;
 
 pub use api::{ApiKey, Request, Response};
-pub use error::{MalformedReason, WireError};
+pub use error::WireError;
 pub use header::{RequestFrame, RequestHeader};
 pub use primitives::{BorrowedTopicRef, NodeEndpoint, TopicRef};
 

@@ -1,12 +1,13 @@
 //! WriteTxnMarkers decoding. The `kafka-protocol` crate lacks version 2, which adds the transaction version.
 
 use bytes::Bytes;
+use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::error::WireError;
 use crate::header::RequestHeader;
 use crate::messages::WriteTxnMarkersResponse;
 use crate::prevalidate;
-use crate::primitives::{LengthEncoding, Reader};
+use crate::primitives::read_str;
 use crate::response::{self, Encoded};
 use kafka_protocol::protocol::StrBytes;
 
@@ -45,7 +46,7 @@ pub(crate) fn write_txn_markers(
     let body = prevalidate::check(header.api, header.version, body)?;
     let lengths = LengthEncoding::Compact;
     // Prevalidation has already limited the decoded size.
-    let mut reader = Reader::new(&body, usize::MAX);
+    let mut reader = Reader::new(&body);
     let count = reader.count(lengths, 1, 0)?;
     let mut markers = Vec::with_capacity(count);
     for _ in 0..count {
@@ -53,7 +54,7 @@ pub(crate) fn write_txn_markers(
         let commits = reader.i8()? != 0;
         let mut topics = Vec::new();
         for _ in 0..reader.count(lengths, 1, 0)? {
-            let name = reader.str(lengths, &body)?;
+            let name = read_str(&mut reader, lengths, &body)?;
             let mut partitions = Vec::new();
             for _ in 0..reader.count(lengths, 4, 0)? {
                 partitions.push(reader.i32()?);

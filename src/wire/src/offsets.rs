@@ -2,6 +2,7 @@
 //! which identifies topics by ID, is decoded here into the same `kafka-protocol` structs.
 
 use bytes::Bytes;
+use tailwater_codec::kafka::{LengthEncoding, Reader};
 use uuid::Uuid;
 
 use crate::error::WireError;
@@ -12,7 +13,7 @@ use crate::messages::offset_commit_request::{
 };
 use crate::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
 use crate::prevalidate::{self, decoded_bytes_max};
-use crate::primitives::{LengthEncoding, Reader};
+use crate::primitives::{read_nullable_str, read_str};
 use crate::request::by_codec;
 
 /// The first version that identifies topics by ID.
@@ -36,29 +37,29 @@ pub(crate) fn offset_commit(
         return by_codec(header, body);
     }
     let body = prevalidate::check(header.api, header.version, body)?;
-    let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
+    let mut reader = Reader::with_limit(&body, decoded_bytes_max(body.len()));
     let request = m::OffsetCommitRequest::default()
-        .with_group_id(reader.str(COMPACT, &body)?.into())
+        .with_group_id(read_str(&mut reader, COMPACT, &body)?.into())
         .with_generation_id_or_member_epoch(reader.i32()?)
-        .with_member_id(reader.str(COMPACT, &body)?)
-        .with_group_instance_id(reader.nullable_str(COMPACT, &body)?);
-    let topics = array(&mut reader, TOPIC_BYTES_MIN, |reader| {
+        .with_member_id(read_str(&mut reader, COMPACT, &body)?)
+        .with_group_instance_id(read_nullable_str(&mut reader, COMPACT, &body)?);
+    let topics = reader.array(COMPACT, TOPIC_BYTES_MIN, |reader| {
         let id: Uuid = reader.uuid()?;
-        let partitions = array(reader, COMMIT_PARTITION_BYTES_MIN, |reader| {
+        let partitions = reader.array(COMPACT, COMMIT_PARTITION_BYTES_MIN, |reader| {
             let partition = OffsetCommitRequestPartition::default()
                 .with_partition_index(reader.i32()?)
                 .with_committed_offset(reader.i64()?)
                 .with_committed_leader_epoch(reader.i32()?)
-                .with_committed_metadata(reader.nullable_str(COMPACT, &body)?);
+                .with_committed_metadata(read_nullable_str(reader, COMPACT, &body)?);
             reader.skip_tagged(COMPACT)?;
             Ok(partition)
         })?;
         reader.skip_tagged(COMPACT)?;
         let topic = OffsetCommitRequestTopic::default().with_topic_id(id);
-        Ok(topic.with_partitions(partitions.unwrap_or_default()))
+        Ok(topic.with_partitions(partitions))
     })?;
     reader.skip_tagged(COMPACT)?;
-    Ok(request.with_topics(topics.unwrap_or_default()))
+    Ok(request.with_topics(topics))
 }
 
 /// Decodes an OffsetFetch request of any supported version.
@@ -70,18 +71,18 @@ pub(crate) fn offset_fetch(
         return by_codec(header, body);
     }
     let body = prevalidate::check(header.api, header.version, body)?;
-    let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
-    let groups = array(&mut reader, FETCH_GROUP_BYTES_MIN, |reader| {
+    let mut reader = Reader::with_limit(&body, decoded_bytes_max(body.len()));
+    let groups = reader.array(COMPACT, FETCH_GROUP_BYTES_MIN, |reader| {
         let group = OffsetFetchRequestGroup::default()
-            .with_group_id(reader.str(COMPACT, &body)?.into())
-            .with_member_id(reader.nullable_str(COMPACT, &body)?)
+            .with_group_id(read_str(reader, COMPACT, &body)?.into())
+            .with_member_id(read_nullable_str(reader, COMPACT, &body)?)
             .with_member_epoch(reader.i32()?);
-        let topics = array(reader, TOPIC_BYTES_MIN, |reader| {
+        let topics = reader.nullable_array(COMPACT, TOPIC_BYTES_MIN, |reader| {
             let id: Uuid = reader.uuid()?;
-            let partitions = array(reader, 4, Reader::i32)?;
+            let partitions = reader.array(COMPACT, 4, Reader::i32)?;
             reader.skip_tagged(COMPACT)?;
             let topic = OffsetFetchRequestTopics::default().with_topic_id(id);
-            Ok(topic.with_partition_indexes(partitions.unwrap_or_default()))
+            Ok(topic.with_partition_indexes(partitions))
         })?;
         reader.skip_tagged(COMPACT)?;
         Ok(group.with_topics(topics))
@@ -89,24 +90,8 @@ pub(crate) fn offset_fetch(
     let require_stable = reader.i8()? != 0;
     reader.skip_tagged(COMPACT)?;
     Ok(m::OffsetFetchRequest::default()
-        .with_groups(groups.unwrap_or_default())
+        .with_groups(groups)
         .with_require_stable(require_stable))
-}
-
-/// Reads a nullable array. Prevalidation has already rejected null in non-nullable fields.
-fn array<'a, T>(
-    reader: &mut Reader<'a>,
-    min_bytes_each: usize,
-    mut element: impl FnMut(&mut Reader<'a>) -> Result<T, WireError>,
-) -> Result<Option<Vec<T>>, WireError> {
-    let Some(count) = reader.nullable_count(COMPACT, min_bytes_each, size_of::<T>())? else {
-        return Ok(None);
-    };
-    let mut elements = Vec::with_capacity(count);
-    for _ in 0..count {
-        elements.push(element(reader)?);
-    }
-    Ok(Some(elements))
 }
 
 #[cfg(test)]

@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use kafka_protocol::protocol::Decodable;
+use tailwater_codec::{DecodeError, MalformedReason};
 
 use crate::api::{ApiKey, Request};
-use crate::error::{MalformedReason, WireError};
+use crate::error::WireError;
 use crate::header::RequestHeader;
 use crate::prevalidate;
 use crate::produce::ProduceRequest;
@@ -35,10 +36,10 @@ impl Request {
                 let limit = prevalidate::DECODED_BYTES_FLOOR;
                 return match ProduceRequest::decode_within(version, body, limit) {
                     Ok(request) => Ok(Some(Request::Produce(request))),
-                    Err(WireError::Malformed {
-                        problem: MalformedReason::DecodedTooLarge { .. },
+                    Err(WireError::Malformed(DecodeError {
+                        reason: MalformedReason::DecodedTooLarge { .. },
                         ..
-                    }) => Ok(None),
+                    })) => Ok(None),
                     Err(error) => Err(error),
                 };
             }

@@ -3,10 +3,12 @@
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 use smallvec::SmallVec;
+use tailwater_codec::DecodeError;
+use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::error::WireError;
 use crate::prevalidate::decoded_bytes_max;
-use crate::primitives::{LengthEncoding, Reader, TopicRef, topic};
+use crate::primitives::{TopicRef, read_nullable_str, read_str, read_topic};
 
 /// A fetch request. Its strings are slices of the request frame; copy any that must outlive the request.
 #[derive(Debug, Clone, PartialEq)]
@@ -121,7 +123,7 @@ impl FetchRequest {
     /// Decodes a Fetch request body. `version` must be supported.
     pub fn decode(version: i16, body: &Bytes) -> Result<FetchRequest, WireError> {
         let layout = Layout::of(version);
-        let mut reader = Reader::new(body, decoded_bytes_max(body.len()));
+        let mut reader = Reader::with_limit(body, decoded_bytes_max(body.len()));
         let replica_id = if version < 15 { reader.i32()? } else { -1 };
         let max_wait_ms = reader.i32()?;
         let min_bytes = reader.i32()?;
@@ -139,7 +141,7 @@ impl FetchRequest {
             Vec::new()
         };
         let rack_id = if version >= 11 {
-            reader.str(layout.lengths, body)?
+            read_str(&mut reader, layout.lengths, body)?
         } else {
             StrBytes::new()
         };
@@ -168,11 +170,11 @@ impl FetchRequest {
         reader: &mut Reader<'_>,
         version: i16,
         body: &Bytes,
-    ) -> Result<(), WireError> {
+    ) -> Result<(), DecodeError> {
         reader.tagged(|reader, tag| {
             match tag {
                 0 => {
-                    self.cluster_id = reader.nullable_str(LengthEncoding::Compact, body)?;
+                    self.cluster_id = read_nullable_str(reader, LengthEncoding::Compact, body)?;
                 }
                 1 if version >= 15 => {
                     self.replica_id = reader.i32()?;
@@ -190,12 +192,12 @@ fn fetch_topics(
     reader: &mut Reader<'_>,
     layout: Layout,
     body: &Bytes,
-) -> Result<SmallVec<[FetchTopic; 1]>, WireError> {
+) -> Result<SmallVec<[FetchTopic; 1]>, DecodeError> {
     let Layout { lengths, by_id, .. } = layout;
     let count = reader.count(lengths, layout.topic_bytes_min(), size_of::<FetchTopic>())?;
     let mut topics = SmallVec::with_capacity(count);
     for _ in 0..count {
-        let topic = topic(reader, lengths, by_id, body)?;
+        let topic = read_topic(reader, lengths, by_id, body)?;
         let count = reader.count(
             lengths,
             layout.partition_bytes_min(),
@@ -211,7 +213,7 @@ fn fetch_topics(
     Ok(topics)
 }
 
-fn fetch_partition(reader: &mut Reader<'_>, layout: Layout) -> Result<FetchPartition, WireError> {
+fn fetch_partition(reader: &mut Reader<'_>, layout: Layout) -> Result<FetchPartition, DecodeError> {
     let version = layout.version;
     let partition = FetchPartition {
         partition: reader.i32()?,
@@ -236,7 +238,7 @@ fn forgotten_topics(
     reader: &mut Reader<'_>,
     layout: Layout,
     body: &Bytes,
-) -> Result<Vec<ForgottenTopic>, WireError> {
+) -> Result<Vec<ForgottenTopic>, DecodeError> {
     let Layout { lengths, by_id, .. } = layout;
     let count = reader.count(
         lengths,
@@ -245,7 +247,7 @@ fn forgotten_topics(
     )?;
     let mut topics = Vec::with_capacity(count);
     for _ in 0..count {
-        let topic = topic(reader, lengths, by_id, body)?;
+        let topic = read_topic(reader, lengths, by_id, body)?;
         let count = reader.count(lengths, 4, size_of::<i32>())?;
         let mut partitions = Vec::with_capacity(count);
         for _ in 0..count {

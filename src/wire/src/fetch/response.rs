@@ -2,13 +2,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
+use tailwater_codec::kafka::{LengthEncoding, Write};
 
 use super::request::TOPIC_IDS_FROM;
 use crate::error::WireError;
 use crate::header::RequestHeader;
 use crate::primitives::{
-    BorrowedTopicRef, LengthEncoding, NodeEndpoint, TopicRef, Write, put_current_leader,
-    put_node_endpoints,
+    BorrowedTopicRef, NodeEndpoint, TopicRef, put_current_leader, put_node_endpoints, put_topic,
 };
 use crate::produce::CurrentLeader;
 use crate::response::{Encoded, set_length};
@@ -154,7 +154,7 @@ impl FetchResponseWriter {
         let (version, lengths) = (self.header.version, self.lengths);
         let buffer = &mut self.out.buffer;
         buffer.reserve(TOPIC_BYTES + partitions.len() * PARTITION_BYTES);
-        buffer.put_topic(lengths, version >= TOPIC_IDS_FROM, topic);
+        put_topic(buffer, lengths, version >= TOPIC_IDS_FROM, topic);
         buffer.put_count(lengths, partitions.len());
         for partition in partitions {
             partition.put(&mut self.out, version, lengths);

@@ -3,11 +3,13 @@
 //! An array element of one byte on the wire becomes a decoded structure, an entry in the handler's work lists and
 //! a result in the response. The estimate covers all of these, and is also a measure of CPU time.
 
+use tailwater_codec::kafka::Reader;
+use tailwater_codec::{DecodeError, MalformedReason};
+
 use super::REQUEST_SCHEMAS;
 use super::schema::{Schema, Struct};
 use crate::api::ApiKey;
-use crate::error::{MalformedReason, WireError};
-use crate::primitives::Reader;
+use crate::error::WireError;
 
 /// The estimate for one array element, in bytes.
 const ELEMENT_BYTES: usize = 512;
@@ -33,14 +35,14 @@ pub fn working_bytes(
     let schema = REQUEST_SCHEMAS
         .schema(api, version)
         .ok_or(WireError::UnsupportedVersion { api, version })?;
-    let mut reader = Reader::new(body, bytes_max);
+    let mut reader = Reader::with_limit(body, bytes_max);
     match walk(api, schema, &mut reader, 0) {
         Ok(_) => Ok(reader.decoded_bytes()),
-        Err(WireError::Malformed {
-            problem: MalformedReason::DecodedTooLarge { limit },
+        Err(DecodeError {
+            reason: MalformedReason::DecodedTooLarge { limit },
             ..
         }) => Err(WireError::RequestTooLarge { api, limit }),
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -54,7 +56,7 @@ fn walk(
     schema: &Schema,
     reader: &mut Reader<'_>,
     inherited: usize,
-) -> Result<usize, WireError> {
+) -> Result<usize, DecodeError> {
     match schema {
         Schema::Fixed(bytes) => _ = reader.take(*bytes)?,
         Schema::Str { lengths, .. } => {
@@ -91,7 +93,7 @@ fn walk_struct(
     fields: &Struct,
     reader: &mut Reader<'_>,
     mut inherited: usize,
-) -> Result<(), WireError> {
+) -> Result<(), DecodeError> {
     if fields.nullable && reader.i8()? < 0 {
         return Ok(());
     }

@@ -1,11 +1,11 @@
 //! Generates message bodies from schemas, for tests.
 
 use bytes::{BufMut, BytesMut};
+use tailwater_codec::kafka::Write;
 
 use super::REQUEST_SCHEMAS;
 use super::schema::{Schema, Struct};
 use crate::api::ApiKey;
-use crate::primitives::Write;
 use crate::testing::TestRng;
 
 /// Generates a random request body for this API and version with [`body`].
@@ -81,9 +81,7 @@ fn put_struct(fields: &Struct, rng: &mut TestRng, out: &mut BytesMut) {
     for (tag, schema) in some {
         let mut value = BytesMut::new();
         put(schema, rng, &mut value);
-        out.put_varint(*tag);
-        out.put_varint(value.len() as u32);
-        out.put_slice(&value);
+        out.put_tagged_field(*tag, &value);
     }
 }
 

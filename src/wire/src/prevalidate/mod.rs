@@ -28,10 +28,10 @@ mod tests;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use tailwater_codec::kafka::Reader;
 
 use crate::api::ApiKey;
 use crate::error::WireError;
-use crate::primitives::Reader;
 pub use cost::working_bytes;
 use schema::{Schema, SchemaTable};
 
@@ -63,7 +63,7 @@ pub fn check(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireError>
 }
 
 fn check_against_schema(schema: &Schema, body: Bytes) -> Result<Bytes, WireError> {
-    let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
+    let mut reader = Reader::with_limit(&body, decoded_bytes_max(body.len()));
     if walk::is_canonical(schema, &mut reader)? {
         Ok(body)
     } else {

@@ -4,10 +4,10 @@
 //! comment. The files are compiled in, so a parse error is a bug, which a test catches.
 
 use kafka_protocol::protocol::StrBytes;
+use tailwater_codec::kafka::LengthEncoding;
 
 use super::schema::{Array, Schema, SchemaTable, Struct, element_bytes};
 use crate::api::ApiKey;
-use crate::primitives::LengthEncoding;
 
 /// An error in a schema file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

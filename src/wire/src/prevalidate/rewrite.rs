@@ -5,16 +5,16 @@
 //! clients need rewriting.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use tailwater_codec::kafka::{Reader, Write, truncate_str};
 
 use super::schema::{Schema, Struct};
-use crate::primitives::{Reader, Write};
 
 const VALIDATED: &str = "body was already validated";
 
 /// Returns the canonical form of a body that has already been validated against `schema`.
 pub(super) fn canonicalize(schema: &Schema, body: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(body.len());
-    put(schema, &mut Reader::new(body, usize::MAX), &mut out);
+    put(schema, &mut Reader::new(body), &mut out);
     out.freeze()
 }
 
@@ -26,14 +26,11 @@ fn put(schema: &Schema, reader: &mut Reader<'_>, out: &mut BytesMut) {
                 .nullable_str_bytes(*lengths)
                 .expect(VALIDATED)
                 .map(String::from_utf8_lossy);
-            out.put_nullable_str(*lengths, text.as_deref());
+            out.put_nullable_str(*lengths, text.as_deref().map(truncate_str));
         }
         Schema::Bytes { lengths, .. } => match reader.nullable_bytes(*lengths).expect(VALIDATED) {
             None => out.put_null_array(*lengths),
-            Some(bytes) => {
-                out.put_count(*lengths, bytes.len());
-                out.put_slice(bytes);
-            }
+            Some(bytes) => out.put_bytes_field(*lengths, bytes),
         },
         Schema::Array(array) => {
             let count = reader.nullable_count(array.lengths, array.element_bytes_min, 0);
@@ -77,9 +74,7 @@ fn put_tagged(known: &[(u32, Schema)], reader: &mut Reader<'_>, out: &mut BytesM
         let mut value = BytesMut::new();
         put(schema, reader, &mut value);
         count += 1;
-        tags.put_varint(tag);
-        tags.put_varint(u32::try_from(value.len()).expect("body lengths fit in 31 bits"));
-        tags.put_slice(&value);
+        tags.put_tagged_field(tag, &value);
         Ok(true)
     });
     read.expect(VALIDATED);

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use kafka_protocol::protocol::StrBytes;
+use tailwater_codec::kafka::LengthEncoding;
 
 use crate::api::ApiKey;
 use crate::fetch::{FetchPartition, FetchTopic, ForgottenTopic};
 use crate::markers::TxnMarker;
 use crate::messages as m;
-use crate::primitives::LengthEncoding;
 use crate::produce::{PartitionCost, ProduceTopic};
 
 /// The wire layout of a field.

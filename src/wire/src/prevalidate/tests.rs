@@ -2,18 +2,19 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
+use tailwater_codec::MalformedReason;
 
 use super::generate::{self, request_body};
 use super::schema::{Schema, SchemaTable, Struct};
 use super::{REQUEST_SCHEMAS, check, decoded_bytes_max};
 use crate::Request;
 use crate::api::ApiKey;
-use crate::error::{MalformedReason, WireError};
+use crate::error::WireError;
 use crate::testing::{TestRng, encode_by_codec, header, mutate, rows};
 
-fn problem(api: ApiKey, version: i16, body: &[u8]) -> MalformedReason {
+fn malformed_reason(api: ApiKey, version: i16, body: &[u8]) -> MalformedReason {
     match check(api, version, Bytes::copy_from_slice(body)) {
-        Err(WireError::Malformed { problem, .. }) => problem,
+        Err(WireError::Malformed(error)) => error.reason,
         other => panic!("{api:?} {version}: {other:?}"),
     }
 }
@@ -86,7 +87,7 @@ fn schema_parse_errors_report_the_line() {
 fn rejects_oversized_count_before_allocating() {
     for count in [0x7fff_ffff_u32, 1, 1000] {
         assert_eq!(
-            problem(ApiKey::Metadata, 1, &count.to_be_bytes()),
+            malformed_reason(ApiKey::Metadata, 1, &count.to_be_bytes()),
             MalformedReason::CountTooLarge {
                 count: count as usize,
                 min_bytes_each: 2,
@@ -95,11 +96,11 @@ fn rejects_oversized_count_before_allocating() {
         );
     }
     assert!(matches!(
-        problem(ApiKey::Metadata, 9, &[0xff, 0xff, 0xff, 0xff, 0x0f]),
+        malformed_reason(ApiKey::Metadata, 9, &[0xff, 0xff, 0xff, 0xff, 0x0f]),
         MalformedReason::CountTooLarge { .. }
     ));
     assert!(matches!(
-        problem(
+        malformed_reason(
             ApiKey::DescribeCluster,
             0,
             &[1, 0xff, 0xff, 0xff, 0xff, 0x0f]
@@ -129,7 +130,7 @@ fn rejects_count_only_if_elements_cannot_fit() {
             min_bytes_each: 2,
             remaining: 4,
         };
-        assert_eq!(problem(ApiKey::Metadata, 1, &body), expected);
+        assert_eq!(malformed_reason(ApiKey::Metadata, 1, &body), expected);
     }
 }
 
@@ -137,15 +138,15 @@ fn rejects_count_only_if_elements_cannot_fit() {
 fn rejects_null_in_non_nullable_field() {
     // Kafka 4.3.0 also rejects these requests, by closing the connection.
     assert_eq!(
-        problem(ApiKey::Metadata, 0, &[0xff; 4]),
+        malformed_reason(ApiKey::Metadata, 0, &[0xff; 4]),
         MalformedReason::UnexpectedNull
     );
     assert_eq!(
-        problem(ApiKey::ApiVersions, 3, &[0, 2, b'b', 0]),
+        malformed_reason(ApiKey::ApiVersions, 3, &[0, 2, b'b', 0]),
         MalformedReason::UnexpectedNull
     );
     assert_eq!(
-        problem(ApiKey::Metadata, 1, &[0, 0, 0, 1, 0xff, 0xff]),
+        malformed_reason(ApiKey::Metadata, 1, &[0, 0, 0, 1, 0xff, 0xff]),
         MalformedReason::UnexpectedNull
     );
     assert!(check(ApiKey::Metadata, 1, Bytes::from_static(&[0xff; 4])).is_ok());
@@ -154,20 +155,20 @@ fn rejects_null_in_non_nullable_field() {
 #[test]
 fn rejects_truncated_body_and_overlong_varint_or_string() {
     assert_eq!(
-        problem(ApiKey::ApiVersions, 3, &[3, b'a']),
+        malformed_reason(ApiKey::ApiVersions, 3, &[3, b'a']),
         MalformedReason::Truncated {
             needed: 2,
             remaining: 1
         }
     );
     assert_eq!(
-        problem(ApiKey::Metadata, 9, &[0x81, 0x80, 0x80, 0x80, 0x80, 0]),
+        malformed_reason(ApiKey::Metadata, 9, &[0x81, 0x80, 0x80, 0x80, 0x80, 0]),
         MalformedReason::VarintTooLong
     );
     let mut long = vec![0x81, 0x80, 0x02];
     long.resize(40_000, b'a');
     assert_eq!(
-        problem(ApiKey::ApiVersions, 3, &long),
+        malformed_reason(ApiKey::ApiVersions, 3, &long),
         MalformedReason::StringTooLong(32_768)
     );
 }
@@ -240,7 +241,7 @@ fn rejects_many_empty_names_but_accepts_many_short_names() {
     let body = names(b"", 1_000_000);
     let limit = decoded_bytes_max(body.len());
     assert_eq!(
-        problem(ApiKey::Metadata, 1, &body),
+        malformed_reason(ApiKey::Metadata, 1, &body),
         MalformedReason::DecodedTooLarge { limit }
     );
 }
@@ -269,7 +270,7 @@ fn decode_within_limit(api: ApiKey, version: i16, body: Bytes) {
         allocation_counter::measure(|| decoded = Some(Request::decode(&header, body.clone())));
     match decoded.unwrap() {
         // A malformed request may be rejected, but must also stay within the allocation limit.
-        Err(WireError::Malformed { .. }) => {}
+        Err(WireError::Malformed(_)) => {}
         Err(error) => {
             panic!("{api:?} {version} {body:?} passed prevalidation but failed to decode: {error}")
         }

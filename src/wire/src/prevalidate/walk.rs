@@ -1,16 +1,17 @@
 //! Validates a message body against its schema and detects whether it is in canonical form.
 
+use tailwater_codec::kafka::{LengthEncoding, Reader};
+use tailwater_codec::{DecodeError, MalformedReason};
+
 use super::schema::{Array, Schema, Struct};
-use crate::error::{MalformedReason, WireError};
-use crate::primitives::{LengthEncoding, Reader};
 
 /// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol` decodes it.
-pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<bool, WireError> {
+pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     match schema {
         Schema::Fixed(bytes) => reader.take(*bytes).map(|_| true),
         Schema::Str { lengths, nullable } => str_is_canonical(reader, *lengths, *nullable),
         Schema::Bytes { lengths, nullable } => {
-            let (start, before) = (reader.at(), reader.rest());
+            let (start, before) = (reader.position(), reader.rest());
             match reader.nullable_bytes(*lengths)? {
                 Some(_) => Ok(true),
                 None if *nullable => Ok(null_is_canonical(before, *lengths, 4)),
@@ -26,8 +27,8 @@ fn str_is_canonical(
     reader: &mut Reader<'_>,
     lengths: LengthEncoding,
     nullable: bool,
-) -> Result<bool, WireError> {
-    let (start, before) = (reader.at(), reader.rest());
+) -> Result<bool, DecodeError> {
+    let (start, before) = (reader.position(), reader.rest());
     match reader.nullable_str_bytes(lengths)? {
         Some(bytes) => {
             let canonical = std::str::from_utf8(bytes).is_ok();
@@ -52,8 +53,8 @@ fn null_is_canonical(bytes: &[u8], lengths: LengthEncoding, length_bytes: usize)
     }
 }
 
-fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, WireError> {
-    let (start, before) = (reader.at(), reader.rest());
+fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
+    let (start, before) = (reader.position(), reader.rest());
     let count =
         reader.nullable_count(array.lengths, array.element_bytes_min, array.element_bytes)?;
     let Some(count) = count else {
@@ -74,7 +75,7 @@ fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, Wi
     Ok(canonical)
 }
 
-fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool, WireError> {
+fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let mut canonical = true;
     if fields.nullable {
         let marker = reader.i8()?;

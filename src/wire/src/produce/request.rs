@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 use smallvec::SmallVec;
+use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::error::WireError;
 use crate::prevalidate::decoded_bytes_max;
-use crate::primitives::{LengthEncoding, Reader, TopicRef, topic};
+use crate::primitives::{TopicRef, read_nullable_str, read_topic};
 
 /// A produce request. Topic names and records are slices of the request frame and keep it alive. The common case of one
 /// topic with one partition needs no heap allocation.
@@ -69,14 +70,14 @@ impl ProduceRequest {
             lengths.string_bytes_min()
         } + lengths.array_bytes_min()
             + tag_bytes;
-        let mut reader = Reader::new(body, bytes_max);
-        let transactional_id = reader.nullable_str(lengths, body)?;
+        let mut reader = Reader::with_limit(body, bytes_max);
+        let transactional_id = read_nullable_str(&mut reader, lengths, body)?;
         let acks = reader.i16()?;
         let timeout_ms = reader.i32()?;
         let count = reader.count(lengths, topic_bytes_min, size_of::<ProduceTopic>())?;
         let mut topics = SmallVec::with_capacity(count);
         for at in 0..count {
-            let topic = topic(&mut reader, lengths, by_id, body)?;
+            let topic = read_topic(&mut reader, lengths, by_id, body)?;
             // Fill the topic in place: it stores its first partition inline, which makes it expensive to move.
             topics.push(ProduceTopic {
                 topic,

@@ -4,11 +4,12 @@ use std::borrow::Borrow;
 
 use bytes::{BufMut, BytesMut};
 use kafka_protocol::protocol::StrBytes;
+use tailwater_codec::kafka::{LengthEncoding, Write, truncate_str};
 
 use super::request::TOPIC_IDS_FROM;
 use crate::header::RequestHeader;
 use crate::primitives::{
-    LengthEncoding, NodeEndpoint, TopicRef, Write, put_current_leader, put_node_endpoints,
+    NodeEndpoint, TopicRef, put_current_leader, put_node_endpoints, put_topic,
 };
 use crate::response::{Encoded, set_length};
 
@@ -124,7 +125,12 @@ impl<'a> ProduceResponseWriter<'a> {
         partitions: impl ExactSizeIterator<Item = impl Borrow<ProducePartitionResponse>>,
     ) {
         let (buffer, lengths) = (&mut *self.buffer, self.lengths);
-        buffer.put_topic(lengths, self.version >= TOPIC_IDS_FROM, topic.into());
+        put_topic(
+            buffer,
+            lengths,
+            self.version >= TOPIC_IDS_FROM,
+            topic.into(),
+        );
         buffer.put_count(lengths, partitions.len());
         for partition in partitions {
             partition.borrow().put(buffer, self.version, lengths);
@@ -177,10 +183,10 @@ impl ProducePartitionResponse {
             buffer.put_count(lengths, self.record_errors.len());
             for error in &self.record_errors {
                 buffer.put_i32(error.batch_index);
-                buffer.put_nullable_str(lengths, error.message.as_deref());
+                buffer.put_nullable_str(lengths, error.message.as_deref().map(truncate_str));
                 buffer.put_no_tags(lengths);
             }
-            buffer.put_nullable_str(lengths, self.error_message.as_deref());
+            buffer.put_nullable_str(lengths, self.error_message.as_deref().map(truncate_str));
         }
         match self.current_leader {
             Some(leader) if version >= 10 => {

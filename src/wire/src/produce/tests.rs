@@ -6,11 +6,12 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
 use proptest::prelude::*;
+use tailwater_codec::{DecodeError, MalformedReason};
 use uuid::Uuid;
 
 use super::*;
 use crate::api::ApiKey;
-use crate::error::{MalformedReason, WireError};
+use crate::error::WireError;
 use crate::prevalidate::{self, generate::request_body};
 use crate::primitives::{NodeEndpoint, TopicRef};
 use crate::testing::{TestRng, header, mutate};
@@ -105,12 +106,12 @@ fn rejects_topic_count_larger_than_body() {
     body.extend_from_slice(&[0xff, 0xff, 0, 1, 0, 0, 0, 0]);
     body.extend_from_slice(&1_000_000_u32.to_be_bytes());
     let error = ProduceRequest::decode(3, &body.clone().freeze()).unwrap_err();
-    let problem = MalformedReason::CountTooLarge {
+    let reason = MalformedReason::CountTooLarge {
         count: 1_000_000,
         min_bytes_each: 6,
         remaining: 0,
     };
-    assert_eq!(error, WireError::Malformed { at: 12, problem });
+    assert_eq!(error, WireError::Malformed(DecodeError { at: 12, reason }));
 }
 
 fn endpoints() -> Vec<NodeEndpoint> {

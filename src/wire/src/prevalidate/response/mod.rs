@@ -12,12 +12,12 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use kafka_protocol::messages::{consumer_protocol_assignment, consumer_protocol_subscription};
 use kafka_protocol::protocol::{Decodable, Request};
+use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use super::schema::SchemaTable;
 use super::{DECODED_BYTES_FLOOR, decoded_bytes_max, rewrite, walk};
 use crate::api::ApiKey;
 use crate::error::WireError;
-use crate::primitives::{LengthEncoding, Reader};
 
 /// The most memory that a response of any length may decode into, besides its frame. Enough for the
 /// metadata of more than a million partitions.
@@ -60,10 +60,15 @@ static CONSUMER_PROTOCOL: LazyLock<SchemaTable> = LazyLock::new(|| {
 /// version. The connection must be closed.
 pub fn decode<Q: Request>(version: i16, frame: &Bytes) -> Result<(i32, Q::Response), WireError> {
     let api = ApiKey::try_from(Q::KEY)?;
-    let mut header = Reader::new(frame, DECODED_BYTES_FLOOR);
+    let mut header = Reader::with_limit(frame, DECODED_BYTES_FLOOR);
     let correlation_id = header.i32()?;
     header.skip_tagged(LengthEncoding::of(api.response_header_is_flexible(version)))?;
-    let body = decode_body(&RESPONSE_SCHEMAS, api, version, frame.slice(header.at()..))?;
+    let body = decode_body(
+        &RESPONSE_SCHEMAS,
+        api,
+        version,
+        frame.slice(header.position()..),
+    )?;
     Ok((correlation_id, body))
 }
 
@@ -89,9 +94,14 @@ pub fn decode_assignment(
 }
 
 fn decode_consumer_protocol<T: Decodable>(api: ApiKey, bytes: &Bytes) -> Result<T, WireError> {
-    let mut prefix = Reader::new(bytes, 0);
+    let mut prefix = Reader::with_limit(bytes, 0);
     let version = prefix.i16()?.clamp(0, CONSUMER_PROTOCOL_VERSION_MAX);
-    decode_body(&CONSUMER_PROTOCOL, api, version, bytes.slice(prefix.at()..))
+    decode_body(
+        &CONSUMER_PROTOCOL,
+        api,
+        version,
+        bytes.slice(prefix.position()..),
+    )
 }
 
 fn decode_body<T: Decodable>(
@@ -118,7 +128,7 @@ fn prevalidate(
         .schema(api, version)
         .ok_or(WireError::UnsupportedVersion { api, version })?;
     let limit = decoded_bytes_max(body.len()).min(DECODED_RESPONSE_BYTES_MAX);
-    let mut reader = Reader::new(&body, limit);
+    let mut reader = Reader::with_limit(&body, limit);
     if walk::is_canonical(schema, &mut reader)? {
         return Ok(body);
     }

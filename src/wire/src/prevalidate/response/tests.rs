@@ -4,9 +4,9 @@ use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages;
 use kafka_protocol::protocol::Message;
 use proptest::prelude::*;
+use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::*;
-use crate::error::MalformedReason;
 use crate::prevalidate::generate;
 use crate::testing::{TestRng, mutate};
 
@@ -105,7 +105,7 @@ fn assert_bounded(bytes: Vec<u8>, decode: impl FnOnce(&Bytes) -> Result<(), Wire
     let allocated = allocation_counter::measure(|| result = decode(&bytes));
     // If `kafka-protocol` rejects a body that prevalidation accepted, the two parse it differently.
     assert!(
-        matches!(result, Ok(()) | Err(WireError::Malformed { .. })),
+        matches!(result, Ok(()) | Err(WireError::Malformed(_))),
         "{result:?} for {bytes:?}"
     );
     let limit = decoded_bytes_max(bytes.len()) as u64;
@@ -145,10 +145,10 @@ fn forged_count_is_rejected() {
     let error = decode::<messages::ApiVersionsRequest>(0, &frame).unwrap_err();
     assert!(matches!(
         error,
-        WireError::Malformed {
-            problem: MalformedReason::CountTooLarge { .. },
+        WireError::Malformed(DecodeError {
+            reason: MalformedReason::CountTooLarge { .. },
             ..
-        }
+        })
     ));
 }
 
@@ -168,7 +168,10 @@ fn long_response_cannot_exceed_the_absolute_limit() {
     frame.put_bytes(0, 8 * count);
     let error = decode::<messages::ListGroupsRequest>(0, &frame.freeze()).unwrap_err();
     let limit = DECODED_RESPONSE_BYTES_MAX;
-    assert_eq!(error, MalformedReason::DecodedTooLarge { limit }.at(6));
+    assert_eq!(
+        error,
+        MalformedReason::DecodedTooLarge { limit }.at(6).into()
+    );
 }
 
 #[test]
