@@ -21,12 +21,12 @@ pub mod api_versions;
 mod downgrade;
 pub mod error;
 pub mod fetch;
+mod fields;
 pub mod frame;
 pub mod header;
 pub mod markers;
 mod offsets;
 pub mod prevalidate;
-mod primitives;
 pub mod produce;
 mod request;
 pub mod response;
@@ -36,8 +36,8 @@ mod testing;
 
 pub use api::{ApiKey, Request, Response};
 pub use error::WireError;
+pub use fields::{BorrowedTopicRef, NodeEndpoint, TopicRef};
 pub use header::{RequestFrame, RequestHeader};
-pub use primitives::{BorrowedTopicRef, NodeEndpoint, TopicRef};
 
 pub use response::{Encoded, MeasuredResponse, encode_response};
 

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::error::WireError;
+use crate::fields::read_str;
 use crate::header::RequestHeader;
 use crate::messages::WriteTxnMarkersResponse;
 use crate::prevalidate;
-use crate::primitives::read_str;
 use crate::response::{self, Encoded};
 use kafka_protocol::protocol::StrBytes;
 

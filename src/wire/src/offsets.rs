@@ -6,6 +6,7 @@ use tailwater_codec::kafka::{LengthEncoding, Reader};
 use uuid::Uuid;
 
 use crate::error::WireError;
+use crate::fields::{read_nullable_str, read_str};
 use crate::header::RequestHeader;
 use crate::messages as m;
 use crate::messages::offset_commit_request::{
@@ -13,7 +14,6 @@ use crate::messages::offset_commit_request::{
 };
 use crate::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
 use crate::prevalidate::{self, decoded_bytes_max};
-use crate::primitives::{read_nullable_str, read_str};
 use crate::request::by_codec;
 
 /// The first version that identifies topics by ID.

@@ -7,8 +7,8 @@ use tailwater_codec::DecodeError;
 use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::error::WireError;
+use crate::fields::{TopicRef, read_nullable_str, read_str, read_topic};
 use crate::prevalidate::decoded_bytes_max;
-use crate::primitives::{TopicRef, read_nullable_str, read_str, read_topic};
 
 /// A fetch request. Its strings are slices of the request frame; copy any that must outlive the request.
 #[derive(Debug, Clone, PartialEq)]

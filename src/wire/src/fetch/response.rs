@@ -6,10 +6,10 @@ use tailwater_codec::kafka::{LengthEncoding, Write};
 
 use super::request::TOPIC_IDS_FROM;
 use crate::error::WireError;
-use crate::header::RequestHeader;
-use crate::primitives::{
+use crate::fields::{
     BorrowedTopicRef, NodeEndpoint, TopicRef, put_current_leader, put_node_endpoints, put_topic,
 };
+use crate::header::RequestHeader;
 use crate::produce::CurrentLeader;
 use crate::response::{Encoded, set_length};
 

@@ -10,8 +10,8 @@ use uuid::Uuid;
 
 use super::*;
 use crate::api::ApiKey;
+use crate::fields::{NodeEndpoint, TopicRef};
 use crate::prevalidate::{self, generate::request_body};
-use crate::primitives::{NodeEndpoint, TopicRef};
 use crate::produce::CurrentLeader;
 use crate::testing::{TestRng, header, mutate};
 use crate::{Encoded, Response, encode_response};

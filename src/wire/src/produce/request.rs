@@ -6,8 +6,8 @@ use smallvec::SmallVec;
 use tailwater_codec::kafka::{LengthEncoding, Reader};
 
 use crate::error::WireError;
+use crate::fields::{TopicRef, read_nullable_str, read_topic};
 use crate::prevalidate::decoded_bytes_max;
-use crate::primitives::{TopicRef, read_nullable_str, read_topic};
 
 /// A produce request. Topic names and records are slices of the request frame and keep it alive. The common case of one
 /// topic with one partition needs no heap allocation.

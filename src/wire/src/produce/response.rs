@@ -7,10 +7,8 @@ use kafka_protocol::protocol::StrBytes;
 use tailwater_codec::kafka::{LengthEncoding, Write, truncate_str};
 
 use super::request::TOPIC_IDS_FROM;
+use crate::fields::{NodeEndpoint, TopicRef, put_current_leader, put_node_endpoints, put_topic};
 use crate::header::RequestHeader;
-use crate::primitives::{
-    NodeEndpoint, TopicRef, put_current_leader, put_node_endpoints, put_topic,
-};
 use crate::response::{Encoded, set_length};
 
 /// A produce response. Fields that the request's version lacks are omitted when encoding.

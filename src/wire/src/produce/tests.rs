@@ -12,8 +12,8 @@ use uuid::Uuid;
 use super::*;
 use crate::api::ApiKey;
 use crate::error::WireError;
+use crate::fields::{NodeEndpoint, TopicRef};
 use crate::prevalidate::{self, generate::request_body};
-use crate::primitives::{NodeEndpoint, TopicRef};
 use crate::testing::{TestRng, header, mutate};
 use crate::{Response, encode_response};
 
