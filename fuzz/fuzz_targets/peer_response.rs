@@ -6,12 +6,13 @@
 use bytes::Bytes;
 use kafka_protocol::messages;
 use libfuzzer_sys::fuzz_target;
+use tailwater_codec::consumer_protocol::{Assignment, ElementBudget, Subscription};
 use tailwater_fuzz::memory::bounded;
 use tailwater_fuzz::request::row;
 use tailwater_wire::prevalidate::{decoded_bytes_max, response};
 use tailwater_wire::{ApiKey, WireError};
 
-fn decode_all(api: ApiKey, version: i16, frame: &Bytes) -> [Result<(), WireError>; 3] {
+fn decode_all(api: ApiKey, version: i16, frame: &Bytes) -> Result<(), WireError> {
     macro_rules! decode {
         ($($api:ident $request:ident,)*) => {
             match api {
@@ -72,11 +73,9 @@ fn decode_all(api: ApiKey, version: i16, frame: &Bytes) -> [Result<(), WireError
         ConsumerGroupDescribe ConsumerGroupDescribeRequest,
         DescribeTopicPartitions DescribeTopicPartitionsRequest,
     };
-    [
-        decoded,
-        response::decode_subscription(frame).map(drop),
-        response::decode_assignment(frame).map(drop),
-    ]
+    let _ = Subscription::decode(frame, &mut ElementBudget::for_member());
+    let _ = Assignment::decode(frame, &mut ElementBudget::for_member());
+    decoded
 }
 
 fuzz_target!(init: {
@@ -89,7 +88,6 @@ fuzz_target!(init: {
     let (api, version) = row([k, l], [v, w]);
     let frame = Bytes::copy_from_slice(frame);
     let limit = decoded_bytes_max(frame.len());
-    for result in bounded("decoding", limit, || decode_all(api, version, &frame)) {
-        assert!(!matches!(result, Err(WireError::Decode { .. })), "{result:?}");
-    }
+    let result = bounded("decoding", limit, || decode_all(api, version, &frame));
+    assert!(!matches!(result, Err(WireError::Decode { .. })), "{result:?}");
 });

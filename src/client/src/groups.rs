@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, DescribeGroupsRequest, GroupId,
     ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
 };
-use tailwater_wire::prevalidate::response::decode_assignment;
+use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
 
 use crate::client::{text, topic_name};
 use crate::{Client, Error, OffsetQuery, Runtime};
@@ -87,12 +87,12 @@ impl Lag {
     }
 }
 
-/// Decodes the partitions of a classic-protocol member assignment.
+/// Decodes the partitions of a classic-protocol member assignment. A malformed one has none.
 pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
-    let assignment = decode_assignment(bytes).unwrap_or_default();
-    let topics = assignment.assigned_partitions.into_iter();
+    let assignment = Assignment::decode(bytes, &mut ElementBudget::for_member());
+    let topics = assignment.unwrap_or_default().partitions.into_iter();
     topics
-        .flat_map(|topic| partitions_of(&topic.topic, topic.partitions))
+        .flat_map(|(topic, partitions)| partitions_of(&topic, partitions))
         .collect()
 }
 

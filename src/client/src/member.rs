@@ -7,11 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use kafka_protocol::messages::consumer_protocol_assignment::{
-    ConsumerProtocolAssignment, TopicPartition,
-};
-use kafka_protocol::messages::consumer_protocol_subscription::ConsumerProtocolSubscription;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
@@ -19,10 +14,12 @@ use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
-use kafka_protocol::protocol::{Encodable, StrBytes};
-use tailwater_wire::prevalidate::response::decode_subscription;
+use kafka_protocol::protocol::StrBytes;
+use tailwater_codec::consumer_protocol::{
+    Assignment, ElementBudget, NamedPartitions, Subscription,
+};
 
-use crate::client::{text, topic_name};
+use crate::client::text;
 use crate::consumer::{Consumer, Fetched, Start};
 use crate::groups::{Committed, assigned};
 use crate::{Client, Error, Runtime};
@@ -39,6 +36,9 @@ const ILLEGAL_GENERATION: i16 = 22;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 const REBALANCE_IN_PROGRESS: i16 = 27;
 const MEMBER_ID_REQUIRED: i16 = 79;
+
+/// The version of the subscriptions and assignments that are sent. Every client can read it.
+const CONSUMER_PROTOCOL_VERSION: i16 = 0;
 
 /// The only supported assignor.
 const RANGE: &str = "range";
@@ -268,9 +268,11 @@ impl<R: Runtime> Member<R> {
 
     async fn join_once(&mut self) -> Result<Vec<(Arc<str>, i32)>, Error> {
         let group = self.group.clone();
-        let topics = self.topics.iter().map(|topic| text(topic)).collect();
-        let subscription = ConsumerProtocolSubscription::default().with_topics(topics);
-        let metadata = versioned(&subscription);
+        let subscription = Subscription {
+            topics: self.topics.clone(),
+            ..Subscription::default()
+        };
+        let metadata = subscription.encode(CONSUMER_PROTOCOL_VERSION);
         let joined = loop {
             let request = |version| {
                 let protocol = JoinGroupRequestProtocol::default()
@@ -331,13 +333,14 @@ impl<R: Runtime> Member<R> {
     ) -> Result<Vec<SyncGroupRequestAssignment>, Error> {
         let mut wanted: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for member in members {
-            let subscription = decode_subscription(&member.metadata).unwrap_or_default();
-            for topic in subscription.topics {
+            let subscription =
+                Subscription::decode(&member.metadata, &mut ElementBudget::for_member());
+            for topic in subscription.unwrap_or_default().topics {
                 let of_topic = wanted.entry(topic.to_string()).or_default();
                 of_topic.insert(&member.member_id);
             }
         }
-        let mut given: BTreeMap<&str, Vec<TopicPartition>> = BTreeMap::new();
+        let mut assignments: BTreeMap<&str, NamedPartitions> = BTreeMap::new();
         for (name, of_topic) in &wanted {
             let client = self.consumer.client();
             let cluster = client.describe(Some(&[name])).await?;
@@ -350,18 +353,17 @@ impl<R: Runtime> Member<R> {
                 let partitions = range
                     .filter_map(|index| i32::try_from(index).ok())
                     .collect();
-                let part = TopicPartition::default()
-                    .with_topic(topic_name(name))
-                    .with_partitions(partitions);
-                given.entry(member).or_default().push(part);
+                assignments
+                    .entry(member)
+                    .or_default()
+                    .push((name.as_str().into(), partitions));
             }
         }
         let assignment = |member: &JoinGroupResponseMember| {
-            let parts = given.remove(&*member.member_id).unwrap_or_default();
-            let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(parts);
+            let partitions = assignments.remove(&*member.member_id).unwrap_or_default();
             SyncGroupRequestAssignment::default()
                 .with_member_id(member.member_id.clone())
-                .with_assignment(versioned(&assignment))
+                .with_assignment(Assignment::encode(CONSUMER_PROTOCOL_VERSION, &partitions))
         };
         Ok(members.iter().map(assignment).collect())
     }
@@ -383,15 +385,6 @@ fn ranges(partitions: usize, members: usize) -> impl Iterator<Item = std::ops::R
         *from = range.end;
         Some(range)
     })
-}
-
-/// Encodes a consumer protocol message with its version prefix.
-fn versioned(message: &impl Encodable) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_i16(0);
-    let encoded = message.encode(&mut bytes, 0);
-    encoded.expect("version 0 can encode topics and partitions");
-    bytes.freeze()
 }
 
 #[cfg(test)]

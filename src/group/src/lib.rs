@@ -37,7 +37,6 @@ mod testing;
 mod timers;
 
 pub use assignor::{Assignor, Partitions, Subscriber};
-pub use classic::subscribed_topics;
 pub use config::{GroupConfig, MigrationPolicy};
 pub use coordinator::GroupCoordinatorShard;
 pub use error::GroupError;

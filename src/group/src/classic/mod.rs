@@ -30,7 +30,6 @@ use crate::step::Step;
 pub(crate) use join::reject as reject_join;
 pub(crate) use member::Member;
 pub(crate) use subscription::CONSUMER;
-pub use subscription::subscribed_topics;
 
 /// The state of a classic group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

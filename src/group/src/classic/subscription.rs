@@ -1,11 +1,10 @@
-//! Extracts topic names from `ConsumerProtocolSubscription` metadata, as Kafka's coordinator does. Every version begins
-//! with the fields of version 0.
+//! The topics to which a classic group's members subscribe, from their `ConsumerProtocolSubscription` metadata.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Reader, RecordError};
+use tailwater_codec::consumer_protocol::{TopicList, declared_topic_count};
 
 /// The protocol type of consumers.
 pub(crate) const CONSUMER: &str = "consumer";
@@ -17,65 +16,29 @@ const NAMES_MAX: usize = 100_000;
 /// Returns the union of the topics in the members' metadata. Returns `None` if metadata is malformed or exceeds
 /// [`NAMES_MAX`]; the group then counts as subscribed to every topic.
 pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<Arc<str>>> {
-    let mut lists: BTreeMap<Bytes, usize> = BTreeMap::new();
-    for metadata in metadata {
-        let (names, count) = names(&metadata).ok()?;
-        lists.insert(names, count);
-    }
-    if lists.values().sum::<usize>() > NAMES_MAX {
+    let metadata: Vec<Bytes> = metadata.collect();
+    let lists = metadata
+        .iter()
+        .map(|metadata| TopicList::find(metadata).ok());
+    let lists: BTreeSet<TopicList<'_>> = lists.collect::<Option<_>>()?;
+    if lists.iter().map(TopicList::count).sum::<usize>() > NAMES_MAX {
         return None;
     }
     let mut topics = BTreeSet::new();
-    for (names, count) in lists {
-        let mut reader = Reader::new(&names);
-        for _ in 0..count {
-            topics.insert(reader.string().ok()?);
-        }
+    for name in lists.into_iter().flat_map(TopicList::names) {
+        topics.insert(Arc::from(name.ok()?));
     }
     Some(topics)
-}
-
-/// Iterates over the topic names in a JoinGroup's protocol metadata (`ConsumerProtocolSubscription`),
-/// up to the first malformed one.
-pub fn subscribed_topics(metadata: &[u8]) -> impl Iterator<Item = &str> {
-    let mut reader = Reader::new(metadata);
-    let count = reader.i16().and_then(|_| reader.count()).unwrap_or(0);
-    (0..count).map_while(move |_| {
-        let length = usize::try_from(reader.i16().ok()?).ok()?;
-        std::str::from_utf8(reader.take(length).ok()?).ok()
-    })
-}
-
-/// Returns the encoded topic list in a member's metadata, and the number of names in it.
-fn names(metadata: &Bytes) -> Result<(Bytes, usize), RecordError> {
-    let mut reader = Reader::new(metadata);
-    let _version = reader.i16()?;
-    let count = reader.count()?;
-    let from = metadata.len() - reader.rest();
-    for _ in 0..count {
-        let len = usize::try_from(reader.i16()?).map_err(|_| RecordError::Malformed {
-            what: "null string",
-        })?;
-        reader.take(len)?;
-    }
-    let upto = metadata.len() - reader.rest();
-    let user_data = reader.i32()?;
-    if let Ok(len) = usize::try_from(user_data) {
-        reader.take(len)?;
-    }
-    Ok((metadata.slice(from..upto), count))
 }
 
 /// The memory overhead of one stored topic name.
 pub(super) const NAME_BYTES: u64 = 64;
 
-/// Returns an upper bound on the memory needed to store the topics of any one of these protocols. Each name takes at
-/// least two bytes of metadata. The bound may be too high for metadata of other protocol types.
+/// Returns an upper bound on the memory needed to store the topics of any one of these protocols. The bound may be too
+/// high for metadata of other protocol types.
 pub(super) fn bytes_max(protocols: &[(Arc<str>, Bytes)]) -> u64 {
     let names = protocols.iter().map(|(_, metadata)| {
-        let mut reader = Reader::new(metadata);
-        let count = reader.i16().and_then(|_| reader.count()).unwrap_or(0);
-        let count = count.min(metadata.len() / 2).min(NAMES_MAX) as u64;
+        let count = declared_topic_count(metadata).min(NAMES_MAX) as u64;
         if count == 0 {
             return 0;
         }

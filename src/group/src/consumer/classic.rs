@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Reader, Record, Topics};
+use tailwater_codec::consumer_protocol::{
+    self, Assignment, ElementBudget, NamedPartitions, Subscription,
+};
+use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
-use super::consumer_protocol::{
-    self, ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription,
-};
 use super::group::{ConsumerGroup, after};
 use super::heartbeat::{Context, ProtocolChange, ResolvedMember, sorted};
 use super::member::{Member, MemberState, named};
@@ -338,14 +338,13 @@ pub(super) fn embedded_assignment(member: &Member, topics: &dyn Topics) -> Bytes
         .into_iter()
         .map(|(_, name, partitions)| (name, partitions))
         .collect();
-    EmbeddedAssignment::encode(version_of(member), &partitions)
+    Assignment::encode(version_of(member), &partitions)
 }
 
 /// Returns the version of a member's subscription, or 0 if it cannot be decoded.
 fn version_of(member: &Member) -> i16 {
     let metadata = classic_of(member).protocols.first();
-    let version =
-        metadata.and_then(|(_, bytes)| consumer_protocol::version(&mut Reader::new(bytes)).ok());
+    let version = metadata.and_then(|(_, bytes)| consumer_protocol::version(bytes).ok());
     version.unwrap_or(0)
 }
 

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tailwater_codec::consumer_protocol::{Assignment, ElementBudget, Subscription};
 use tailwater_coordinator::Record;
 
 use super::classic::embedded_assignment;
-use super::consumer_protocol::{ElementBudget, EmbeddedAssignment, Subscription};
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::heartbeat::sorted;
@@ -153,7 +153,7 @@ fn upgrade_member(
         .map(|(_, metadata)| metadata.clone())
         .unwrap_or_default();
     let subscription = Subscription::decode(&metadata, budget).map_err(malformed)?;
-    let assignment = EmbeddedAssignment::decode(&classic.assignment, budget).map_err(malformed)?;
+    let assignment = Assignment::decode(&classic.assignment, budget).map_err(malformed)?;
     if assignment.has_user_data {
         let why = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
         return Err(upgrade_error(&state.group, why));

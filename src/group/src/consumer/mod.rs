@@ -9,7 +9,6 @@
 //! is fenced. Epochs never decrease.
 
 mod classic;
-mod consumer_protocol;
 mod convert;
 mod describe;
 mod group;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_codec::consumer_protocol::{Assignment, ElementBudget, Subscription};
 use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
-use super::consumer_protocol::{ElementBudget, EmbeddedAssignment, Subscription};
 use super::group::ConsumerGroup;
 use super::heartbeat::{Context, ProtocolChange, check_heartbeat};
 use super::tests::TestTopics;
@@ -109,7 +109,7 @@ struct World {
 }
 
 fn held(topics: &dyn Topics, bytes: &[u8]) -> Held {
-    let assignment = EmbeddedAssignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
+    let assignment = Assignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
     let lists = assignment.partitions.into_iter();
     lists
         .flat_map(|(name, list)| {
@@ -300,7 +300,12 @@ impl World {
         let owned = owned
             .map(|(topic, list)| (Arc::from(self.topics.name_of(topic).unwrap()), list))
             .collect();
-        let metadata = Subscription::encode(&client.topics, &owned);
+        let subscription = Subscription {
+            topics: client.topics.clone(),
+            owned,
+            rack: None,
+        };
+        let metadata = subscription.encode(1);
         let request = JoinGroup {
             group,
             identity: Identity {

@@ -1,10 +1,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tailwater_codec::consumer_protocol::{
+    Assignment, ElementBudget, NamedPartitions, Subscription,
+};
 use tailwater_coordinator::{CoordinatorShard, ReplyTo, TopicInfo, Topics};
 use uuid::Uuid;
 
-use super::consumer_protocol::{ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription};
 use crate::testing::{Harness, join, leave, simple_commit, sync, to_commit};
 use crate::{
     CommitOffsets, ConsumerDescription, ConsumerHeartbeat, ConsumerHeartbeatReply, FetchOffsets,
@@ -141,7 +143,7 @@ impl Harness {
         let joined = self.classic_joins(&id, &[]);
         let all: NamedPartitions = vec![("alpha".into(), vec![0, 1, 2, 3])];
         let mut request = sync("g", joined.generation, &id, &[]);
-        request.assignments = vec![(id.clone(), EmbeddedAssignment::encode(1, &all))];
+        request.assignments = vec![(id.clone(), Assignment::encode(1, &all))];
         assert!(matches!(
             self.call(Request::Sync(request)),
             Reply::Synced(Ok(_))
@@ -158,14 +160,19 @@ impl Harness {
 }
 
 fn partitions(bytes: &[u8]) -> Vec<i32> {
-    let assignment = EmbeddedAssignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
+    let assignment = Assignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
     let lists = assignment.partitions.into_iter();
     lists.flat_map(|(_, list)| list).collect()
 }
 
 fn classic_join(member: &str, owned: &[i32]) -> JoinGroup {
     let owned: NamedPartitions = vec![("alpha".into(), owned.to_vec())];
-    let metadata = Subscription::encode(&["alpha".into()], &owned);
+    let subscription = Subscription {
+        topics: vec!["alpha".into()],
+        owned,
+        rack: None,
+    };
+    let metadata = subscription.encode(1);
     JoinGroup {
         protocols: vec![("range".into(), metadata)],
         ..join("g", member)

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_group::{
-    GroupError, JoinGroup, Joined, JoinedMember, Reply, Request, subscribed_topics,
-};
+use tailwater_codec::consumer_protocol::subscribed_topics;
+use tailwater_group::{GroupError, JoinGroup, Joined, JoinedMember, Reply, Request};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::yield_now;
 use tailwater_wire::Response;

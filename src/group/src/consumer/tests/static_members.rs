@@ -17,7 +17,7 @@ fn static_group(harness: &mut Harness) -> (Arc<str>, i32) {
     let all: NamedPartitions = vec![("alpha".into(), vec![0, 1, 2, 3])];
     let mut request = sync("g", joined.generation, &joined.member, &[]);
     request.instance = Some("i".into());
-    request.assignments = vec![(joined.member.clone(), EmbeddedAssignment::encode(1, &all))];
+    request.assignments = vec![(joined.member.clone(), Assignment::encode(1, &all))];
     assert!(matches!(
         harness.call(Request::Sync(request)),
         Reply::Synced(Ok(_))

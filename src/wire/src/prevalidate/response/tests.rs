@@ -99,7 +99,6 @@ fn frame(api: ApiKey, version: i16, body: &[u8]) -> Vec<u8> {
 
 fn assert_bounded(bytes: Vec<u8>, decode: impl FnOnce(&Bytes) -> Result<(), WireError>) {
     LazyLock::force(&RESPONSE_SCHEMAS);
-    LazyLock::force(&CONSUMER_PROTOCOL);
     let bytes = Bytes::from(bytes);
     let mut result = Ok(());
     let allocated = allocation_counter::measure(|| result = decode(&bytes));
@@ -195,22 +194,6 @@ proptest! {
             let mut frame = frame(api, version, &body);
             mutate(&mut frame, &mut rng);
             assert_bounded(frame, |frame| (codec(api).decode)(version, frame));
-        }
-    }
-
-    #[test]
-    fn mutated_consumer_protocol_messages_are_decoded_within_the_limit(seed in any::<u64>()) {
-        let mut rng = TestRng(seed);
-        for (api, version) in CONSUMER_PROTOCOL.rows() {
-            let decode = |bytes: &Bytes| match api {
-                ApiKey::JoinGroup => decode_subscription(bytes).map(drop),
-                _ => decode_assignment(bytes).map(drop),
-            };
-            let body = generate::body(CONSUMER_PROTOCOL.schema(api, version).unwrap(), &mut rng);
-            let mut bytes = [&version.to_be_bytes()[..], &body].concat();
-            prop_assert_eq!(decode(&bytes.clone().into()), Ok(()));
-            mutate(&mut bytes, &mut rng);
-            assert_bounded(bytes, decode);
         }
     }
 }
