@@ -4,78 +4,17 @@
 #![no_main]
 
 use bytes::Bytes;
-use kafka_protocol::messages;
 use libfuzzer_sys::fuzz_target;
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget, Subscription};
 use tailwater_fuzz::memory::bounded;
 use tailwater_fuzz::request::row;
-use tailwater_wire::prevalidate::{decoded_bytes_max, response};
+use tailwater_wire::prevalidate::decoded_bytes_max;
 use tailwater_wire::{ApiKey, WireError};
 
 fn decode_all(api: ApiKey, version: i16, frame: &Bytes) -> Result<(), WireError> {
-    macro_rules! decode {
-        ($($api:ident $request:ident,)*) => {
-            match api {
-                $(ApiKey::$api => response::decode::<messages::$request>(version, frame).map(drop),)*
-            }
-        };
-    }
-    let decoded = decode! {
-        Produce ProduceRequest,
-        Fetch FetchRequest,
-        ListOffsets ListOffsetsRequest,
-        Metadata MetadataRequest,
-        OffsetCommit OffsetCommitRequest,
-        OffsetFetch OffsetFetchRequest,
-        FindCoordinator FindCoordinatorRequest,
-        JoinGroup JoinGroupRequest,
-        Heartbeat HeartbeatRequest,
-        LeaveGroup LeaveGroupRequest,
-        SyncGroup SyncGroupRequest,
-        DescribeGroups DescribeGroupsRequest,
-        ListGroups ListGroupsRequest,
-        SaslHandshake SaslHandshakeRequest,
-        ApiVersions ApiVersionsRequest,
-        CreateTopics CreateTopicsRequest,
-        DeleteTopics DeleteTopicsRequest,
-        DeleteRecords DeleteRecordsRequest,
-        InitProducerId InitProducerIdRequest,
-        OffsetForLeaderEpoch OffsetForLeaderEpochRequest,
-        AddPartitionsToTxn AddPartitionsToTxnRequest,
-        AddOffsetsToTxn AddOffsetsToTxnRequest,
-        EndTxn EndTxnRequest,
-        WriteTxnMarkers WriteTxnMarkersRequest,
-        TxnOffsetCommit TxnOffsetCommitRequest,
-        DescribeAcls DescribeAclsRequest,
-        CreateAcls CreateAclsRequest,
-        DeleteAcls DeleteAclsRequest,
-        DescribeConfigs DescribeConfigsRequest,
-        AlterConfigs AlterConfigsRequest,
-        DescribeLogDirs DescribeLogDirsRequest,
-        SaslAuthenticate SaslAuthenticateRequest,
-        CreatePartitions CreatePartitionsRequest,
-        CreateDelegationToken CreateDelegationTokenRequest,
-        RenewDelegationToken RenewDelegationTokenRequest,
-        ExpireDelegationToken ExpireDelegationTokenRequest,
-        DescribeDelegationToken DescribeDelegationTokenRequest,
-        DeleteGroups DeleteGroupsRequest,
-        IncrementalAlterConfigs IncrementalAlterConfigsRequest,
-        OffsetDelete OffsetDeleteRequest,
-        DescribeClientQuotas DescribeClientQuotasRequest,
-        AlterClientQuotas AlterClientQuotasRequest,
-        DescribeUserScramCredentials DescribeUserScramCredentialsRequest,
-        AlterUserScramCredentials AlterUserScramCredentialsRequest,
-        DescribeCluster DescribeClusterRequest,
-        DescribeProducers DescribeProducersRequest,
-        DescribeTransactions DescribeTransactionsRequest,
-        ListTransactions ListTransactionsRequest,
-        ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest,
-        ConsumerGroupDescribe ConsumerGroupDescribeRequest,
-        DescribeTopicPartitions DescribeTopicPartitionsRequest,
-    };
     let _ = Subscription::decode(frame, &mut ElementBudget::for_member());
     let _ = Assignment::decode(frame, &mut ElementBudget::for_member());
-    decoded
+    (api.response_codec().decode)(version, frame)
 }
 
 fuzz_target!(init: {

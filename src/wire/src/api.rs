@@ -6,6 +6,8 @@
 
 use bytes::Bytes;
 
+#[cfg(any(test, feature = "fuzzing"))]
+use crate::prevalidate::response::by_key::ResponseCodec;
 use crate::{
     Encoded, RequestHeader, WireError, markers, messages as m, offsets, request, response,
 };
@@ -96,6 +98,14 @@ macro_rules! api_table {
             pub const fn name(self) -> &'static str {
                 match self {
                     $(ApiKey::$name => stringify!($name),)*
+                }
+            }
+
+            /// Returns the decoders of the API's response.
+            #[cfg(any(test, feature = "fuzzing"))]
+            pub fn response_codec(self) -> ResponseCodec {
+                match self {
+                    $(ApiKey::$name => ResponseCodec::of::<kafka_protocol::messages::$request>(),)*
                 }
             }
 

@@ -3,6 +3,8 @@
 //! A remote broker is as untrusted as a client. Its responses may reach the decoders of `kafka-protocol` only through
 //! this module. The schemas are in `responses.txt`.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod by_key;
 mod elements;
 #[cfg(test)]
 mod tests;

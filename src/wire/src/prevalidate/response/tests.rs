@@ -2,95 +2,12 @@
 
 use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages;
-use kafka_protocol::protocol::Message;
 use proptest::prelude::*;
 use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::*;
 use crate::prevalidate::generate;
 use crate::testing::{TestRng, mutate};
-
-/// kafka-protocol's view of one API's response.
-struct Codec {
-    versions: std::ops::RangeInclusive<i16>,
-    decode: fn(i16, &Bytes) -> Result<(), WireError>,
-    /// Decodes a trusted body, and returns how many bytes are left.
-    unread: fn(i16, Bytes) -> usize,
-}
-
-fn codec_of<Q: Request>() -> Codec {
-    Codec {
-        versions: Q::Response::VERSIONS.min..=Q::Response::VERSIONS.max,
-        decode: |version, frame| decode::<Q>(version, frame).map(drop),
-        unread: |version, mut body| {
-            Q::Response::decode(&mut body, version).unwrap();
-            body.len()
-        },
-    }
-}
-
-fn codec(api: ApiKey) -> Codec {
-    macro_rules! codecs {
-        ($($api:ident $request:ident,)*) => {
-            match api {
-                $(ApiKey::$api => codec_of::<messages::$request>(),)*
-            }
-        };
-    }
-    codecs! {
-        Produce ProduceRequest,
-        Fetch FetchRequest,
-        ListOffsets ListOffsetsRequest,
-        Metadata MetadataRequest,
-        OffsetCommit OffsetCommitRequest,
-        OffsetFetch OffsetFetchRequest,
-        FindCoordinator FindCoordinatorRequest,
-        JoinGroup JoinGroupRequest,
-        Heartbeat HeartbeatRequest,
-        LeaveGroup LeaveGroupRequest,
-        SyncGroup SyncGroupRequest,
-        DescribeGroups DescribeGroupsRequest,
-        ListGroups ListGroupsRequest,
-        SaslHandshake SaslHandshakeRequest,
-        ApiVersions ApiVersionsRequest,
-        CreateTopics CreateTopicsRequest,
-        DeleteTopics DeleteTopicsRequest,
-        DeleteRecords DeleteRecordsRequest,
-        InitProducerId InitProducerIdRequest,
-        OffsetForLeaderEpoch OffsetForLeaderEpochRequest,
-        AddPartitionsToTxn AddPartitionsToTxnRequest,
-        AddOffsetsToTxn AddOffsetsToTxnRequest,
-        EndTxn EndTxnRequest,
-        WriteTxnMarkers WriteTxnMarkersRequest,
-        TxnOffsetCommit TxnOffsetCommitRequest,
-        DescribeAcls DescribeAclsRequest,
-        CreateAcls CreateAclsRequest,
-        DeleteAcls DeleteAclsRequest,
-        DescribeConfigs DescribeConfigsRequest,
-        AlterConfigs AlterConfigsRequest,
-        DescribeLogDirs DescribeLogDirsRequest,
-        SaslAuthenticate SaslAuthenticateRequest,
-        CreatePartitions CreatePartitionsRequest,
-        CreateDelegationToken CreateDelegationTokenRequest,
-        RenewDelegationToken RenewDelegationTokenRequest,
-        ExpireDelegationToken ExpireDelegationTokenRequest,
-        DescribeDelegationToken DescribeDelegationTokenRequest,
-        DeleteGroups DeleteGroupsRequest,
-        IncrementalAlterConfigs IncrementalAlterConfigsRequest,
-        OffsetDelete OffsetDeleteRequest,
-        DescribeClientQuotas DescribeClientQuotasRequest,
-        AlterClientQuotas AlterClientQuotasRequest,
-        DescribeUserScramCredentials DescribeUserScramCredentialsRequest,
-        AlterUserScramCredentials AlterUserScramCredentialsRequest,
-        DescribeCluster DescribeClusterRequest,
-        DescribeProducers DescribeProducersRequest,
-        DescribeTransactions DescribeTransactionsRequest,
-        ListTransactions ListTransactionsRequest,
-        ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest,
-        ConsumerGroupDescribe ConsumerGroupDescribeRequest,
-        DescribeTopicPartitions DescribeTopicPartitionsRequest,
-    }
-}
 
 fn frame(api: ApiKey, version: i16, body: &[u8]) -> Vec<u8> {
     let tags = usize::from(api.response_header_is_flexible(version));
@@ -113,7 +30,7 @@ fn assert_bounded(bytes: Vec<u8>, decode: impl FnOnce(&Bytes) -> Result<(), Wire
 
 #[test]
 fn every_version_of_every_api_has_a_schema() {
-    let of_api = |api: &ApiKey| codec(*api).versions.zip(std::iter::repeat(*api));
+    let of_api = |api: &ApiKey| api.response_codec().versions.zip(std::iter::repeat(*api));
     let expected = ApiKey::ALL
         .iter()
         .flat_map(of_api)
@@ -127,10 +44,11 @@ fn schemas_agree_with_the_codec() {
     for (api, version) in RESPONSE_SCHEMAS.rows() {
         for _ in 0..50 {
             let body = generate::body(RESPONSE_SCHEMAS.schema(api, version).unwrap(), &mut rng);
-            let decoded = (codec(api).decode)(version, &frame(api, version, &body).into());
+            let decoded =
+                (api.response_codec().decode)(version, &frame(api, version, &body).into());
             assert_eq!(decoded, Ok(()), "{api:?} {version}");
             assert_eq!(
-                (codec(api).unread)(version, body.into()),
+                (api.response_codec().unread_bytes)(version, body.into()),
                 0,
                 "{api:?} {version}"
             );
@@ -178,7 +96,7 @@ fn densest_responses_are_decoded_within_the_limit() {
     for (api, version) in RESPONSE_SCHEMAS.rows() {
         let body = generate::dense(RESPONSE_SCHEMAS.schema(api, version).unwrap(), 5_000);
         assert_bounded(frame(api, version, &body), |frame| {
-            (codec(api).decode)(version, frame)
+            (api.response_codec().decode)(version, frame)
         });
     }
 }
@@ -193,7 +111,7 @@ proptest! {
             let body = generate::body(RESPONSE_SCHEMAS.schema(api, version).unwrap(), &mut rng);
             let mut frame = frame(api, version, &body);
             mutate(&mut frame, &mut rng);
-            assert_bounded(frame, |frame| (codec(api).decode)(version, frame));
+            assert_bounded(frame, |frame| (api.response_codec().decode)(version, frame));
         }
     }
 }
