@@ -5,17 +5,16 @@
 //! no clock, I/O or randomness, and can be rebuilt from its records alone. The broker's coordinator runtime
 //! (`broker/src/coordinator/`) drives it.
 //!
-//! This crate also has the common building blocks: timers, memory budgets, and the primitive types of Kafka's record
-//! formats.
+//! This crate also has the common building blocks: timers, memory budgets and record errors.
 
-mod fields;
 mod memory_budget;
+mod record;
 mod state_machine;
 mod timers;
 mod topics;
 
-pub use fields::{Reader, RecordError, Writer};
 pub use memory_budget::{MemoryBudget, MemoryLimitExceeded};
+pub use record::{RecordError, record_buffer};
 pub use state_machine::{
     CoordinatorError, CoordinatorResult, CoordinatorShard, Record, ReplyTo, StepContext,
 };

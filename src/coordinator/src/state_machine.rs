@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::fields::RecordError;
 use crate::memory_budget::MemoryBudget;
+use crate::record::RecordError;
 use crate::topics::Topics;
 
 /// Inputs to one state machine step: the current time, a random ID and the remaining memory budget. The caller supplies

@@ -4,8 +4,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tailwater_coordinator::{Reader, Record, RecordError, Writer};
+use bytes::{BufMut, Bytes};
+use tailwater_codec::kafka::LengthEncoding::{self, Compact, Fixed};
+use tailwater_codec::kafka::{Reader, Write};
+use tailwater_codec::{DecodeError, MalformedReason};
+use tailwater_coordinator::{Record, RecordError, record_buffer};
 
 use crate::metadata::{NONE, State, TransactionMetadata};
 use crate::request::Partitions;
@@ -19,9 +22,9 @@ const NEXT_ID: u32 = 1;
 const CLIENT_VERSION: u32 = 2;
 
 fn key(id: &str) -> Bytes {
-    let mut writer = Writer::new(KEY_VERSION);
-    writer.string(id);
-    writer.finish()
+    let mut buffer = record_buffer(KEY_VERSION);
+    buffer.put_str(Fixed, id);
+    buffer.into()
 }
 
 /// Builds the tombstone for a transactional ID.
@@ -34,24 +37,23 @@ pub(crate) fn tombstone(id: &str) -> Record {
 
 /// Encodes the metadata of a transactional ID as a record.
 pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
-    let mut w = Writer::new(VALUE_VERSION);
-    w.i64(metadata.producer_id);
-    w.i16(metadata.epoch);
-    w.i32(metadata.timeout_ms);
-    w.i8(metadata.state.code());
+    let mut buffer = record_buffer(VALUE_VERSION);
+    buffer.put_i64(metadata.producer_id);
+    buffer.put_i16(metadata.epoch);
+    buffer.put_i32(metadata.timeout_ms);
+    buffer.put_i8(metadata.state.code());
     if metadata.state == State::Empty {
-        w.uvarint(0);
+        buffer.put_null_array(Compact);
     } else {
-        w.compact_count(metadata.partitions.len());
+        buffer.put_count(Compact, metadata.partitions.len());
         for (topic, partitions) in &metadata.partitions {
-            w.compact_string(topic);
-            let partitions: Vec<i32> = partitions.iter().copied().collect();
-            w.compact_i32s(&partitions);
-            w.tags(&[]);
+            buffer.put_str(Compact, topic);
+            buffer.put_array(Compact, partitions.iter().copied(), Vec::put_i32);
+            buffer.put_no_tags(Compact);
         }
     }
-    w.i64(metadata.updated_ms);
-    w.i64(metadata.started_ms);
+    buffer.put_i64(metadata.updated_ms);
+    buffer.put_i64(metadata.started_ms);
     let (previous, next) = (metadata.previous_id, metadata.next_id);
     let (previous, next) = (previous.to_be_bytes(), next.to_be_bytes());
     let version = metadata.version.to_be_bytes();
@@ -65,10 +67,10 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
     if metadata.version != 0 {
         tags.push((CLIENT_VERSION, &version));
     }
-    w.tags(&tags);
+    buffer.put_tags(&tags);
     Record {
         key: key(id),
-        value: Some(w.finish()),
+        value: Some(buffer.into()),
     }
 }
 
@@ -76,63 +78,53 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
 pub(crate) fn id_of(key: &[u8]) -> Result<Option<Arc<str>>, RecordError> {
     let mut reader = Reader::new(key);
     match reader.i16()? {
-        KEY_VERSION => reader.string().map(Some),
+        KEY_VERSION => Ok(Some(reader.str(Fixed)?.into())),
         _ => Ok(None),
     }
 }
 
 pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
-    let mut r = Reader::new(value);
-    let version = r.i16()?;
+    let mut reader = Reader::new(value);
+    let version = reader.i16()?;
     if !(0..=VALUE_VERSION).contains(&version) {
         let key = KEY_VERSION;
         return Err(RecordError::Version { key, version });
     }
-    let (producer_id, epoch, timeout_ms) = (r.i64()?, r.i16()?, r.i32()?);
-    let state = State::from_code(r.i8()?);
-    let state = state.ok_or(RecordError::Malformed {
-        what: "transaction state",
-    })?;
+    let (producer_id, epoch, timeout_ms) = (reader.i64()?, reader.i16()?, reader.i32()?);
+    let state = State::from_code(reader.i8()?);
+    let state = state.ok_or(reader.error(MalformedReason::Invalid("transaction state")))?;
     let mut metadata = TransactionMetadata {
         epoch,
         state,
-        partitions: partitions(&mut r, version)?,
+        partitions: read_partitions(&mut reader, LengthEncoding::of(version >= 1))?,
         ..TransactionMetadata::new(producer_id, timeout_ms)
     };
-    (metadata.updated_ms, metadata.started_ms) = (r.i64()?, r.i64()?);
+    (metadata.updated_ms, metadata.started_ms) = (reader.i64()?, reader.i64()?);
     if version >= 1 {
-        r.tags(|tag, field| {
+        reader.tagged(|reader, tag| {
             match tag {
-                PREVIOUS_ID => metadata.previous_id = field.i64()?,
-                NEXT_ID => metadata.next_id = field.i64()?,
-                CLIENT_VERSION => metadata.version = field.i16()?,
-                _ => {}
+                PREVIOUS_ID => metadata.previous_id = reader.i64()?,
+                NEXT_ID => metadata.next_id = reader.i64()?,
+                CLIENT_VERSION => metadata.version = reader.i16()?,
+                _ => return Ok(false),
             }
-            Ok(())
+            Ok(true)
         })?;
     }
     Ok(metadata)
 }
 
-fn partitions(r: &mut Reader<'_>, version: i16) -> Result<Partitions, RecordError> {
+fn read_partitions(
+    reader: &mut Reader<'_>,
+    lengths: LengthEncoding,
+) -> Result<Partitions, DecodeError> {
     let mut partitions = Partitions::new();
-    let topics = match version {
-        // A null array is treated as empty.
-        0 => usize::try_from(r.i32()?).unwrap_or(0),
-        _ => r.compact_count()?,
-    };
-    for _ in 0..topics {
-        let (topic, of_topic) = match version {
-            0 => {
-                let (topic, count) = (r.string()?, r.count()?);
-                (topic, r.elements(count, Reader::i32)?)
-            }
-            _ => (r.compact_string()?, r.compact_i32s()?),
-        };
-        if version >= 1 {
-            r.tags(|_, _| Ok(()))?;
-        }
-        partitions.insert(topic, of_topic.into_iter().collect());
+    // A null array is treated as empty.
+    for _ in 0..reader.nullable_count(lengths, 1, 0)?.unwrap_or(0) {
+        let topic = reader.str(lengths)?.into();
+        let indexes = reader.array(lengths, 4, Reader::i32)?;
+        reader.skip_tagged(lengths)?;
+        partitions.insert(topic, indexes.into_iter().collect());
     }
     Ok(partitions)
 }

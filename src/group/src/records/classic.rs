@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tailwater_coordinator::{Reader, Writer};
+use bytes::{BufMut, Bytes};
+use tailwater_codec::DecodeError;
+use tailwater_codec::kafka::LengthEncoding::{self, Compact, Fixed};
+use tailwater_codec::kafka::{Reader, Write};
+use tailwater_coordinator::record_buffer;
 use uuid::Uuid;
 
 use super::{RecordError, version};
@@ -32,11 +35,7 @@ impl OffsetValue {
         let version = version(&mut reader, 1, 4)?;
         let offset = reader.i64()?;
         let leader_epoch = if version >= 3 { reader.i32()? } else { -1 };
-        let metadata = if version >= 4 {
-            reader.compact_string()?
-        } else {
-            reader.string()?
-        };
+        let metadata = reader.str(LengthEncoding::of(version >= 4))?.into();
         let commit_ms = reader.i64()?;
         let mut expire_ms = match version {
             1 => Some(reader.i64()?).filter(|at| *at != -1),
@@ -44,13 +43,13 @@ impl OffsetValue {
         };
         let mut topic = Uuid::nil();
         if version >= 4 {
-            reader.tags(|tag, field| {
+            reader.tagged(|reader, tag| {
                 match tag {
-                    0 => topic = field.uuid()?,
-                    EXPIRE_MS_TAG => expire_ms = Some(field.i64()?),
-                    _ => {}
+                    0 => topic = reader.uuid()?,
+                    EXPIRE_MS_TAG => expire_ms = Some(reader.i64()?),
+                    _ => return Ok(false),
                 }
-                Ok(())
+                Ok(true)
             })?;
         }
         Ok(OffsetValue {
@@ -66,19 +65,19 @@ impl OffsetValue {
     /// Encodes version 4. Kafka writes version 1 for an offset with an expiry time, but that version
     /// has no topic id, so the offset could be mistaken for one of a re-created topic.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(4);
-        writer.i64(self.offset);
-        writer.i32(self.leader_epoch);
-        writer.compact_string(&self.metadata);
-        writer.i64(self.commit_ms);
+        let mut buffer = record_buffer(4);
+        buffer.put_i64(self.offset);
+        buffer.put_i32(self.leader_epoch);
+        buffer.put_str(Compact, &self.metadata);
+        buffer.put_i64(self.commit_ms);
         let topic = (0, &self.topic.as_bytes()[..]);
         let expire_ms = self.expire_ms.map(i64::to_be_bytes);
         match (&expire_ms, self.topic.is_nil()) {
-            (None, true) => writer.tags(&[]),
-            (None, false) => writer.tags(&[topic]),
-            (Some(expire_ms), _) => writer.tags(&[topic, (EXPIRE_MS_TAG, expire_ms)]),
+            (None, true) => buffer.put_no_tags(Compact),
+            (None, false) => buffer.put_tags(&[topic]),
+            (Some(expire_ms), _) => buffer.put_tags(&[topic, (EXPIRE_MS_TAG, expire_ms)]),
         }
-        writer.finish()
+        buffer.into()
     }
 }
 
@@ -113,18 +112,13 @@ impl GroupValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<GroupValue, RecordError> {
         let mut reader = Reader::new(bytes);
         let version = version(&mut reader, 2, 4)?;
-        let flexible = version >= 4;
-        let protocol_type = text(&mut reader, flexible)?;
+        let lengths = LengthEncoding::of(version >= 4);
+        let protocol_type = reader.str(lengths)?.into();
         let generation = reader.i32()?;
-        let protocol = nullable_text(&mut reader, flexible)?;
-        let leader = nullable_text(&mut reader, flexible)?;
+        let protocol = reader.nullable_str(lengths)?.map(Arc::from);
+        let leader = reader.nullable_str(lengths)?.map(Arc::from);
         let state_since_ms = if version >= 2 { reader.i64()? } else { -1 };
-        let count = if flexible {
-            reader.compact_count()?
-        } else {
-            reader.count()?
-        };
-        let members = reader.elements(count, |reader| MemberValue::decode(reader, version))?;
+        let members = reader.array(lengths, 1, |reader| MemberValue::decode(reader, version))?;
         Ok(GroupValue {
             protocol_type,
             generation,
@@ -137,38 +131,33 @@ impl GroupValue {
 
     /// Encodes version 3.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(3);
-        writer.string(&self.protocol_type);
-        writer.i32(self.generation);
-        writer.nullable_string(self.protocol.as_deref());
-        writer.nullable_string(self.leader.as_deref());
-        writer.i64(self.state_since_ms);
-        writer.count(self.members.len());
-        for member in &self.members {
-            member.encode(&mut writer);
-        }
-        writer.finish()
+        let mut buffer = record_buffer(3);
+        buffer.put_str(Fixed, &self.protocol_type);
+        buffer.put_i32(self.generation);
+        buffer.put_nullable_str(Fixed, self.protocol.as_deref());
+        buffer.put_nullable_str(Fixed, self.leader.as_deref());
+        buffer.put_i64(self.state_since_ms);
+        buffer.put_array(Fixed, &self.members, |buffer, member| member.encode(buffer));
+        buffer.into()
     }
 }
 
 impl MemberValue {
-    fn decode(reader: &mut Reader<'_>, version: i16) -> Result<MemberValue, RecordError> {
-        let flexible = version >= 4;
-        let member = text(reader, flexible)?;
+    fn decode(reader: &mut Reader<'_>, version: i16) -> Result<MemberValue, DecodeError> {
+        let lengths = LengthEncoding::of(version >= 4);
+        let member = reader.str(lengths)?.into();
         let instance = if version >= 3 {
-            nullable_text(reader, flexible)?
+            reader.nullable_str(lengths)?.map(Arc::from)
         } else {
             None
         };
-        let client_id = text(reader, flexible)?;
-        let client_host = text(reader, flexible)?;
+        let client_id = reader.str(lengths)?.into();
+        let client_host = reader.str(lengths)?.into();
         let rebalance_timeout_ms = if version >= 1 { reader.i32()? } else { -1 };
         let session_timeout_ms = reader.i32()?;
-        let subscription = blob(reader, flexible)?;
-        let assignment = blob(reader, flexible)?;
-        if flexible {
-            reader.tags(|_, _| Ok(()))?;
-        }
+        let subscription = Bytes::copy_from_slice(reader.bytes(lengths)?);
+        let assignment = Bytes::copy_from_slice(reader.bytes(lengths)?);
+        reader.skip_tagged(lengths)?;
         Ok(MemberValue {
             member,
             instance,
@@ -181,38 +170,14 @@ impl MemberValue {
         })
     }
 
-    fn encode(&self, writer: &mut Writer) {
-        writer.string(&self.member);
-        writer.nullable_string(self.instance.as_deref());
-        writer.string(&self.client_id);
-        writer.string(&self.client_host);
-        writer.i32(self.rebalance_timeout_ms);
-        writer.i32(self.session_timeout_ms);
-        writer.bytes(&self.subscription);
-        writer.bytes(&self.assignment);
-    }
-}
-
-fn text(reader: &mut Reader<'_>, flexible: bool) -> Result<Arc<str>, RecordError> {
-    if flexible {
-        reader.compact_string()
-    } else {
-        reader.string()
-    }
-}
-
-fn nullable_text(reader: &mut Reader<'_>, flexible: bool) -> Result<Option<Arc<str>>, RecordError> {
-    if flexible {
-        reader.compact_nullable_string()
-    } else {
-        reader.nullable_string()
-    }
-}
-
-fn blob(reader: &mut Reader<'_>, flexible: bool) -> Result<Bytes, RecordError> {
-    if flexible {
-        reader.compact_bytes()
-    } else {
-        reader.bytes()
+    fn encode(&self, buffer: &mut Vec<u8>) {
+        buffer.put_str(Fixed, &self.member);
+        buffer.put_nullable_str(Fixed, self.instance.as_deref());
+        buffer.put_str(Fixed, &self.client_id);
+        buffer.put_str(Fixed, &self.client_host);
+        buffer.put_i32(self.rebalance_timeout_ms);
+        buffer.put_i32(self.session_timeout_ms);
+        buffer.put_bytes_field(Fixed, &self.subscription);
+        buffer.put_bytes_field(Fixed, &self.assignment);
     }
 }

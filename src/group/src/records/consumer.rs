@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tailwater_coordinator::{Reader, Writer};
+use bytes::{BufMut, Bytes};
+use tailwater_codec::DecodeError;
+use tailwater_codec::kafka::LengthEncoding::Compact;
+use tailwater_codec::kafka::{Reader, Write};
+use tailwater_coordinator::record_buffer;
 use uuid::Uuid;
 
 use super::{RecordError, first_tag, version};
@@ -12,20 +15,14 @@ use super::{RecordError, first_tag, version};
 /// skips.
 const SCOPED_REGEX_TAG: u32 = 10_000;
 
-fn no_tags(reader: &mut Reader<'_>) -> Result<(), RecordError> {
-    reader.tags(|_, _| Ok(()))
+fn read_strings(reader: &mut Reader<'_>) -> Result<Vec<Arc<str>>, DecodeError> {
+    reader.array(Compact, 1, |reader| reader.str(Compact).map(Arc::from))
 }
 
-fn strings(reader: &mut Reader<'_>) -> Result<Vec<Arc<str>>, RecordError> {
-    let count = reader.compact_count()?;
-    reader.elements(count, Reader::compact_string)
-}
-
-fn write_strings(writer: &mut Writer, texts: &[Arc<str>]) {
-    writer.compact_count(texts.len());
-    for text in texts {
-        writer.compact_string(text);
-    }
+fn write_strings(buffer: &mut Vec<u8>, strings: &[Arc<str>]) {
+    buffer.put_array(Compact, strings, |buffer, text| {
+        buffer.put_str(Compact, text)
+    });
 }
 
 /// The record value of a group's metadata (key version 3).
@@ -47,19 +44,19 @@ impl ConsumerGroupValue {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(0);
-        writer.i32(self.epoch);
-        write_i64_tag(&mut writer, self.metadata_hash);
-        writer.finish()
+        let mut buffer = record_buffer(0);
+        buffer.put_i32(self.epoch);
+        write_i64_tag(&mut buffer, self.metadata_hash);
+        buffer.into()
     }
 }
 
 /// Writes `value` as tagged field 0, omitting it if it is the default, 0.
-fn write_i64_tag(writer: &mut Writer, value: i64) {
+fn write_i64_tag(buffer: &mut Vec<u8>, value: i64) {
     if value == 0 {
-        writer.tags(&[]);
+        buffer.put_no_tags(Compact);
     } else {
-        writer.tags(&[(0, &value.to_be_bytes())]);
+        buffer.put_tags(&[(0, &value.to_be_bytes())]);
     }
 }
 
@@ -93,69 +90,69 @@ impl ConsumerMemberValue {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 5, 0)?;
         let mut value = ConsumerMemberValue {
-            instance: reader.compact_nullable_string()?,
-            rack: reader.compact_nullable_string()?,
-            client_id: reader.compact_string()?,
-            client_host: reader.compact_string()?,
-            topic_names: strings(&mut reader)?,
-            topic_regex: reader.compact_nullable_string()?,
+            instance: reader.nullable_str(Compact)?.map(Arc::from),
+            rack: reader.nullable_str(Compact)?.map(Arc::from),
+            client_id: reader.str(Compact)?.into(),
+            client_host: reader.str(Compact)?.into(),
+            topic_names: read_strings(&mut reader)?,
+            topic_regex: reader.nullable_str(Compact)?.map(Arc::from),
             rebalance_timeout_ms: reader.i32()?,
-            assignor: reader.compact_nullable_string()?,
+            assignor: reader.nullable_str(Compact)?.map(Arc::from),
             classic: None,
             scoped_regex: None,
         };
-        reader.tags(|tag, field| {
+        reader.tagged(|reader, tag| {
             match tag {
-                0 => value.classic = ClassicMetadata::decode(field)?,
-                SCOPED_REGEX_TAG => value.scoped_regex = Some(field.compact_string()?),
-                _ => {}
+                0 => value.classic = ClassicMetadata::decode(reader)?,
+                SCOPED_REGEX_TAG => value.scoped_regex = Some(reader.str(Compact)?.into()),
+                _ => return Ok(false),
             }
-            Ok(())
+            Ok(true)
         })?;
         Ok(value)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(0);
-        writer.compact_nullable_string(self.instance.as_deref());
-        writer.compact_nullable_string(self.rack.as_deref());
-        writer.compact_string(&self.client_id);
-        writer.compact_string(&self.client_host);
-        write_strings(&mut writer, &self.topic_names);
-        writer.compact_nullable_string(self.topic_regex.as_deref());
-        writer.i32(self.rebalance_timeout_ms);
-        writer.compact_nullable_string(self.assignor.as_deref());
+        let mut buffer = record_buffer(0);
+        buffer.put_nullable_str(Compact, self.instance.as_deref());
+        buffer.put_nullable_str(Compact, self.rack.as_deref());
+        buffer.put_str(Compact, &self.client_id);
+        buffer.put_str(Compact, &self.client_host);
+        write_strings(&mut buffer, &self.topic_names);
+        buffer.put_nullable_str(Compact, self.topic_regex.as_deref());
+        buffer.put_i32(self.rebalance_timeout_ms);
+        buffer.put_nullable_str(Compact, self.assignor.as_deref());
         // Kafka writes an explicit null here instead of omitting the tagged field.
         let classic = self
             .classic
             .as_ref()
             .map_or_else(|| vec![0], ClassicMetadata::encode);
         match &self.scoped_regex {
-            None => writer.tags(&[(0, &classic)]),
+            None => buffer.put_tags(&[(0, &classic)]),
             Some(key) => {
-                let mut field = Writer::bare();
-                field.compact_string(key);
-                writer.tags(&[(0, &classic), (SCOPED_REGEX_TAG, &field.into_inner())]);
+                let mut field = Vec::new();
+                field.put_str(Compact, key);
+                buffer.put_tags(&[(0, &classic), (SCOPED_REGEX_TAG, &field)]);
             }
         }
-        writer.finish()
+        buffer.into()
     }
 }
 
 impl ClassicMetadata {
     /// Decodes a nullable struct, which starts with a presence marker.
-    fn decode(reader: &mut Reader<'_>) -> Result<Option<ClassicMetadata>, RecordError> {
-        if reader.uvarint()? == 0 {
+    fn decode(reader: &mut Reader<'_>) -> Result<Option<ClassicMetadata>, DecodeError> {
+        if reader.varint()? == 0 {
             return Ok(None);
         }
         let session_timeout_ms = reader.i32()?;
-        let count = reader.compact_count()?;
-        let protocols = reader.elements(count, |reader| {
-            let protocol = (reader.compact_string()?, reader.compact_bytes()?);
-            no_tags(reader)?;
-            Ok(protocol)
+        let protocols = reader.array(Compact, 3, |reader| {
+            let name = reader.str(Compact)?.into();
+            let metadata = Bytes::copy_from_slice(reader.bytes(Compact)?);
+            reader.skip_tagged(Compact)?;
+            Ok((name, metadata))
         })?;
-        no_tags(reader)?;
+        reader.skip_tagged(Compact)?;
         Ok(Some(ClassicMetadata {
             session_timeout_ms,
             protocols,
@@ -163,17 +160,17 @@ impl ClassicMetadata {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut writer = Writer::bare();
-        writer.uvarint(1);
-        writer.i32(self.session_timeout_ms);
-        writer.compact_count(self.protocols.len());
+        let mut buffer = Vec::new();
+        buffer.put_varint(1);
+        buffer.put_i32(self.session_timeout_ms);
+        buffer.put_count(Compact, self.protocols.len());
         for (name, metadata) in &self.protocols {
-            writer.compact_string(name);
-            writer.compact_bytes(metadata);
-            writer.tags(&[]);
+            buffer.put_str(Compact, name);
+            buffer.put_bytes_field(Compact, metadata);
+            buffer.put_no_tags(Compact);
         }
-        writer.tags(&[]);
-        writer.into_inner()
+        buffer.put_no_tags(Compact);
+        buffer
     }
 }
 
@@ -196,10 +193,10 @@ impl TargetEpochValue {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(0);
-        writer.i32(self.epoch);
-        write_i64_tag(&mut writer, self.timestamp_ms);
-        writer.finish()
+        let mut buffer = record_buffer(0);
+        buffer.put_i32(self.epoch);
+        write_i64_tag(&mut buffer, self.timestamp_ms);
+        buffer.into()
     }
 }
 
@@ -213,28 +210,33 @@ pub(crate) struct AssignedTopic {
     pub(crate) epochs: Option<Vec<i32>>,
 }
 
-fn assigned(reader: &mut Reader<'_>) -> Result<Vec<AssignedTopic>, RecordError> {
-    let count = reader.compact_count()?;
-    reader.elements(count, |reader| {
+fn read_assigned(reader: &mut Reader<'_>) -> Result<Vec<AssignedTopic>, DecodeError> {
+    // A topic has at least an ID, a partition count and a tagged-field count.
+    reader.array(Compact, 16 + 1 + 1, |reader| {
+        let topic = reader.uuid()?;
+        let partitions = reader.array(Compact, 4, Reader::i32)?;
+        let epochs = first_tag(reader, |reader| {
+            reader.nullable_array(Compact, 4, Reader::i32)
+        })?;
         Ok(AssignedTopic {
-            topic: reader.uuid()?,
-            partitions: reader.compact_i32s()?,
-            epochs: first_tag(reader, Reader::compact_i32s)?,
+            topic,
+            partitions,
+            epochs: epochs.flatten(),
         })
     })
 }
 
-fn write_assigned(writer: &mut Writer, topics: &[AssignedTopic]) {
-    writer.compact_count(topics.len());
+fn write_assigned(buffer: &mut Vec<u8>, topics: &[AssignedTopic]) {
+    buffer.put_count(Compact, topics.len());
     for topic in topics {
-        writer.uuid(topic.topic);
-        writer.compact_i32s(&topic.partitions);
+        buffer.put_uuid(topic.topic);
+        buffer.put_array(Compact, topic.partitions.iter().copied(), Vec::put_i32);
         match &topic.epochs {
-            None => writer.tags(&[]),
+            None => buffer.put_no_tags(Compact),
             Some(epochs) => {
-                let mut field = Writer::bare();
-                field.compact_i32s(epochs);
-                writer.tags(&[(0, &field.into_inner())]);
+                let mut field = Vec::new();
+                field.put_array(Compact, epochs.iter().copied(), Vec::put_i32);
+                buffer.put_tags(&[(0, &field)]);
             }
         }
     }
@@ -250,16 +252,16 @@ impl TargetMemberValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<TargetMemberValue, RecordError> {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 7, 0)?;
-        let topics = assigned(&mut reader)?;
-        no_tags(&mut reader)?;
+        let topics = read_assigned(&mut reader)?;
+        reader.skip_tagged(Compact)?;
         Ok(TargetMemberValue { topics })
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(0);
-        write_assigned(&mut writer, &self.topics);
-        writer.tags(&[]);
-        writer.finish()
+        let mut buffer = record_buffer(0);
+        write_assigned(&mut buffer, &self.topics);
+        buffer.put_no_tags(Compact);
+        buffer.into()
     }
 }
 
@@ -283,22 +285,22 @@ impl CurrentValue {
             epoch: reader.i32()?,
             previous_epoch: reader.i32()?,
             state: reader.i8()?,
-            assigned: assigned(&mut reader)?,
-            to_revoke: assigned(&mut reader)?,
+            assigned: read_assigned(&mut reader)?,
+            to_revoke: read_assigned(&mut reader)?,
         };
-        no_tags(&mut reader)?;
+        reader.skip_tagged(Compact)?;
         Ok(value)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(0);
-        writer.i32(self.epoch);
-        writer.i32(self.previous_epoch);
-        writer.i8(self.state);
-        write_assigned(&mut writer, &self.assigned);
-        write_assigned(&mut writer, &self.to_revoke);
-        writer.tags(&[]);
-        writer.finish()
+        let mut buffer = record_buffer(0);
+        buffer.put_i32(self.epoch);
+        buffer.put_i32(self.previous_epoch);
+        buffer.put_i8(self.state);
+        write_assigned(&mut buffer, &self.assigned);
+        write_assigned(&mut buffer, &self.to_revoke);
+        buffer.put_no_tags(Compact);
+        buffer.into()
     }
 }
 
@@ -316,20 +318,20 @@ impl RegexValue {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 16, 0)?;
         let value = RegexValue {
-            topics: strings(&mut reader)?,
+            topics: read_strings(&mut reader)?,
             version: reader.i64()?,
             timestamp_ms: reader.i64()?,
         };
-        no_tags(&mut reader)?;
+        reader.skip_tagged(Compact)?;
         Ok(value)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(0);
-        write_strings(&mut writer, &self.topics);
-        writer.i64(self.version);
-        writer.i64(self.timestamp_ms);
-        writer.tags(&[]);
-        writer.finish()
+        let mut buffer = record_buffer(0);
+        write_strings(&mut buffer, &self.topics);
+        buffer.put_i64(self.version);
+        buffer.put_i64(self.timestamp_ms);
+        buffer.put_no_tags(Compact);
+        buffer.into()
     }
 }

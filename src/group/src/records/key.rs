@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tailwater_coordinator::{Reader, Record, Writer};
+use bytes::{BufMut, Bytes};
+use tailwater_codec::kafka::LengthEncoding::Fixed;
+use tailwater_codec::kafka::{Reader, Write};
+use tailwater_coordinator::{Record, record_buffer};
 
 use super::RecordError;
 
@@ -40,29 +42,29 @@ impl Key {
         let mut reader = Reader::new(bytes);
         let version = reader.i16()?;
         let pair = |reader: &mut Reader<'_>| -> Result<(Arc<str>, Arc<str>), RecordError> {
-            Ok((reader.string()?, reader.string()?))
+            Ok((reader.str(Fixed)?.into(), reader.str(Fixed)?.into()))
         };
         Ok(Some(match version {
             0 | 1 => Key::Offset {
-                group: reader.string()?,
-                topic: reader.string()?,
+                group: reader.str(Fixed)?.into(),
+                topic: reader.str(Fixed)?.into(),
                 partition: reader.i32()?,
             },
             2 => Key::Group {
-                group: reader.string()?,
+                group: reader.str(Fixed)?.into(),
             },
             3 => Key::ConsumerGroup {
-                group: reader.string()?,
+                group: reader.str(Fixed)?.into(),
             },
             4 => Key::ConsumerPartitions {
-                group: reader.string()?,
+                group: reader.str(Fixed)?.into(),
             },
             5 => {
                 let (group, member) = pair(&mut reader)?;
                 Key::ConsumerMember { group, member }
             }
             6 => Key::TargetEpoch {
-                group: reader.string()?,
+                group: reader.str(Fixed)?.into(),
             },
             7 => {
                 let (group, member) = pair(&mut reader)?;
@@ -82,14 +84,14 @@ impl Key {
 
     /// Encodes the key.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(self.version());
-        writer.string(self.group());
+        let mut buffer = record_buffer(self.version());
+        buffer.put_str(Fixed, self.group());
         match self {
             Key::Offset {
                 topic, partition, ..
             } => {
-                writer.string(topic);
-                writer.i32(*partition);
+                buffer.put_str(Fixed, topic);
+                buffer.put_i32(*partition);
             }
             Key::Group { .. }
             | Key::ConsumerGroup { .. }
@@ -97,10 +99,10 @@ impl Key {
             | Key::TargetEpoch { .. } => {}
             Key::ConsumerMember { member, .. }
             | Key::TargetMember { member, .. }
-            | Key::CurrentMember { member, .. } => writer.string(member),
-            Key::Regex { regex, .. } => writer.string(regex),
+            | Key::CurrentMember { member, .. } => buffer.put_str(Fixed, member),
+            Key::Regex { regex, .. } => buffer.put_str(Fixed, regex),
         }
-        writer.finish()
+        buffer.into()
     }
 
     /// Returns the ID of the group that the record belongs to.

@@ -17,7 +17,9 @@ pub(crate) use consumer::{
 };
 pub(crate) use key::Key;
 
-use tailwater_coordinator::{Reader, RecordError};
+use tailwater_codec::DecodeError;
+use tailwater_codec::kafka::Reader;
+use tailwater_coordinator::RecordError;
 
 /// Reads a value's version and rejects versions above `newest`.
 fn version(reader: &mut Reader<'_>, key: i16, newest: i16) -> Result<i16, RecordError> {
@@ -32,14 +34,14 @@ fn version(reader: &mut Reader<'_>, key: i16, newest: i16) -> Result<i16, Record
 /// Reads tagged fields, decoding tag 0 with `read` if present and skipping all others.
 fn first_tag<'a, T>(
     reader: &mut Reader<'a>,
-    read: impl Fn(&mut Reader<'a>) -> Result<T, RecordError>,
-) -> Result<Option<T>, RecordError> {
+    read: impl Fn(&mut Reader<'a>) -> Result<T, DecodeError>,
+) -> Result<Option<T>, DecodeError> {
     let mut found = None;
-    reader.tags(|tag, field| {
+    reader.tagged(|reader, tag| {
         if tag == 0 {
-            found = Some(read(field)?);
+            found = Some(read(reader)?);
         }
-        Ok(())
+        Ok(tag == 0)
     })?;
     Ok(found)
 }

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tailwater_codec::MalformedReason;
 
 use super::*;
 
@@ -124,7 +125,10 @@ fn forged_member_count_does_not_allocate() {
     .concat();
     assert!(matches!(
         GroupValue::decode(&bytes),
-        Err(RecordError::Truncated { .. })
+        Err(RecordError::Malformed(DecodeError {
+            reason: MalformedReason::CountTooLarge { .. },
+            ..
+        }))
     ));
 }
 
