@@ -9,6 +9,11 @@ use tailwater_shards::BLOCK_BYTES;
 /// Block size, 4 KiB: the alignment of all direct I/O and the minimum size of a WAL batch.
 pub(crate) const BLOCK: u64 = 4096;
 
+/// Rounds a length in bytes up to whole blocks.
+pub(crate) fn blocks(len: usize) -> usize {
+    len.next_multiple_of(BLOCK_BYTES)
+}
+
 /// Minimum number of regular-size files that must fit in a shard's WAL, in addition to the first file.
 pub(crate) const WAL_FILES_MIN: u64 = 7;
 

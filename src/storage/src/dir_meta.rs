@@ -6,12 +6,13 @@
 
 use std::path::{Path, PathBuf};
 
+use tailwater_codec::DecodeError;
+use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
 use crate::error::StorageError;
-use crate::fields::{Reader, Writer};
 use crate::file_header::{FileHeader, FileKind, read_first_block};
 use crate::ids::Generation;
 use crate::wal::staging::StagingLocation;
@@ -57,10 +58,10 @@ impl DataDirMeta {
         }
         let block = read_first_block(&path).await?;
         let header = FileHeader::require(FileKind::DataDirMeta, &path, &block)?;
-        let mut r = Reader(&header.body);
-        let fields = (|| Some((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
+        let mut r = Reader::new(&header.body);
+        let fields = (|| Ok::<_, DecodeError>((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
         let staging = StagingLocation::decode(data_dir, &mut r);
-        let Some((node_id, shards, wal_dir_id, has_wal)) = fields else {
+        let Ok((node_id, shards, wal_dir_id, has_wal)) = fields else {
             return Err(StorageError::corrupt(path, 0, "the root file is too short"));
         };
         let FileHeader {
@@ -92,7 +93,7 @@ impl DataDirMeta {
             kind: FileKind::DataDirMeta,
             cluster_id: self.cluster_id,
             generation: self.generation,
-            body: body.0,
+            body: body.into_vec(),
         }
     }
 
@@ -186,9 +187,9 @@ pub(crate) async fn load_wal_dir_id(wal_dir: &Path) -> Result<Option<Uuid>, Stor
     }
     let block = read_first_block(&path).await?;
     let header = FileHeader::require(FileKind::WalDir, &path, &block)?;
-    let id = Reader(&header.body).uuid();
+    let id = Reader::new(&header.body).uuid();
     id.map(Some)
-        .ok_or_else(|| StorageError::corrupt(path, 0, "the WAL directory ID file is too short"))
+        .map_err(|_| StorageError::corrupt(path, 0, "the WAL directory ID file is too short"))
 }
 
 /// Durably writes the ID of a separate WAL directory.
@@ -203,7 +204,7 @@ pub(crate) async fn store_wal_dir_id(
         kind: FileKind::WalDir,
         cluster_id,
         generation: Generation(0),
-        body: body.0,
+        body: body.into_vec(),
     };
     let path = wal_dir.join(WAL_DIR_NAME);
     write_new(&path, &header).await?;

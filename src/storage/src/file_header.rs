@@ -7,11 +7,12 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_record::crc32c;
 use tailwater_shards::{BLOCK_BYTES, DmaBuf};
 use uuid::Uuid;
 
 use crate::error::StorageError;
-use crate::fields::{Reader, Writer, crc};
 use crate::ids::Generation;
 use crate::read_retry::ReadRetry;
 
@@ -87,7 +88,7 @@ pub(crate) enum HeaderProblem {
 impl FileHeader {
     /// Encodes the header into the first block of `into`, which must be zeroed.
     pub(crate) fn encode_into(&self, into: &mut [u8]) {
-        let mut w = Writer(Vec::with_capacity(256));
+        let mut w = Writer::with_capacity(256);
         w.raw(self.kind.magic());
         w.u16(VERSION);
         w.u16(0);
@@ -99,9 +100,9 @@ impl FileHeader {
         assert!(w.len() <= CRC_AT, "a file header fits its block");
         let (block, _) = into.split_at_mut(BLOCK_BYTES);
         let (head, _) = block.split_at_mut(w.len());
-        head.copy_from_slice(&w.0);
+        head.copy_from_slice(w.as_slice());
         let (covered, tail) = block.split_at_mut(CRC_AT);
-        tail.copy_from_slice(&crc(covered).to_le_bytes());
+        tail.copy_from_slice(&crc32c(covered).to_le_bytes());
     }
 
     pub(crate) fn encode(&self) -> DmaBuf {
@@ -117,18 +118,18 @@ impl FileHeader {
             .get(..BLOCK_BYTES)
             .ok_or(Invalid("file is shorter than its header"))?;
         let (covered, stored) = block.split_at(CRC_AT);
-        let mut r = Reader(covered);
-        if r.raw(8) != Some(kind.magic().as_slice()) {
+        let mut r = Reader::new(covered);
+        if r.take(8) != Ok(kind.magic().as_slice()) {
             return Err(Invalid("file header has the wrong magic number"));
         }
-        if stored != crc(covered).to_le_bytes() {
+        if stored != crc32c(covered).to_le_bytes() {
             return Err(Invalid("file header checksum mismatch"));
         }
-        let short = || Invalid("file header is too short");
-        let version = r.u16().ok_or_else(short)?;
-        let _reserved = r.u16().ok_or_else(short)?;
-        let _compatible = r.u32().ok_or_else(short)?;
-        let incompatible = r.u32().ok_or_else(short)?;
+        let short = |_| Invalid("file header is too short");
+        let version = r.u16().map_err(short)?;
+        let _reserved = r.u16().map_err(short)?;
+        let _compatible = r.u32().map_err(short)?;
+        let incompatible = r.u32().map_err(short)?;
         let unknown = incompatible & !kind.incompatible();
         if unknown != 0 || version > VERSION {
             let bit = unknown.trailing_zeros();
@@ -138,9 +139,9 @@ impl FileHeader {
                 version,
             }));
         }
-        let cluster_id = r.uuid().ok_or_else(short)?;
-        let generation = Generation(r.u62().ok_or_else(short)?);
-        let body = r.bytes().ok_or_else(short)?.to_vec();
+        let cluster_id = r.uuid().map_err(short)?;
+        let generation = Generation(r.u62().map_err(short)?);
+        let body = r.bytes().map_err(short)?.to_vec();
         Ok(Self {
             kind,
             cluster_id,
@@ -207,7 +208,7 @@ mod tests {
     fn rejects_unknown_incompatible_feature_bit() {
         let mut block = header().encode();
         block[16] = 0b100;
-        let sum = crc(&block[..CRC_AT]).to_le_bytes();
+        let sum = crc32c(&block[..CRC_AT]).to_le_bytes();
         block[CRC_AT..].copy_from_slice(&sum);
         let problem = FileHeader::decode(FileKind::Wal, Path::new("x"), &block).unwrap_err();
         assert!(

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_record::crc32c;
 use tailwater_shards::BLOCK_BYTES;
 use uuid::Uuid;
 
 use crate::checkpoint::format::{CHECKPOINT_HEADER_BYTES, CheckpointHeader};
 use crate::checkpoint::reader::parse_name;
 use crate::config::BLOCK;
-use crate::fields::{Reader, Writer, crc};
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 use crate::wal::end_marker;
@@ -79,7 +80,7 @@ fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
 
 /// Stores the checksum of `bytes[..at]` at position `at`.
 fn put_sum(bytes: &mut [u8], at: usize) {
-    let sum = bytes.get(..at).map(crc).unwrap_or_default();
+    let sum = bytes.get(..at).map(crc32c).unwrap_or_default();
     put(bytes, at, &sum.to_le_bytes());
 }
 
@@ -124,7 +125,7 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
     fields.u32(26);
     fields.u16(name.shard);
     fields.u64(name.seq);
-    put(bytes, BODY_POSITION - 4, &fields.0);
+    put(bytes, BODY_POSITION - 4, fields.as_slice());
     if let Some(block) = bytes.get_mut(..BLOCK_BYTES) {
         put_sum(block, BLOCK_BYTES - 4);
     }
@@ -177,7 +178,7 @@ fn forge_entry(wal_batch: &mut [u8], at: usize) -> Option<()> {
     put_sum(&mut header, ENTRY_HEADER_BYTES - 4);
     let mut entry = EntryHeader::decode(&header)?;
     let body = wal_batch.get(entry.body_offset as usize..)?;
-    entry.body_crc = crc(body.get(..entry.body_len as usize)?);
+    entry.body_crc = crc32c(body.get(..entry.body_len as usize)?);
     entry.encode_into(wal_batch.get_mut(at..at + ENTRY_HEADER_BYTES)?);
     Some(())
 }
@@ -188,8 +189,8 @@ fn forge_checkpoint(
     bytes: &mut [u8],
     forgery: Forgery,
 ) -> Option<()> {
-    let mut own = Reader(bytes.get(BODY_POSITION..)?);
-    let (_, counter) = (own.u16()?, own.u62()?);
+    let mut own = Reader::new(bytes.get(BODY_POSITION..)?);
+    let (_, counter) = (own.u16().ok()?, own.u62().ok()?);
     put(bytes, BODY_POSITION - 4, &10_u32.to_le_bytes());
     put(bytes, BODY_POSITION, &shard.to_le_bytes());
     let id = Some(forgery.cluster_id);
@@ -203,12 +204,12 @@ fn forge_checkpoint(
             put(checkpoint_record, 8, &counter.to_le_bytes());
             put(checkpoint_record, 16, &seq.to_le_bytes());
         }
-        let mut length = Reader(checkpoint_record.get(24..)?);
-        let body_len = length.u32()? as usize;
+        let mut length = Reader::new(checkpoint_record.get(24..)?);
+        let body_len = length.u32().ok()? as usize;
         let body = checkpoint_record
             .get(CHECKPOINT_HEADER_BYTES..)?
             .get(..body_len);
-        if let Some(sum) = body.map(crc) {
+        if let Some(sum) = body.map(crc32c) {
             put(checkpoint_record, 28, &sum.to_le_bytes());
         }
         put_sum(checkpoint_record, CHECKPOINT_HEADER_BYTES - 4);
@@ -221,10 +222,10 @@ fn forge_checkpoint(
 
 fn forge_index(bytes: &mut [u8]) -> Option<()> {
     // The base offset, length, largest timestamp and interval precede the entry count and checksum.
-    let mut count = Reader(bytes.get(BODY_POSITION + 32..)?);
-    let count = count.u32()? as usize;
+    let mut count = Reader::new(bytes.get(BODY_POSITION + 32..)?);
+    let count = count.u32().ok()? as usize;
     let entries = bytes.get(BLOCK_BYTES..)?.get(..count.checked_mul(16)?)?;
-    let sum = crc(entries);
+    let sum = crc32c(entries);
     put(bytes, BODY_POSITION + 36, &sum.to_le_bytes());
     put_sum(bytes.get_mut(..BLOCK_BYTES)?, BLOCK_BYTES - 4);
     Some(())

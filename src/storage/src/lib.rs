@@ -30,7 +30,6 @@ mod deque;
 mod dir_meta;
 mod disk_budget;
 mod error;
-mod fields;
 mod file_header;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, sleep};
 
+use crate::config::blocks;
 use crate::error::StorageError;
-use crate::fields::blocks;
 
 /// Delays before the second and third attempts.
 const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(50)];

@@ -22,12 +22,15 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_codec::DecodeError;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_record::crc32c;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
+use crate::config::blocks;
 use crate::error::StorageError;
-use crate::fields::{Reader, Writer, blocks, crc};
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::TopicPartition;
 use crate::log::Log;
@@ -105,17 +108,17 @@ fn directory(shared: &StorageShard, tp: TopicPartition) -> PathBuf {
 }
 
 fn piece_crc(number: u64, data: &[u8]) -> u32 {
-    let mut w = Writer(Vec::with_capacity(12));
+    let mut w = Writer::with_capacity(12);
     w.u64(number);
-    w.u32(crc(data));
-    crc(&w.0)
+    w.u32(crc32c(data));
+    crc32c(w.as_slice())
 }
 
 fn chained(chain: u32, piece: u32) -> u32 {
-    let mut w = Writer(Vec::with_capacity(8));
+    let mut w = Writer::with_capacity(8);
     w.u32(chain);
     w.u32(piece);
-    crc(&w.0)
+    crc32c(w.as_slice())
 }
 
 impl Log {
@@ -234,15 +237,15 @@ impl Log {
 /// Header body of a snapshot: partition, log range, number of pieces, file size, and checksum of all pieces.
 type Body = ((Uuid, i32), SnapshotRange, u64, u64, u32);
 
-fn decode_body(body: &[u8]) -> Option<Body> {
-    let mut r = Reader(body);
+fn decode_body(body: &[u8]) -> Result<Body, DecodeError> {
+    let mut r = Reader::new(body);
     let named = (r.uuid()?, r.i32()?);
     let span = SnapshotRange {
         from: r.i64()?,
         upto: r.i64()?,
         epochs: (r.i32()?, r.i32()?),
     };
-    Some((named, span, r.u62()?, r.u62()?, r.u32()?))
+    Ok((named, span, r.u62()?, r.u62()?, r.u32()?))
 }
 
 impl std::fmt::Debug for SnapshotWriter {
@@ -276,13 +279,13 @@ impl SnapshotWriter {
             return Err(StorageError::ShuttingDown);
         }
         let sum = piece_crc(self.pieces, piece);
-        let mut w = Writer(Vec::with_capacity(PIECE_HEADER_BYTES));
+        let mut w = Writer::with_capacity(PIECE_HEADER_BYTES);
         w.u64(self.pieces);
-        w.u32(u32::try_from(piece.len()).expect("length was checked above"));
+        w.count(piece.len());
         w.u32(sum);
         let mut buf = DmaBuf::zeroed(len);
         let (head, rest) = buf.split_at_mut(PIECE_HEADER_BYTES);
-        head.copy_from_slice(&w.0);
+        head.copy_from_slice(w.as_slice());
         let (data, _) = rest.split_at_mut(piece.len());
         data.copy_from_slice(piece);
         self.file
@@ -328,7 +331,7 @@ impl SnapshotWriter {
                 kind: FileKind::Snapshot,
                 cluster_id: self.shared.cluster_id,
                 generation: self.shared.generation,
-                body: body.0,
+                body: body.into_vec(),
             };
             let (new, path) = (self.path(NEW_NAME), self.path(NAME));
             let header = header.encode().freeze();
@@ -369,8 +372,7 @@ impl SnapshotReader {
         let block = block.map_err(StorageError::io("cannot read", path))?;
         let header = FileHeader::require(FileKind::Snapshot, path, &block)?;
         let corrupted = |what| StorageError::corrupt(path, 0, what);
-        let body =
-            decode_body(&header.body).ok_or_else(|| corrupted("file header is too short"))?;
+        let body = decode_body(&header.body).map_err(|_| corrupted("file header is too short"))?;
         let (named, span, pieces, end, expected) = body;
         if named != (tp.topic, tp.partition) {
             return Err(corrupted("snapshot belongs to another partition"));
@@ -413,8 +415,8 @@ impl SnapshotReader {
             return Ok(None);
         }
         let first = self.read_at(self.at, BLOCK_BYTES).await?;
-        let mut r = Reader(&first);
-        let (Some(number), Some(len), Some(sum)) = (r.u62(), r.u32(), r.u32()) else {
+        let mut r = Reader::new(&first);
+        let (Ok(number), Ok(len), Ok(sum)) = (r.u62(), r.u32(), r.u32()) else {
             return Err(self.corrupted("unexpected end of file"));
         };
         let len = usize::try_from(len).unwrap_or(usize::MAX);

@@ -1,15 +1,19 @@
 //! On-disk format of a checkpoint record.
 
 use bytes::Bytes;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_codec::{DecodeError, MalformedReason};
+use tailwater_record::crc32c;
 use tailwater_shards::DmaBuf;
 
-use crate::config::BLOCK;
-use crate::fields::{Reader, Writer, blocks, crc};
+use crate::config::{BLOCK, blocks};
 use crate::ids::Generation;
 use crate::log::LogCheckpoint;
 
 const CHECKPOINT_MAGIC: u32 = 0x5457_6370;
 pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
+/// Zero bytes between the header's fields and its checksum.
+const CHECKPOINT_RESERVED_BYTES: usize = 12;
 
 /// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never replays data beyond
 /// this LSN.
@@ -51,15 +55,18 @@ impl CheckpointHeader {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..CHECKPOINT_HEADER_BYTES)?;
         let (covered, stored) = bytes.split_at_checked(CHECKPOINT_HEADER_BYTES - 4)?;
-        if stored != crc(covered).to_le_bytes() {
+        if stored != crc32c(covered).to_le_bytes() {
             return None;
         }
-        let mut r = Reader(covered);
+        Self::read(&mut Reader::new(covered)).ok()
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if r.u32()? != CHECKPOINT_MAGIC {
-            return None;
+            return Err(r.error(MalformedReason::Invalid("checkpoint magic")));
         }
         let _flags = r.u32()?;
-        Some(Self {
+        Ok(Self {
             counter: r.u62()?,
             seq: r.u62()?,
             body_len: r.u32()?,
@@ -68,17 +75,17 @@ impl CheckpointHeader {
     }
 
     fn encode_into(&self, into: &mut [u8]) {
-        let mut w = Writer(Vec::with_capacity(CHECKPOINT_HEADER_BYTES));
+        let mut w = Writer::with_capacity(CHECKPOINT_HEADER_BYTES);
         w.u32(CHECKPOINT_MAGIC);
         w.u32(0);
         w.u64(self.counter);
         w.u64(self.seq);
         w.u32(self.body_len);
         w.u32(self.body_crc);
-        w.0.resize(CHECKPOINT_HEADER_BYTES - 4, 0);
-        let sum = crc(&w.0);
+        w.raw(&[0; CHECKPOINT_RESERVED_BYTES]);
+        let sum = crc32c(w.as_slice());
         w.u32(sum);
-        into.copy_from_slice(&w.0);
+        into.copy_from_slice(w.as_slice());
     }
 
     /// Returns the record's size on disk in bytes, including padding.
@@ -88,8 +95,11 @@ impl CheckpointHeader {
 }
 
 /// Reads an LSN, rejecting values that are not block-aligned.
-fn lsn(r: &mut Reader<'_>) -> Option<u64> {
-    r.u62().filter(|lsn| lsn.is_multiple_of(BLOCK))
+fn lsn(r: &mut Reader<'_>) -> Result<u64, DecodeError> {
+    match r.u62()? {
+        lsn if lsn.is_multiple_of(BLOCK) => Ok(lsn),
+        _ => Err(r.error(MalformedReason::Invalid("LSN"))),
+    }
 }
 
 impl CheckpointRecord {
@@ -98,10 +108,7 @@ impl CheckpointRecord {
         w.u64(self.replay_lsn);
         w.u64(self.durable_lsn);
         w.u64(self.retired_below.0);
-        w.u32(
-            u32::try_from(self.seals.len())
-                .expect("there is at most one seal per shard and generation"),
-        );
+        w.count(self.seals.len());
         for seal in &self.seals {
             w.u64(seal.generation.0);
             w.u16(seal.shard);
@@ -115,7 +122,7 @@ impl CheckpointRecord {
                 w.bytes(bytes);
             }
         }
-        w.u32(u32::try_from(self.partitions.len()).expect("bounded by memory"));
+        w.count(self.partitions.len());
         for record in &self.partitions {
             record.encode(&mut w);
         }
@@ -130,11 +137,11 @@ impl CheckpointRecord {
             counter,
             seq,
             body_len: u32::try_from(body.len()).expect("a checkpoint is far below 4 GiB"),
-            body_crc: crc(&body.0),
+            body_crc: crc32c(body.as_slice()),
         };
         header.encode_into(&mut buf[skip..skip + CHECKPOINT_HEADER_BYTES]);
         let begin = skip + CHECKPOINT_HEADER_BYTES;
-        buf[begin..begin + body.len()].copy_from_slice(&body.0);
+        buf[begin..begin + body.len()].copy_from_slice(body.as_slice());
         buf
     }
 
@@ -143,13 +150,16 @@ impl CheckpointRecord {
         let body = bytes
             .get(CHECKPOINT_HEADER_BYTES..)?
             .get(..header.body_len as usize)?;
-        if crc(body) != header.body_crc {
+        if crc32c(body) != header.body_crc {
             return None;
         }
-        let mut r = Reader(body);
+        Self::read(&mut Reader::new(body)).ok()
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut checkpoint_record = Self {
-            replay_lsn: lsn(&mut r)?,
-            durable_lsn: lsn(&mut r)?,
+            replay_lsn: lsn(r)?,
+            durable_lsn: lsn(r)?,
             retired_below: Generation(r.u62()?),
             ..Self::default()
         };
@@ -157,17 +167,15 @@ impl CheckpointRecord {
             checkpoint_record.seals.push(Seal {
                 generation: Generation(r.u62()?),
                 shard: r.u16()?,
-                end_lsn: lsn(&mut r)?,
+                end_lsn: lsn(r)?,
             });
         }
         if r.u8()? != 0 {
-            checkpoint_record.metadata = Some((r.u62()?, r.owned_bytes()?));
+            checkpoint_record.metadata = Some((r.u62()?, Bytes::copy_from_slice(r.bytes()?)));
         }
         for _ in 0..r.count(20)? {
-            checkpoint_record
-                .partitions
-                .push(LogCheckpoint::decode(&mut r)?);
+            checkpoint_record.partitions.push(LogCheckpoint::decode(r)?);
         }
-        Some(checkpoint_record)
+        Ok(checkpoint_record)
     }
 }

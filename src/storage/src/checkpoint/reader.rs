@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use tailwater_codec::disk::Reader;
 use tailwater_shards::{BLOCK_BYTES, dir};
 use uuid::Uuid;
 
 use super::format::{CHECKPOINT_HEADER_BYTES, CheckpointHeader, CheckpointRecord};
 use super::writer::{directory, file_name, number};
 use crate::error::StorageError;
-use crate::fields::Reader;
 use crate::file_header::{FileHeader, FileKind, HeaderProblem};
 use crate::ids::{Generation, TopicPartition};
 use crate::read_retry::read_whole;
@@ -160,8 +160,8 @@ pub(crate) async fn read_slot(
         Err(HeaderProblem::Invalid(_)) => return Ok(Err(0)),
         Err(HeaderProblem::Unsupported(error)) => return Err(error),
     };
-    let mut r = Reader(&header.body);
-    let (Some(own_shard), Some(counter)) = (r.u16(), r.u62()) else {
+    let mut r = Reader::new(&header.body);
+    let (Ok(own_shard), Ok(counter)) = (r.u16(), r.u62()) else {
         return Ok(Err(0));
     };
     if header.cluster_id != cluster_id || header.generation != generation || own_shard != shard {

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use tailwater_codec::disk::Writer;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, SharedBuf, dir};
 use uuid::Uuid;
 
 use super::format::CheckpointRecord;
 use crate::error::StorageError;
-use crate::fields::Writer;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
@@ -110,7 +110,7 @@ impl CheckpointWriter {
             kind: FileKind::Checkpoint,
             cluster_id: self.cluster_id,
             generation: self.generation,
-            body: body.0,
+            body: body.into_vec(),
         }
         .encode_into(&mut buf);
         let buf = buf.freeze();

@@ -9,8 +9,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{DmaBuf, File, IoClass, dir};
 
 use super::CleanerError;
+use crate::config::blocks;
 use crate::error::StorageError;
-use crate::fields::blocks;
 use crate::log::{CleanSource, Log};
 use crate::segment::cache::CHUNK_BYTES;
 use crate::segment::index::MemIndex;

@@ -1,12 +1,14 @@
 //! A log's entry in a checkpoint. The entry and the log's record batches in the WAL are together enough to restore the
 //! log.
 
+use bytes::Bytes;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_codec::{DecodeError, MalformedReason};
 use tailwater_record::EndTxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
 
 use super::{Aborted, AbortedTransaction, BatchSummary, Log, RecoveredProducers};
 use crate::error::Corrupt;
-use crate::fields::{Reader, Writer};
 use crate::ids::{Timeline, TopicPartition};
 use crate::segment::{Segment, SegmentName};
 
@@ -33,8 +35,8 @@ pub(crate) struct SegmentMetadata {
 
 impl SegmentMetadata {
     /// Decodes the segment fields that every checkpoint contains.
-    fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        Some(Self {
+    fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
             base: r.i64()?,
             durable_len: r.u62()?,
             len: r.u62()?,
@@ -155,7 +157,7 @@ impl LogCheckpoint {
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
-        w.u32(count(self.segments.len()));
+        w.count(self.segments.len());
         for segment in &self.segments {
             w.i64(segment.base);
             w.u64(segment.durable_len);
@@ -164,7 +166,7 @@ impl LogCheckpoint {
             w.i64(segment.created_ms);
             w.u8(u8::from(segment.closed));
         }
-        w.u32(count(self.epochs.len()));
+        w.count(self.epochs.len());
         for (epoch, start) in &self.epochs {
             w.i32(*epoch);
             w.i64(*start);
@@ -213,24 +215,24 @@ impl LogCheckpoint {
         }
     }
 
-    fn decode_copied(&mut self, r: &mut Reader<'_>) -> Option<()> {
+    fn decode_copied(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
         self.timeline = Timeline(r.u32()?);
         self.gaps_upto = r.i64()?;
         for segment in &mut self.segments {
             segment.timeline = Timeline(r.u32()?);
             segment.stable_end = r.i64()?;
         }
-        Some(())
+        Ok(())
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
+    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let tp = TopicPartition {
             topic: r.uuid()?,
             partition: r.i32()?,
         };
         let bits = r.u8()?;
         if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | COPIED) != 0 {
-            return None;
+            return Err(r.error(MalformedReason::Invalid("log checkpoint flags")));
         }
         let log_start = r.i64()?;
         let tail_offset = r.i64()?;
@@ -289,7 +291,10 @@ impl LogCheckpoint {
         if bits & COPIED != 0 {
             record.decode_copied(r)?;
         }
-        record.is_consistent().then_some(record)
+        if !record.is_consistent() {
+            return Err(r.error(MalformedReason::Invalid("log state")));
+        }
+        Ok(record)
     }
 
     /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below the start offset or
@@ -335,10 +340,6 @@ impl LogCheckpoint {
     }
 }
 
-fn count(len: usize) -> u32 {
-    u32::try_from(len).expect("bounded by memory")
-}
-
 fn encode_producers(producers: &RecoveredProducers, w: &mut Writer) {
     match &producers.snapshot {
         None => w.u8(0),
@@ -348,22 +349,22 @@ fn encode_producers(producers: &RecoveredProducers, w: &mut Writer) {
             w.bytes(bytes);
         }
     }
-    w.u32(count(producers.batches.len()));
+    w.count(producers.batches.len());
     for batch in &producers.batches {
         w.i64(batch.base_offset);
         w.i64(batch.last_offset);
         w.i64(batch.producer_id);
-        w.u16(batch.producer_epoch.cast_unsigned());
+        w.i16(batch.producer_epoch);
         w.i32(batch.base_sequence);
         w.i32(batch.last_sequence);
         w.i64(batch.max_timestamp);
     }
 }
 
-fn decode_producers(r: &mut Reader<'_>) -> Option<RecoveredProducers> {
+fn decode_producers(r: &mut Reader<'_>) -> Result<RecoveredProducers, DecodeError> {
     let snapshot = match r.u8()? {
         0 => None,
-        _ => Some((r.i64()?, r.owned_bytes()?)),
+        _ => Some((r.i64()?, Bytes::copy_from_slice(r.bytes()?))),
     };
     let mut batches = Vec::new();
     for _ in 0..r.count(42)? {
@@ -371,7 +372,7 @@ fn decode_producers(r: &mut Reader<'_>) -> Option<RecoveredProducers> {
             base_offset: r.i64()?,
             last_offset: r.i64()?,
             producer_id: r.i64()?,
-            producer_epoch: r.u16()?.cast_signed(),
+            producer_epoch: r.i16()?,
             base_sequence: r.i32()?,
             last_sequence: r.i32()?,
             max_timestamp: r.i64()?,
@@ -379,7 +380,7 @@ fn decode_producers(r: &mut Reader<'_>) -> Option<RecoveredProducers> {
             marker: None,
         });
     }
-    Some(RecoveredProducers { snapshot, batches })
+    Ok(RecoveredProducers { snapshot, batches })
 }
 
 /// Codes for a batch's role in its transaction: data, abort marker or commit marker.
@@ -388,13 +389,13 @@ const ABORTS: u8 = 2;
 const COMMITS: u8 = 3;
 
 fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writer) {
-    w.u32(count(aborted.listed.len()));
+    w.count(aborted.listed.len());
     for one in &aborted.listed {
         w.i64(one.producer_id);
         w.i64(one.first_offset);
         w.i64(one.last_offset);
     }
-    w.u32(count(aborted.filed.len()));
+    w.count(aborted.filed.len());
     for (base, first) in &aborted.filed {
         w.i64(*base);
         w.i64(*first);
@@ -410,7 +411,10 @@ fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writ
     }
 }
 
-fn decode_transactions(batches: &mut [BatchSummary], r: &mut Reader<'_>) -> Option<Aborted> {
+fn decode_transactions(
+    batches: &mut [BatchSummary],
+    r: &mut Reader<'_>,
+) -> Result<Aborted, DecodeError> {
     let mut aborted = Aborted::default();
     for _ in 0..r.count(24)? {
         aborted.listed.push(AbortedTransaction {
@@ -431,13 +435,13 @@ fn decode_transactions(batches: &mut [BatchSummary], r: &mut Reader<'_>) -> Opti
                 commits: kind == COMMITS,
                 coordinator_epoch: r.i32()?,
             }),
-            _ => return None,
+            _ => return Err(r.error(MalformedReason::Invalid("transactional batch type"))),
         };
     }
-    aborted
-        .listed
-        .is_sorted_by_key(|one| one.last_offset)
-        .then_some(aborted)
+    if !aborted.listed.is_sorted_by_key(|one| one.last_offset) {
+        return Err(r.error(MalformedReason::Invalid("order of aborted transactions")));
+    }
+    Ok(aborted)
 }
 
 impl Log {

@@ -6,13 +6,12 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tailwater_record::{BatchHeader, HEADER_BYTES, combine_crc};
+use tailwater_record::{BatchHeader, HEADER_BYTES, combine_crc, crc32c};
 use tailwater_shards::{IoClass, spawn};
 
 use super::read::{ReadLimits, SegmentSource};
 use super::{Log, Read};
 use crate::error::{Corrupt, ReadError};
-use crate::fields::crc;
 use crate::segment::cache::{CHUNK_BYTES, Key};
 use crate::segment::index::{CHUNK_CRC_MISMATCH, IndexEntry, MemIndex};
 use crate::segment::{Lease, SegmentName, index_path, log_path};
@@ -150,10 +149,10 @@ impl Window {
         let slices = self
             .slices(position, position + header.total_bytes() as u64)
             .await?;
-        let (mut computed, mut skip) = (crc(&[]), CRC_FROM);
+        let (mut computed, mut skip) = (crc32c(&[]), CRC_FROM);
         for slice in &slices {
             let part = slice.get(skip.min(slice.len())..).unwrap_or_default();
-            computed = combine_crc(computed, crc(part), part.len());
+            computed = combine_crc(computed, crc32c(part), part.len());
             skip = skip.saturating_sub(slice.len());
         }
         if computed != header.crc {

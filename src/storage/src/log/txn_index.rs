@@ -14,12 +14,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_record::crc32c;
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, IoClass, SharedBuf, dir};
 use uuid::Uuid;
 
 use super::{Log, Read};
+use crate::config::blocks;
 use crate::error::{Corrupt, ReadError, StorageError};
-use crate::fields::{Reader, Writer, blocks, crc};
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 use crate::read_retry::ReadRetry;
@@ -259,7 +261,7 @@ fn encode(
     base: i64,
     aborted: &[AbortedTransaction],
 ) -> SharedBuf {
-    let mut entries = Writer(Vec::with_capacity(aborted.len() * ENTRY_BYTES));
+    let mut entries = Writer::with_capacity(aborted.len() * ENTRY_BYTES);
     for one in aborted {
         entries.i64(one.producer_id);
         entries.i64(one.first_offset);
@@ -267,19 +269,19 @@ fn encode(
     }
     let mut body = Writer::default();
     body.i64(base);
-    body.u32(u32::try_from(aborted.len()).expect("bounded by the list"));
-    body.u32(crc(&entries.0));
+    body.count(aborted.len());
+    body.u32(crc32c(entries.as_slice()));
     let mut buf = DmaBuf::zeroed(BLOCK_BYTES + blocks(entries.len()));
     FileHeader {
         kind: FileKind::Aborted,
         cluster_id,
         generation,
-        body: body.0,
+        body: body.into_vec(),
     }
     .encode_into(&mut buf);
     let (_, rest) = buf.split_at_mut(BLOCK_BYTES);
     let (into, _) = rest.split_at_mut(entries.len());
-    into.copy_from_slice(&entries.0);
+    into.copy_from_slice(entries.as_slice());
     buf.freeze()
 }
 
@@ -292,13 +294,13 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
     };
     let header = FileHeader::require(FileKind::Aborted, path, bytes);
     let header = header.map_err(|error| corrupted(&error.to_string()))?;
-    let mut r = Reader(&header.body);
+    let mut r = Reader::new(&header.body);
     let short = || corrupted("unexpected end of file");
-    if r.i64() != Some(base) {
+    if r.i64() != Ok(base) {
         return Err(corrupted("file belongs to another segment"));
     }
-    let count = usize::try_from(r.u32().ok_or_else(short)?).unwrap_or(usize::MAX);
-    let sum = r.u32().ok_or_else(short)?;
+    let count = usize::try_from(r.u32().map_err(|_| short())?).unwrap_or(usize::MAX);
+    let sum = r.u32().map_err(|_| short())?;
     let end = count
         .saturating_mul(ENTRY_BYTES)
         .saturating_add(BLOCK_BYTES);
@@ -306,7 +308,7 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
         return Err(short());
     }
     let entries = bytes.slice(BLOCK_BYTES..end);
-    if crc(&entries) != sum {
+    if crc32c(&entries) != sum {
         return Err(corrupted("checksum mismatch"));
     }
     Ok(entries)
@@ -314,11 +316,11 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
 
 fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransaction> {
     entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
-        let mut r = Reader(entry);
+        let mut r = Reader::new(entry);
         Some(AbortedTransaction {
-            producer_id: r.i64()?,
-            first_offset: r.i64()?,
-            last_offset: r.i64()?,
+            producer_id: r.i64().ok()?,
+            first_offset: r.i64().ok()?,
+            last_offset: r.i64().ok()?,
         })
     })
 }

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 
 use super::classification::Classification;
-use crate::config::BLOCK;
+use crate::config::{BLOCK, blocks};
 use crate::error::Corrupt;
-use crate::fields::blocks;
 use crate::ids::Generation;
 use crate::wal::end_marker::LsnRange;
 use crate::wal::file::usize_of;

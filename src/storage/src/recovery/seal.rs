@@ -3,6 +3,7 @@
 //! is served.
 #![deny(clippy::indexing_slicing)]
 
+use tailwater_codec::disk::U62_END;
 use tailwater_shards::{File, IoClass};
 
 use super::dir_lock::DirLock;
@@ -13,7 +14,6 @@ use crate::checkpoint::format::Seal;
 use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
-use crate::fields::U62_END;
 use crate::ids::{Generation, TopicPartition};
 use crate::pacing::WriteStep;
 use crate::wal::StreamStart;

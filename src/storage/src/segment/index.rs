@@ -11,12 +11,14 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_record::crc32c;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf};
 use uuid::Uuid;
 
 use super::cache::CHUNK_BYTES;
-use crate::fields::{Reader, Writer, blocks, crc};
+use crate::config::blocks;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
@@ -88,7 +90,7 @@ impl MemIndex {
 
     /// Records the checksum of the next chunk of a compacted segment.
     pub(crate) fn note_chunk(&mut self, bytes: &[u8]) {
-        self.sums.push(crc(bytes));
+        self.sums.push(crc32c(bytes));
     }
 
     /// Returns the position of the first chunk that fails its checksum. `bytes` must be whole chunks that start at file
@@ -98,7 +100,7 @@ impl MemIndex {
         let mut chunks = begins.zip(bytes.chunks(CHUNK_BYTES as usize));
         let is_changed = |(begin, chunk): &(u64, &[u8])| {
             let sum = self.sums.get((begin / CHUNK_BYTES) as usize);
-            sum.is_some_and(|sum| *sum != crc(chunk))
+            sum.is_some_and(|sum| *sum != crc32c(chunk))
         };
         chunks.find(is_changed).map(|(begin, _)| begin)
     }
@@ -151,30 +153,30 @@ impl MemIndex {
         base: i64,
         segment_len: u64,
     ) -> SharedBuf {
-        let mut entries = Writer(Vec::with_capacity(self.entries.len() * ENTRY_BYTES));
+        let mut entries = Writer::with_capacity(self.entries.len() * ENTRY_BYTES);
         for entry in &self.entries {
             entries.u32(entry.relative);
             entries.u32(entry.position);
             entries.i64(entry.max_before);
         }
-        let mut sums = Writer(Vec::with_capacity(self.sums.len() * 4));
+        let mut sums = Writer::with_capacity(self.sums.len() * 4);
         self.sums.iter().for_each(|sum| sums.u32(*sum));
         let mut body = Writer::default();
         body.i64(base);
         body.u64(segment_len);
         body.i64(self.max_timestamp);
         body.u64(self.interval);
-        body.u32(u32::try_from(self.entries.len()).expect("count is bounded"));
-        body.u32(crc(&entries.0));
-        body.u32(u32::try_from(self.sums.len()).expect("chunk count fits in u32"));
-        body.u32(crc(&sums.0));
-        let lists = [entries.0, sums.0].concat();
+        body.count(self.entries.len());
+        body.u32(crc32c(entries.as_slice()));
+        body.count(self.sums.len());
+        body.u32(crc32c(sums.as_slice()));
+        let lists = [entries.as_slice(), sums.as_slice()].concat();
         let mut buf = DmaBuf::zeroed(blocks(BLOCK_BYTES + lists.len()));
         FileHeader {
             kind: FileKind::Index,
             cluster_id,
             generation,
-            body: body.0,
+            body: body.into_vec(),
         }
         .encode_into(&mut buf);
         buf[BLOCK_BYTES..BLOCK_BYTES + lists.len()].copy_from_slice(&lists);
@@ -185,14 +187,14 @@ impl MemIndex {
     pub(crate) fn decode(bytes: &Bytes, base: i64, segment_len: u64) -> Option<Self> {
         let header =
             FileHeader::decode(FileKind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
-        let mut r = Reader(&header.body);
-        if r.i64()? != base || r.u62()? != segment_len {
+        let mut r = Reader::new(&header.body);
+        if r.i64().ok()? != base || r.u62().ok()? != segment_len {
             return None;
         }
-        let max_timestamp = r.i64()?;
-        let interval = r.u62()?.max(1);
-        let count = usize::try_from(r.u32()?).ok()?;
-        let sum = r.u32()?;
+        let max_timestamp = r.i64().ok()?;
+        let interval = r.u62().ok()?.max(1);
+        let count = usize::try_from(r.u32().ok()?).ok()?;
+        let sum = r.u32().ok()?;
         // Index files that predate chunk checksums end here.
         let chunks = usize::try_from(r.u32().unwrap_or(0)).ok()?;
         let sum_of_sums = r.u32().unwrap_or(0);
@@ -200,21 +202,21 @@ impl MemIndex {
             .get(BLOCK_BYTES..)?
             .split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
         let sums = rest.get(..chunks.checked_mul(4)?)?;
-        let holds = crc(entries) == sum && (chunks == 0 || crc(sums) == sum_of_sums);
+        let holds = crc32c(entries) == sum && (chunks == 0 || crc32c(sums) == sum_of_sums);
         if !mutant::mutate(Mutant::CorruptIndexTrusted, holds, |_| true) {
             return None;
         }
-        let mut r = Reader(entries);
+        let mut r = Reader::new(entries);
         let mut decoded: Vec<IndexEntry> = Vec::with_capacity(count);
         for _ in 0..count {
             decoded.push(IndexEntry {
-                relative: r.u32()?,
-                position: r.u32()?,
-                max_before: r.i64()?,
+                relative: r.u32().ok()?,
+                position: r.u32().ok()?,
+                max_before: r.i64().ok()?,
             });
         }
-        let mut r = Reader(sums);
-        let sums = (0..chunks).map(|_| r.u32()).collect::<Option<_>>()?;
+        let mut r = Reader::new(sums);
+        let sums = (0..chunks).map(|_| r.u32().ok()).collect::<Option<_>>()?;
         let rises = decoded
             .windows(2)
             .all(|w| matches!(w, [a, b] if a.relative < b.relative && a.position < b.position));

@@ -12,9 +12,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir, now, sleep};
 
 use super::{SegmentName, aborted_path, index_path, log_path};
-use crate::config::BLOCK;
+use crate::config::{BLOCK, blocks};
 use crate::error::{Corrupt, StorageError};
-use crate::fields::blocks;
 use crate::log::{FlushRange, Log, WalExtent};
 use crate::pacing::WriteStep;
 use crate::storage::StorageShard;

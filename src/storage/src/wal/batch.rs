@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
-use tailwater_record::{set_base_offset, set_leader_epoch};
+use tailwater_record::{crc32c, set_base_offset, set_leader_epoch};
 use tailwater_shards::{BufferPool, SharedBuf};
 use uuid::Uuid;
 
@@ -14,7 +14,7 @@ use super::format::{
 };
 use super::listener::WalListener;
 use super::write_queue::{LogSpan, Mark, PendingEntry, Relocation};
-use crate::fields::{blocks, crc};
+use crate::config::blocks;
 use crate::ids::{Generation, TopicPartition};
 
 /// One entry of the WAL batch being built, such as a run of one log's record batches or a metadata change.
@@ -261,7 +261,7 @@ fn finish(plan: &mut BatchLayout, buf: &mut [u8], chain: BatchChain) -> u32 {
     for (index, entry) in plan.entries.iter_mut().enumerate() {
         let begin = entry.header.body_offset as usize;
         let body = &buf[begin..begin + entry.header.body_len as usize];
-        entry.header.body_crc = crc(body);
+        entry.header.body_crc = crc32c(body);
         let at = WAL_BATCH_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
         entry
             .header

@@ -17,14 +17,17 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_codec::{DecodeError, MalformedReason};
+use tailwater_record::crc32c;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, Instant, IoClass, OpenOptions, dir, fatal, now};
 use uuid::Uuid;
 
 use super::progress::InFlightBatch;
+use crate::config::blocks;
 use crate::error::StorageError;
-use crate::fields::{Reader, Writer, blocks, crc};
 use crate::file_header::{FileHeader, FileKind, HeaderProblem};
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::read_retry::read_whole;
@@ -104,7 +107,7 @@ impl WalEndMarker {
         w.u64(self.durable_lsn);
         w.u64(self.complete_from);
         w.u64(self.metadata_end);
-        w.u32(u32::try_from(self.rows.len()).expect("count is bounded"));
+        w.count(self.rows.len());
         for row in &self.rows {
             w.uuid(row.tp.topic);
             w.i32(row.tp.partition);
@@ -117,25 +120,34 @@ impl WalEndMarker {
         let mut buf = DmaBuf::zeroed(blocks(SUM_BYTES + w.len()));
         let (sum, rest) = buf.split_at_mut(SUM_BYTES);
         let len = u32::try_from(w.len()).expect("slot size fits in u32");
-        sum.copy_from_slice(&(u64::from(crc(&w.0)) << 32 | u64::from(len)).to_le_bytes());
-        rest.split_at_mut(w.len()).0.copy_from_slice(&w.0);
+        sum.copy_from_slice(
+            &(u64::from(crc32c(w.as_slice())) << 32 | u64::from(len)).to_le_bytes(),
+        );
+        rest.split_at_mut(w.len()).0.copy_from_slice(w.as_slice());
         buf
     }
 
     fn decode(slot: &[u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<Self> {
-        let mut r = Reader(slot);
-        let (len, sum) = (r.u32()?, r.u32()?);
-        let covered = r.raw(usize::try_from(len).ok()?)?;
-        if crc(covered) != sum {
+        let mut r = Reader::new(slot);
+        let (len, sum) = (r.u32().ok()?, r.u32().ok()?);
+        let covered = r.take(usize::try_from(len).ok()?).ok()?;
+        if crc32c(covered) != sum {
             return None;
         }
-        let mut r = Reader(covered);
-        let is_own = r.u32()? == SLOT_MAGIC
+        Self::read(&mut Reader::new(covered), cluster_id, key).ok()
+    }
+
+    fn read(
+        r: &mut Reader<'_>,
+        cluster_id: Uuid,
+        key: (Generation, u16),
+    ) -> Result<Self, DecodeError> {
+        let belongs_to_file = r.u32()? == SLOT_MAGIC
             && r.uuid()? == cluster_id
             && Generation(r.u62()?) == key.0
             && r.u16()? == key.1;
-        if !is_own {
-            return None;
+        if !belongs_to_file {
+            return Err(r.error(MalformedReason::Invalid("end marker identity")));
         }
         let mut found = Self {
             seq: r.u62()?,
@@ -154,14 +166,14 @@ impl WalEndMarker {
             };
             // The checksum matches, but the broker never writes such a row.
             if row.log_start < 0 || row.log_start > row.end {
-                return None;
+                return Err(r.error(MalformedReason::Invalid("log offsets")));
             }
             found.rows.push(row);
         }
         for row in &mut found.rows {
             row.timeline = Timeline(r.u32().unwrap_or(0));
         }
-        Some(found)
+        Ok(found)
     }
 }
 
@@ -169,15 +181,17 @@ impl WalEndMarker {
 #[cfg(feature = "fuzzing")]
 pub(crate) fn forge_slot(slot: &mut [u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<()> {
     let (sum, covered) = slot.split_at_mut_checked(SUM_BYTES)?;
-    let len = usize::try_from(Reader(sum).u32()?).ok()?;
+    let len = usize::try_from(Reader::new(sum).u32().ok()?).ok()?;
     let covered = covered.get_mut(..len)?;
     let mut own = Writer::default();
     own.u32(SLOT_MAGIC);
     own.uuid(cluster_id);
     own.u64(key.0.0);
     own.u16(key.1);
-    covered.get_mut(..own.len())?.copy_from_slice(&own.0);
-    let right = u64::from(crc(covered)) << 32 | len as u64;
+    covered
+        .get_mut(..own.len())?
+        .copy_from_slice(own.as_slice());
+    let right = u64::from(crc32c(covered)) << 32 | len as u64;
     sum.copy_from_slice(&right.to_le_bytes());
     Some(())
 }
@@ -435,7 +449,7 @@ impl EndMarkerFile {
             kind: FileKind::EndMarkerFile,
             cluster_id: self.cluster_id,
             generation: self.key.0,
-            body: body.0,
+            body: body.into_vec(),
         };
         // Write the whole file now, so that later fsyncs do not have to allocate blocks.
         let mut buf = DmaBuf::zeroed(BLOCK_BYTES + 2 * SLOT_BYTES);

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir};
 use uuid::Uuid;
 
 use crate::config::BLOCK;
 use crate::error::StorageError;
-use crate::fields::{Reader, Writer};
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::{Generation, TopicPartition};
 use crate::pacing::WriteStep;
@@ -84,18 +84,18 @@ impl WalFileHeader {
             kind: FileKind::Wal,
             cluster_id,
             generation,
-            body: body.0,
+            body: body.into_vec(),
         }
         .encode()
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        let mut r = Reader(body);
+        let mut r = Reader::new(body);
         Some(Self {
-            shard: r.u16()?,
-            seq: r.u62()?,
-            start_lsn: r.u62()?,
-            bytes: r.u62()?,
+            shard: r.u16().ok()?,
+            seq: r.u62().ok()?,
+            start_lsn: r.u62().ok()?,
+            bytes: r.u62().ok()?,
         })
     }
 }

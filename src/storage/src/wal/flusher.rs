@@ -23,7 +23,7 @@ use super::ring::{Placement, Purpose};
 use super::write_queue::{LogSpan, PendingEntry, Relocation};
 use super::writer::InFlightWrite;
 use super::{ChainState, Wal};
-use crate::fields::blocks;
+use crate::config::blocks;
 
 /// Number of WAL batches that may be built at once while the limit of in-flight disk writes is reached. They wait in
 /// the staging buffer (a memory-mapped file that survives a process crash). Further batches are delayed so that each

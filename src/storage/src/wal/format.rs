@@ -6,10 +6,12 @@
 //! are recognized by their mismatched LSNs.
 
 use bytes::BufMut;
+use tailwater_codec::disk::Reader;
+use tailwater_codec::{DecodeError, MalformedReason};
+use tailwater_record::crc32c;
 use tailwater_shards::mutant::{self, Mutant};
 use uuid::Uuid;
 
-use crate::fields::{Reader, crc};
 use crate::ids::{Generation, Timeline, TopicPartition};
 
 pub(crate) const WAL_BATCH_HEADER_BYTES: usize = 96;
@@ -60,12 +62,22 @@ impl WalBatchHeader {
     /// Decodes a header and returns it with its checksum, or `None` if it is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
         let bytes = bytes.get(..WAL_BATCH_HEADER_BYTES)?;
-        let mut r = Reader(bytes);
+        let header = Self::read(&mut Reader::new(bytes)).ok()?;
+        let (covered, stored) = bytes.split_at_checked(WAL_BATCH_HEADER_BYTES - 4)?;
+        let sum = crc32c(covered);
+        let sane = stored == sum.to_le_bytes()
+            && header.length > 0
+            && u64::from(header.length) % crate::config::BLOCK == 0
+            && u64::from(header.entries) * ENTRY_HEADER_BYTES as u64 <= u64::from(header.length);
+        sane.then_some((header, sum))
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if r.u32()? != WAL_BATCH_MAGIC || r.u16()? != FORMAT {
-            return None;
+            return Err(r.error(MalformedReason::Invalid("WAL batch magic or format")));
         }
         let shard = r.u16()?;
-        let header = Self {
+        Ok(Self {
             shard,
             generation: Generation(r.u62()?),
             lsn: r.u62()?,
@@ -75,14 +87,7 @@ impl WalBatchHeader {
             length: r.u32()?,
             entries: r.u32()?,
             checkpoint: r.u62()?,
-        };
-        let (covered, stored) = bytes.split_at_checked(WAL_BATCH_HEADER_BYTES - 4)?;
-        let sum = crc(covered);
-        let sane = stored == sum.to_le_bytes()
-            && header.length > 0
-            && u64::from(header.length) % crate::config::BLOCK == 0
-            && u64::from(header.entries) * ENTRY_HEADER_BYTES as u64 <= u64::from(header.length);
-        sane.then_some((header, sum))
+        })
     }
 
     pub(crate) fn end_lsn(&self) -> u64 {
@@ -93,7 +98,7 @@ impl WalBatchHeader {
 /// Stores a header's checksum in its last four bytes, and returns the checksum.
 fn seal(header: &mut [u8]) -> u32 {
     let (covered, mut sum) = header.split_at_mut(header.len() - 4);
-    let crc = crc(covered);
+    let crc = crc32c(covered);
     sum.put_u32_le(crc);
     crc
 }
@@ -213,16 +218,20 @@ impl EntryHeader {
     /// Decodes a header. Returns `None` if its checksum or kind is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (covered, stored) = bytes.split_at_checked(ENTRY_HEADER_BYTES - 4)?;
-        if stored.get(..4)? != crc(covered).to_le_bytes() {
+        if stored.get(..4)? != crc32c(covered).to_le_bytes() {
             return None;
         }
-        let mut r = Reader(covered);
-        let kind = EntryKind::from_code(r.u8()?)?;
+        Self::read(&mut Reader::new(covered)).ok()
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let kind = EntryKind::from_code(r.u8()?);
+        let kind = kind.ok_or(r.error(MalformedReason::Invalid("WAL entry type")))?;
         let _flags = r.u8()?;
         let _reserved = r.u16()?;
         let partition = r.i32()?;
         let topic: Uuid = r.uuid()?;
-        Some(Self {
+        Ok(Self {
             kind,
             tp: TopicPartition { topic, partition },
             base: r.i64()?,
@@ -243,7 +252,7 @@ impl EntryHeader {
         let begin = usize::try_from(self.body_offset).ok()?;
         let len = usize::try_from(self.body_len).ok()?;
         let body = wal_batch.get(begin..begin.checked_add(len)?)?;
-        let sound = crc(body) == self.body_crc;
+        let sound = crc32c(body) == self.body_crc;
         mutant::mutate(Mutant::TornTailAccepted, sound, |_| true).then_some(body)
     }
 }
@@ -283,7 +292,7 @@ pub(crate) fn repair_body(entry: &EntryHeader, wal_batch: &[u8]) -> Option<Vec<u
     for bit in 0..8 * len {
         let mask = 1 << (bit % 8);
         *body.get_mut(bit / 8)? ^= mask;
-        if crc(&body) == entry.body_crc {
+        if crc32c(&body) == entry.body_crc {
             return Some(body);
         }
         *body.get_mut(bit / 8)? ^= mask;
@@ -361,7 +370,7 @@ mod tests {
             let mut entry = EntryHeader::plain(EntryKind::Metadata, tp, 3, 4);
             entry.body_offset = 5;
             entry.body_len = u32::try_from(len).unwrap();
-            entry.body_crc = crc(&body);
+            entry.body_crc = crc32c(&body);
             let whole = [&[9; 5], body.as_slice()].concat();
             for bit in (0..8 * len).step_by(1 + len / 10) {
                 let mut wal_batch = whole.clone();

@@ -18,13 +18,13 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, StagingMemory, staging};
 use uuid::Uuid;
 
 use super::file::usize_of;
 use super::format::{WalBatchHeader, entry_headers};
-use crate::fields::{Reader, Writer};
 use crate::ids::Generation;
 
 /// Location of a generation's staging buffers, identified by a random ID chosen at startup.
@@ -60,9 +60,9 @@ impl StagingLocation {
 
     /// Decodes the location. Returns `None` if the root file was written by an earlier version or without staging.
     pub(crate) fn decode(data_dir: &Path, from: &mut Reader<'_>) -> Option<Self> {
-        let id = from.uuid()?;
-        let owner = from.uuid()?.as_u128();
-        let dir = data_dir.join(OsStr::from_bytes(from.bytes()?));
+        let id = from.uuid().ok()?;
+        let owner = from.uuid().ok()?.as_u128();
+        let dir = data_dir.join(OsStr::from_bytes(from.bytes().ok()?));
         Some(Self { dir, id, owner })
     }
 
@@ -205,9 +205,9 @@ fn staged_batch_at(ring: &[u8], at: usize, lsn: u64) -> Option<Staged> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fields::crc;
     use crate::ids::TopicPartition;
     use crate::wal::format::{EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES};
+    use tailwater_record::crc32c;
 
     const GENERATION: Generation = Generation(7);
     const RING_BYTES: usize = 8 * BLOCK_BYTES;
@@ -229,7 +229,7 @@ mod tests {
         let mut entry = EntryHeader::plain(EntryKind::WalExtent, tp, 10, 20);
         entry.body_offset = u32::try_from(body).unwrap();
         entry.body_len = u32::try_from(len - body).unwrap();
-        entry.body_crc = crc(&bytes[body..]);
+        entry.body_crc = crc32c(&bytes[body..]);
         entry.encode_into(&mut bytes[WAL_BATCH_HEADER_BYTES..body]);
         let header = WalBatchHeader {
             generation: GENERATION,

@@ -1,5 +1,4 @@
 use super::*;
-use bytes::Bytes;
 use uuid::Uuid;
 
 #[test]
@@ -82,11 +81,11 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
 fn assert_round_trips(record: &LogCheckpoint) {
     let mut w = Writer::default();
     record.encode(&mut w);
-    let read = LogCheckpoint::decode(&mut Reader(&w.0));
-    assert_eq!(read.as_ref(), Some(record));
+    let read = LogCheckpoint::decode(&mut Reader::new(w.as_slice()));
+    assert_eq!(read.as_ref(), Ok(record));
     for len in 0..w.len() {
         assert_eq!(
-            LogCheckpoint::decode(&mut Reader(&w.0[..len])),
+            LogCheckpoint::decode(&mut Reader::new(&w.as_slice()[..len])).ok(),
             None,
             "{len} bytes"
         );
@@ -136,13 +135,13 @@ fn rejects_inconsistent_log_checkpoint() {
         change(&mut record);
         let mut w = Writer::default();
         record.encode(&mut w);
-        let read = LogCheckpoint::decode(&mut Reader(&w.0));
-        assert_eq!(read.is_some(), number == 0, "change {number}");
+        let read = LogCheckpoint::decode(&mut Reader::new(w.as_slice()));
+        assert_eq!(read.is_ok(), number == 0, "change {number}");
         // An offline log can be in this state, and must not invalidate the whole checkpoint.
         let kept = record.normalized();
         let mut w = Writer::default();
         kept.encode(&mut w);
-        let read = LogCheckpoint::decode(&mut Reader(&w.0));
-        assert_eq!(read, Some(kept), "change {number}");
+        let read = LogCheckpoint::decode(&mut Reader::new(w.as_slice()));
+        assert_eq!(read, Ok(kept), "change {number}");
     }
 }
