@@ -77,7 +77,7 @@ pub mod header {
 pub fn patch_header(file: &Path, position: usize, byte: u8) {
     let mut bytes = fs::read(file).expect("readable");
     bytes[position] = byte;
-    let sum = crc_fast::crc32_iscsi(&bytes[..header::CRC]);
+    let sum = tailwater_record::crc32c(&bytes[..header::CRC]);
     bytes[header::CRC..4096].copy_from_slice(&sum.to_le_bytes());
     fs::write(file, bytes).expect("writable");
 }

@@ -12,6 +12,7 @@ use flate2::write::GzEncoder;
 use flate2::{Decompress, FlushDecompress, Status};
 
 use super::{Codec, Origin, chunk_buffer};
+use crate::crc::crc32_ieee_append;
 use crate::error::RecordError;
 use crate::workspace::Decoding;
 
@@ -29,7 +30,8 @@ pub(super) struct GzipSource<'a> {
     origin: Origin,
     /// The deflate state of the current member; `None` between members.
     inflate: Option<Decompress>,
-    checksum: crc32fast::Hasher,
+    /// The CRC-32 of the current member's output so far.
+    checksum: u32,
     /// Whether at least one member has been read completely.
     member_ended: bool,
     chunk: &'a mut [u8],
@@ -45,7 +47,7 @@ impl<'a> GzipSource<'a> {
             rest: payload,
             origin,
             inflate: None,
-            checksum: crc32fast::Hasher::new(),
+            checksum: 0,
             member_ended: false,
             chunk: chunk_buffer(&mut decoding.chunk),
         }
@@ -71,11 +73,11 @@ impl<'a> GzipSource<'a> {
                 .rest
                 .get(read..)
                 .expect("inflate reads no more than its input");
-            let made = self
+            let output = self
                 .chunk
                 .get(..written)
                 .expect("inflate writes no more than the chunk size");
-            self.checksum.update(made);
+            self.checksum = crc32_ieee_append(self.checksum, output);
             if status == Status::StreamEnd {
                 self.end_member(total)?;
             } else if read == 0 && written == 0 {
@@ -94,7 +96,7 @@ impl<'a> GzipSource<'a> {
             );
         }
         skip_header(&mut self.rest)?;
-        self.checksum.reset();
+        self.checksum = 0;
         self.inflate = Some(Decompress::new(false));
         Ok(())
     }
@@ -103,7 +105,7 @@ impl<'a> GzipSource<'a> {
     fn end_member(&mut self, bytes: u64) -> Result<(), RecordError> {
         let checksum = u32::from_le_bytes(take(&mut self.rest)?);
         let size = u32::from_le_bytes(take(&mut self.rest)?);
-        if checksum != self.checksum.clone().finalize() {
+        if checksum != self.checksum {
             return Err(Codec::Gzip.error("content checksum mismatch"));
         }
         // The size is stored modulo 2^32.
@@ -145,7 +147,7 @@ fn skip_header(rest: &mut &[u8]) -> Result<(), RecordError> {
         let checked = header
             .get(..header.len() - rest.len())
             .expect("rest is the end of the header");
-        if u16::from_le_bytes(take(rest)?) != crc32fast::hash(checked) as u16 {
+        if u16::from_le_bytes(take(rest)?) != crc32_ieee_append(0, checked) as u16 {
             return Err(Codec::Gzip.error("header checksum mismatch"));
         }
     }

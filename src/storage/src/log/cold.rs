@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tailwater_record::{BatchHeader, HEADER_BYTES, combine_crc, crc32c};
+use tailwater_record::{BatchHeader, HEADER_BYTES, crc32c_append};
 use tailwater_shards::{IoClass, spawn};
 
 use super::read::{ReadLimits, SegmentSource};
@@ -149,10 +149,10 @@ impl Window {
         let slices = self
             .slices(position, position + header.total_bytes() as u64)
             .await?;
-        let (mut computed, mut skip) = (crc32c(&[]), CRC_FROM);
+        let (mut computed, mut skip) = (0, CRC_FROM);
         for slice in &slices {
             let part = slice.get(skip.min(slice.len())..).unwrap_or_default();
-            computed = combine_crc(computed, crc32c(part), part.len());
+            computed = crc32c_append(computed, part);
             skip = skip.saturating_sub(slice.len());
         }
         if computed != header.crc {

@@ -260,7 +260,7 @@ fn startup_rejects_unknown_feature_bit() {
         let mut block = DmaBuf::zeroed(4096);
         block.copy_from_slice(&bytes);
         block[16] |= 0b10_0000;
-        let sum = crc32c(&block[..4092]);
+        let sum = tailwater_record::crc32c(&block[..4092]);
         block[4092..].copy_from_slice(&sum.to_le_bytes());
         file.write_durable(IoClass::Maintenance, 0, &block.freeze())
             .await
@@ -271,19 +271,4 @@ fn startup_rejects_unknown_feature_bit() {
         message,
         "/data/root requires unsupported feature bit 5 (file format 1); use a newer version of Tailwater"
     );
-}
-
-fn crc32c(bytes: &[u8]) -> u32 {
-    let mut crc = u32::MAX;
-    for byte in bytes {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            crc = if crc & 1 == 1 {
-                crc >> 1 ^ 0x82f6_3b78
-            } else {
-                crc >> 1
-            };
-        }
-    }
-    !crc
 }
