@@ -23,12 +23,12 @@ impl MemoryBudget {
         old: u64::MAX,
     };
 
-    /// Returns what remains of `budget` when `taken` bytes are in use. One eighth of the budget is reserved for the
+    /// Returns what remains of `budget` when `used` bytes are in use. One eighth of the budget is reserved for the
     /// growth of existing entries.
-    pub const fn remaining(taken: u64, budget: u64) -> MemoryBudget {
+    pub const fn remaining(used: u64, budget: u64) -> MemoryBudget {
         MemoryBudget {
-            new: (budget - budget / 8).saturating_sub(taken),
-            old: budget.saturating_sub(taken),
+            new: (budget - budget / 8).saturating_sub(used),
+            old: budget.saturating_sub(used),
         }
     }
 
@@ -48,8 +48,8 @@ impl MemoryBudget {
         self.take(bytes, self.old)
     }
 
-    fn take(&mut self, bytes: u64, of: u64) -> Result<(), MemoryLimitExceeded> {
-        if bytes > of {
+    fn take(&mut self, bytes: u64, available: u64) -> Result<(), MemoryLimitExceeded> {
+        if bytes > available {
             return Err(MemoryLimitExceeded);
         }
         self.new = self.new.saturating_sub(bytes);

@@ -185,7 +185,7 @@ impl GroupCoordinatorShard {
         &mut self,
         inputs: &StepContext,
         topics: &dyn Topics,
-        act: impl FnOnce(&mut Groups, &mut Step<'_>),
+        handle: impl FnOnce(&mut Groups, &mut Step<'_>),
     ) -> CoordinatorResult {
         let mut step = Step {
             inputs,
@@ -196,7 +196,7 @@ impl GroupCoordinatorShard {
             memory_budget: inputs.memory_budget,
             outcome: CoordinatorResult::default(),
         };
-        act(&mut self.groups, &mut step);
+        handle(&mut self.groups, &mut step);
         step.outcome
     }
 }
@@ -211,30 +211,30 @@ mod tests {
         let mut harness = Harness::without_initial_delay();
         let (ids, generation) = harness.stable("g-member", 2);
         let config = Arc::new(GroupConfig::default());
-        let mut machine = GroupCoordinatorShard::new(config.clone());
+        let mut coordinator = GroupCoordinatorShard::new(config.clone());
         let mut log = harness.log.clone();
         for number in 0..2_500 {
             let commit = simple_commit(&format!("g-{number}"), vec![to_commit("alpha", 0, 1)]);
             let to = ReplyTo(number);
             let inputs = harness.inputs();
-            let outcome = machine.handle(&inputs, &harness.topics, to, Request::Commit(commit));
+            let outcome = coordinator.handle(&inputs, &harness.topics, to, Request::Commit(commit));
             log.extend(outcome.records);
         }
-        let mut machine = GroupCoordinatorShard::new(config);
+        let mut coordinator = GroupCoordinatorShard::new(config);
         for record in &log {
-            machine.replay(record, None).unwrap();
+            coordinator.replay(record, None).unwrap();
         }
         let inputs = harness.inputs();
-        let steps = (0..).take_while(|_| machine.prepare(&inputs, &harness.topics));
+        let steps = (0..).take_while(|_| coordinator.prepare(&inputs, &harness.topics));
         assert_eq!(steps.count(), 2);
-        machine.loaded(&inputs, &harness.topics);
-        machine.check_invariants();
-        let beat = crate::testing::heartbeat("g-member", generation, &ids[1]);
-        let outcome = machine.handle(
+        coordinator.loaded(&inputs, &harness.topics);
+        coordinator.check_invariants();
+        let heartbeat = crate::testing::heartbeat("g-member", generation, &ids[1]);
+        let outcome = coordinator.handle(
             &inputs,
             &harness.topics,
             ReplyTo(0),
-            Request::Heartbeat(beat),
+            Request::Heartbeat(heartbeat),
         );
         let (_, reply) = &outcome.replies[0];
         assert_eq!(*reply, crate::Reply::Heartbeat(Ok(())));

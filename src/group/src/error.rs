@@ -149,16 +149,16 @@ impl From<CoordinatorError> for GroupError {
 
 impl GroupError {
     /// Converts a limit error to the variant used for offset commits.
-    pub(crate) fn of_commit(self) -> GroupError {
+    pub(crate) fn for_commit(self) -> GroupError {
         match self {
-            GroupError::LimitReached(why) => GroupError::CommitLimitReached(why),
+            GroupError::LimitReached(reason) => GroupError::CommitLimitReached(reason),
             error => error,
         }
     }
 
     /// Converts `StaleMemberEpoch` to `IllegalGeneration` for a transactional commit, because producers do not handle
     /// member epoch errors.
-    pub(crate) fn of_transaction(self, commit: &CommitOffsets) -> GroupError {
+    pub(crate) fn for_transaction(self, commit: &CommitOffsets) -> GroupError {
         match self {
             GroupError::StaleMemberEpoch if commit.transaction.is_some() => {
                 GroupError::IllegalGeneration

@@ -46,7 +46,7 @@ pub(crate) struct Groups {
     /// The position of the scan for offsets of deleted topics, if one is in progress.
     pub(crate) removing: Option<DeletionScan>,
     /// The last group, in ID order, whose session timers have been started after loading.
-    begun: Option<Arc<str>>,
+    last_started_group: Option<Arc<str>>,
     /// The estimated memory usage of the groups, excluding offsets.
     bytes: u64,
 }
@@ -295,8 +295,8 @@ impl Groups {
             ));
         }
         if join.protocols.len() > PROTOCOLS_MAX {
-            let why = format!("A member may list at most {PROTOCOLS_MAX} protocols.");
-            return Err(GroupError::InvalidRequest(why));
+            let reason = format!("A member may list at most {PROTOCOLS_MAX} protocols.");
+            return Err(GroupError::InvalidRequest(reason));
         }
         if self.by_id.contains_key(&join.group) {
             Ok(())
@@ -315,11 +315,13 @@ impl Groups {
         }
     }
 
-    fn heartbeat(&mut self, step: &mut Step<'_>, beat: &Heartbeat) -> Result<(), GroupError> {
-        match self.change_classic(&beat.group, |group| group.heartbeat(step, beat)) {
+    fn heartbeat(&mut self, step: &mut Step<'_>, heartbeat: &Heartbeat) -> Result<(), GroupError> {
+        match self.change_classic(&heartbeat.group, |group| group.heartbeat(step, heartbeat)) {
             Some(result) => result,
-            None if self.by_id.contains_key(&beat.group) => self.heartbeat_consumer(step, beat),
-            None => Err(unknown(&beat.group)),
+            None if self.by_id.contains_key(&heartbeat.group) => {
+                self.heartbeat_consumer(step, heartbeat)
+            }
+            None => Err(unknown(&heartbeat.group)),
         }
     }
 
@@ -366,7 +368,9 @@ impl Groups {
         let group = self.by_id.get(id).ok_or_else(|| not_found(id))?;
         group.validate_delete()?;
         let waiting = self.pending.partitions(id);
-        let waiting: Vec<_> = waiting.map(|(topic, of)| (topic.clone(), of)).collect();
+        let waiting: Vec<_> = waiting
+            .map(|(topic, partition)| (topic.clone(), partition))
+            .collect();
         for (topic, partition) in waiting {
             // Partitions that also have a committed offset get their tombstone below.
             if self.offsets.find(id, &topic, partition).is_none() {
@@ -382,20 +386,20 @@ impl Groups {
 
     /// Starts the session timers of the next slice of groups. Returns whether more may remain.
     pub(crate) fn begin_sessions(&mut self, step: &mut Step<'_>) -> bool {
-        let mut begun = 0;
-        while begun < SESSIONS_PER_STEP_MAX {
-            let after = self.begun.as_deref();
+        let mut started = 0;
+        while started < SESSIONS_PER_STEP_MAX {
+            let after = self.last_started_group.as_deref();
             let from = after.map_or(Bound::Unbounded, Bound::Excluded);
             let mut groups = self.by_id.range::<str, _>((from, Bound::Unbounded));
             let Some(id) = groups.next().map(|(id, _)| id.clone()) else {
                 return false;
             };
-            begun += 1;
+            started += 1;
             self.change(&id, |group| {
                 group.loaded(step);
-                begun += group.members();
+                started += group.members();
             });
-            self.begun = Some(id);
+            self.last_started_group = Some(id);
         }
         true
     }
@@ -436,19 +440,20 @@ impl Groups {
         bytes: usize,
     ) -> (Vec<Record>, Option<SnapshotCursor>) {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Included(&*after.group));
-        let (mut records, mut taken) = (Vec::new(), 0);
+        let (mut records, mut chunk_bytes) = (Vec::new(), 0);
         for (id, group) in self.by_id.range::<str, _>((from, Bound::Unbounded)) {
-            let begun = after.filter(|after| after.group == *id);
-            let place = begun.map_or_else(SnapshotPosition::start, |begun| begun.place.clone());
+            let cursor = after.filter(|after| after.group == *id);
+            let position =
+                cursor.map_or_else(SnapshotPosition::start, |cursor| cursor.position.clone());
             let snapshot_records = group
-                .snapshot_records(&place)
-                .chain(self.offsets.snapshot_records(id, &place));
-            for (place, record) in snapshot_records {
-                taken += record.bytes();
+                .snapshot_records(&position)
+                .chain(self.offsets.snapshot_records(id, &position));
+            for (position, record) in snapshot_records {
+                chunk_bytes += record.bytes();
                 records.push(record);
-                if taken >= bytes {
+                if chunk_bytes >= bytes {
                     let group = id.clone();
-                    return (records, Some(SnapshotCursor { group, place }));
+                    return (records, Some(SnapshotCursor { group, position }));
                 }
             }
         }
@@ -459,11 +464,11 @@ impl Groups {
     pub(crate) fn check_invariants(&self) -> (Vec<TimerId>, Vec<ReplyTo>) {
         self.offsets.check_invariants();
         self.pending.check_invariants();
-        assert!(self.offsets.all_of(|id| self.by_id.contains_key(id)));
+        assert!(self.offsets.all_groups(|id| self.by_id.contains_key(id)));
         let bytes: u64 = self.by_id.values().map(Group::bytes).sum();
         assert_eq!(bytes, self.bytes, "memory accounting of groups is wrong");
-        let own = [self.retention_timer, self.deleted_timer];
-        let mut timers: Vec<TimerId> = own.into_iter().flatten().collect();
+        let scan_timers = [self.retention_timer, self.deleted_timer];
+        let mut timers: Vec<TimerId> = scan_timers.into_iter().flatten().collect();
         let mut waiting = Vec::new();
         for (id, group) in &self.by_id {
             assert!(

@@ -131,13 +131,13 @@ impl Groups {
         &mut self,
         step: &mut Step<'_>,
         id: &str,
-        act: impl FnOnce(&mut ConsumerGroup, &Context<'_>, &mut Vec<Record>) -> EventResult<R>,
+        handle: impl FnOnce(&mut ConsumerGroup, &Context<'_>, &mut Vec<Record>) -> EventResult<R>,
     ) -> Result<R, GroupError> {
         let acted = self.change(id, |group| match group {
             Group::Classic(_) => None,
             Group::Consumer(group) => {
                 let context = context(step);
-                let result = act(group, &context, &mut step.outcome.records);
+                let result = handle(group, &context, &mut step.outcome.records);
                 group.rearm(step);
                 Some(result)
             }
@@ -268,11 +268,11 @@ impl Groups {
             let group = ConsumerGroup::new(id.clone());
             self.insert(id.clone(), Group::Consumer(group));
         }
-        let gone = self.change(id, |group| match group {
+        let removed = self.change(id, |group| match group {
             Group::Classic(_) => Ok(false),
             Group::Consumer(group) => group.replay(key, value),
         });
-        if gone.unwrap_or(Ok(false))? {
+        if removed.unwrap_or(Ok(false))? {
             self.drop_replayed(id);
         }
         Ok(())
@@ -290,8 +290,8 @@ fn check_lengths(request: &ConsumerHeartbeat) -> Result<(), GroupError> {
     }
     let names = request.topic_names.as_ref().map_or(0, Vec::len);
     if names > NAMES_MAX {
-        let why = format!("A member may subscribe to at most {NAMES_MAX} topic names.");
-        return Err(GroupError::InvalidRequest(why));
+        let reason = format!("A member may subscribe to at most {NAMES_MAX} topic names.");
+        return Err(GroupError::InvalidRequest(reason));
     }
     Ok(())
 }

@@ -45,13 +45,13 @@ struct Client {
     instance: Option<Arc<str>>,
     id: Arc<str>,
     old: bool,
-    waits: Option<(ReplyTo, RequestKind)>,
+    in_flight: Option<(ReplyTo, RequestKind)>,
     /// The joined generation and, for the leader, the members to assign partitions to.
     joined: Option<(i32, Vec<Arc<str>>)>,
     owned: Option<Vec<u8>>,
 }
 
-struct World {
+struct Model {
     harness: Harness,
     rng: Rng,
     clients: Vec<Client>,
@@ -59,7 +59,7 @@ struct World {
     durable: usize,
     batches: Vec<usize>,
     /// Deferred replies, each with the number of records that must be durable before it is delivered.
-    held: VecDeque<(usize, ReplyTo, Reply)>,
+    pending_replies: VecDeque<(usize, ReplyTo, Reply)>,
     /// The owner of each partition in each generation.
     owners: BTreeMap<(i32, u8), Arc<str>>,
     assigned: i32,
@@ -68,20 +68,20 @@ struct World {
     instances: u64,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl Model {
+    fn new(seed: u64) -> Model {
         let mut rng = Rng(seed);
         let harness = Harness::new(GroupConfig {
             initial_rebalance_delay_ms: (rng.below(3) * 1_000) as i32,
             ..GroupConfig::default()
         });
-        World {
+        Model {
             harness,
             rng,
             clients: Vec::new(),
             durable: 0,
             batches: Vec::new(),
-            held: VecDeque::new(),
+            pending_replies: VecDeque::new(),
             owners: BTreeMap::new(),
             assigned: 0,
             committed: BTreeMap::new(),
@@ -98,7 +98,7 @@ impl World {
             instance,
             id: "".into(),
             old: self.rng.below(3) == 0,
-            waits: None,
+            in_flight: None,
             joined: None,
             owned: None,
         });
@@ -111,13 +111,13 @@ impl World {
             self.batches.push(len);
         }
         for (to, reply) in std::mem::take(&mut self.harness.replies) {
-            self.held.push_back((len, to, reply));
+            self.pending_replies.push_back((len, to, reply));
         }
     }
 
     fn flush(&mut self) {
         self.durable = self.harness.log.len();
-        while let Some((_, to, reply)) = self.held.pop_front() {
+        while let Some((_, to, reply)) = self.pending_replies.pop_front() {
             self.deliver(to, reply);
         }
     }
@@ -130,32 +130,39 @@ impl World {
             .copied();
         let ends: Vec<usize> = ends.chain([self.durable]).collect();
         let end = ends[self.rng.below(ends.len() as u64) as usize];
-        self.held.clear();
+        self.pending_replies.clear();
         self.harness.replies.clear();
         self.batches.retain(|batch| *batch <= end);
         self.harness.restart(end);
         self.durable = end;
         for client in &mut self.clients {
-            client.waits = None;
+            client.in_flight = None;
         }
         self.collect();
     }
 
     fn deliver(&mut self, to: ReplyTo, reply: Reply) {
-        let waits =
-            |client: &&mut Client| client.waits.is_some_and(|(requested, _)| requested == to);
-        let Some(client) = self.clients.iter_mut().find(waits) else {
+        let in_flight = |client: &&mut Client| {
+            client
+                .in_flight
+                .is_some_and(|(requested, _)| requested == to)
+        };
+        let Some(client) = self.clients.iter_mut().find(in_flight) else {
             return;
         };
-        let Some((_, requested)) = client.waits.take() else {
+        let Some((_, requested)) = client.in_flight.take() else {
             return;
         };
         let error = match (requested, reply) {
             (RequestKind::Join, Reply::Joined(Ok(joined))) => {
                 client.id = joined.member.clone();
-                let leads = joined.leader == joined.member && !joined.skip_assignment;
+                let is_leader = joined.leader == joined.member && !joined.skip_assignment;
                 let members = joined.members.into_iter().map(|m| m.member);
-                let members = if leads { members.collect() } else { Vec::new() };
+                let members = if is_leader {
+                    members.collect()
+                } else {
+                    Vec::new()
+                };
                 client.joined = Some((joined.generation, members));
                 client.owned = None;
                 return;
@@ -207,9 +214,9 @@ impl World {
     }
 
     /// Sends a client's next request.
-    fn act(&mut self, at: usize) {
+    fn step_client(&mut self, at: usize) {
         let client = &self.clients[at];
-        if client.waits.is_some() {
+        if client.in_flight.is_some() {
             return;
         }
         let (request, requested) = match (&client.joined, &client.owned) {
@@ -223,7 +230,7 @@ impl World {
             }
         };
         let to = self.harness.send(request);
-        self.clients[at].waits = Some((to, requested));
+        self.clients[at].in_flight = Some((to, requested));
         self.collect();
     }
 
@@ -237,16 +244,20 @@ impl World {
     }
 
     fn sync(&self, client: &Client, generation: i32, members: &[Arc<str>]) -> Request {
-        let mut shares = vec![Vec::new(); members.len()];
+        let mut assignments = vec![Vec::new(); members.len()];
         for partition in 0..PARTITIONS {
-            if let Some(share) = shares.get_mut(usize::from(partition) % members.len().max(1)) {
-                share.push(partition);
+            if let Some(assignment) =
+                assignments.get_mut(usize::from(partition) % members.len().max(1))
+            {
+                assignment.push(partition);
             }
         }
         let members = members.iter().cloned();
         Request::Sync(SyncGroup {
             instance: client.instance.clone(),
-            assignments: members.zip(shares.into_iter().map(Bytes::from)).collect(),
+            assignments: members
+                .zip(assignments.into_iter().map(Bytes::from))
+                .collect(),
             ..sync("g", generation, &client.id, &[])
         })
     }
@@ -271,11 +282,11 @@ impl World {
                 )
             }
             _ => {
-                let beat = crate::Heartbeat {
+                let heartbeat = crate::Heartbeat {
                     instance: client.instance.clone(),
                     ..heartbeat("g", generation, &client.id)
                 };
-                (Request::Heartbeat(beat), RequestKind::Heartbeat)
+                (Request::Heartbeat(heartbeat), RequestKind::Heartbeat)
             }
         }
     }
@@ -283,15 +294,16 @@ impl World {
     /// Stops a client, with or without LeaveGroup. A static member may restart immediately.
     fn stop_client(&mut self, at: usize) {
         let client = self.clients.remove(at);
-        if let Some((to, _)) = client.waits {
-            self.harness.machine.cancel(to);
-            self.held.retain(|(_, held, _)| *held != to);
+        if let Some((to, _)) = client.in_flight {
+            self.harness.coordinator.cancel(to);
+            self.pending_replies
+                .retain(|(_, reply_to, _)| *reply_to != to);
         }
         match client.instance {
             Some(instance) if self.rng.below(2) == 0 => self.clients.push(Client {
                 instance: Some(instance),
                 id: "".into(),
-                waits: None,
+                in_flight: None,
                 joined: None,
                 owned: None,
                 ..client
@@ -312,24 +324,24 @@ impl World {
 
     fn check(&mut self) {
         for (partition, offset) in self.committed.clone() {
-            let kept = self.harness.offset("g", "alpha", i32::from(partition));
+            let committed = self.harness.offset("g", "alpha", i32::from(partition));
             assert!(
-                kept >= offset,
-                "offset {offset} of partition {partition} was lost; found {kept}"
+                committed >= offset,
+                "offset {offset} of partition {partition} was lost; found {committed}"
             );
         }
     }
 
-    fn some_client(&mut self) -> Option<usize> {
+    fn random_client(&mut self) -> Option<usize> {
         let count = self.clients.len() as u64;
         (count > 0).then(|| self.rng.below(count) as usize)
     }
 
-    fn disturb(&mut self) {
+    fn inject_fault(&mut self) {
         match self.rng.below(20) {
             0 if self.clients.len() < 6 => self.start_client(),
             1 => {
-                if let Some(at) = self.some_client() {
+                if let Some(at) = self.random_client() {
                     self.stop_client(at);
                 }
             }
@@ -341,8 +353,8 @@ impl World {
             6 => self.advance(11_000),
             7..=10 => self.flush(),
             _ => {
-                if let Some(at) = self.some_client() {
-                    self.act(at);
+                if let Some(at) = self.random_client() {
+                    self.step_client(at);
                 }
             }
         }
@@ -356,7 +368,7 @@ impl World {
         // Run long enough for every stale session, join and sync to time out.
         for _ in 0..200 {
             for at in 0..self.clients.len() {
-                self.act(at);
+                self.step_client(at);
                 self.flush();
             }
             self.advance(1_000);
@@ -386,14 +398,14 @@ impl World {
 }
 
 fn run(seed: u64) -> (i32, usize) {
-    let mut world = World::new(seed);
+    let mut model = Model::new(seed);
     for _ in 0..400 {
-        world.disturb();
-        world.check();
+        model.inject_fault();
+        model.check();
     }
-    world.run_until_converged();
-    world.check();
-    (world.assigned, world.committed.len())
+    model.run_until_converged();
+    model.check();
+    (model.assigned, model.committed.len())
 }
 
 #[test]

@@ -27,7 +27,10 @@ fn joining(join: &JoinGroup) -> u64 {
 }
 
 fn assigned(sync: &SyncGroup) -> u64 {
-    sum(sync.assignments.iter().map(|(_, share)| share.len()))
+    sum(sync
+        .assignments
+        .iter()
+        .map(|(_, assignment)| assignment.len()))
 }
 
 fn subscribed(heartbeat: &ConsumerHeartbeat) -> u64 {
@@ -68,8 +71,9 @@ impl Groups {
         // batch size. A request that adds no bytes is never too large.
         let too_large = |new: u64, group: &str, member: &str, instance: &Option<Arc<str>>| {
             let group = self.find(group);
-            let beside = group.map_or(0, |group| group.bytes_excluding(member, instance.as_ref()));
-            new > 0 && new + beside > max
+            let other_members_bytes =
+                group.map_or(0, |group| group.bytes_excluding(member, instance.as_ref()));
+            new > 0 && new + other_members_bytes > max
         };
         let reply = match request {
             Request::Join(join)
@@ -80,9 +84,13 @@ impl Groups {
             Request::Sync(sync) if assigned(sync) > max => {
                 Reply::Synced(Err(GroupError::RecordsTooLarge))
             }
-            Request::ConsumerHeartbeat(beat)
-                if too_large(subscribed(beat), &beat.group, &beat.member, &beat.instance)
-                    || matched(beat) > max =>
+            Request::ConsumerHeartbeat(heartbeat)
+                if too_large(
+                    subscribed(heartbeat),
+                    &heartbeat.group,
+                    &heartbeat.member,
+                    &heartbeat.instance,
+                ) || matched(heartbeat) > max =>
             {
                 Reply::ConsumerHeartbeat(Err(GroupError::RecordsTooLarge))
             }

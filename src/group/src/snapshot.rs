@@ -95,7 +95,7 @@ impl SnapshotPosition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotCursor {
     pub(crate) group: Arc<str>,
-    pub(crate) place: SnapshotPosition,
+    pub(crate) position: SnapshotPosition,
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
         harness.commit(simple_commit("h", commits.collect()));
         let (mut records, mut cursor, mut steps) = (Vec::new(), None, 0);
         loop {
-            let (some, next) = harness.machine.snapshot_after(cursor.as_ref(), 4_096);
+            let (some, next) = harness.coordinator.snapshot_after(cursor.as_ref(), 4_096);
             let bytes: usize = some.iter().map(Record::bytes).sum();
             let last = some.last().map_or(0, Record::bytes);
             assert!(
@@ -134,11 +134,11 @@ mod tests {
             }
         }
         assert!(steps > 20, "{steps}");
-        assert_eq!(records, harness.machine.snapshot());
-        let mut machine = GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
+        assert_eq!(records, harness.coordinator.snapshot());
+        let mut coordinator = GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
         for record in &records {
-            machine.replay(record, None).unwrap();
+            coordinator.replay(record, None).unwrap();
         }
-        assert_eq!(machine.snapshot(), records);
+        assert_eq!(coordinator.snapshot(), records);
     }
 }

@@ -66,7 +66,7 @@ pub(crate) fn inputs_at(now: Duration, new_id: impl Into<u128>) -> StepContext {
 }
 
 pub(crate) struct Harness {
-    pub(crate) machine: GroupCoordinatorShard,
+    pub(crate) coordinator: GroupCoordinatorShard,
     pub(crate) topics: KnownTopics,
     pub(crate) log: Vec<Record>,
     pub(crate) now: Duration,
@@ -76,7 +76,7 @@ pub(crate) struct Harness {
     pub(crate) budget: u64,
     /// Whether to simulate a full disk.
     pub(crate) is_disk_full: bool,
-    asked: u64,
+    request_count: u64,
     steps: u128,
     snapshot: PartialSnapshot,
 }
@@ -103,7 +103,7 @@ impl Harness {
                 .insert((*name).into(), TopicInfo { id, partitions: 4 });
         }
         let mut harness = Harness {
-            machine: GroupCoordinatorShard::new(config.clone()),
+            coordinator: GroupCoordinatorShard::new(config.clone()),
             topics,
             log: Vec::new(),
             now: Duration::ZERO,
@@ -111,12 +111,12 @@ impl Harness {
             config,
             budget: 256 << 20,
             is_disk_full: false,
-            asked: 0,
+            request_count: 0,
             steps: 0,
             snapshot: PartialSnapshot::default(),
         };
         let inputs = harness.inputs();
-        let outcome = harness.machine.loaded(&inputs, &harness.topics);
+        let outcome = harness.coordinator.loaded(&inputs, &harness.topics);
         harness.take(outcome);
         harness
     }
@@ -140,7 +140,7 @@ impl Harness {
             now: self.now,
             wall_ms: self.wall_ms(),
             new_id: Uuid::from_u128(self.steps),
-            memory_budget: MemoryBudget::remaining(self.machine.bytes(), self.budget),
+            memory_budget: MemoryBudget::remaining(self.coordinator.bytes(), self.budget),
             is_disk_full: self.is_disk_full,
         }
     }
@@ -153,12 +153,12 @@ impl Harness {
                 "duplicate reply to one request"
             );
         }
-        self.machine.check_invariants();
+        self.coordinator.check_invariants();
         assert_eq!(
             self.rebuilt(self.log.len()).snapshot(),
-            self.machine.snapshot()
+            self.coordinator.snapshot()
         );
-        assert_eq!(self.compacted().snapshot(), self.machine.snapshot());
+        assert_eq!(self.compacted().snapshot(), self.coordinator.snapshot());
         self.take_snapshot();
     }
 
@@ -166,63 +166,63 @@ impl Harness {
     fn take_snapshot(&mut self) {
         let after = self.snapshot.after.take();
         let bytes = [1, 300, 1 << 20][usize::try_from(self.steps % 3).unwrap()];
-        let (records, next) = self.machine.snapshot_after(after.as_ref(), bytes);
+        let (records, next) = self.coordinator.snapshot_after(after.as_ref(), bytes);
         self.snapshot.records.extend(records);
         self.snapshot.after = next;
         if self.snapshot.after.is_some() {
             return;
         }
-        let whole = std::mem::take(&mut self.snapshot);
+        let snapshot = std::mem::take(&mut self.snapshot);
         self.snapshot.from = self.log.len();
-        let mut machine = GroupCoordinatorShard::new(self.config.clone());
-        for record in whole.records.iter().chain(&self.log[whole.from..]) {
-            machine.replay(record, None).unwrap();
+        let mut coordinator = GroupCoordinatorShard::new(self.config.clone());
+        for record in snapshot.records.iter().chain(&self.log[snapshot.from..]) {
+            coordinator.replay(record, None).unwrap();
         }
-        machine.check_invariants();
-        assert_eq!(machine.snapshot(), self.machine.snapshot());
+        coordinator.check_invariants();
+        assert_eq!(coordinator.snapshot(), self.coordinator.snapshot());
     }
 
     /// Rebuilds a coordinator from the first `records` records of the log.
     pub(crate) fn rebuilt(&self, records: usize) -> GroupCoordinatorShard {
-        let mut machine = GroupCoordinatorShard::new(self.config.clone());
+        let mut coordinator = GroupCoordinatorShard::new(self.config.clone());
         for record in &self.log[..records] {
-            machine.replay(record, None).unwrap();
+            coordinator.replay(record, None).unwrap();
         }
-        machine
+        coordinator
     }
 
     /// Rebuilds a coordinator from the compacted log: the latest record of each key, without tombstones.
     fn compacted(&self) -> GroupCoordinatorShard {
-        let places = self.log.iter().enumerate();
+        let indexed = self.log.iter().enumerate();
         let newest: BTreeMap<&Bytes, usize> =
-            places.map(|(at, record)| (&record.key, at)).collect();
-        let mut machine = GroupCoordinatorShard::new(self.config.clone());
+            indexed.map(|(at, record)| (&record.key, at)).collect();
+        let mut coordinator = GroupCoordinatorShard::new(self.config.clone());
         for (at, record) in self.log.iter().enumerate() {
             if newest[&record.key] == at && record.value.is_some() {
-                machine.replay(record, None).unwrap();
+                coordinator.replay(record, None).unwrap();
             }
         }
-        machine
+        coordinator
     }
 
     /// Simulates a restart in which only the first `records` records survive. Waiting requests get no reply.
     pub(crate) fn restart(&mut self, records: usize) {
-        self.machine = self.rebuilt(records);
+        self.coordinator = self.rebuilt(records);
         self.log.truncate(records);
         self.snapshot = PartialSnapshot {
             from: records,
             ..PartialSnapshot::default()
         };
         let inputs = self.inputs();
-        let outcome = self.machine.loaded(&inputs, &self.topics);
+        let outcome = self.coordinator.loaded(&inputs, &self.topics);
         self.take(outcome);
     }
 
     pub(crate) fn send(&mut self, request: Request) -> ReplyTo {
-        self.asked += 1;
-        let to = ReplyTo(self.asked);
+        self.request_count += 1;
+        let to = ReplyTo(self.request_count);
         let inputs = self.inputs();
-        let outcome = self.machine.handle(&inputs, &self.topics, to, request);
+        let outcome = self.coordinator.handle(&inputs, &self.topics, to, request);
         self.take(outcome);
         to
     }
@@ -253,10 +253,14 @@ impl Harness {
     /// Advances the clock and fires the timers that expire.
     pub(crate) fn advance(&mut self, ms: u64) {
         let until = self.now + Duration::from_millis(ms);
-        while let Some(next) = self.machine.next_deadline().filter(|next| *next <= until) {
+        while let Some(next) = self
+            .coordinator
+            .next_deadline()
+            .filter(|next| *next <= until)
+        {
             self.now = self.now.max(next);
             let inputs = self.inputs();
-            let outcome = self.machine.tick(&inputs, &self.topics);
+            let outcome = self.coordinator.tick(&inputs, &self.topics);
             self.take(outcome);
         }
         self.now = until;
@@ -264,7 +268,7 @@ impl Harness {
 
     pub(crate) fn topics_changed(&mut self) {
         let inputs = self.inputs();
-        let outcome = self.machine.topics_deleted(&inputs, &self.topics);
+        let outcome = self.coordinator.topics_deleted(&inputs, &self.topics);
         self.take(outcome);
     }
 
@@ -292,12 +296,15 @@ impl Harness {
     /// Creates a stable group of dynamic members. Returns their IDs, with the leader first, and the generation.
     pub(crate) fn stable(&mut self, group: &str, count: usize) -> (Vec<Arc<str>>, i32) {
         let ids: Vec<Arc<str>> = (0..count).map(|_| self.member_id(group)).collect();
-        let asked: Vec<ReplyTo> = ids
+        let pending_joins: Vec<ReplyTo> = ids
             .iter()
             .map(|id| self.send(Request::Join(join(group, id))))
             .collect();
         self.advance(0);
-        let mut joined: Vec<_> = asked.into_iter().map(|to| self.joined(to)).collect();
+        let mut joined: Vec<_> = pending_joins
+            .into_iter()
+            .map(|to| self.joined(to))
+            .collect();
         joined.sort_by_key(|joined| joined.leader != joined.member);
         let generation = joined[0].generation;
         let ids: Vec<Arc<str>> = joined.into_iter().map(|joined| joined.member).collect();
@@ -305,8 +312,13 @@ impl Harness {
         for id in ids[1..].iter() {
             waiting.push(self.send(Request::Sync(sync(group, generation, id, &[]))));
         }
-        let shares: Vec<&str> = ids.iter().map(|id| &**id).collect();
-        waiting.push(self.send(Request::Sync(sync(group, generation, &ids[0], &shares))));
+        let assignments: Vec<&str> = ids.iter().map(|id| &**id).collect();
+        waiting.push(self.send(Request::Sync(sync(
+            group,
+            generation,
+            &ids[0],
+            &assignments,
+        ))));
         for to in waiting {
             assert!(matches!(
                 self.replies.remove(&to),
@@ -316,7 +328,7 @@ impl Harness {
         (ids, generation)
     }
 
-    pub(crate) fn beat(
+    pub(crate) fn classic_heartbeat(
         &mut self,
         group: &str,
         generation: i32,
@@ -418,9 +430,9 @@ pub(crate) fn static_join(group: &str, member: &str, instance: &str) -> JoinGrou
     }
 }
 
-/// Builds a SyncGroup in which each member in `shares` gets its own ID as the assignment.
-pub(crate) fn sync(group: &str, generation: i32, member: &str, shares: &[&str]) -> SyncGroup {
-    let shares = shares.iter();
+/// Builds a SyncGroup in which each member in `assignments` gets its own ID as the assignment.
+pub(crate) fn sync(group: &str, generation: i32, member: &str, assignments: &[&str]) -> SyncGroup {
+    let assignments = assignments.iter();
     SyncGroup {
         group: group.into(),
         generation,
@@ -428,7 +440,7 @@ pub(crate) fn sync(group: &str, generation: i32, member: &str, shares: &[&str]) 
         instance: None,
         protocol_type: Some("consumer".into()),
         protocol_name: Some("range".into()),
-        assignments: shares
+        assignments: assignments
             .map(|id| ((*id).into(), Bytes::copy_from_slice(id.as_bytes())))
             .collect(),
     }

@@ -86,12 +86,12 @@ mod tests {
     fn iterates_over_all_batches() {
         let (run, len) = run();
         let found: Vec<BatchRange> = batches(&run).map(|batch| batch.unwrap()).collect();
-        let places: Vec<_> = found
+        let positions: Vec<_> = found
             .iter()
             .map(|batch| (batch.header.base_offset, batch.range.clone()))
             .collect();
         assert_eq!(
-            places,
+            positions,
             [(0, 0..len), (1, len..2 * len), (2, 2 * len..3 * len)]
         );
         assert_eq!(batches(&[]).next(), None);

@@ -294,9 +294,9 @@ fn recompresses_between_all_codec_pairs() {
             assert_eq!(valid.rewrite, Rewrite::Recompress);
             let rewritten = rewrite(&java(from), &valid, &rules, &mut workspace).unwrap();
             assert_eq!(rewritten.header.codec(), to);
-            let again = validate(&rewritten.batch, &rules, T0, &mut workspace).unwrap();
-            assert_eq!(again.rewrite, Rewrite::None);
-            assert_eq!(again.header, rewritten.header);
+            let revalidated = validate(&rewritten.batch, &rules, T0, &mut workspace).unwrap();
+            assert_eq!(revalidated.rewrite, Rewrite::None);
+            assert_eq!(revalidated.header, rewritten.header);
             assert_eq!(read(&rewritten.batch), java_records(), "{from} to {to}");
         }
     }
@@ -310,17 +310,17 @@ fn compressed_header_matches_kafka_except_length_and_crc() {
     };
     let mut workspace = Workspace::new();
     let valid = validate(&java(Codec::None), &rules, T0 + 123, &mut workspace).unwrap();
-    let ours = rewrite(&java(Codec::None), &valid, &rules, &mut workspace).unwrap();
+    let rewritten = rewrite(&java(Codec::None), &valid, &rules, &mut workspace).unwrap();
     let kafka = BatchHeader::parse(&golden("java-none-to-gzip")).unwrap();
     let masked = BatchHeader {
         base_offset: kafka.base_offset,
         partition_leader_epoch: kafka.partition_leader_epoch,
         batch_length: kafka.batch_length,
         crc: kafka.crc,
-        ..ours.header
+        ..rewritten.header
     };
     assert_eq!(masked, kafka);
-    assert_eq!(read(&ours.batch), read(&golden("java-none-to-gzip")));
+    assert_eq!(read(&rewritten.batch), read(&golden("java-none-to-gzip")));
 }
 
 /// Formats the validation errors for `batch` like `java-errors.txt`.

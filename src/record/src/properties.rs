@@ -147,7 +147,7 @@ proptest! {
         codec in codec(),
         records in vec(record(), 1..6),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
-        cut in option::of(any::<prop::sample::Index>()),
+        truncate_at in option::of(any::<prop::sample::Index>()),
     ) {
         let mut batch = built(codec, &records);
         for (at, byte) in changes {
@@ -155,8 +155,8 @@ proptest! {
             let at = 21 + at.index(batch.len() - 21);
             batch[at] = byte;
         }
-        if let Some(cut) = cut {
-            let len = HEADER_BYTES + cut.index(batch.len() - HEADER_BYTES + 1);
+        if let Some(truncate_at) = truncate_at {
+            let len = HEADER_BYTES + truncate_at.index(batch.len() - HEADER_BYTES + 1);
             batch.truncate(len);
             batch[8..12].copy_from_slice(&((len - LENGTH_PREFIX_BYTES) as u32).to_be_bytes());
         }
@@ -168,8 +168,8 @@ proptest! {
         let read = read(&batch, &limits, &mut workspace);
         // A batch that passes validation must also be readable. Validation is the stricter of the two.
         if valid.is_ok() {
-            let agrees = matches!(read, Ok(_) | Err(RecordError::RecordTooLarge { .. }));
-            prop_assert!(agrees);
+            let is_consistent = matches!(read, Ok(_) | Err(RecordError::RecordTooLarge { .. }));
+            prop_assert!(is_consistent);
         }
         // Snappy holds one block's output; zstd holds twice the window plus its context.
         prop_assert!(workspace.held_bytes() <= 16 << 20, "{}", workspace.held_bytes());

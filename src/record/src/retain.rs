@@ -72,14 +72,14 @@ impl<'a> BatchFilter<'a> {
         })
     }
 
-    /// Reads the next record and retains it if `stays` is true. Returns its decompressed size.
+    /// Reads the next record and retains it if `retain` is true. Returns its decompressed size.
     ///
     /// # Errors
     /// The errors of [`RecordStream::next`].
     ///
     /// # Panics
     /// If the previous record is not fully compressed, or there are no more records.
-    pub fn next(&mut self, stays: bool) -> Result<usize, RecordError> {
+    pub fn next(&mut self, retain: bool) -> Result<usize, RecordError> {
         assert_eq!(
             self.compressed,
             self.staged.len(),
@@ -90,7 +90,7 @@ impl<'a> BatchFilter<'a> {
         let body = body.expect("the caller knows how many records there are");
         self.staged.clear();
         self.compressed = 0;
-        if !stays {
+        if !retain {
             return Ok(body.len());
         }
         let mut rest = body.get(1..).unwrap_or_default();
@@ -191,7 +191,7 @@ mod tests {
     use crate::crc::crc_is_valid;
     use crate::time::first_at_or_after;
 
-    type Kept = (i32, i64, Vec<u8>, Option<Vec<u8>>);
+    type RecordFields = (i32, i64, Vec<u8>, Option<Vec<u8>>);
 
     fn batch(codec: Codec) -> (Bytes, BatchHeader) {
         let mut builder = BatchBuilder::new()
@@ -212,7 +212,7 @@ mod tests {
         (batch, header)
     }
 
-    fn records(batch: &[u8]) -> Vec<Kept> {
+    fn records(batch: &[u8]) -> Vec<RecordFields> {
         let header = BatchHeader::parse(batch).unwrap();
         let mut workspace = Workspace::new();
         let mut stream =
@@ -233,12 +233,18 @@ mod tests {
     fn retained_records_keep_offset_timestamp_and_content() {
         for codec in Codec::ALL {
             for horizon in [None, Some(5_000)] {
-                let (whole, header) = batch(codec);
+                let (original, header) = batch(codec);
                 let (mut workspace, mut out) = (Workspace::new(), Vec::new());
                 let limits = Limits::default();
-                let mut retain =
-                    BatchFilter::new(&whole, &header, horizon, &limits, &mut workspace, &mut out)
-                        .unwrap();
+                let mut retain = BatchFilter::new(
+                    &original,
+                    &header,
+                    horizon,
+                    &limits,
+                    &mut workspace,
+                    &mut out,
+                )
+                .unwrap();
                 for i in 0..50 {
                     retain.next(i % 3 == 1).unwrap();
                     while retain.compress_pending(100) {}
@@ -246,11 +252,11 @@ mod tests {
                 let after = retain.finish().seal(&mut out);
                 assert_eq!(BatchHeader::parse(&out), Ok(after));
                 assert!(crc_is_valid(&out));
-                let stays: Vec<Kept> = records(&whole)
+                let expected: Vec<RecordFields> = records(&original)
                     .into_iter()
                     .filter(|(delta, ..)| delta % 3 == 1)
                     .collect();
-                assert_eq!(records(&out), stays, "{codec}");
+                assert_eq!(records(&out), expected, "{codec}");
                 assert_eq!(
                     (
                         after.base_offset,

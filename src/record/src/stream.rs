@@ -129,15 +129,15 @@ pub(crate) fn take_length(bytes: &mut Decompressor<'_>, index: u32) -> Result<us
     let chunk = bytes.fill()?;
     let mut rest = chunk;
     let len = if let Some(len) = take_varint(&mut rest) {
-        let taken = chunk.len() - rest.len();
-        bytes.consume(taken);
+        let consumed = chunk.len() - rest.len();
+        bytes.consume(consumed);
         len
     } else if chunk.len() >= VARINT_BYTES_MAX {
         return Err(malformed("overlong length prefix"));
     } else {
-        let (prefix, taken) =
+        let (prefix, consumed) =
             varint_bytes::<VARINT_BYTES_MAX>(|| byte(bytes)).map_err(|stop| failed(stop, index))?;
-        let mut prefix = prefix.get(..taken).unwrap_or_default();
+        let mut prefix = prefix.get(..consumed).unwrap_or_default();
         take_varint(&mut prefix).ok_or_else(|| malformed("overlong length prefix"))?
     };
     usize::try_from(len).map_err(|_| malformed("negative length"))
@@ -191,8 +191,8 @@ pub(crate) fn scan_record(
     if let Some(len) = take_varint(&mut rest)
         && let Some((mut body, rest)) = rest.split_at_checked(len as usize)
     {
-        let (found, taken) = (summarize(&mut body), chunk.len() - rest.len());
-        bytes.consume(taken);
+        let (found, consumed) = (summarize(&mut body), chunk.len() - rest.len());
+        bytes.consume(consumed);
         return found.map_err(|stop| failed(stop, index));
     }
     let len = take_length(bytes, index)?;

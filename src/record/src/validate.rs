@@ -223,9 +223,10 @@ impl TimestampRange {
         if batch_type == TimestampType::LogAppendTime {
             return Some(ProblemKind::TimestampTypeNotAllowed);
         }
-        let kept = self.topic_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP;
+        let uses_record_timestamp =
+            self.topic_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP;
         let accepted = (self.earliest..=self.latest).contains(&timestamp);
-        (kept && !accepted).then_some(ProblemKind::TimestampOutOfRange {
+        (uses_record_timestamp && !accepted).then_some(ProblemKind::TimestampOutOfRange {
             timestamp,
             earliest: self.earliest,
             latest: self.latest,

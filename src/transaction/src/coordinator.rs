@@ -80,7 +80,7 @@ impl TxnEntry {
 enum ScanPosition {
     #[default]
     None,
-    Upto(Arc<str>),
+    After(Arc<str>),
     All,
 }
 
@@ -91,7 +91,7 @@ pub struct TransactionCoordinatorShard {
     pub(crate) ids: BTreeMap<Arc<str>, TxnEntry>,
     timers: Timers<Timer>,
     /// Transactional IDs whose markers must be written once loading finishes.
-    ending: Vec<Arc<str>>,
+    unwritten_markers: Vec<Arc<str>>,
     /// Transactional IDs that have deferred requests.
     ids_with_deferred: BTreeSet<Arc<str>>,
     expiry: Option<TimerId>,
@@ -104,7 +104,7 @@ pub struct TransactionCoordinatorShard {
 /// Returns the estimated memory usage of a transactional ID in bytes.
 pub(crate) fn estimated_bytes(id: &str, metadata: &TransactionMetadata) -> u64 {
     let partitions = metadata.partitions.iter();
-    let partitions = partitions.map(|(topic, own)| topic.len() + 128 + 48 * own.len());
+    let partitions = partitions.map(|(topic, indexes)| topic.len() + 128 + 48 * indexes.len());
     (640 + 2 * id.len() + partitions.sum::<usize>()) as u64
 }
 
@@ -265,7 +265,7 @@ impl TransactionCoordinatorShard {
         let entry = self.ids.get(&add.id);
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
         check_producer(&entry.metadata, add.producer_id, add.epoch)?;
-        let has_begun = entry.metadata.state == State::Ongoing;
+        let is_ongoing = entry.metadata.state == State::Ongoing;
         if !entry.metadata.has(&add.partitions) {
             let mut grown = entry.metadata.clone();
             grown.add(add, inputs.wall_ms);
@@ -285,7 +285,7 @@ impl TransactionCoordinatorShard {
                 entry.recorded = recorded;
             }
         }
-        if !has_begun {
+        if !is_ongoing {
             self.begin(inputs, &add.id);
         }
         let entry = self.ids.get(&add.id);
@@ -385,9 +385,9 @@ impl TransactionCoordinatorShard {
         txn_guard: u64,
     ) -> CoordinatorResult {
         let mut outcome = CoordinatorResult::default();
-        let is_own =
+        let is_current =
             |entry: &TxnEntry| entry.txn_guard == txn_guard && entry.metadata.state.is_ending();
-        if self.ids.get(id).is_some_and(is_own) {
+        if self.ids.get(id).is_some_and(is_current) {
             self.change(&mut outcome, id, |metadata| {
                 metadata.complete(inputs.wall_ms);
             });
@@ -416,7 +416,7 @@ impl TransactionCoordinatorShard {
     }
 
     fn list(&self, filters: &Filters, now_ms: i64) -> Vec<Listed> {
-        let shows = |metadata: &TransactionMetadata| {
+        let matches_filters = |metadata: &TransactionMetadata| {
             let age_ms = now_ms.saturating_sub(metadata.started_ms);
             (filters.states.is_empty() || filters.states.contains(&metadata.state))
                 && (filters.producer_ids.is_empty()
@@ -424,7 +424,7 @@ impl TransactionCoordinatorShard {
                 && filters.longer_than_ms.is_none_or(|ms| age_ms > ms)
         };
         let all = self.ids.iter();
-        all.filter(|(_, entry)| shows(&entry.metadata))
+        all.filter(|(_, entry)| matches_filters(&entry.metadata))
             .map(|(id, entry)| Listed {
                 id: id.clone(),
                 producer_id: entry.metadata.producer_id,
@@ -436,7 +436,7 @@ impl TransactionCoordinatorShard {
     /// Returns the next slice of transactional IDs in a full scan, and the scan position after it.
     fn next_scan_slice(&self) -> (Vec<Arc<str>>, ScanPosition) {
         let from = match &self.scan_position {
-            ScanPosition::Upto(id) => Bound::Excluded(&**id),
+            ScanPosition::After(id) => Bound::Excluded(&**id),
             ScanPosition::None | ScanPosition::All => Bound::Unbounded,
         };
         let next = self.ids.range::<str, _>((from, Bound::Unbounded));
@@ -445,7 +445,7 @@ impl TransactionCoordinatorShard {
             .take(SCAN_PER_STEP_MAX)
             .collect();
         let scan_position = match next.last() {
-            Some(last) if next.len() == SCAN_PER_STEP_MAX => ScanPosition::Upto(last.clone()),
+            Some(last) if next.len() == SCAN_PER_STEP_MAX => ScanPosition::After(last.clone()),
             _ => ScanPosition::All,
         };
         (next, scan_position)

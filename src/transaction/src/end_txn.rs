@@ -73,11 +73,11 @@ fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, Tran
 /// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the module documentation.
 fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, TransactionError> {
     let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
-    let is_of_last_id =
+    let has_previous_id =
         metadata.previous_id == end.producer_id && end.epoch == i16::MAX - 1 && metadata.epoch == 0;
     let is_retry_epoch =
-        has_ended && (is_of_last_id || i32::from(metadata.epoch) == i32::from(end.epoch) + 1);
-    if !is_of_last_id && metadata.producer_id != end.producer_id {
+        has_ended && (has_previous_id || i32::from(metadata.epoch) == i32::from(end.epoch) + 1);
+    if !has_previous_id && metadata.producer_id != end.producer_id {
         return Err(TransactionError::InvalidProducerIdMapping);
     }
     if !is_retry_epoch && metadata.epoch != end.epoch {

@@ -95,9 +95,9 @@ fn next_producer(
 ) -> Result<(i64, (i16, i16)), TransactionError> {
     let (producer_id, epoch, last_epoch) =
         (metadata.producer_id, metadata.epoch, metadata.last_epoch);
-    let is_own = |expected: i16| expected == epoch || expected == last_epoch;
+    let is_current_or_last = |expected: i16| expected == epoch || expected == last_epoch;
     let expected = init.expected.map(|(_, epoch)| epoch);
-    if TransactionMetadata::is_exhausted(epoch) && expected.is_none_or(is_own) {
+    if TransactionMetadata::is_exhausted(epoch) && expected.is_none_or(is_current_or_last) {
         let before = if expected.is_some() { epoch } else { NONE };
         return Ok((init.new_producer_id, (before, 0)));
     }

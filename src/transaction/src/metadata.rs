@@ -128,18 +128,18 @@ impl TransactionMetadata {
         self.updated_ms = now;
     }
 
-    /// Returns whether all of `wanted` are part of the open transaction.
-    pub(crate) fn has(&self, wanted: &Partitions) -> bool {
-        self.state == State::Ongoing && self.missing(wanted).is_empty()
+    /// Returns whether all of `requested` are part of the open transaction.
+    pub(crate) fn has(&self, requested: &Partitions) -> bool {
+        self.state == State::Ongoing && self.missing(requested).is_empty()
     }
 
-    /// Returns the partitions of `wanted` that are not part of the open transaction.
-    pub(crate) fn missing(&self, wanted: &Partitions) -> Partitions {
+    /// Returns the partitions of `requested` that are not part of the open transaction.
+    pub(crate) fn missing(&self, requested: &Partitions) -> Partitions {
         let mut missing = Partitions::new();
-        for (topic, partitions) in wanted {
-            let own = self.partitions.get(topic);
+        for (topic, partitions) in requested {
+            let added = self.partitions.get(topic);
             let others = partitions.iter().filter(|partition| {
-                self.state != State::Ongoing || own.is_none_or(|own| !own.contains(partition))
+                self.state != State::Ongoing || added.is_none_or(|added| !added.contains(partition))
             });
             let others: std::collections::BTreeSet<i32> = others.copied().collect();
             if !others.is_empty() {
@@ -159,8 +159,8 @@ impl TransactionMetadata {
         self.updated_ms = now_ms;
         self.version = add.version;
         for (topic, partitions) in &add.partitions {
-            let own = self.partitions.entry(topic.clone()).or_default();
-            own.extend(partitions);
+            let added = self.partitions.entry(topic.clone()).or_default();
+            added.extend(partitions);
         }
     }
 

@@ -34,7 +34,7 @@ impl Topics for NoTopics {
 }
 
 struct Harness {
-    machine: TransactionCoordinatorShard,
+    coordinator: TransactionCoordinatorShard,
     log: Vec<Record>,
     now: Duration,
     replies: BTreeMap<u64, Reply>,
@@ -65,7 +65,7 @@ fn partitions(numbers: &[i32]) -> Partitions {
 impl Harness {
     fn new() -> Self {
         let mut harness = Self {
-            machine: TransactionCoordinatorShard::new(config()),
+            coordinator: TransactionCoordinatorShard::new(config()),
             log: Vec::new(),
             now: Duration::from_secs(1),
             replies: BTreeMap::new(),
@@ -74,7 +74,7 @@ impl Harness {
             ids: 100,
             behind_ms: 0,
         };
-        let outcome = harness.machine.loaded(&harness.inputs(), &NoTopics);
+        let outcome = harness.coordinator.loaded(&harness.inputs(), &NoTopics);
         harness.take(outcome);
         harness
     }
@@ -100,32 +100,34 @@ impl Harness {
                 "duplicate reply to one request"
             );
         }
-        self.machine.check_invariants();
+        self.coordinator.check_invariants();
         let rebuilt = self.rebuilt().snapshot_after(None, usize::MAX);
-        assert_eq!(rebuilt, self.machine.snapshot_after(None, usize::MAX));
+        assert_eq!(rebuilt, self.coordinator.snapshot_after(None, usize::MAX));
     }
 
     fn rebuilt(&self) -> TransactionCoordinatorShard {
-        let mut machine = TransactionCoordinatorShard::new(config());
+        let mut coordinator = TransactionCoordinatorShard::new(config());
         for record in &self.log {
-            machine.replay(record, None).unwrap();
+            coordinator.replay(record, None).unwrap();
         }
-        machine
+        coordinator
     }
 
     /// Simulates a broker restart.
     fn restart(&mut self) {
         self.now += Duration::from_millis(1);
-        self.machine = self.rebuilt();
+        self.coordinator = self.rebuilt();
         self.work.clear();
-        let outcome = self.machine.loaded(&self.inputs(), &NoTopics);
+        let outcome = self.coordinator.loaded(&self.inputs(), &NoTopics);
         self.take(outcome);
     }
 
     fn send(&mut self, request: Request) -> u64 {
         self.request_id += 1;
         let to = ReplyTo(self.request_id);
-        let outcome = self.machine.handle(&self.inputs(), &NoTopics, to, request);
+        let outcome = self
+            .coordinator
+            .handle(&self.inputs(), &NoTopics, to, request);
         self.take(outcome);
         self.request_id
     }
@@ -156,7 +158,7 @@ impl Harness {
     }
 
     fn add(&mut self, producer: (i64, i16), numbers: &[i32]) -> Result<Added, TransactionError> {
-        match self.call(Request::Add(adding(producer, numbers))) {
+        match self.call(Request::Add(add_request(producer, numbers))) {
             Reply::Added(result) => result,
             other => panic!("{other:?}"),
         }
@@ -168,14 +170,14 @@ impl Harness {
         commits: bool,
         version: i16,
     ) -> Result<(i64, i16), TransactionError> {
-        let request = self.ending(producer, commits, version);
+        let request = self.end_request(producer, commits, version);
         match self.call(request) {
             Reply::Ended(result) => result,
             other => panic!("{other:?}"),
         }
     }
 
-    fn ending(&mut self, producer: (i64, i16), commits: bool, version: i16) -> Request {
+    fn end_request(&mut self, producer: (i64, i16), commits: bool, version: i16) -> Request {
         self.ids += 1;
         Request::End(EndRequest {
             id: Arc::from("id"),
@@ -191,23 +193,23 @@ impl Harness {
     fn write_markers(&mut self) -> TxnMarkerRequest {
         let work = self.work.pop().expect("expected markers to write");
         let inputs = self.inputs();
-        let outcome = self.machine.ended(&inputs, &work.id, work.txn_guard);
+        let outcome = self.coordinator.ended(&inputs, &work.id, work.txn_guard);
         self.take(outcome);
         work
     }
 
     fn advance(&mut self, time: Duration) {
         self.now += time;
-        let outcome = self.machine.tick(&self.inputs(), &NoTopics);
+        let outcome = self.coordinator.tick(&self.inputs(), &NoTopics);
         self.take(outcome);
     }
 
     fn state(&self) -> State {
-        self.machine.ids["id"].metadata.state
+        self.coordinator.ids["id"].metadata.state
     }
 }
 
-fn adding(producer: (i64, i16), numbers: &[i32]) -> AddPartitions {
+fn add_request(producer: (i64, i16), numbers: &[i32]) -> AddPartitions {
     AddPartitions {
         id: Arc::from("id"),
         producer_id: producer.0,
@@ -231,7 +233,7 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
         "adding a partition again must not write a record"
     );
     assert_eq!(harness.end(producer, true, 2), Ok((101, 1)));
-    let next = harness.send(Request::Add(adding((101, 1), &[2])));
+    let next = harness.send(Request::Add(add_request((101, 1), &[2])));
     assert!(
         !harness.replies.contains_key(&next),
         "request must wait for the previous transaction's markers"
@@ -277,7 +279,7 @@ fn older_clients_keep_their_epoch() {
         Err(TransactionError::InvalidTxnState)
     );
     let first = harness.add(producer, &[0]).unwrap().txn_guard;
-    let verify = Request::Verify(adding(producer, &[0, 5]));
+    let verify = Request::Verify(add_request(producer, &[0, 5]));
     let expected = Added {
         txn_guard: first,
         missing: partitions(&[5]),
@@ -295,7 +297,7 @@ fn older_clients_keep_their_epoch() {
         harness.end(producer, false, 0),
         Err(TransactionError::InvalidTxnState)
     );
-    let Reply::Added(Ok(late)) = harness.call(Request::Verify(adding(producer, &[0]))) else {
+    let Reply::Added(Ok(late)) = harness.call(Request::Verify(add_request(producer, &[0]))) else {
         panic!("verification failed for the current producer");
     };
     assert_eq!(
@@ -401,12 +403,12 @@ fn rewrites_markers_after_restart() {
     harness.end(producer, true, 2).unwrap();
     let before = harness.work[0].clone();
     harness.restart();
-    let again = harness.write_markers();
-    assert!(again.txn_guard != before.txn_guard);
+    let rewritten = harness.write_markers();
+    assert!(rewritten.txn_guard != before.txn_guard);
     assert_eq!(
         TxnMarkerRequest {
             txn_guard: 0,
-            ..again
+            ..rewritten
         },
         TxnMarkerRequest {
             txn_guard: 0,
@@ -414,7 +416,7 @@ fn rewrites_markers_after_restart() {
         }
     );
     let outcome = harness
-        .machine
+        .coordinator
         .ended(&harness.inputs(), &before.id, before.txn_guard);
     assert!(
         outcome.records.is_empty(),
@@ -428,17 +430,29 @@ fn epoch_exhaustion_assigns_new_producer_id() {
     let mut harness = Harness::new();
     let producer = harness.init(None).unwrap();
     let last = i16::MAX - 1;
-    harness.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
+    harness
+        .coordinator
+        .ids
+        .get_mut("id")
+        .unwrap()
+        .metadata
+        .epoch = last;
     harness.add((producer.0, last), &[0]).unwrap();
     let next = harness.end((producer.0, last), true, 2).unwrap();
     assert!(next.0 > producer.0 && next.1 == 0);
-    let early = harness.send(Request::Add(adding(next, &[1])));
+    let early = harness.send(Request::Add(add_request(next, &[1])));
     assert_eq!(harness.write_markers().epoch, i16::MAX);
     assert!(matches!(harness.replies[&early], Reply::Added(Ok(_))));
     harness.end(next, false, 2).unwrap();
     harness.write_markers();
     // Exhaust the producer epochs with an abort on timeout, for which the coordinator has no new producer ID available.
-    harness.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
+    harness
+        .coordinator
+        .ids
+        .get_mut("id")
+        .unwrap()
+        .metadata
+        .epoch = last;
     harness.add((next.0, last), &[0]).unwrap();
     harness.advance(Duration::from_secs(60));
     assert_eq!(harness.write_markers().epoch, i16::MAX);
@@ -452,13 +466,13 @@ fn deferred_requests_are_limited_in_count_and_time() {
     let producer = harness.init(None).unwrap();
     harness.add(producer, &[0]).unwrap();
     let (_, epoch) = harness.end(producer, true, 2).unwrap();
-    let add = || Request::Add(adding((producer.0, epoch), &[1]));
+    let add = || Request::Add(add_request((producer.0, epoch), &[1]));
     let deferred: Vec<u64> = (0..DEFERRED_REQUESTS_MAX)
         .map(|_| harness.send(add()))
         .collect();
     let rejected = Reply::Added(Err(TransactionError::ConcurrentTransactions));
     assert_eq!(harness.call(add()), rejected);
-    harness.machine.cancel(ReplyTo(deferred[0]));
+    harness.coordinator.cancel(ReplyTo(deferred[0]));
     harness.advance(DEFER_TIMEOUT);
     assert_eq!(harness.replies.len(), DEFERRED_REQUESTS_MAX - 1);
     assert!(harness.replies.values().all(|reply| *reply == rejected));
@@ -469,9 +483,9 @@ fn unused_transactional_id_expires() {
     let mut harness = Harness::new();
     let producer = harness.init(None).unwrap();
     harness.advance(Duration::from_hours(7 * 24 - 1));
-    assert!(!harness.machine.ids.is_empty());
+    assert!(!harness.coordinator.ids.is_empty());
     harness.advance(Duration::from_hours(1));
-    assert!(harness.machine.ids.is_empty());
+    assert!(harness.coordinator.ids.is_empty());
     assert_eq!(
         harness.add(producer, &[0]),
         Err(TransactionError::InvalidProducerIdMapping)
@@ -493,26 +507,26 @@ fn rejects_oversized_transaction_without_side_effects() {
 
 #[test]
 fn loads_and_expires_ids_incrementally() {
-    let mut machine = TransactionCoordinatorShard::new(config());
+    let mut coordinator = TransactionCoordinatorShard::new(config());
     for id in 0..2_500 {
         let mut metadata = TransactionMetadata::new(id, MINUTE_MS);
         metadata.updated_ms = 0;
         let record = records::record(&format!("id {id}"), &metadata);
-        machine.replay(&record, None).unwrap();
+        coordinator.replay(&record, None).unwrap();
     }
     let mut harness = Harness::new();
     let inputs = harness.inputs();
-    let steps = (1..).find(|_| !machine.prepare(&inputs, &NoTopics));
+    let steps = (1..).find(|_| !coordinator.prepare(&inputs, &NoTopics));
     assert_eq!(steps, Some(3));
-    harness.machine = machine;
-    harness.machine.loaded(&inputs, &NoTopics);
+    harness.coordinator = coordinator;
+    harness.coordinator.loaded(&inputs, &NoTopics);
     harness.now += Duration::from_hours(1);
     for left in [1_500, 500, 0] {
         let inputs = harness.inputs();
-        let outcome = harness.machine.tick(&inputs, &NoTopics);
-        harness.machine.check_invariants();
+        let outcome = harness.coordinator.tick(&inputs, &NoTopics);
+        harness.coordinator.check_invariants();
         assert!(outcome.records.len() <= 1_000);
-        assert_eq!(harness.machine.ids.len(), left);
+        assert_eq!(harness.coordinator.ids.len(), left);
         harness.now += Duration::from_millis(1);
     }
 }

@@ -48,9 +48,9 @@ pub struct Api {
 }
 
 /// Expands to the first argument: a table row's override if there is one, otherwise the default.
-macro_rules! given_or_default {
-    ($given:expr $(, $usual:expr)?) => {
-        $given
+macro_rules! override_or_default {
+    ($custom:expr $(, $default:expr)?) => {
+        $custom
     };
 }
 
@@ -115,7 +115,7 @@ macro_rules! api_table {
                     $(ApiKey::$name => Api {
                         key: self,
                         advertised: Versions { min: $min, max: $max },
-                        served: Versions { min: given_or_default!($($served,)? $min), max: $max },
+                        served: Versions { min: override_or_default!($($served,)? $min), max: $max },
                         flexible_from: $flexible,
                     },)*
                 }
@@ -136,7 +136,7 @@ macro_rules! api_table {
             /// Decodes a request body. The header's version must be supported.
             pub(crate) fn read(header: &RequestHeader, body: Bytes) -> Result<Request, WireError> {
                 Ok(match header.api {
-                    $(ApiKey::$name => Request::$name(given_or_default!($($read,)? request::by_codec)(header, body)?),)*
+                    $(ApiKey::$name => Request::$name(override_or_default!($($read,)? request::by_codec)(header, body)?),)*
                 })
             }
         }
@@ -166,14 +166,14 @@ macro_rules! api_table {
             /// Returns the size in bytes of the encoded response, including its length and header.
             pub(crate) fn measure(&self, header: &RequestHeader) -> Result<usize, WireError> {
                 match self {
-                    $(Response::$name(response) => given_or_default!($($measure,)? response::measure)(response, header),)*
+                    $(Response::$name(response) => override_or_default!($($measure,)? response::measure)(response, header),)*
                 }
             }
 
             /// Encodes a response that has already been downgraded to the request's version.
             pub(crate) fn write(self, header: &RequestHeader) -> Result<Encoded, WireError> {
                 match self {
-                    $(Response::$name(message) => given_or_default!($($write,)? response::by_codec)(message, header),)*
+                    $(Response::$name(message) => override_or_default!($($write,)? response::by_codec)(message, header),)*
                 }
             }
         }
@@ -369,8 +369,8 @@ mod tests {
             let codec = kafka_protocol::messages::ApiKey::try_from(api.key()).unwrap();
             let (served, known) = (api.row().served, codec.valid_versions());
             // `kafka-protocol` lacks WriteTxnMarkers v2, so the `markers` module decodes that API.
-            let is_ours = *api == ApiKey::WriteTxnMarkers;
-            assert!(is_ours || (known.min <= served.min && served.max <= known.max));
+            let has_custom_codec = *api == ApiKey::WriteTxnMarkers;
+            assert!(has_custom_codec || (known.min <= served.min && served.max <= known.max));
             for version in served.iter() {
                 let request = if api.is_flexible(version) { 2 } else { 1 };
                 let response = i16::from(api.response_header_is_flexible(version));

@@ -54,10 +54,9 @@ fn downgrade_groups(version: i16, response: &mut Response) {
         Response::LeaveGroup(response) if version < 3 => {
             // These versions have a single member, whose error becomes the top-level error.
             let error = response.members.drain(..).map(|member| member.error_code);
-            let error = error.fold(
-                response.error_code,
-                |whole, own| if whole == 0 { own } else { whole },
-            );
+            let error = error.fold(response.error_code, |first, member_error| {
+                if first == 0 { member_error } else { first }
+            });
             response.error_code = error;
         }
         Response::DescribeGroups(response) if version < 6 => {

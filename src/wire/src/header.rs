@@ -104,8 +104,8 @@ mod tests {
                     .encode(&mut bytes, if api.is_flexible(version) { 2 } else { 1 })
                     .unwrap();
                 bytes.put_slice(b"body");
-                let whole = bytes.freeze();
-                let frame = RequestFrame::decode(&whole).unwrap();
+                let frame_bytes = bytes.freeze();
+                let frame = RequestFrame::decode(&frame_bytes).unwrap();
                 assert_eq!(
                     frame.header,
                     RequestHeader {
@@ -115,18 +115,18 @@ mod tests {
                     }
                 );
                 assert_eq!(frame.client_id, client_id.as_deref().map(str::as_bytes));
-                assert_eq!(whole.slice(frame.body_offset..), "body");
+                assert_eq!(frame_bytes.slice(frame.body_offset..), "body");
             }
         }
     }
 
     #[test]
     fn accepts_client_id_with_invalid_utf8_or_negative_length() {
-        let whole = frame(18, 0, b"\0\x02\xff\xfe");
-        let decoded = RequestFrame::decode(&whole).unwrap();
+        let frame_bytes = frame(18, 0, b"\0\x02\xff\xfe");
+        let decoded = RequestFrame::decode(&frame_bytes).unwrap();
         assert_eq!(decoded.client_id, Some(&b"\xff\xfe"[..]));
-        let whole = frame(18, 0, b"\xff\xfb");
-        let decoded = RequestFrame::decode(&whole).unwrap();
+        let frame_bytes = frame(18, 0, b"\xff\xfb");
+        let decoded = RequestFrame::decode(&frame_bytes).unwrap();
         assert_eq!(decoded.client_id, None);
     }
 
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn accepts_any_version_of_api_versions() {
         for version in [-1, 5, 99, i16::MAX] {
-            let whole = frame(18, version, b"\xff\xff\0junk");
-            let decoded = RequestFrame::decode(&whole).unwrap();
+            let frame_bytes = frame(18, version, b"\xff\xff\0junk");
+            let decoded = RequestFrame::decode(&frame_bytes).unwrap();
             assert_eq!(
                 (decoded.header.api, decoded.header.version),
                 (ApiKey::ApiVersions, version)

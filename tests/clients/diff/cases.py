@@ -65,10 +65,10 @@ def codec_cases():
     for row in table.read_text(encoding="utf-8").splitlines():
         if not row or row.startswith("#"):
             continue
-        codec, name, readers, verdict, data = (column.strip() for column in f"{row} ".split(" | "))
+        codec, name, readers, outcome, data = (column.strip() for column in f"{row} ".split(" | "))
         one = batch([b"v"], T0, attributes=codecs[codec], records=bytes.fromhex(data))
         # Batches that only one broker accepts make offsets diverge, so they go to a separate topic.
-        kind = "accepted" if verdict == "taken" else "some client cannot read" if readers[0] == "K" else "rejected"
+        kind = "accepted" if outcome == "accepted" else "some client cannot read" if readers[0] == "K" else "rejected"
         topic = UNREADABLE if kind == "some client cannot read" else CODEC_VARIANTS
         yield Case(f"{kind}: {codec}, {name}", produce(topic, one), versions=(9, 9), good=kind == "accepted")
 

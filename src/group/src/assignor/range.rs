@@ -9,7 +9,7 @@ use super::{Partitions, Subscriber};
 /// The progress of splitting one topic into ranges.
 struct RangeSplit {
     partitions: i32,
-    least: i32,
+    per_member: i32,
     extra: i32,
     next: i32,
 }
@@ -21,16 +21,16 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
     for topic in members.iter().flat_map(|member| member.topics) {
         *subscribers.entry(*topic).or_default() += 1;
     }
-    let mut cuts: BTreeMap<Uuid, RangeSplit> = BTreeMap::new();
+    let mut splits: BTreeMap<Uuid, RangeSplit> = BTreeMap::new();
     for (topic, subscribers) in subscribers {
         if let Some(&partitions) = topics.get(&topic) {
-            let cut = RangeSplit {
+            let split = RangeSplit {
                 partitions,
-                least: partitions / subscribers,
+                per_member: partitions / subscribers,
                 extra: partitions % subscribers,
                 next: 0,
             };
-            cuts.insert(topic, cut);
+            splits.insert(topic, split);
         }
     }
     let mut order: Vec<usize> = (0..members.len()).collect();
@@ -41,16 +41,16 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
     let mut targets = vec![Partitions::new(); members.len()];
     for index in order {
         for topic in members[index].topics {
-            let Some(cut) = cuts.get_mut(topic) else {
+            let Some(split) = splits.get_mut(topic) else {
                 continue;
             };
-            let more = i32::from(cut.extra > 0);
-            cut.extra -= more;
-            let end = (cut.next + cut.least + more).min(cut.partitions);
-            if cut.next < end {
-                targets[index].insert(*topic, (cut.next..end).collect());
+            let more = i32::from(split.extra > 0);
+            split.extra -= more;
+            let end = (split.next + split.per_member + more).min(split.partitions);
+            if split.next < end {
+                targets[index].insert(*topic, (split.next..end).collect());
             }
-            cut.next = end;
+            split.next = end;
         }
     }
     targets

@@ -48,7 +48,7 @@ impl Case {
 
     /// Asserts that each partition of a subscribed topic is assigned to exactly one of its subscribers.
     fn check_covers(&self, targets: &[Partitions]) {
-        let mut given = BTreeSet::new();
+        let mut assigned = BTreeSet::new();
         for (at, target) in targets.iter().enumerate() {
             for (id, partitions) in target {
                 assert!(!partitions.is_empty());
@@ -58,17 +58,24 @@ impl Case {
                         .any(|&number| topic(number) == *id)
                 );
                 for partition in partitions {
-                    assert!(given.insert((*id, *partition)), "partition assigned twice");
+                    assert!(
+                        assigned.insert((*id, *partition)),
+                        "partition assigned twice"
+                    );
                 }
             }
         }
-        let mut wanted = BTreeSet::new();
+        let mut subscribed = BTreeSet::new();
         for (number, &count) in self.partitions.iter().enumerate() {
-            if self.subscriptions.iter().any(|of| of.contains(&number)) {
-                wanted.extend((0..count).map(|partition| (topic(number), partition)));
+            if self
+                .subscriptions
+                .iter()
+                .any(|subscription| subscription.contains(&number))
+            {
+                subscribed.extend((0..count).map(|partition| (topic(number), partition)));
             }
         }
-        assert_eq!(given, wanted);
+        assert_eq!(assigned, subscribed);
     }
 
     fn loads(targets: &[Partitions]) -> Vec<usize> {
@@ -94,16 +101,16 @@ impl Case {
     }
 }
 
-fn moves(before: &[Partitions], after: &[Partitions]) -> usize {
+fn count_moves(before: &[Partitions], after: &[Partitions]) -> usize {
     let none = Partitions::new();
     let mut count = 0;
     for (at, target) in after.iter().enumerate() {
-        let had = before.get(at).unwrap_or(&none);
+        let previous = before.get(at).unwrap_or(&none);
         for (id, partitions) in target {
-            let had = had.get(id);
+            let previous = previous.get(id);
             count += partitions
                 .iter()
-                .filter(|partition| !had.is_some_and(|had| had.contains(partition)))
+                .filter(|partition| !previous.is_some_and(|previous| previous.contains(partition)))
                 .count();
         }
     }
@@ -127,10 +134,10 @@ proptest! {
     fn uniform_balances_any_previous_assignment_and_is_stable(first in cases(), second in cases()) {
         let before = first.assign(Assignor::Uniform, &[]);
         first.check_balanced(&before);
-        prop_assert_eq!(moves(&before, &first.assign(Assignor::Uniform, &before)), 0);
+        prop_assert_eq!(count_moves(&before, &first.assign(Assignor::Uniform, &before)), 0);
         let after = second.assign(Assignor::Uniform, &before);
         second.check_balanced(&after);
-        prop_assert_eq!(moves(&after, &second.assign(Assignor::Uniform, &after)), 0);
+        prop_assert_eq!(count_moves(&after, &second.assign(Assignor::Uniform, &after)), 0);
     }
 
     #[test]
@@ -145,10 +152,10 @@ proptest! {
         case.subscriptions = vec![all; members + joined];
         let after = case.assign(Assignor::Uniform, &before);
         let loads = Case::loads(&after);
-        let (least, most) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
-        prop_assert!(most - least <= 1);
-        let newcomers: usize = loads[members..].iter().sum();
-        prop_assert_eq!(moves(&before, &after), newcomers);
+        let (min_load, max_load) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
+        prop_assert!(max_load - min_load <= 1);
+        let new_member_load: usize = loads[members..].iter().sum();
+        prop_assert_eq!(count_moves(&before, &after), new_member_load);
     }
 
     #[test]
@@ -165,8 +172,8 @@ proptest! {
                 }
             }
             for (other, &size) in case.partitions.iter().enumerate() {
-                let same = case.subscriptions.iter().all(|of| {
-                    of.contains(&number) == of.contains(&other)
+                let same = case.subscriptions.iter().all(|subscription| {
+                    subscription.contains(&number) == subscription.contains(&other)
                 });
                 if same && size == count {
                     for target in &targets {
@@ -194,9 +201,9 @@ fn range_orders_static_members_first_by_instance_id() {
         member("c", Some("y")),
     ];
     let targets = Assignor::Range.assign(&members, &BTreeMap::from([(topic(0), 3)]));
-    let of = |at: usize| targets[at][&topic(0)].clone();
+    let partitions_at = |at: usize| targets[at][&topic(0)].clone();
     assert_eq!(
-        (of(2), of(1), of(0)),
+        (partitions_at(2), partitions_at(1), partitions_at(0)),
         (
             BTreeSet::from([0]),
             BTreeSet::from([1]),
@@ -226,10 +233,10 @@ fn membership_change_in_large_group_moves_at_most_one_partition() {
     assert!(Case::loads(&before).iter().all(|&load| load == 1));
     case.subscriptions.push((0..10).collect());
     let after = case.assign(Assignor::Uniform, &before);
-    assert_eq!(moves(&before, &after), 0);
+    assert_eq!(count_moves(&before, &after), 0);
     case.subscriptions.truncate(999);
     let left = case.assign(Assignor::Uniform, &before[..999]);
-    assert_eq!(moves(&before, &left), 1);
+    assert_eq!(count_moves(&before, &left), 1);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::{Partitions, Subscriber, is_homogeneous};
 
 pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Vec<Partitions> {
-    let mut draft = DraftAssignment::keeping(members, topics);
+    let mut draft = DraftAssignment::from_previous(members, topics);
     if is_homogeneous(members) {
         draft.level();
     } else {
@@ -34,7 +34,7 @@ struct DraftAssignment {
 impl DraftAssignment {
     /// Starts from the still valid part of the current targets. If two members have the same partition, the first keeps
     /// it.
-    fn keeping(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> DraftAssignment {
+    fn from_previous(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> DraftAssignment {
         let mut subscribers: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
         for (index, member) in members.iter().enumerate() {
             for topic in member.topics.iter().filter(|id| topics.contains_key(id)) {
@@ -79,24 +79,24 @@ impl DraftAssignment {
         }
     }
 
-    fn give(&mut self, to: usize, topic: Uuid, partition: i32) {
+    fn assign_to(&mut self, to: usize, topic: Uuid, partition: i32) {
         self.targets[to].entry(topic).or_default().insert(partition);
         self.loads[to] += 1;
     }
 
     /// Removes one partition of `topic` from a member, preferring one that was not in its previous target.
     fn take(&mut self, from: usize, topic: Uuid, before: &Partitions) -> i32 {
-        let of_topic = self.targets[from].entry(topic).or_default();
-        let had = before.get(&topic);
-        let partition = of_topic
+        let topic_partitions = self.targets[from].entry(topic).or_default();
+        let previous = before.get(&topic);
+        let partition = topic_partitions
             .iter()
             .rev()
-            .find(|&partition| !had.is_some_and(|had| had.contains(partition)))
-            .or_else(|| of_topic.last())
+            .find(|&partition| !previous.is_some_and(|previous| previous.contains(partition)))
+            .or_else(|| topic_partitions.last())
             .copied();
         let partition = partition.expect("the member must have a partition of this topic");
-        of_topic.remove(&partition);
-        if of_topic.is_empty() {
+        topic_partitions.remove(&partition);
+        if topic_partitions.is_empty() {
             self.targets[from].remove(&topic);
         }
         self.loads[from] -= 1;
@@ -111,11 +111,11 @@ impl DraftAssignment {
             return;
         }
         let all = self.free.len() + self.loads.iter().sum::<usize>();
-        let (least, mut extra) = (all / members, all % members);
-        let mut quotas = vec![least; members];
-        let rich = (0..members).filter(|&index| self.loads[index] > least);
-        let others = (0..members).filter(|&index| self.loads[index] <= least);
-        for index in rich.chain(others) {
+        let (min_quota, mut extra) = (all / members, all % members);
+        let mut quotas = vec![min_quota; members];
+        let above_quota = (0..members).filter(|&index| self.loads[index] > min_quota);
+        let others = (0..members).filter(|&index| self.loads[index] <= min_quota);
+        for index in above_quota.chain(others) {
             let more = usize::from(extra > 0);
             quotas[index] += more;
             extra -= more;
@@ -133,7 +133,7 @@ impl DraftAssignment {
                 let Some((topic, partition)) = self.free.pop_first() else {
                     return;
                 };
-                self.give(index, topic, partition);
+                self.assign_to(index, topic, partition);
             }
         }
     }
@@ -154,7 +154,7 @@ impl DraftAssignment {
                 .collect();
             while let Some(&(_, same, partition)) = free.get(at).filter(|next| next.1 == topic) {
                 let (load, index) = by_load.pop_first().expect("a topic has a subscriber");
-                self.give(index, same, partition);
+                self.assign_to(index, same, partition);
                 by_load.insert((load + 1, index));
                 at += 1;
             }
@@ -198,12 +198,12 @@ impl DraftAssignment {
             }
         }
         let mut moved = false;
-        while let (Some(&(most, from)), Some(&(least, to))) = (owners.last(), all.first())
-            && most > least + 1
+        while let (Some(&(max_load, from)), Some(&(min_load, to))) = (owners.last(), all.first())
+            && max_load > min_load + 1
         {
             let partition = self.take(from, topic, members[from].target);
-            self.give(to, topic, partition);
-            for (index, load) in [(from, most), (to, least)] {
+            self.assign_to(to, topic, partition);
+            for (index, load) in [(from, max_load), (to, min_load)] {
                 all.remove(&(load, index));
                 owners.remove(&(load, index));
                 all.insert((self.loads[index], index));

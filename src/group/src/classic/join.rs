@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tailwater_coordinator::ReplyTo;
 
-use super::member::{joining_bytes, own_protocols};
+use super::member::{copy_protocols, joining_bytes};
 use super::{ClassicGroup, Member, State, subscription};
 use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
@@ -58,11 +58,11 @@ impl ClassicGroup {
 
     /// Reserves the memory that a join adds to the group's members and to the group's record in `__consumer_offsets`.
     fn reserve_memory(&self, step: &mut Step<'_>, join: &JoinGroup) -> Result<(), GroupError> {
-        let holder = join
+        let static_member_id = join
             .instance
             .as_ref()
             .and_then(|i| self.static_members.get(i));
-        let id = holder.unwrap_or(&join.member);
+        let id = static_member_id.unwrap_or(&join.member);
         let bytes = joining_bytes(join);
         let names = subscription::bytes_max(&join.protocols);
         match self.members.get(id) {
@@ -88,8 +88,8 @@ impl ClassicGroup {
         match self.state {
             State::Empty => true,
             State::PreparingRebalance => {
-                let waits = self.members.get(member).is_some_and(|m| m.join.is_some());
-                waits || self.joining < max
+                let is_waiting = self.members.get(member).is_some_and(|m| m.join.is_some());
+                is_waiting || self.joining < max
             }
             State::CompletingRebalance | State::Stable => {
                 self.members.contains_key(member) || self.members.len() < max
@@ -162,21 +162,21 @@ impl ClassicGroup {
             .members
             .get(id)
             .is_some_and(|member| !member.matches(join));
-        let leads = self.is_leader(id);
+        let is_leader = self.is_leader(id);
         let rebalances = match self.state {
             State::Empty => return reject(step, to, GroupError::UnknownMemberId, id),
             State::PreparingRebalance => true,
             // An unchanged rejoin may be a retry after a lost response.
             State::CompletingRebalance => changed,
             // The leader rejoins when it has seen a change that needs a new assignment, such as a new topic.
-            State::Stable => changed || leads,
+            State::Stable => changed || is_leader,
         };
         if rebalances {
             self.update(step, id, join);
             self.wait_in_join(step, id, to);
             return self.rebalance_or_complete(step);
         }
-        let members = if leads {
+        let members = if is_leader {
             self.joined_members()
         } else {
             Vec::new()
@@ -193,7 +193,7 @@ impl ClassicGroup {
         self.unsupport(&member);
         self.bytes -= member.bytes(id);
         let names = subscription::bytes_max(&member.protocols);
-        member.protocols = own_protocols(&join.protocols);
+        member.protocols = copy_protocols(&join.protocols);
         self.unparsed_topic_bytes +=
             subscription::bytes_max(&member.protocols).saturating_sub(names);
         member.has_denied_topics = join.has_denied_topics;
@@ -233,7 +233,7 @@ impl ClassicGroup {
         id: Arc<str>,
     ) {
         let old_leader = self.leader.clone();
-        let led = self.is_leader(old);
+        let was_leader = self.is_leader(old);
         let Some(mut member) = self.take(old) else {
             return reject(step, to, GroupError::UnknownMemberId, &id);
         };
@@ -242,7 +242,7 @@ impl ClassicGroup {
         member.reject_sync(step, GroupError::FencedInstanceId);
         member.new = false;
         self.insert(id.clone(), member);
-        if led {
+        if was_leader {
             self.leader = Some(id.clone());
         }
         self.update(step, &id, join);

@@ -46,14 +46,14 @@ pub(crate) struct Member {
 }
 
 /// Deduplicates protocols by name and copies their metadata, so that it does not keep the whole request frame alive.
-pub(crate) fn own_protocols(protocols: &[(Arc<str>, Bytes)]) -> Vec<(Arc<str>, Bytes)> {
-    let mut own: Vec<(Arc<str>, Bytes)> = Vec::with_capacity(protocols.len());
+pub(crate) fn copy_protocols(protocols: &[(Arc<str>, Bytes)]) -> Vec<(Arc<str>, Bytes)> {
+    let mut copies: Vec<(Arc<str>, Bytes)> = Vec::with_capacity(protocols.len());
     for (name, metadata) in protocols {
-        if own.iter().all(|(other, _)| other != name) {
-            own.push((name.clone(), Bytes::copy_from_slice(metadata)));
+        if copies.iter().all(|(other, _)| other != name) {
+            copies.push((name.clone(), Bytes::copy_from_slice(metadata)));
         }
     }
-    own
+    copies
 }
 
 impl Member {
@@ -65,7 +65,7 @@ impl Member {
             client_host: join.identity.client_host.clone(),
             rebalance_timeout_ms: join.rebalance_timeout_ms,
             session_timeout_ms: join.session_timeout_ms,
-            protocols: own_protocols(&join.protocols),
+            protocols: copy_protocols(&join.protocols),
             assignment: Bytes::new(),
             has_denied_topics: join.has_denied_topics,
             join: None,
@@ -146,11 +146,11 @@ impl Member {
 
     /// Returns whether a JoinGroup request has the same protocols and metadata as the previous one.
     pub(super) fn matches(&self, join: &JoinGroup) -> bool {
-        self.protocols == own_protocols(&join.protocols)
+        self.protocols == copy_protocols(&join.protocols)
     }
 
     /// Returns whether the member is waiting in JoinGroup or SyncGroup, and so needs no heartbeats.
-    fn waits(&self) -> bool {
+    fn is_waiting(&self) -> bool {
         !self.new && (self.join.is_some() || self.sync.is_some())
     }
 
@@ -216,7 +216,7 @@ impl Member {
             self.set_timer(step, group, id);
             return false;
         }
-        !self.waits()
+        !self.is_waiting()
     }
 
     /// Cancels the session timer.

@@ -195,16 +195,16 @@ impl ClassicGroup {
     /// Reserves memory for the growth of existing members. Growth that fits in `reserved_bytes`, the memory held for
     /// this group's next generation, always succeeds.
     fn reserve_growth(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
-        let kept = self.reserved_bytes.saturating_sub(self.members_bytes());
+        let unused_reserve = self.reserved_bytes.saturating_sub(self.members_bytes());
         Ok(step
             .memory_budget
-            .reserve_growth(bytes.saturating_sub(kept))?)
+            .reserve_growth(bytes.saturating_sub(unused_reserve))?)
     }
 
     /// Returns the estimated size of all members except the given one.
     pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
-        let holder = instance.and_then(|instance| self.static_members.get(instance));
-        let id = holder.map_or(member, |id| id);
+        let static_member_id = instance.and_then(|instance| self.static_members.get(instance));
+        let id = static_member_id.map_or(member, |id| id);
         self.bytes - self.members.get(id).map_or(0, |member| member.bytes(id))
     }
 

@@ -113,8 +113,8 @@ impl ClassicGroup {
         self.remove_absent(step);
         if !self.elect_joined_leader() && !self.members.is_empty() {
             // Only static members remain and none has rejoined. Wait until one does or their sessions expire.
-            let again_ms = self.rebalance_timeout_ms().max(REBALANCE_EXTENSION_MIN_MS);
-            self.set_join_timer(step, again_ms);
+            let extension_ms = self.rebalance_timeout_ms().max(REBALANCE_EXTENSION_MIN_MS);
+            self.set_join_timer(step, extension_ms);
             return;
         }
         self.generation = self.generation.saturating_add(1);
@@ -172,7 +172,7 @@ impl ClassicGroup {
         }
         let mut best: Option<(&Arc<str>, usize)> = None;
         for (name, count) in votes {
-            if best.is_none_or(|(_, most)| count > most) {
+            if best.is_none_or(|(_, best_count)| count > best_count) {
                 best = Some((name, count));
             }
         }

@@ -76,11 +76,11 @@ mod tests {
 
     #[test]
     fn rejects_truncated_or_oversized_subscription() {
-        let whole = metadata(0..3, 1);
-        for upto in 0..whole.len() {
-            assert_eq!(topics([whole.slice(..upto)].into_iter()), None);
+        let complete = metadata(0..3, 1);
+        for len in 0..complete.len() {
+            assert_eq!(topics([complete.slice(..len)].into_iter()), None);
         }
-        let claims = Bytes::from(vec![0, 1, 0x7f, 0xff, 0xff, 0xff]);
-        assert_eq!(topics([claims].into_iter()), None);
+        let forged_count = Bytes::from(vec![0, 1, 0x7f, 0xff, 0xff, 0xff]);
+        assert_eq!(topics([forged_count].into_iter()), None);
     }
 }

@@ -39,8 +39,8 @@ impl ClassicGroup {
 
     fn validate_sync(&self, sync: &SyncGroup) -> Result<(), GroupError> {
         self.validate_member(&sync.member, sync.instance.as_deref())?;
-        let differs = |reported: &Option<Arc<str>>, has: &Option<Arc<str>>| {
-            reported.is_some() && has.is_some() && reported != has
+        let differs = |reported: &Option<Arc<str>>, current: &Option<Arc<str>>| {
+            reported.is_some() && current.is_some() && reported != current
         };
         if sync.generation != self.generation {
             Err(GroupError::IllegalGeneration)
@@ -54,8 +54,8 @@ impl ClassicGroup {
     }
 
     fn sync_during_rebalance(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
-        let leads = self.is_leader(&sync.member);
-        if leads && let Err(full) = self.reserve_growth(step, self.growth_by(sync)) {
+        let is_leader = self.is_leader(&sync.member);
+        if is_leader && let Err(full) = self.reserve_growth(step, self.growth_by(sync)) {
             return step.reply(to, Reply::Synced(Err(full)));
         }
         self.mark_synced(step, &sync.member);
@@ -66,14 +66,17 @@ impl ClassicGroup {
         member.reject_sync(step, GroupError::RebalanceInProgress);
         member.sync = Some(to);
         step.park(to);
-        if leads {
+        if is_leader {
             self.assign(step, &sync.assignments);
         }
     }
 
     /// Returns the additional memory that the leader's assignment needs, in the members and in the new group record.
     fn growth_by(&self, sync: &SyncGroup) -> u64 {
-        let assigned = sync.assignments.iter().map(|(_, share)| share.len() as u64);
+        let assigned = sync
+            .assignments
+            .iter()
+            .map(|(_, assignment)| assignment.len() as u64);
         let assigned: u64 = assigned.sum();
         let members = self.members.values();
         let before: u64 = members.map(|member| member.assignment.len() as u64).sum();
@@ -93,11 +96,14 @@ impl ClassicGroup {
     /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that the leader omitted
     /// gets an empty assignment.
     fn assign(&mut self, step: &mut Step<'_>, assignments: &[(Arc<str>, Bytes)]) {
-        let shares: BTreeMap<&Arc<str>, &Bytes> = assignments.iter().map(|(m, a)| (m, a)).collect();
+        let by_member: BTreeMap<&Arc<str>, &Bytes> =
+            assignments.iter().map(|(m, a)| (m, a)).collect();
         for (id, member) in &mut self.members {
-            let share = shares.get(id).map(|share| Bytes::copy_from_slice(share));
+            let assignment = by_member
+                .get(id)
+                .map(|assignment| Bytes::copy_from_slice(assignment));
             self.bytes -= member.assignment.len() as u64;
-            member.assignment = share.unwrap_or_default();
+            member.assignment = assignment.unwrap_or_default();
             self.bytes += member.assignment.len() as u64;
         }
         self.record(step);

@@ -40,7 +40,7 @@ fn dynamic_member_joins_with_issued_id() {
     let to = harness.send(Request::Sync(sync("g", 1, &id, &[&id])));
     assert_eq!(synced(&mut harness, to), id.as_bytes());
     assert_eq!(harness.state("g"), "Stable");
-    assert_eq!(harness.beat("g", 1, &id), Ok(()));
+    assert_eq!(harness.classic_heartbeat("g", 1, &id), Ok(()));
 }
 
 #[test]
@@ -87,20 +87,20 @@ fn new_member_triggers_rebalance() {
     let mut harness = Harness::without_initial_delay();
     let (ids, generation) = harness.stable("g", 2);
     let new = harness.member_id("g");
-    assert_eq!(harness.beat("g", generation, &ids[0]), Ok(()));
+    assert_eq!(harness.classic_heartbeat("g", generation, &ids[0]), Ok(()));
     let new = harness.send(Request::Join(join("g", &new)));
     for id in &ids {
         let error = Err(GroupError::RebalanceInProgress);
-        assert_eq!(harness.beat("g", generation, id), error);
+        assert_eq!(harness.classic_heartbeat("g", generation, id), error);
     }
     let error = sync_error(&mut harness, sync("g", generation, &ids[0], &[]));
     assert_eq!(error, GroupError::RebalanceInProgress);
-    let again: Vec<ReplyTo> = ids
+    let rejoins: Vec<ReplyTo> = ids
         .iter()
         .map(|id| harness.send(Request::Join(join("g", id))))
         .collect();
     assert_eq!(harness.joined(new).generation, generation + 1);
-    let leaders: usize = again
+    let leaders: usize = rejoins
         .into_iter()
         .map(|to| harness.joined(to).members.len())
         .sum();
@@ -120,7 +120,7 @@ fn removes_members_that_miss_rebalance_timeout() {
         harness.advance(7_000);
         for id in &ids[1..] {
             assert_eq!(
-                harness.beat("g", generation, id),
+                harness.classic_heartbeat("g", generation, id),
                 Err(GroupError::RebalanceInProgress)
             );
         }
@@ -132,7 +132,7 @@ fn removes_members_that_miss_rebalance_timeout() {
         (generation + 1, 1)
     );
     assert_eq!(
-        harness.beat("g", generation, &ids[1]),
+        harness.classic_heartbeat("g", generation, &ids[1]),
         Err(GroupError::UnknownMemberId)
     );
 }
@@ -169,16 +169,16 @@ fn sync_timeout_removes_member_and_triggers_rebalance() {
     assert_eq!(synced(&mut harness, to), leader.as_bytes());
     for _ in 0..5 {
         harness.advance(5_000);
-        assert_eq!(harness.beat("g", 1, &leader), Ok(()));
-        assert_eq!(harness.beat("g", 1, &other), Ok(()));
+        assert_eq!(harness.classic_heartbeat("g", 1, &leader), Ok(()));
+        assert_eq!(harness.classic_heartbeat("g", 1, &other), Ok(()));
     }
     harness.advance(5_000);
     assert_eq!(
-        harness.beat("g", 1, &other),
+        harness.classic_heartbeat("g", 1, &other),
         Err(GroupError::UnknownMemberId)
     );
     assert_eq!(
-        harness.beat("g", 1, &leader),
+        harness.classic_heartbeat("g", 1, &leader),
         Err(GroupError::RebalanceInProgress)
     );
 }
@@ -196,10 +196,10 @@ fn waiting_sync_fails_when_leader_leaves() {
         .unwrap()
         .member
         .clone();
-    let waits = harness.send(Request::Sync(sync("g", 1, &other, &[])));
+    let waiting_sync = harness.send(Request::Sync(sync("g", 1, &other, &[])));
     assert!(harness.replies.is_empty());
     harness.call(Request::Leave(leave("g", &leader, None)));
-    let reply = harness.replies.remove(&waits);
+    let reply = harness.replies.remove(&waiting_sync);
     assert_eq!(
         reply,
         Some(Reply::Synced(Err(GroupError::RebalanceInProgress)))
@@ -211,14 +211,14 @@ fn sessions_expire_without_heartbeats_until_group_is_empty() {
     let mut harness = Harness::without_initial_delay();
     let (ids, generation) = harness.stable("g", 2);
     harness.advance(6_000);
-    assert_eq!(harness.beat("g", generation, &ids[0]), Ok(()));
+    assert_eq!(harness.classic_heartbeat("g", generation, &ids[0]), Ok(()));
     harness.advance(4_000);
     assert_eq!(
-        harness.beat("g", generation, &ids[1]),
+        harness.classic_heartbeat("g", generation, &ids[1]),
         Err(GroupError::UnknownMemberId)
     );
     assert_eq!(
-        harness.beat("g", generation, &ids[0]),
+        harness.classic_heartbeat("g", generation, &ids[0]),
         Err(GroupError::RebalanceInProgress)
     );
     harness.advance(10_000);
@@ -241,14 +241,14 @@ fn static_member_rejoins_without_rebalance() {
         ("b", 1)
     };
     let to = harness.send(Request::Join(static_join("g", "", at)));
-    let back = harness.joined(to);
-    assert_eq!(back.generation, 1, "no rebalance");
+    let rejoined = harness.joined(to);
+    assert_eq!(rejoined.generation, 1, "no rebalance");
     assert!(
-        back.skip_assignment && back.members.len() == 2,
+        rejoined.skip_assignment && rejoined.members.len() == 2,
         "the returning leader must skip the assignment"
     );
-    assert_ne!(back.member, joined[old].member);
-    let to = harness.send(Request::Sync(sync("g", 1, &back.member, &[])));
+    assert_ne!(rejoined.member, joined[old].member);
+    let to = harness.send(Request::Sync(sync("g", 1, &rejoined.member, &[])));
     assert_eq!(
         synced(&mut harness, to),
         joined[old].member.as_bytes(),
@@ -269,9 +269,9 @@ fn static_member_rejoins_without_rebalance() {
         ..static_join("g", "", at)
     };
     let to = harness.send(Request::Join(plain));
-    let again = harness.joined(to);
-    assert_eq!(again.leader, back.member);
-    assert!(!again.skip_assignment && again.members.is_empty());
+    let old_client = harness.joined(to);
+    assert_eq!(old_client.leader, rejoined.member);
+    assert!(!old_client.skip_assignment && old_client.members.is_empty());
 }
 
 #[test]
@@ -394,10 +394,13 @@ fn invalid_requests_fail_like_kafka_without_side_effects() {
         GroupError::InconsistentGroupProtocol
     );
     assert_eq!(
-        harness.beat("none", 0, "x"),
+        harness.classic_heartbeat("none", 0, "x"),
         Err(GroupError::UnknownMemberId)
     );
-    assert_eq!(harness.beat("", 0, "x"), Err(GroupError::InvalidGroupId));
+    assert_eq!(
+        harness.classic_heartbeat("", 0, "x"),
+        Err(GroupError::InvalidGroupId)
+    );
     assert_eq!(
         sync_error(&mut harness, sync("none", 0, "x", &[])),
         GroupError::UnknownMemberId
@@ -434,11 +437,11 @@ fn invalid_requests_leave_stable_group_unchanged() {
         GroupError::UnknownMemberId
     );
     assert_eq!(
-        harness.beat("g", generation + 1, &ids[0]),
+        harness.classic_heartbeat("g", generation + 1, &ids[0]),
         Err(GroupError::IllegalGeneration)
     );
     assert_eq!(
-        harness.beat("g", generation, "x"),
+        harness.classic_heartbeat("g", generation, "x"),
         Err(GroupError::UnknownMemberId)
     );
     let error = sync_error(&mut harness, sync("g", generation - 1, &ids[0], &[]));
@@ -458,16 +461,16 @@ fn invalid_requests_leave_stable_group_unchanged() {
 #[test]
 fn cancelled_request_gets_no_reply_and_keeps_its_member() {
     let mut harness = Harness::without_initial_delay();
-    let gone = harness.send(Request::Join(old_join("g")));
-    let here = harness.send(Request::Join(old_join("g")));
-    harness.machine.cancel(gone);
-    harness.machine.check_invariants();
+    let cancelled = harness.send(Request::Join(old_join("g")));
+    let active = harness.send(Request::Join(old_join("g")));
+    harness.coordinator.cancel(cancelled);
+    harness.coordinator.check_invariants();
     harness.advance(0);
-    let joined = harness.joined(here);
-    assert!(!harness.replies.contains_key(&gone));
+    let joined = harness.joined(active);
+    assert!(!harness.replies.contains_key(&cancelled));
     harness.advance(9_999);
     let to = harness.send(Request::Sync(sync("g", 1, &joined.member, &[])));
-    harness.machine.cancel(to);
+    harness.coordinator.cancel(to);
     harness.advance(1);
     assert!(harness.replies.is_empty());
 }
@@ -481,17 +484,17 @@ fn restart_restores_last_assigned_generation() {
     assert!(!harness.replies.contains_key(&to));
     assert_eq!(harness.state("g"), "Stable");
     for id in &ids {
-        assert_eq!(harness.beat("g", generation, id), Ok(()));
+        assert_eq!(harness.classic_heartbeat("g", generation, id), Ok(()));
     }
     harness.advance(9_999);
     assert_eq!(
-        harness.beat("g", generation, &ids[0]),
+        harness.classic_heartbeat("g", generation, &ids[0]),
         Ok(()),
         "session timers must restart after a reload"
     );
     harness.advance(1);
     assert_eq!(
-        harness.beat("g", generation, &ids[1]),
+        harness.classic_heartbeat("g", generation, &ids[1]),
         Err(GroupError::UnknownMemberId)
     );
 }
@@ -504,14 +507,14 @@ fn oversized_group_rebalances_on_load() {
         classic_members_max: 2,
         ..GroupConfig::default()
     });
-    let mut machine = crate::GroupCoordinatorShard::new(small);
+    let mut coordinator = crate::GroupCoordinatorShard::new(small);
     for record in &harness.log {
-        machine.replay(record, None).unwrap();
+        coordinator.replay(record, None).unwrap();
     }
     let inputs = harness.inputs();
-    machine.loaded(&inputs, &harness.topics);
-    let beat = Request::Heartbeat(heartbeat("g", generation, &ids[0]));
-    let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1), beat);
+    coordinator.loaded(&inputs, &harness.topics);
+    let request = Request::Heartbeat(heartbeat("g", generation, &ids[0]));
+    let outcome = coordinator.handle(&inputs, &harness.topics, ReplyTo(1), request);
     let error = GroupError::RebalanceInProgress;
     assert_eq!(
         outcome.replies,

@@ -126,17 +126,19 @@ impl ConsumerGroup {
         id: &Arc<str>,
         subscription: &Subscription,
     ) -> Result<ResolvedMember, GroupError> {
-        let held = request
+        let static_member_id = request
             .instance
             .as_ref()
             .and_then(|it| self.static_members.get(it));
         if request.instance.is_some() {
-            match held {
-                Some(holder) if request.member.is_empty() => {
-                    return Ok(self.replacing(&self.members[holder], id));
+            match static_member_id {
+                Some(static_member) if request.member.is_empty() => {
+                    return Ok(self.replacing(&self.members[static_member], id));
                 }
                 None if !request.member.is_empty() => return Err(GroupError::UnknownMemberId),
-                Some(holder) if holder != id => return Err(GroupError::FencedInstanceId),
+                Some(static_member) if static_member != id => {
+                    return Err(GroupError::FencedInstanceId);
+                }
                 _ => {}
             }
         }
@@ -154,20 +156,20 @@ impl ConsumerGroup {
 
     /// Returns whether the join replaces the last consumer-protocol member, so that the group is downgraded.
     fn replaces_last_consumer_member(&self, request: &JoinGroup, context: &Context<'_>) -> bool {
-        let held = request
+        let static_member_id = request
             .instance
             .as_ref()
             .and_then(|it| self.static_members.get(it));
-        let Some(holder) = held else {
+        let Some(static_member) = static_member_id else {
             return false;
         };
-        !self.members[holder].is_classic()
+        !self.members[static_member].is_classic()
             && self.members.len() <= context.config.classic_members_max
             && context.config.consumer_migration.allows_downgrade()
             && self
                 .members
                 .values()
-                .all(|other| other.id == *holder || other.is_classic())
+                .all(|other| other.id == *static_member || other.is_classic())
     }
 
     /// Handles SyncGroup, without waiting for other members.
@@ -221,13 +223,13 @@ impl ConsumerGroup {
             self.refresh(context, false, out);
         }
         let member = &self.members[id];
-        let has_to_join = member.epoch < self.epoch
+        let must_rejoin = member.epoch < self.epoch
             || match member.state {
                 MemberState::UnrevokedPartitions => true,
                 MemberState::UnreleasedPartitions => !self.waits_for_others(member),
                 MemberState::Stable | MemberState::Unknown => false,
             };
-        if !has_to_join {
+        if !must_rejoin {
             return Ok(());
         }
         let at = after(context.inputs, member.meta.rebalance_timeout_ms);
@@ -274,12 +276,12 @@ impl ConsumerGroup {
         let id = match instance {
             None => id,
             Some(instance) => {
-                let holder = self.static_members.get(instance);
-                let holder = holder.ok_or(GroupError::UnknownMemberId)?;
-                if !id.is_empty() && holder != id {
+                let static_member = self.static_members.get(instance);
+                let static_member = static_member.ok_or(GroupError::UnknownMemberId)?;
+                if !id.is_empty() && static_member != id {
                     return Err(GroupError::FencedInstanceId);
                 }
-                holder
+                static_member
             }
         };
         match self.members.get(id) {
@@ -296,8 +298,8 @@ impl ConsumerGroup {
         generation: i32,
     ) -> Result<&Member, GroupError> {
         if let Some(instance) = instance {
-            let holder = self.static_members.get(instance);
-            if holder.ok_or(GroupError::UnknownMemberId)? != id {
+            let static_member = self.static_members.get(instance);
+            if static_member.ok_or(GroupError::UnknownMemberId)? != id {
                 return Err(GroupError::FencedInstanceId);
             }
         }

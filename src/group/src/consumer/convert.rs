@@ -41,9 +41,9 @@ pub(crate) struct ClassicStateMember {
     pub(crate) assignment: Bytes,
 }
 
-fn upgrade_error(group: &str, why: &str) -> GroupError {
+fn upgrade_error(group: &str, reason: &str) -> GroupError {
     GroupError::GroupIdNotFound(format!(
-        "Cannot upgrade classic group {group} to consumer group because {why}."
+        "Cannot upgrade classic group {group} to consumer group because {reason}."
     ))
 }
 
@@ -59,15 +59,16 @@ impl ConsumerGroup {
             return Err(upgrade_error(&state.group, "online upgrade is disabled"));
         }
         if state.members.len() > context.config.consumer_members_max {
-            let why = "the group size exceeds the consumer group maximum size";
-            return Err(upgrade_error(&state.group, why));
+            let reason = "the group size exceeds the consumer group maximum size";
+            return Err(upgrade_error(&state.group, reason));
         }
         let mut group = ConsumerGroup::new(state.group.clone());
         group.epoch = state.generation;
         group.target_epoch = state.generation;
-        let (mut given, mut budget) = (BTreeSet::new(), ElementBudget::for_group());
+        let (mut already_assigned, mut budget) = (BTreeSet::new(), ElementBudget::for_group());
         for classic in &state.members {
-            let member = upgrade_member(context, state, classic, &mut given, &mut budget)?;
+            let member =
+                upgrade_member(context, state, classic, &mut already_assigned, &mut budget)?;
             let target: Partitions = member
                 .assigned
                 .iter()
@@ -91,11 +92,11 @@ impl ConsumerGroup {
         out: &mut Vec<Record>,
     ) -> ClassicState {
         self.tombstones(out);
-        let staying = self
+        let remaining = self
             .members
             .values()
             .filter(|member| !leaving.contains(&member.id));
-        let members: Vec<ClassicStateMember> = staying
+        let members: Vec<ClassicStateMember> = remaining
             .filter_map(|member| {
                 let classic = member.meta.classic.as_ref()?;
                 Some(ClassicStateMember {
@@ -136,13 +137,13 @@ fn common_protocol(members: &[ClassicStateMember]) -> Arc<str> {
     chosen.map_or_else(|| Arc::from(""), |(name, _)| name.clone())
 }
 
-/// Converts a classic member, keeping its assignment. Partitions already in `given` belong to another member and are
+/// Converts a classic member, keeping its assignment. Partitions already in `already_assigned` belong to another member and are
 /// skipped; the following rebalance resolves the conflict.
 fn upgrade_member(
     context: &Context<'_>,
     state: &ClassicState,
     classic: &ClassicStateMember,
-    given: &mut BTreeSet<(uuid::Uuid, i32)>,
+    already_assigned: &mut BTreeSet<(uuid::Uuid, i32)>,
     budget: &mut ElementBudget,
 ) -> Result<Member, GroupError> {
     let malformed = |_| upgrade_error(&state.group, "the embedded consumer protocol is malformed");
@@ -155,8 +156,8 @@ fn upgrade_member(
     let subscription = Subscription::decode(&metadata, budget).map_err(malformed)?;
     let assignment = Assignment::decode(&classic.assignment, budget).map_err(malformed)?;
     if assignment.has_user_data {
-        let why = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
-        return Err(upgrade_error(&state.group, why));
+        let reason = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
+        return Err(upgrade_error(&state.group, reason));
     }
     let mut assigned = Owned::new();
     let topic_names = sorted(&subscription.topics);
@@ -170,9 +171,9 @@ fn upgrade_member(
         // The leader may have assigned partitions that do not exist.
         let partitions = partitions.iter().copied();
         for partition in partitions.filter(|it| (0..topic.partitions).contains(it)) {
-            if given.insert((topic.id, partition)) {
-                let of_topic = assigned.entry(topic.id).or_default();
-                of_topic.insert(partition, state.generation);
+            if already_assigned.insert((topic.id, partition)) {
+                let topic_partitions = assigned.entry(topic.id).or_default();
+                topic_partitions.insert(partition, state.generation);
             }
         }
     }

@@ -85,9 +85,10 @@ impl ConsumerGroup {
         if !member.is_classic() && !commit.supports_member_epochs && !in_transaction {
             return Err(GroupError::UnsupportedVersion);
         }
-        let since = member.epoch_of(topic, partition);
-        let has_since = since.is_some_and(|since| epoch >= since);
-        if epoch == member.epoch || (epoch < member.epoch && has_since) {
+        let assignment_epoch = member.epoch_of(topic, partition);
+        let is_assigned_at_epoch =
+            assignment_epoch.is_some_and(|assignment_epoch| epoch >= assignment_epoch);
+        if epoch == member.epoch || (epoch < member.epoch && is_assigned_at_epoch) {
             return Ok(());
         }
         Err(stale(member))

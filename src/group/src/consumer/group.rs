@@ -51,7 +51,7 @@ pub(crate) struct ConsumerGroup {
     pub(super) topics_seen: Option<u64>,
     /// Each topic's partition count when the target assignment was computed. Empty after a load, until the next
     /// computation.
-    pub(super) reads: BTreeMap<Uuid, i32>,
+    pub(super) partition_counts: BTreeMap<Uuid, i32>,
     /// The coordinator timer for the earliest deadline in `timers`.
     pub(crate) timer: Option<TimerId>,
     /// The estimated memory usage of members, targets and regular expressions.
@@ -74,7 +74,7 @@ impl ConsumerGroup {
             regex_versions: BTreeMap::new(),
             timers: Timers::default(),
             topics_seen: None,
-            reads: BTreeMap::new(),
+            partition_counts: BTreeMap::new(),
             timer: None,
             bytes: 0,
         }
@@ -87,8 +87,8 @@ impl ConsumerGroup {
 
     /// Returns the estimated size of members, targets and regular expressions, excluding the given member's metadata.
     pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
-        let holder = instance.and_then(|instance| self.static_members.get(instance));
-        let found = self.members.get(holder.map_or(member, |id| id));
+        let static_member = instance.and_then(|instance| self.static_members.get(instance));
+        let found = self.members.get(static_member.map_or(member, |id| id));
         self.bytes - found.map_or(0, |member| member_metadata_bytes(&member.id, &member.meta))
     }
 
@@ -138,11 +138,15 @@ impl ConsumerGroup {
 
     /// Returns whether any member subscribes to the topic.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
-        let is_named = |name: &[Arc<str>]| name.binary_search_by(|it| (**it).cmp(topic)).is_ok();
+        let contains_topic =
+            |name: &[Arc<str>]| name.binary_search_by(|it| (**it).cmp(topic)).is_ok();
         self.members
             .values()
-            .any(|member| is_named(&member.meta.topic_names))
-            || self.regexes.values().any(|regex| is_named(&regex.topics))
+            .any(|member| contains_topic(&member.meta.topic_names))
+            || self
+                .regexes
+                .values()
+                .any(|regex| contains_topic(&regex.topics))
     }
 
     /// Returns the group's earliest deadline.

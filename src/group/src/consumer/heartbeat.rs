@@ -52,7 +52,7 @@ pub(crate) fn check_heartbeat(
     request: &ConsumerHeartbeat,
     config: &GroupConfig,
 ) -> Result<(), GroupError> {
-    let invalid = |what: &str| Err(GroupError::InvalidRequest(what.to_owned()));
+    let invalid = |message: &str| Err(GroupError::InvalidRequest(message.to_owned()));
     let is_empty = |text: &Option<Arc<str>>| text.as_deref() == Some("");
     let joins = request.member_epoch == 0;
     if request.member.is_empty() && !(joins && request.allows_empty_member_id) {
@@ -208,24 +208,26 @@ impl ConsumerGroup {
         request: &ConsumerHeartbeat,
     ) -> Result<ResolvedMember, GroupError> {
         let joins = request.member_epoch == 0;
-        let held = request
+        let static_member_id = request
             .instance
             .as_ref()
             .and_then(|it| self.static_members.get(it));
-        let known = match (&request.instance, held) {
+        let known = match (&request.instance, static_member_id) {
             // Reject only a different member that claims this instance ID. Kafka also rejects a join by the ID's
             // current holder, but such a join may be a retry after a lost response.
-            (Some(instance), Some(holder)) if joins && holder != id => {
-                let holder = &self.members[holder];
-                if !holder.is_classic() && holder.epoch != STATIC_LEAVE_EPOCH {
+            (Some(instance), Some(static_member)) if joins && static_member != id => {
+                let static_member = &self.members[static_member];
+                if !static_member.is_classic() && static_member.epoch != STATIC_LEAVE_EPOCH {
                     return Err(GroupError::UnreleasedInstanceId(format!(
                         "Static member {id} with instance id {instance} cannot join the group because the instance id is owned by {} member.",
-                        holder.id
+                        static_member.id
                     )));
                 }
-                return Ok(self.replacing(holder, id));
+                return Ok(self.replacing(static_member, id));
             }
-            (Some(_), Some(holder)) if holder != id => return Err(GroupError::FencedInstanceId),
+            (Some(_), Some(static_member)) if static_member != id => {
+                return Err(GroupError::FencedInstanceId);
+            }
             (Some(_), None) if !joins => return Err(GroupError::UnknownMemberId),
             _ => self.members.get(id),
         };
@@ -245,27 +247,27 @@ impl ConsumerGroup {
         })
     }
 
-    /// Returns the initial state of a member that replaces the static member `holder`.
-    pub(super) fn replacing(&self, holder: &Member, id: &Arc<str>) -> ResolvedMember {
-        let mut member = holder.clone();
+    /// Returns the initial state of a member that replaces `static_member`.
+    pub(super) fn replacing(&self, static_member: &Member, id: &Arc<str>) -> ResolvedMember {
+        let mut member = static_member.clone();
         member.id = id.clone();
         member.epoch = 0;
         member.previous_epoch = 0;
         ResolvedMember {
             member,
-            replaces: Some(holder.id.clone()),
+            replaces: Some(static_member.id.clone()),
         }
     }
 
     /// Replaces a static member with its successor, which inherits the target and current assignment.
     pub(super) fn replace_static_member(&mut self, found: &ResolvedMember, out: &mut Vec<Record>) {
-        let Some(holder) = &found.replaces else {
+        let Some(static_member) = &found.replaces else {
             return;
         };
-        let target = self.targets.get(holder).cloned().unwrap_or_default();
+        let target = self.targets.get(static_member).cloned().unwrap_or_default();
         let id = found.member.id.clone();
-        self.timers.cancel_all(holder);
-        self.remove(holder, out);
+        self.timers.cancel_all(static_member);
+        self.remove(static_member, out);
         self.set_member_metadata(&id, found.member.meta.clone(), out);
         self.set_target(&id, target, out);
         self.set_current(found.member.clone(), out);
@@ -331,21 +333,21 @@ impl ConsumerGroup {
         let id = match &request.instance {
             None => &request.member,
             Some(instance) => {
-                let holder = self.static_members.get(instance);
-                let holder = holder.ok_or(GroupError::UnknownMemberId)?;
-                if *holder != request.member {
+                let static_member = self.static_members.get(instance);
+                let static_member = static_member.ok_or(GroupError::UnknownMemberId)?;
+                if *static_member != request.member {
                     return Err(GroupError::FencedInstanceId);
                 }
-                holder
+                static_member
             }
         };
         let member = self.members.get(id).ok_or(GroupError::UnknownMemberId)?;
         if request.member_epoch == STATIC_LEAVE_EPOCH {
-            let mut away = member.clone();
-            away.epoch = STATIC_LEAVE_EPOCH;
-            away.to_revoke = Owned::new();
-            self.timers.cancel(&away.id, DeadlineKind::Rebalance(0));
-            self.set_current(away, out);
+            let mut departed = member.clone();
+            departed.epoch = STATIC_LEAVE_EPOCH;
+            departed.to_revoke = Owned::new();
+            self.timers.cancel(&departed.id, DeadlineKind::Rebalance(0));
+            self.set_current(departed, out);
             return Ok((reply, ProtocolChange::Unchanged));
         }
         let leaving = BTreeSet::from([id.clone()]);
@@ -383,14 +385,14 @@ impl ConsumerGroup {
 
     /// Returns whether the group can be downgraded once the members in `leaving` are gone.
     pub(super) fn may_downgrade(&self, leaving: &BTreeSet<Arc<str>>, config: &GroupConfig) -> bool {
-        let mut staying = self
+        let mut remaining = self
             .members
             .values()
             .filter(|member| !leaving.contains(&member.id))
             .peekable();
         let left = self.members.len() - leaving.len();
-        staying.peek().is_some()
-            && staying.all(Member::is_classic)
+        remaining.peek().is_some()
+            && remaining.all(Member::is_classic)
             && left <= config.classic_members_max
             && config.consumer_migration.allows_downgrade()
     }
@@ -466,15 +468,15 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
         return Err(fenced("greater"));
     }
     let owned = request.owned.as_deref();
-    let has_part = owned.is_some_and(|owned| {
+    let owns_subset = owned.is_some_and(|owned| {
         owned.iter().all(|(topic, partitions)| {
-            let of_topic = member.assigned.get(topic);
-            of_topic.is_some_and(|all| partitions.iter().all(|it| all.contains_key(it)))
+            let topic_partitions = member.assigned.get(topic);
+            topic_partitions.is_some_and(|all| partitions.iter().all(|it| all.contains_key(it)))
         })
     });
     if request_epoch != 0
         && request_epoch < member.epoch
-        && !(request_epoch == member.previous_epoch && has_part)
+        && !(request_epoch == member.previous_epoch && owns_subset)
     {
         return Err(fenced("smaller"));
     }

@@ -38,7 +38,7 @@ impl MemberState {
         }
     }
 
-    const fn of_code(code: i8) -> MemberState {
+    const fn from_code(code: i8) -> MemberState {
         match code {
             0 => MemberState::Stable,
             1 => MemberState::UnrevokedPartitions,
@@ -112,13 +112,13 @@ impl Member {
 
     /// Returns the epoch at which a partition was assigned to the member, if the member owns it.
     pub(super) fn epoch_of(&self, topic: Uuid, partition: i32) -> Option<i32> {
-        let of = |owned: &Owned| {
+        let to_topics = |owned: &Owned| {
             owned
                 .get(&topic)
                 .and_then(|all| all.get(&partition))
                 .copied()
         };
-        of(&self.assigned).or_else(|| of(&self.to_revoke))
+        to_topics(&self.assigned).or_else(|| to_topics(&self.to_revoke))
     }
 
     /// Returns the value of the member's current-assignment record.
@@ -135,7 +135,7 @@ impl Member {
     pub(super) fn set_current(&mut self, value: &CurrentValue) {
         self.epoch = value.epoch;
         self.previous_epoch = value.previous_epoch;
-        self.state = MemberState::of_code(value.state);
+        self.state = MemberState::from_code(value.state);
         self.assigned = owned_of_topics(&value.assigned, value.epoch);
         self.to_revoke = owned_of_topics(&value.to_revoke, value.epoch);
     }
@@ -165,14 +165,14 @@ fn owned_of_topics(topics: &[AssignedTopic], epoch: i32) -> Owned {
     let mut owned = Owned::new();
     for topic in topics {
         let epochs = topic.epochs.as_deref().unwrap_or_default();
-        let of_topic: BTreeMap<i32, i32> = topic
+        let topic_partitions: BTreeMap<i32, i32> = topic
             .partitions
             .iter()
             .enumerate()
             .map(|(at, partition)| (*partition, epochs.get(at).copied().unwrap_or(epoch)))
             .collect();
-        if !of_topic.is_empty() {
-            owned.insert(topic.topic, of_topic);
+        if !topic_partitions.is_empty() {
+            owned.insert(topic.topic, topic_partitions);
         }
     }
     owned

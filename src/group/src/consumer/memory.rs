@@ -41,14 +41,14 @@ impl ConsumerGroup {
         // Search member by member, or build a set if there are many members and names.
         let many = meta.topic_names.len() * self.members.len() > LINEAR_SEARCH_MAX;
         let all = many.then(|| self.subscribed_names());
-        let is_read = |name: &Arc<str>| match &all {
+        let is_subscribed = |name: &Arc<str>| match &all {
             Some(all) => all.contains(&**name),
             None => self.is_subscribed_to(name),
         };
         for name in &meta.topic_names {
             if let Some(topic) = context.topics.by_name(name)
                 && before.topic_names.binary_search(name).is_err()
-                && !is_read(name)
+                && !is_subscribed(name)
             {
                 partitions += topic.partitions;
             }
@@ -114,16 +114,16 @@ impl ConsumerGroup {
 
     /// Returns the number of partitions of each topic that the target assignment covers.
     pub(super) fn assigned_partition_counts(&self) -> BTreeMap<Uuid, i32> {
-        if !self.reads.is_empty() {
-            return self.reads.clone();
+        if !self.partition_counts.is_empty() {
+            return self.partition_counts.clone();
         }
-        let mut reads = BTreeMap::new();
+        let mut partition_counts = BTreeMap::new();
         for (topic, partitions) in self.targets.values().flatten() {
-            let count = reads.entry(*topic).or_insert(0);
+            let count = partition_counts.entry(*topic).or_insert(0);
             let end = partitions.last().map_or(0, |last| last + 1);
             *count = end.max(*count);
         }
-        reads
+        partition_counts
     }
 }
 
@@ -157,8 +157,9 @@ pub(super) fn member_metadata_bytes(id: &str, meta: &ConsumerMemberValue) -> u64
         &meta.assignor,
     ];
     let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
-    let own = texts + classic + meta.client_id.len() + meta.client_host.len() + id.len() + 256;
-    own as u64 + names_bytes(&meta.topic_names)
+    let member_bytes =
+        texts + classic + meta.client_id.len() + meta.client_host.len() + id.len() + 256;
+    member_bytes as u64 + names_bytes(&meta.topic_names)
 }
 
 pub(super) fn target_bytes(target: &Partitions) -> u64 {

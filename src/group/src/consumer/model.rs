@@ -33,12 +33,12 @@ impl Rng {
         self.next() % bound
     }
 
-    fn one_in(&mut self, chances: u64) -> bool {
-        self.below(chances) == 0
+    fn one_in(&mut self, n: u64) -> bool {
+        self.below(n) == 0
     }
 }
 
-type Held = BTreeSet<(Uuid, i32)>;
+type PartitionSet = BTreeSet<(Uuid, i32)>;
 
 /// A simulated consumer's own view of its state.
 #[derive(Debug, Clone, Default)]
@@ -51,15 +51,15 @@ struct Client {
     topics: Vec<Arc<str>>,
     regex: Option<Arc<str>>,
     /// The partitions being consumed.
-    held: Held,
+    owned_partitions: PartitionSet,
     /// The last assignment received.
-    assigned: Held,
+    assigned: PartitionSet,
     /// The owned partitions last reported to the coordinator.
-    last_reported: Option<Held>,
+    last_reported: Option<PartitionSet>,
     /// Whether the next heartbeat must include all fields.
     full: bool,
     /// The number of the request in flight.
-    waits: Option<u64>,
+    in_flight: Option<u64>,
     /// Whether a classic member must send JoinGroup (`must_join`) or SyncGroup (`must_sync`) next.
     must_join: bool,
     must_sync: bool,
@@ -67,8 +67,8 @@ struct Client {
 
 impl Client {
     /// Resets the client after it has been fenced.
-    fn start_over(&mut self) {
-        self.held.clear();
+    fn reset(&mut self) {
+        self.owned_partitions.clear();
         self.assigned.clear();
         self.epoch = 0;
         self.last_reported = None;
@@ -83,9 +83,9 @@ impl Client {
 
 #[derive(Debug)]
 enum ModelReply {
-    Beat(Result<crate::reply::ConsumerHeartbeatReply, GroupError>),
+    Heartbeat(Result<crate::reply::ConsumerHeartbeatReply, GroupError>),
     Join(Result<(i32, Arc<str>), GroupError>),
-    Sync(Result<Held, GroupError>),
+    Sync(Result<PartitionSet, GroupError>),
     Classic(Result<(), GroupError>),
     Left,
 }
@@ -93,7 +93,7 @@ enum ModelReply {
 /// The client index and request number that a response belongs to, or `None` if no client waits for it.
 type Requester = Option<(usize, u64)>;
 
-struct World {
+struct Model {
     rng: Rng,
     topics: TestTopics,
     config: GroupConfig,
@@ -104,11 +104,11 @@ struct World {
     now: Duration,
     names: u64,
     requests: u64,
-    top_epoch: i32,
+    max_epoch: i32,
     epochs: BTreeMap<Arc<str>, i32>,
 }
 
-fn held(topics: &dyn Topics, bytes: &[u8]) -> Held {
+fn decode_assignment(topics: &dyn Topics, bytes: &[u8]) -> PartitionSet {
     let assignment = Assignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
     let lists = assignment.partitions.into_iter();
     lists
@@ -119,16 +119,16 @@ fn held(topics: &dyn Topics, bytes: &[u8]) -> Held {
         .collect()
 }
 
-fn lists(held: &Held) -> Vec<(Uuid, Vec<i32>)> {
+fn lists(partitions: &PartitionSet) -> Vec<(Uuid, Vec<i32>)> {
     let mut lists: BTreeMap<Uuid, Vec<i32>> = BTreeMap::new();
-    for (topic, partition) in held {
+    for (topic, partition) in partitions {
         lists.entry(*topic).or_default().push(*partition);
     }
     lists.into_iter().collect()
 }
 
-impl World {
-    fn new(seed: u64, classic: bool) -> World {
+impl Model {
+    fn new(seed: u64, classic: bool) -> Model {
         let mut rng = Rng(seed);
         let mut topics = TestTopics::default();
         for name in ["a", "b", "c"] {
@@ -141,7 +141,7 @@ impl World {
                 ..Client::default()
             })
             .collect();
-        World {
+        Model {
             rng,
             topics,
             config: GroupConfig {
@@ -155,7 +155,7 @@ impl World {
             now: Duration::ZERO,
             names: 0,
             requests: 0,
-            top_epoch: 0,
+            max_epoch: 0,
             epochs: BTreeMap::new(),
         }
     }
@@ -204,9 +204,9 @@ impl World {
         self.names += 1;
         let name = format!("m{:04}", self.names);
         let client = &mut self.clients[at];
-        client.start_over();
+        client.reset();
         client.running = true;
-        client.waits = None;
+        client.in_flight = None;
         // A static classic-protocol member starts without a member ID.
         if !client.classic || client.instance.is_none() {
             client.member = name;
@@ -216,16 +216,17 @@ impl World {
 
     fn heartbeat(&mut self, at: usize) {
         let client = &mut self.clients[at];
-        if client.waits.is_some() || !client.running {
+        if client.in_flight.is_some() || !client.running {
             return;
         }
         self.requests += 1;
-        client.waits = Some(self.requests);
+        client.in_flight = Some(self.requests);
         if client.classic {
-            return self.classic_turn(at);
+            return self.step_classic_client(at);
         }
         let is_full_request = client.full || client.epoch == 0;
-        let reports_owned = is_full_request || client.last_reported.as_ref() != Some(&client.held);
+        let reports_owned =
+            is_full_request || client.last_reported.as_ref() != Some(&client.owned_partitions);
         let request = ConsumerHeartbeat {
             group: Arc::from("g"),
             identity: Identity {
@@ -240,12 +241,12 @@ impl World {
             topic_names: is_full_request.then(|| client.topics.clone()),
             topic_regex: client.regex.clone().filter(|_| is_full_request),
             assignor: None,
-            owned: reports_owned.then(|| lists(&client.held)),
+            owned: reports_owned.then(|| lists(&client.owned_partitions)),
             allows_empty_member_id: false,
             access_scope: None,
             regex_matches: None,
         };
-        client.last_reported = Some(client.held.clone());
+        client.last_reported = Some(client.owned_partitions.clone());
         check_heartbeat(&request, &self.config).unwrap();
         for _ in 0..1 + u64::from(self.rng.one_in(10)) {
             let (mut request, topics) = (request.clone(), self.topics.by_name.clone());
@@ -256,7 +257,7 @@ impl World {
                     request.regex_matches = crate::testing::resolve(regex, &topics, version).ok();
                     reply = group.heartbeat(context, &request, out);
                 }
-                ModelReply::Beat(reply.map(|(reply, protocol_change)| {
+                ModelReply::Heartbeat(reply.map(|(reply, protocol_change)| {
                     assert_eq!(protocol_change, ProtocolChange::Unchanged);
                     reply
                 }))
@@ -264,7 +265,7 @@ impl World {
         }
     }
 
-    fn classic_turn(&mut self, at: usize) {
+    fn step_classic_client(&mut self, at: usize) {
         let client = &mut self.clients[at];
         let group: Arc<str> = Arc::from("g");
         let member: Arc<str> = Arc::from(&*client.member);
@@ -282,7 +283,9 @@ impl World {
             };
             return self.call(Some((at, self.requests)), move |group, context, _| {
                 let synced = group.sync(context, &request);
-                ModelReply::Sync(synced.map(|synced| held(context.topics, &synced.assignment)))
+                ModelReply::Sync(
+                    synced.map(|synced| decode_assignment(context.topics, &synced.assignment)),
+                )
             });
         }
         if !client.must_join {
@@ -296,7 +299,7 @@ impl World {
                 ModelReply::Classic(group.classic_heartbeat(context, &request, out))
             });
         }
-        let owned = lists(&client.held).into_iter();
+        let owned = lists(&client.owned_partitions).into_iter();
         let owned = owned
             .map(|(topic, list)| (Arc::from(self.topics.name_of(topic).unwrap()), list))
             .collect();
@@ -337,10 +340,10 @@ impl World {
 
     fn leave(&mut self, at: usize) {
         let client = &mut self.clients[at];
-        if client.waits.is_some() || !client.running || client.classic || client.epoch <= 0 {
+        if client.in_flight.is_some() || !client.running || client.classic || client.epoch <= 0 {
             return;
         }
-        let away = client.instance.is_some() && self.rng.one_in(2);
+        let is_static_leave = client.instance.is_some() && self.rng.one_in(2);
         let request = ConsumerHeartbeat {
             group: Arc::from("g"),
             identity: Identity {
@@ -348,7 +351,7 @@ impl World {
                 client_host: Arc::from("/127.0.0.1"),
             },
             member: Arc::from(&*client.member),
-            member_epoch: if away { -2 } else { -1 },
+            member_epoch: if is_static_leave { -2 } else { -1 },
             instance: client.instance.as_deref().map(Arc::from),
             rack: None,
             rebalance_timeout_ms: -1,
@@ -360,7 +363,7 @@ impl World {
             access_scope: None,
             regex_matches: None,
         };
-        client.start_over();
+        client.reset();
         client.running = false;
         self.call(None, move |group, context, out| {
             let _ = group.heartbeat(context, &request, out);
@@ -379,10 +382,10 @@ impl World {
             return;
         };
         let client = &mut self.clients[at];
-        if client.waits != Some(number) {
+        if client.in_flight != Some(number) {
             return;
         }
-        client.waits = None;
+        client.in_flight = None;
         if lost {
             client.full = true;
             client.last_reported = None;
@@ -393,7 +396,7 @@ impl World {
         }
         match model_reply {
             ModelReply::Left => {}
-            ModelReply::Beat(Ok(reply)) => {
+            ModelReply::Heartbeat(Ok(reply)) => {
                 client.epoch = reply.member_epoch;
                 client.full = false;
                 if let Some(lists) = reply.assignment {
@@ -403,8 +406,8 @@ impl World {
                         .collect();
                 }
             }
-            ModelReply::Beat(Err(GroupError::UnreleasedInstanceId(_))) => {}
-            ModelReply::Beat(Err(_)) => client.start_over(),
+            ModelReply::Heartbeat(Err(GroupError::UnreleasedInstanceId(_))) => {}
+            ModelReply::Heartbeat(Err(_)) => client.reset(),
             ModelReply::Join(Ok((generation, member))) => {
                 client.epoch = generation;
                 client.member = member.to_string();
@@ -412,7 +415,7 @@ impl World {
                 client.must_sync = true;
             }
             ModelReply::Sync(Ok(assignment)) => {
-                client.held.clone_from(&assignment);
+                client.owned_partitions.clone_from(&assignment);
                 client.assigned = assignment;
                 client.must_sync = false;
             }
@@ -423,7 +426,7 @@ impl World {
                 client.must_sync = false;
             }
             ModelReply::Join(Err(_)) | ModelReply::Sync(Err(_)) | ModelReply::Classic(Err(_)) => {
-                client.start_over();
+                client.reset();
             }
         }
     }
@@ -434,13 +437,13 @@ impl World {
     fn apply(&mut self, at: usize) {
         let client = &mut self.clients[at];
         if !client.classic && client.running {
-            if client.held.is_subset(&client.assigned) {
-                if client.waits.is_none() && !client.full {
-                    client.held.clone_from(&client.assigned);
+            if client.owned_partitions.is_subset(&client.assigned) {
+                if client.in_flight.is_none() && !client.full {
+                    client.owned_partitions.clone_from(&client.assigned);
                 }
             } else {
-                let kept = client.held.intersection(&client.assigned);
-                client.held = kept.copied().collect();
+                let kept = client.owned_partitions.intersection(&client.assigned);
+                client.owned_partitions = kept.copied().collect();
             }
         }
     }
@@ -461,10 +464,10 @@ impl World {
                 continue;
             };
             let client = &mut self.clients[at];
-            if client.waits != Some(number) {
+            if client.in_flight != Some(number) {
                 continue;
             }
-            client.waits = None;
+            client.in_flight = None;
             client.full = true;
             client.last_reported = None;
             client.must_join |= client.must_sync;
@@ -473,7 +476,7 @@ impl World {
         self.group = self.rebuilt(&mut self.durable.iter());
         let inputs = crate::testing::inputs_at(self.now, 0_u64);
         self.group.loaded(&inputs, &self.config);
-        self.top_epoch = self.group.epoch;
+        self.max_epoch = self.group.epoch;
         self.epochs.clear();
         self.check();
     }
@@ -493,14 +496,14 @@ impl World {
 
     fn check(&mut self) {
         self.group.check_invariants();
-        assert!(self.group.epoch >= self.top_epoch, "group epoch decreased");
-        self.top_epoch = self.group.epoch;
+        assert!(self.group.epoch >= self.max_epoch, "group epoch decreased");
+        self.max_epoch = self.group.epoch;
         for member in self.group.members.values() {
             let before = self.epochs.insert(member.id.clone(), member.epoch);
             let before = before.unwrap_or(0);
-            let (stays, away) = (member.epoch >= before, member.epoch == -2);
+            let (is_monotonic, is_static_leave) = (member.epoch >= before, member.epoch == -2);
             assert!(
-                stays || away,
+                is_monotonic || is_static_leave,
                 "epoch of member {} decreased from {before}",
                 member.id
             );
@@ -510,7 +513,7 @@ impl World {
         let mut readers: BTreeMap<(Uuid, i32), &str> = BTreeMap::new();
         for client in &self.clients {
             let live = client.running && members.contains_key(&*client.member);
-            for at in client.held.iter().filter(|_| live) {
+            for at in client.owned_partitions.iter().filter(|_| live) {
                 let other = readers.insert(*at, &client.member);
                 assert_eq!(other, None, "{at:?} is also consumed by {}", client.member);
             }
@@ -519,10 +522,10 @@ impl World {
             return;
         }
         let records = self.pending.iter().flat_map(|(records, _, _)| records);
-        let again = self.rebuilt(&mut self.durable.iter().chain(records));
+        let replayed = self.rebuilt(&mut self.durable.iter().chain(records));
         let (mut one, mut other) = (Vec::new(), Vec::new());
         self.group.snapshot(&mut one);
-        again.snapshot(&mut other);
+        replayed.snapshot(&mut other);
         assert_eq!(one, other, "replay produced a different group");
     }
 
@@ -534,7 +537,7 @@ impl World {
             26..=32 => self.apply(at),
             33 if !self.clients[at].running => self.start(at),
             34 => self.leave(at),
-            35 if self.clients[at].running && self.clients[at].waits.is_none() => {
+            35 if self.clients[at].running && self.clients[at].in_flight.is_none() => {
                 self.subscribe(at)
             }
             36 if self.rng.one_in(2) => {
@@ -577,23 +580,23 @@ impl World {
             assert!(self.group.members.contains_key(&*client.member));
             // A member that has never subscribed to anything has no target assignment.
             let target = self.group.targets.get(&*client.member);
-            let target: Held = target
+            let target: PartitionSet = target
                 .into_iter()
                 .flatten()
                 .flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)))
                 .collect();
-            assert_eq!(client.held, target, "{}", client.member);
+            assert_eq!(client.owned_partitions, target, "{}", client.member);
         }
     }
 }
 
 fn run(seeds: std::ops::Range<u64>, classic: bool) {
     for seed in seeds {
-        let mut world = World::new(seed, classic);
+        let mut model = Model::new(seed, classic);
         for _ in 0..250 {
-            world.step();
+            model.step();
         }
-        world.run_until_converged();
+        model.run_until_converged();
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Reconciler<'a> {
     /// The partitions that the member reports as owned, or `None` if the request omits them.
     pub(super) reported_owned: Option<&'a [(Uuid, Vec<i32>)]>,
     /// Returns whether another member owns a partition.
-    pub(super) taken: &'a dyn Fn(Uuid, i32) -> bool,
+    pub(super) is_owned_by_other: &'a dyn Fn(Uuid, i32) -> bool,
 }
 
 impl Reconciler<'_> {
@@ -41,7 +41,7 @@ impl Reconciler<'_> {
                 }
             }
             MemberState::UnrevokedPartitions => {
-                if !self.still_has(&member.to_revoke) {
+                if !self.may_still_own(&member.to_revoke) {
                     self.advance(member)
                 } else if self.subscription_changed {
                     self.strip(member)
@@ -59,13 +59,14 @@ impl Reconciler<'_> {
     }
 
     /// Returns whether the member may still own any of `partitions`. That is assumed unless it reports otherwise.
-    fn still_has(&self, partitions: &Owned) -> bool {
+    fn may_still_own(&self, partitions: &Owned) -> bool {
         let Some(reported_owned) = self.reported_owned else {
             return true;
         };
-        reported_owned.iter().any(|(topic, said)| {
-            let of_topic = partitions.get(topic);
-            of_topic.is_some_and(|all| said.iter().any(|partition| all.contains_key(partition)))
+        reported_owned.iter().any(|(topic, reported)| {
+            let topic_partitions = partitions.get(topic);
+            topic_partitions
+                .is_some_and(|all| reported.iter().any(|partition| all.contains_key(partition)))
         })
     }
 
@@ -82,7 +83,7 @@ impl Reconciler<'_> {
         if next.assigned.len() == member.assigned.len() {
             return next;
         }
-        if self.still_has(&next.to_revoke) {
+        if self.may_still_own(&next.to_revoke) {
             next.state = MemberState::UnrevokedPartitions;
         } else {
             next.to_revoke = member.to_revoke.clone();
@@ -91,55 +92,60 @@ impl Reconciler<'_> {
     }
 
     fn advance(&self, member: &Member) -> Member {
-        let mut kept = Owned::new();
+        let mut assigned = Owned::new();
         let mut to_revoke = Owned::new();
         for (topic, partitions) in &member.assigned {
             for (&partition, &epoch) in partitions {
-                let stays = self.wants(*topic, partition);
-                let list = if stays { &mut kept } else { &mut to_revoke };
+                let is_retained = self.is_in_target(*topic, partition);
+                let list = if is_retained {
+                    &mut assigned
+                } else {
+                    &mut to_revoke
+                };
                 list.entry(*topic).or_default().insert(partition, epoch);
             }
         }
         let mut next = member.clone();
-        if !to_revoke.is_empty() && self.still_has(&to_revoke) {
+        if !to_revoke.is_empty() && self.may_still_own(&to_revoke) {
             next.state = MemberState::UnrevokedPartitions;
-            next.assigned = kept;
+            next.assigned = assigned;
             next.to_revoke = to_revoke;
             return next;
         }
-        let mut waits = false;
+        let mut has_unreleased = false;
         for (topic, partitions) in self.target {
             for &partition in partitions {
-                let has = kept
+                let has = assigned
                     .get(topic)
                     .is_some_and(|all| all.contains_key(&partition));
-                if has || !self.wants(*topic, partition) {
+                if has || !self.is_in_target(*topic, partition) {
                     continue;
                 }
-                if (self.taken)(*topic, partition) {
-                    waits = true;
+                if (self.is_owned_by_other)(*topic, partition) {
+                    has_unreleased = true;
                 } else {
-                    let of_topic: &mut BTreeMap<i32, i32> = kept.entry(*topic).or_default();
-                    of_topic.insert(partition, self.target_epoch);
+                    let topic_partitions: &mut BTreeMap<i32, i32> =
+                        assigned.entry(*topic).or_default();
+                    topic_partitions.insert(partition, self.target_epoch);
                 }
             }
         }
-        next.state = if waits {
+        next.state = if has_unreleased {
             MemberState::UnreleasedPartitions
         } else {
             MemberState::Stable
         };
         next.move_to(self.target_epoch);
-        next.assigned = kept;
+        next.assigned = assigned;
         next.to_revoke = Owned::new();
         next
     }
 
-    fn wants(&self, topic: Uuid, partition: i32) -> bool {
-        let of_topic = self
+    fn is_in_target(&self, topic: Uuid, partition: i32) -> bool {
+        let topic_partitions = self
             .target
             .get(&topic)
             .filter(|_| self.subscribed.contains(&topic));
-        of_topic.is_some_and(|all| all.contains(&partition))
+        topic_partitions.is_some_and(|all| all.contains(&partition))
     }
 }

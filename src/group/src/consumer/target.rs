@@ -112,7 +112,7 @@ impl ConsumerGroup {
         for (id, target) in changed {
             self.set_target(&id, target, out);
         }
-        self.reads = sizes;
+        self.partition_counts = sizes;
         self.set_target_epoch(self.epoch, out);
     }
 
@@ -152,7 +152,7 @@ impl ConsumerGroup {
             subscribed: &self.subscribed_ids(member, context.topics),
             subscription_changed,
             reported_owned,
-            taken: &|topic, partition| {
+            is_owned_by_other: &|topic, partition| {
                 let owner = self.owners.get(&(topic, partition));
                 owner.is_some_and(|owner| *owner != member.id)
             },

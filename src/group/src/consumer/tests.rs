@@ -89,17 +89,17 @@ fn joining(member: &str, topics: &[&str]) -> ConsumerHeartbeat {
     }
 }
 
-fn of_instance(request: ConsumerHeartbeat, instance: &str) -> ConsumerHeartbeat {
+fn with_instance_id(request: ConsumerHeartbeat, instance: &str) -> ConsumerHeartbeat {
     ConsumerHeartbeat {
         instance: Some(instance.into()),
         ..request
     }
 }
 
-type Beat = Result<ConsumerHeartbeatReply, GroupError>;
+type HeartbeatResult = Result<ConsumerHeartbeatReply, GroupError>;
 
 impl Harness {
-    fn heartbeat(&mut self, request: ConsumerHeartbeat) -> Beat {
+    fn heartbeat(&mut self, request: ConsumerHeartbeat) -> HeartbeatResult {
         match self.call(Request::ConsumerHeartbeat(request)) {
             Reply::ConsumerHeartbeat(result) => result,
             other => panic!("unexpected reply to a heartbeat: {other:?}"),
@@ -107,7 +107,12 @@ impl Harness {
     }
 
     /// Sends a heartbeat that reports `owned` at `epoch`.
-    fn owning(&mut self, member: &str, epoch: i32, owned: &[(u128, &[i32])]) -> Beat {
+    fn heartbeat_owning(
+        &mut self,
+        member: &str,
+        epoch: i32,
+        owned: &[(u128, &[i32])],
+    ) -> HeartbeatResult {
         let owned = owned.iter();
         let owned = owned.map(|(topic, list)| (Uuid::from_u128(*topic), list.to_vec()));
         self.heartbeat(ConsumerHeartbeat {
@@ -123,13 +128,13 @@ impl Harness {
         }
     }
 
-    fn classic_joins(&mut self, member: &str, owned: &[i32]) -> crate::Joined {
+    fn join_classic(&mut self, member: &str, owned: &[i32]) -> crate::Joined {
         let to = self.send(Request::Join(classic_join(member, owned)));
         self.advance(0);
         self.joined(to)
     }
 
-    fn classic_syncs(&mut self, member: &str, generation: i32) -> Vec<i32> {
+    fn sync_classic(&mut self, member: &str, generation: i32) -> Vec<i32> {
         let request = sync("g", generation, member, &[]);
         match self.call(Request::Sync(request)) {
             Reply::Synced(Ok(synced)) => partitions(&synced.assignment),
@@ -140,7 +145,7 @@ impl Harness {
     /// Creates a stable classic group whose only member owns all four partitions of `alpha`.
     fn classic_group(&mut self) -> (Arc<str>, i32) {
         let (_, id) = self.rejected_join(classic_join("", &[]));
-        let joined = self.classic_joins(&id, &[]);
+        let joined = self.join_classic(&id, &[]);
         let all: NamedPartitions = vec![("alpha".into(), vec![0, 1, 2, 3])];
         let mut request = sync("g", joined.generation, &id, &[]);
         request.assignments = vec![(id.clone(), Assignment::encode(1, &all))];
@@ -191,7 +196,9 @@ fn partition_is_revoked_before_reassignment() {
         (first.member_epoch, first.assignment),
         (1, alpha(&[0, 1, 2, 3]))
     );
-    harness.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
+    harness
+        .heartbeat_owning("a", 1, &[(1, &[0, 1, 2, 3])])
+        .unwrap();
     assert_eq!(harness.description().state, "Stable");
     let second = harness.heartbeat(joining("b", &["alpha"])).unwrap();
     assert_eq!((second.member_epoch, second.assignment), (2, Some(vec![])));
@@ -202,7 +209,7 @@ fn partition_is_revoked_before_reassignment() {
     );
     assert_eq!(harness.heartbeat(request("b", 2)).unwrap().assignment, None);
     assert_eq!(harness.description().state, "Reconciling");
-    let done = harness.owning("a", 1, &[(1, &[0, 1])]).unwrap();
+    let done = harness.heartbeat_owning("a", 1, &[(1, &[0, 1])]).unwrap();
     assert_eq!((done.member_epoch, done.assignment), (2, None));
     assert_eq!(
         harness.heartbeat(request("b", 2)).unwrap().assignment,
@@ -224,23 +231,28 @@ fn partition_is_revoked_before_reassignment() {
 #[test]
 fn fences_wrong_epoch_unless_response_was_lost() {
     let mut harness = Harness::without_initial_delay();
-    let fenced = |beat: Beat| matches!(beat, Err(GroupError::FencedMemberEpoch(_)));
+    let fenced = |result: HeartbeatResult| matches!(result, Err(GroupError::FencedMemberEpoch(_)));
     harness.heartbeat(joining("a", &["alpha"])).unwrap();
-    harness.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
+    harness
+        .heartbeat_owning("a", 1, &[(1, &[0, 1, 2, 3])])
+        .unwrap();
     harness.heartbeat(joining("b", &["alpha"])).unwrap();
     harness.heartbeat(request("a", 1)).unwrap();
     assert_eq!(
         harness
-            .owning("a", 1, &[(1, &[0, 1])])
+            .heartbeat_owning("a", 1, &[(1, &[0, 1])])
             .unwrap()
             .member_epoch,
         2
     );
     assert_eq!(
-        harness.owning("a", 1, &[(1, &[0])]).unwrap().member_epoch,
+        harness
+            .heartbeat_owning("a", 1, &[(1, &[0])])
+            .unwrap()
+            .member_epoch,
         2
     );
-    assert!(fenced(harness.owning("a", 1, &[(1, &[2])])));
+    assert!(fenced(harness.heartbeat_owning("a", 1, &[(1, &[2])])));
     assert!(fenced(harness.heartbeat(request("a", 1))));
     assert!(fenced(harness.heartbeat(request("a", 3))));
     assert_eq!(
@@ -264,8 +276,11 @@ fn fences_wrong_epoch_unless_response_was_lost() {
         commit(&mut harness, 3, 0),
         [Err(GroupError::StaleMemberEpoch)]
     );
-    let outsider = simple_commit("g", vec![to_commit("alpha", 0, 7)]);
-    assert_eq!(harness.commit(outsider), [Err(GroupError::UnknownMemberId)]);
+    let non_member_commit = simple_commit("g", vec![to_commit("alpha", 0, 7)]);
+    assert_eq!(
+        harness.commit(non_member_commit),
+        [Err(GroupError::UnknownMemberId)]
+    );
     let fetch = |epoch| {
         Request::Fetch(FetchOffsets {
             group: "g".into(),
@@ -284,7 +299,9 @@ fn fences_wrong_epoch_unless_response_was_lost() {
 fn removes_member_on_revocation_or_session_timeout() {
     let mut harness = Harness::without_initial_delay();
     harness.heartbeat(joining("a", &["alpha"])).unwrap();
-    harness.owning("a", 1, &[(1, &[0, 1, 2, 3])]).unwrap();
+    harness
+        .heartbeat_owning("a", 1, &[(1, &[0, 1, 2, 3])])
+        .unwrap();
     harness.heartbeat(joining("b", &["alpha"])).unwrap();
     harness.heartbeat(request("a", 1)).unwrap();
     for _ in 0..3 {
@@ -309,30 +326,36 @@ fn static_member_keeps_assignment_after_rejoin() {
     let mut harness = Harness::without_initial_delay();
     let fenced = Err(GroupError::FencedInstanceId);
     harness
-        .heartbeat(of_instance(joining("a", &["alpha"]), "i"))
+        .heartbeat(with_instance_id(joining("a", &["alpha"]), "i"))
         .unwrap();
-    let other = harness.heartbeat(of_instance(joining("b", &["alpha"]), "i"));
+    let other = harness.heartbeat(with_instance_id(joining("b", &["alpha"]), "i"));
     assert!(matches!(other, Err(GroupError::UnreleasedInstanceId(_))));
-    assert_eq!(harness.heartbeat(of_instance(request("b", 1), "i")), fenced);
-    let unknown = harness.heartbeat(of_instance(request("a", 1), "j"));
-    assert_eq!(unknown, Err(GroupError::UnknownMemberId));
     assert_eq!(
-        harness.heartbeat(of_instance(request("b", -2), "i")),
+        harness.heartbeat(with_instance_id(request("b", 1), "i")),
         fenced
     );
-    let away = harness
-        .heartbeat(of_instance(request("a", -2), "i"))
+    let unknown = harness.heartbeat(with_instance_id(request("a", 1), "j"));
+    assert_eq!(unknown, Err(GroupError::UnknownMemberId));
+    assert_eq!(
+        harness.heartbeat(with_instance_id(request("b", -2), "i")),
+        fenced
+    );
+    let left = harness
+        .heartbeat(with_instance_id(request("a", -2), "i"))
         .unwrap();
-    assert_eq!(away.member_epoch, -2);
+    assert_eq!(left.member_epoch, -2);
     harness.restart(harness.log.len());
-    let back = harness
-        .heartbeat(of_instance(joining("b", &["alpha"]), "i"))
+    let rejoined = harness
+        .heartbeat(with_instance_id(joining("b", &["alpha"]), "i"))
         .unwrap();
     assert_eq!(
-        (back.member_epoch, back.assignment),
+        (rejoined.member_epoch, rejoined.assignment),
         (1, alpha(&[0, 1, 2, 3]))
     );
-    assert_eq!(harness.heartbeat(of_instance(request("a", 1), "i")), fenced);
+    assert_eq!(
+        harness.heartbeat(with_instance_id(request("a", 1), "i")),
+        fenced
+    );
     let description = harness.description();
     assert_eq!((description.group_epoch, description.members.len()), (1, 1));
 }
@@ -404,7 +427,7 @@ fn rejects_invalid_heartbeats() {
             topic_names: None,
             ..joining("a", &[])
         },
-        of_instance(joining("a", &[]), ""),
+        with_instance_id(joining("a", &[]), ""),
         request("a", -2),
         request("a", -3),
         joining(&"a".repeat(40_000), &[]),
@@ -426,12 +449,12 @@ fn rejects_invalid_heartbeats() {
         harness.call(Request::Delete("g".into())),
         Reply::Deleted(Err(GroupError::NonEmptyGroup))
     );
-    let lacks = ConsumerHeartbeat {
+    let incomplete = ConsumerHeartbeat {
         group: "other".into(),
         allows_empty_member_id: true,
         ..joining("", &["alpha"])
     };
-    assert!(!harness.heartbeat(lacks).unwrap().member.is_empty());
+    assert!(!harness.heartbeat(incomplete).unwrap().member.is_empty());
 }
 
 #[test]
@@ -453,13 +476,13 @@ fn upgrade_and_downgrade_preserve_members_and_offsets() {
     assert_eq!(harness.kind(), "consumer");
     harness.restart(harness.log.len());
     let rejoin = Err(GroupError::RebalanceInProgress);
-    assert_eq!(harness.beat("g", generation, &old), rejoin);
-    let joined = harness.classic_joins(&old, &[0, 1, 2, 3]);
+    assert_eq!(harness.classic_heartbeat("g", generation, &old), rejoin);
+    let joined = harness.join_classic(&old, &[0, 1, 2, 3]);
     assert_eq!(
         joined.generation, generation,
         "the member must revoke partitions before its epoch advances"
     );
-    assert_eq!(harness.classic_syncs(&old, generation), [0, 1]);
+    assert_eq!(harness.sync_classic(&old, generation), [0, 1]);
     assert_eq!(
         harness
             .heartbeat(request("n", generation + 1))
@@ -467,13 +490,16 @@ fn upgrade_and_downgrade_preserve_members_and_offsets() {
             .assignment,
         None
     );
-    assert_eq!(harness.beat("g", generation, &old), rejoin);
-    let joined = harness.classic_joins(&old, &[0, 1]);
+    assert_eq!(harness.classic_heartbeat("g", generation, &old), rejoin);
+    let joined = harness.join_classic(&old, &[0, 1]);
     assert_eq!(joined.generation, generation + 1);
-    assert_eq!(harness.classic_syncs(&old, joined.generation), [0, 1]);
-    assert_eq!(harness.beat("g", joined.generation, &old), Ok(()));
-    let got = harness.heartbeat(request("n", generation + 1)).unwrap();
-    assert_eq!(got.assignment, alpha(&[2, 3]));
+    assert_eq!(harness.sync_classic(&old, joined.generation), [0, 1]);
+    assert_eq!(
+        harness.classic_heartbeat("g", joined.generation, &old),
+        Ok(())
+    );
+    let reply = harness.heartbeat(request("n", generation + 1)).unwrap();
+    assert_eq!(reply.assignment, alpha(&[2, 3]));
     assert!(
         harness
             .description()
@@ -488,8 +514,8 @@ fn upgrade_and_downgrade_preserve_members_and_offsets() {
         (harness.kind(), harness.state("g")),
         ("classic", "PreparingRebalance")
     );
-    assert_eq!(harness.beat("g", generation + 1, &old), rejoin);
-    let joined = harness.classic_joins(&old, &[0, 1]);
+    assert_eq!(harness.classic_heartbeat("g", generation + 1, &old), rejoin);
+    let joined = harness.join_classic(&old, &[0, 1]);
     assert_eq!(
         (joined.generation, joined.members.len()),
         (generation + 2, 1)
@@ -507,15 +533,15 @@ fn upgrade_during_rebalance_makes_waiting_members_rejoin() {
     let mut harness = Harness::without_initial_delay();
     let (old, generation) = harness.classic_group();
     let (_, second) = harness.rejected_join(classic_join("", &[]));
-    let waits = harness.send(Request::Join(classic_join(&second, &[])));
+    let waiting_join = harness.send(Request::Join(classic_join(&second, &[])));
     assert_eq!(harness.state("g"), "PreparingRebalance");
     harness.heartbeat(joining("n", &["alpha"])).unwrap();
     let rejected = Reply::Joined(Err((GroupError::RebalanceInProgress, second.clone())));
-    assert_eq!(harness.replies.remove(&waits), Some(rejected));
-    harness.classic_joins(&old, &[0, 1, 2, 3]);
-    assert_eq!(harness.classic_syncs(&old, generation).len(), 2);
-    let joined = harness.classic_joins(&second, &[]);
-    assert_eq!(harness.classic_syncs(&second, joined.generation), [0; 0]);
+    assert_eq!(harness.replies.remove(&waiting_join), Some(rejected));
+    harness.join_classic(&old, &[0, 1, 2, 3]);
+    assert_eq!(harness.sync_classic(&old, generation).len(), 2);
+    let joined = harness.join_classic(&second, &[]);
+    assert_eq!(harness.sync_classic(&second, joined.generation), [0; 0]);
     // A fenced classic member must give up its partitions before it can rejoin.
     let (error, _) = harness.rejected_join(classic_join("gone", &[0]));
     assert_eq!(error, GroupError::UnknownMemberId);
@@ -533,17 +559,20 @@ fn migration_respects_policy() {
             ..GroupConfig::default()
         })
     };
-    let mut no_way = harness(MigrationPolicy::Downgrade);
-    no_way.classic_group();
-    let before = no_way.log.len();
-    let rejected = no_way.heartbeat(joining("n", &["alpha"]));
+    let mut downgrade_only = harness(MigrationPolicy::Downgrade);
+    downgrade_only.classic_group();
+    let before = downgrade_only.log.len();
+    let rejected = downgrade_only.heartbeat(joining("n", &["alpha"]));
     assert_eq!(rejected.unwrap_err().code(), 69);
-    assert_eq!((no_way.log.len(), no_way.kind()), (before, "classic"));
-    let mut one_way = harness(MigrationPolicy::Upgrade);
-    one_way.classic_group();
-    one_way.heartbeat(joining("n", &["alpha"])).unwrap();
-    one_way.heartbeat(request("n", -1)).unwrap();
-    assert_eq!(one_way.kind(), "consumer");
+    assert_eq!(
+        (downgrade_only.log.len(), downgrade_only.kind()),
+        (before, "classic")
+    );
+    let mut upgrade_only = harness(MigrationPolicy::Upgrade);
+    upgrade_only.classic_group();
+    upgrade_only.heartbeat(joining("n", &["alpha"])).unwrap();
+    upgrade_only.heartbeat(request("n", -1)).unwrap();
+    assert_eq!(upgrade_only.kind(), "consumer");
     let mut others = harness(MigrationPolicy::Bidirectional);
     let connect = JoinGroup {
         protocol_type: "connect".into(),
@@ -597,17 +626,17 @@ fn target_assignment_is_balanced_after_1000_joins() {
         partitions: 1_000,
     };
     harness.topics.0.insert("wide".into(), wide);
-    let mut machine =
+    let mut coordinator =
         crate::GroupCoordinatorShard::new(std::sync::Arc::new(GroupConfig::default()));
     for at in 0..1_000 {
         let inputs = harness.inputs();
         let heartbeat = Request::ConsumerHeartbeat(joining(&format!("m{at:04}"), &["wide"]));
-        machine.handle(&inputs, &harness.topics, ReplyTo(at), heartbeat);
+        coordinator.handle(&inputs, &harness.topics, ReplyTo(at), heartbeat);
     }
-    machine.check_invariants();
+    coordinator.check_invariants();
     let inputs = harness.inputs();
     let requested = Request::ConsumerDescribe("g".into());
-    let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1_000), requested);
+    let outcome = coordinator.handle(&inputs, &harness.topics, ReplyTo(1_000), requested);
     let Reply::ConsumerDescribed(Ok(description)) = &outcome.replies[0].1 else {
         panic!("expected a group description");
     };

@@ -32,7 +32,7 @@ impl DeadlineKind {
 /// The deadlines of a group, with at most one of each kind per member.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    of_member: BTreeMap<(Arc<str>, u8), (Duration, DeadlineKind)>,
+    by_member: BTreeMap<(Arc<str>, u8), (Duration, DeadlineKind)>,
     by_time: BTreeSet<(Duration, Arc<str>, DeadlineKind)>,
 }
 
@@ -40,7 +40,7 @@ impl Timers {
     /// Sets a deadline, replacing the member's deadline of the same kind.
     pub(super) fn set(&mut self, member: &Arc<str>, due: DeadlineKind, at: Duration) {
         let key = (member.clone(), due.kind());
-        if let Some((before, old)) = self.of_member.insert(key, (at, due)) {
+        if let Some((before, old)) = self.by_member.insert(key, (at, due)) {
             self.by_time.remove(&(before, member.clone(), old));
         }
         self.by_time.insert((at, member.clone(), due));
@@ -48,7 +48,7 @@ impl Timers {
 
     /// Sets a deadline unless the member already has one of the same kind.
     pub(super) fn set_if_none(&mut self, member: &Arc<str>, due: DeadlineKind, at: Duration) {
-        if !self.of_member.contains_key(&(member.clone(), due.kind())) {
+        if !self.by_member.contains_key(&(member.clone(), due.kind())) {
             self.set(member, due, at);
         }
     }
@@ -56,7 +56,7 @@ impl Timers {
     /// Cancels a member's deadline of this kind.
     pub(super) fn cancel(&mut self, member: &Arc<str>, due: DeadlineKind) {
         let key = (member.clone(), due.kind());
-        if let Some((at, old)) = self.of_member.remove(&key) {
+        if let Some((at, old)) = self.by_member.remove(&key) {
             self.by_time.remove(&(at, member.clone(), old));
         }
     }

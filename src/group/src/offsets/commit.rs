@@ -53,7 +53,7 @@ impl Groups {
                 allowed.clone()?;
                 if let Some(group) = self.find(&commit.group) {
                     let valid = group.validate_offset(commit, id, offset.partition);
-                    valid.map_err(|error| error.of_transaction(commit))?;
+                    valid.map_err(|error| error.for_transaction(commit))?;
                 }
                 self.commit_one(step, commit, offset, &topic, id)
             })
@@ -73,7 +73,7 @@ impl Groups {
             }
             None if commit.generation_or_epoch < 0 => self
                 .may_create(step, &commit.group)
-                .map_err(GroupError::of_commit),
+                .map_err(GroupError::for_commit),
             None if commit.transaction.is_some() => Err(GroupError::IllegalGeneration),
             None => Err(not_found(&commit.group)),
         }
@@ -108,8 +108,8 @@ impl Groups {
         if let Some(transaction) = commit.transaction {
             let producer_id = transaction.producer_id;
             step.outcome.transaction = Some((producer_id, transaction.epoch));
-            let of = (group.clone(), topic.clone(), partition);
-            self.pending.put(producer_id, of, value);
+            let offset_key = (group.clone(), topic.clone(), partition);
+            self.pending.put(producer_id, offset_key, value);
         } else {
             self.offsets.put(group, topic, partition, value);
             self.pending.supersede(group, topic, partition);
@@ -127,21 +127,21 @@ impl Groups {
         partition: i32,
         value: &OffsetValue,
     ) -> Result<(), GroupError> {
-        let taken = match self.offsets.find(group, topic, partition) {
+        let reserved = match self.offsets.find(group, topic, partition) {
             Some(before) => {
                 let more = super::bytes_of(value).saturating_sub(super::bytes_of(before));
                 step.memory_budget.reserve_growth(more)
             }
             None => {
-                let of_group = match self.find(group) {
+                let new_group_bytes = match self.find(group) {
                     Some(_) => 0,
                     None => group_bytes(group),
                 };
-                let more = of_group + self.offsets.growth(group, topic, value);
+                let more = new_group_bytes + self.offsets.growth(group, topic, value);
                 step.memory_budget.reserve_new(more)
             }
         };
-        taken.map_err(|full| GroupError::from(full).of_commit())
+        reserved.map_err(|full| GroupError::from(full).for_commit())
     }
 
     /// Returns whether a partition has a committed offset, or a pending one in an open transaction.
@@ -167,27 +167,27 @@ impl Groups {
             .ok_or_else(|| not_found(&delete.group))?;
         group.validate_offset_delete()?;
         let mut results = Vec::new();
-        let mut gone = Vec::new();
+        let mut deleted = Vec::new();
         for (topic, partitions) in &delete.topics {
             let subscribed = group.is_subscribed(topic);
             for partition in partitions {
-                let here = self.has_offset(step, &delete.group, topic, *partition);
+                let has_offset = self.has_offset(step, &delete.group, topic, *partition);
                 let named = TopicRef::Name(topic.clone());
                 results.push(
-                    if resolve(step.topics, &named, *partition).is_err() && !here {
+                    if resolve(step.topics, &named, *partition).is_err() && !has_offset {
                         Err(GroupError::UnknownTopicOrPartition)
                     } else if subscribed {
                         Err(GroupError::GroupSubscribedToTopic)
                     } else {
-                        if here {
-                            gone.push((topic, *partition));
+                        if has_offset {
+                            deleted.push((topic, *partition));
                         }
                         Ok(())
                     },
                 );
             }
         }
-        for (topic, partition) in gone {
+        for (topic, partition) in deleted {
             if self.has_offset(step, &delete.group, topic, partition) {
                 step.record(key(&delete.group, topic, partition).tombstone());
                 self.offsets.remove(&delete.group, topic, partition);

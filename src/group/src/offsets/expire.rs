@@ -73,22 +73,22 @@ fn is_expired(group: &Group, value: &OffsetValue, now_ms: i64, retention_ms: i64
 }
 
 impl Offsets {
-    /// Removes the group's offsets that match `is_gone`, starting at `scan`, and emits their tombstones. Returns
+    /// Removes the group's offsets that match `should_remove`, starting at `scan`, and emits their tombstones. Returns
     /// whether the group is finished; otherwise `scan` is the position to resume from.
     fn remove_where(
         &mut self,
         scan: &mut ScanPosition,
         left: &mut ScanBudget,
         records: &mut Vec<Record>,
-        is_gone: impl Fn(&Arc<str>, i32, &OffsetValue) -> bool,
+        should_remove: impl Fn(&Arc<str>, i32, &OffsetValue) -> bool,
     ) -> bool {
         let Some(topics) = self.of(&scan.group) else {
             return true;
         };
-        let behind = scan.topic.as_deref();
-        let from = behind.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut gone = Vec::new();
-        let mut begun = scan.topic.clone();
+        let resume_after = scan.topic.as_deref();
+        let from = resume_after.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut removed = Vec::new();
+        let mut last_scanned = scan.topic.clone();
         let mut is_done = true;
         for (topic, partitions) in topics.range::<str, _>((from, Bound::Unbounded)) {
             if left.is_exhausted() {
@@ -97,19 +97,20 @@ impl Offsets {
             }
             left.visits = left.visits.saturating_sub(partitions.len());
             let all = partitions.iter();
-            let of_topic = all.filter(|(partition, value)| is_gone(topic, **partition, value));
-            let mut of_topic = of_topic.map(|(partition, _)| (topic.clone(), *partition));
-            let before = gone.len();
-            gone.extend(of_topic.by_ref().take(left.removals));
-            left.removals -= gone.len() - before;
-            if of_topic.next().is_some() {
+            let matching =
+                all.filter(|(partition, value)| should_remove(topic, **partition, value));
+            let mut matching = matching.map(|(partition, _)| (topic.clone(), *partition));
+            let before = removed.len();
+            removed.extend(matching.by_ref().take(left.removals));
+            left.removals -= removed.len() - before;
+            if matching.next().is_some() {
                 is_done = false;
                 break;
             }
-            begun = Some(topic.clone());
+            last_scanned = Some(topic.clone());
         }
-        scan.topic = begun;
-        for (topic, partition) in gone {
+        scan.topic = last_scanned;
+        for (topic, partition) in removed {
             records.push(key(&scan.group, &topic, partition).tombstone());
             self.remove(&scan.group, &topic, partition);
         }
@@ -228,10 +229,10 @@ impl Groups {
         after: Option<&OffsetKey>,
         left: &mut ScanBudget,
     ) -> Option<DeletionScan> {
-        let Some(of) = self.pending.next_partition(after).cloned() else {
+        let Some(offset_key) = self.pending.next_partition(after).cloned() else {
             return self.next_scan_position(None).map(DeletionScan::Committed);
         };
-        let (group, topic, partition) = (&of.0, &of.1, of.2);
+        let (group, topic, partition) = (&offset_key.0, &offset_key.1, offset_key.2);
         let committed = self.offsets.find(group, topic, partition);
         if committed.is_none_or(|value| is_of_deleted_topic(step.topics, topic, value))
             && !self.pending.has(step.topics, group, topic, partition)
@@ -242,7 +243,7 @@ impl Groups {
             self.pending.remove(group, topic, partition);
             self.remove_if_unused(step, group);
         }
-        Some(DeletionScan::Pending(Some(of)))
+        Some(DeletionScan::Pending(Some(offset_key)))
     }
 
     /// Removes a group's committed offsets of deleted topics, except where the tombstone would also
@@ -254,12 +255,15 @@ impl Groups {
         left: &mut ScanBudget,
     ) -> Option<DeletionScan> {
         let (pending, topics, group) = (&self.pending, step.topics, scan.group.clone());
-        let is_gone = |topic: &Arc<str>, partition, value: &OffsetValue| {
+        let should_remove = |topic: &Arc<str>, partition, value: &OffsetValue| {
             is_of_deleted_topic(topics, topic, value)
                 && !pending.has(topics, &group, topic, partition)
         };
         let records = &mut step.outcome.records;
-        if !self.offsets.remove_where(&mut scan, left, records, is_gone) {
+        if !self
+            .offsets
+            .remove_where(&mut scan, left, records, should_remove)
+        {
             return Some(DeletionScan::Committed(scan));
         }
         self.remove_if_unused(step, &group);

@@ -35,8 +35,8 @@ fn nothing(partition: i32, error: Option<GroupError>) -> FetchedOffset {
     }
 }
 
-fn all(partitions: &ByPartition, shows: impl Fn(&OffsetValue) -> bool) -> Vec<FetchedOffset> {
-    let partitions = partitions.iter().filter(|(_, value)| shows(value));
+fn all(partitions: &ByPartition, is_visible: impl Fn(&OffsetValue) -> bool) -> Vec<FetchedOffset> {
+    let partitions = partitions.iter().filter(|(_, value)| is_visible(value));
     partitions
         .map(|(partition, value)| committed(*partition, value))
         .collect()
@@ -57,13 +57,13 @@ impl Groups {
                 let topics = self.offsets.of(&fetch.group).into_iter().flatten();
                 topics
                     .map(|(topic, partitions)| {
-                        let mut shown = all(partitions, |value| {
+                        let mut visible = all(partitions, |value| {
                             !is_of_deleted_topic(step.topics, topic, value)
                         });
-                        self.hide_unstable(step, fetch, topic, &mut shown);
-                        (TopicRef::Name(topic.clone()), shown)
+                        self.hide_unstable(step, fetch, topic, &mut visible);
+                        (TopicRef::Name(topic.clone()), visible)
                     })
-                    .filter(|(_, shown)| !shown.is_empty())
+                    .filter(|(_, visible)| !visible.is_empty())
                     .collect()
             }
             OffsetSelection::Of(wanted) => {

@@ -151,8 +151,8 @@ impl Offsets {
     ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
         let topics = self.of(group);
         // Finish the partially emitted topic, then continue with the following ones.
-        let begun = topics.zip(after.after_offset());
-        let begun = begun.and_then(|(topics, (topic, partition))| {
+        let partial_topic = topics.zip(after.after_offset());
+        let partial_topic = partial_topic.and_then(|(topics, (topic, partition))| {
             let (topic, partitions) = topics.get_key_value(topic)?;
             let rest = (Bound::Excluded(partition), Bound::Unbounded);
             Some((topic, partitions.range(rest)))
@@ -160,7 +160,7 @@ impl Offsets {
         let rest = topics.map(|topics| after.rest(SnapshotSection::Offset, topics));
         let rest = rest.into_iter().flatten();
         let rest = rest.map(|(topic, partitions)| (topic, partitions.range(..)));
-        let all = begun.into_iter().chain(rest);
+        let all = partial_topic.into_iter().chain(rest);
         let group = group.clone();
         all.flat_map(move |(topic, partitions)| {
             let group = group.clone();
@@ -172,8 +172,8 @@ impl Offsets {
     }
 
     /// Returns whether the predicate holds for every group that has offsets.
-    pub(crate) fn all_of(&self, holds: impl Fn(&Arc<str>) -> bool) -> bool {
-        self.by_group.keys().all(holds)
+    pub(crate) fn all_groups(&self, predicate: impl Fn(&Arc<str>) -> bool) -> bool {
+        self.by_group.keys().all(predicate)
     }
 
     /// Panics if an invariant is violated.

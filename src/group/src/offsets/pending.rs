@@ -37,8 +37,8 @@ pub(crate) struct Pending {
     bytes: u64,
 }
 
-fn bytes(of: &OffsetKey, waiting: &PendingOffset) -> u64 {
-    of.0.len() as u64 + topic_bytes(&of.1) + bytes_of(&waiting.value)
+fn bytes(key: &OffsetKey, waiting: &PendingOffset) -> u64 {
+    key.0.len() as u64 + topic_bytes(&key.1) + bytes_of(&waiting.value)
 }
 
 impl Pending {
@@ -59,8 +59,8 @@ impl Pending {
         if self.by_partition.is_empty() {
             return false;
         }
-        let of = (group.clone(), topic.clone(), partition);
-        let all = self.by_partition.get(&of).into_iter();
+        let key = (group.clone(), topic.clone(), partition);
+        let all = self.by_partition.get(&key).into_iter();
         all.flat_map(BTreeMap::values)
             .any(|waiting| !is_of_deleted_topic(topics, topic, &waiting.value))
     }
@@ -71,7 +71,7 @@ impl Pending {
         let mut rest = self
             .by_partition
             .range::<OffsetKey, _>((from, Bound::Unbounded));
-        rest.next().map(|(of, _)| of)
+        rest.next().map(|(key, _)| key)
     }
 
     /// Returns whether a group has any pending offset.
@@ -90,24 +90,24 @@ impl Pending {
             ),
         };
         let all = all.into_iter().flatten();
-        let own = all.take_while(move |((of, ..), _)| **of == *group);
-        own.map(|((_, topic, partition), _)| (topic, *partition))
+        let in_group = all.take_while(move |((key_group, ..), _)| **key_group == *group);
+        in_group.map(|((_, topic, partition), _)| (topic, *partition))
     }
 
     /// Stores a pending offset until its transaction ends.
-    pub(crate) fn put(&mut self, producer_id: i64, of: OffsetKey, value: OffsetValue) {
+    pub(crate) fn put(&mut self, producer_id: i64, key: OffsetKey, value: OffsetValue) {
         self.last_order += 1;
         let waiting = PendingOffset {
             order: self.last_order,
             value,
             counts: true,
         };
-        self.bytes += bytes(&of, &waiting);
-        let own = self.by_producer.entry(producer_id).or_default();
-        own.insert(of.clone());
-        let all = self.by_partition.entry(of.clone()).or_default();
+        self.bytes += bytes(&key, &waiting);
+        let keys = self.by_producer.entry(producer_id).or_default();
+        keys.insert(key.clone());
+        let all = self.by_partition.entry(key.clone()).or_default();
         if let Some(old) = all.insert(producer_id, waiting) {
-            self.bytes -= bytes(&of, &old);
+            self.bytes -= bytes(&key, &old);
         }
     }
 
@@ -116,8 +116,8 @@ impl Pending {
         self.supersede_before((group.clone(), topic.clone(), partition), u64::MAX);
     }
 
-    fn supersede_before(&mut self, of: OffsetKey, order: u64) {
-        if let Some(all) = self.by_partition.get_mut(&of) {
+    fn supersede_before(&mut self, key: OffsetKey, order: u64) {
+        if let Some(all) = self.by_partition.get_mut(&key) {
             let earlier = all.values_mut().filter(|waiting| waiting.order < order);
             earlier.for_each(|waiting| waiting.counts = false);
         }
@@ -125,17 +125,17 @@ impl Pending {
 
     /// Discards all pending offsets of a partition whose offset was deleted.
     pub(crate) fn remove(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
-        let of = (group.clone(), topic.clone(), partition);
-        for (producer_id, waiting) in self.by_partition.remove(&of).unwrap_or_default() {
-            self.bytes -= bytes(&of, &waiting);
-            self.unlink_producer(producer_id, &of);
+        let key = (group.clone(), topic.clone(), partition);
+        for (producer_id, waiting) in self.by_partition.remove(&key).unwrap_or_default() {
+            self.bytes -= bytes(&key, &waiting);
+            self.unlink_producer(producer_id, &key);
         }
     }
 
-    fn unlink_producer(&mut self, producer_id: i64, of: &OffsetKey) {
-        if let Some(own) = self.by_producer.get_mut(&producer_id) {
-            own.remove(of);
-            if own.is_empty() {
+    fn unlink_producer(&mut self, producer_id: i64, key: &OffsetKey) {
+        if let Some(keys) = self.by_producer.get_mut(&producer_id) {
+            keys.remove(key);
+            if keys.is_empty() {
                 self.by_producer.remove(&producer_id);
             }
         }
@@ -148,24 +148,24 @@ impl Pending {
         producer_id: i64,
         commits: bool,
     ) -> Vec<(OffsetKey, Option<OffsetValue>)> {
-        let own = self.by_producer.remove(&producer_id).unwrap_or_default();
-        let mut ended = Vec::with_capacity(own.len());
-        for of in own {
-            let Some(all) = self.by_partition.get_mut(&of) else {
+        let keys = self.by_producer.remove(&producer_id).unwrap_or_default();
+        let mut ended = Vec::with_capacity(keys.len());
+        for key in keys {
+            let Some(all) = self.by_partition.get_mut(&key) else {
                 continue;
             };
             let Some(waiting) = all.remove(&producer_id) else {
                 continue;
             };
-            self.bytes -= bytes(&of, &waiting);
+            self.bytes -= bytes(&key, &waiting);
             if all.is_empty() {
-                self.by_partition.remove(&of);
+                self.by_partition.remove(&key);
             }
             let counts = commits && waiting.counts;
             if counts {
-                self.supersede_before(of.clone(), waiting.order);
+                self.supersede_before(key.clone(), waiting.order);
             }
-            ended.push((of, counts.then_some(waiting.value)));
+            ended.push((key, counts.then_some(waiting.value)));
         }
         ended
     }
@@ -173,11 +173,11 @@ impl Pending {
     /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
         let mut sum = 0;
-        for (of, all) in &self.by_partition {
+        for (key, all) in &self.by_partition {
             assert!(!all.is_empty(), "partition entry has no pending offsets");
             for (producer_id, waiting) in all {
-                assert!(self.by_producer[producer_id].contains(of));
-                sum += bytes(of, waiting);
+                assert!(self.by_producer[producer_id].contains(key));
+                sum += bytes(key, waiting);
             }
         }
         assert_eq!(

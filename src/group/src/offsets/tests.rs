@@ -71,7 +71,7 @@ fn fetches_committed_offsets_by_topic_id_or_all() {
 #[test]
 fn commit_validates_each_offset_separately() {
     let mut harness = Harness::without_initial_delay();
-    let noted = |text: String| OffsetToCommit {
+    let with_metadata = |text: String| OffsetToCommit {
         metadata: Some(text.into()),
         ..to_commit("alpha", 1, 1)
     };
@@ -84,8 +84,8 @@ fn commit_validates_each_offset_separately() {
         to_commit("alpha", 4, 1),
         to_commit("none", 0, 1),
         unknown,
-        noted("é".repeat(4_097)),
-        noted("é".repeat(4_096)),
+        with_metadata("é".repeat(4_097)),
+        with_metadata("é".repeat(4_096)),
     ];
     let results = harness.commit(simple_commit("g", offsets));
     let expected = [
@@ -144,12 +144,12 @@ fn commit_requires_current_generation_unless_group_is_empty() {
         harness.commit(member_commit(&ids[0], generation, 3)),
         [Ok(())]
     );
-    let again = ids.iter().map(|id| crate::testing::join("g", id));
-    let again: Vec<_> = again
+    let rejoins = ids.iter().map(|id| crate::testing::join("g", id));
+    let rejoins: Vec<_> = rejoins
         .map(|join| harness.send(Request::Join(join)))
         .collect();
     harness.joined(new);
-    for to in again {
+    for to in rejoins {
         harness.joined(to);
     }
     rejected(
@@ -178,7 +178,7 @@ fn commit_extends_session() {
             [Ok(())]
         );
     }
-    assert_eq!(harness.beat("g", generation, &ids[0]), Ok(()));
+    assert_eq!(harness.classic_heartbeat("g", generation, &ids[0]), Ok(()));
 }
 
 #[test]
@@ -208,18 +208,18 @@ fn subscribed_offsets_expire_only_after_group_is_empty() {
         harness.now += std::time::Duration::from_millis(9_000);
         let inputs = harness.inputs();
         let due = harness
-            .machine
+            .coordinator
             .next_deadline()
             .is_some_and(|due| due <= harness.now);
         if due {
-            let outcome = harness.machine.tick(&inputs, &harness.topics);
+            let outcome = harness.coordinator.tick(&inputs, &harness.topics);
             harness.log.extend(outcome.records);
         }
-        let beat = crate::testing::heartbeat("g", generation, &ids[0]);
+        let heartbeat = crate::testing::heartbeat("g", generation, &ids[0]);
         let to = ReplyTo(u64::MAX);
         harness
-            .machine
-            .handle(&inputs, &harness.topics, to, Request::Heartbeat(beat));
+            .coordinator
+            .handle(&inputs, &harness.topics, to, Request::Heartbeat(heartbeat));
     }
     assert_eq!(
         harness.offset("g", "alpha", 0),
@@ -268,12 +268,12 @@ fn many_offsets_expire_in_several_steps() {
     harness.now += std::time::Duration::from_millis(8 * DAY_MS as u64);
     let mut steps = Vec::new();
     while harness
-        .machine
+        .coordinator
         .next_deadline()
         .is_some_and(|due| due <= harness.now)
     {
         let inputs = harness.inputs();
-        let outcome = harness.machine.tick(&inputs, &harness.topics);
+        let outcome = harness.coordinator.tick(&inputs, &harness.topics);
         steps.push(outcome.records.len());
         harness.take(outcome);
     }
@@ -425,13 +425,13 @@ fn memory_limit_rejects_new_offsets_and_allows_updates() {
     let results = harness.commit(simple_commit("g", all.collect()));
     assert_eq!(results, vec![Ok(()); 4]);
     for (group, topic) in [("g", "beta"), ("h", "alpha")] {
-        harness.budget = harness.machine.bytes() * 8 / 7 + 500;
+        harness.budget = harness.coordinator.bytes() * 8 / 7 + 500;
         let rejected = harness.commit(commit(group, topic, ""));
         let error = rejected[0].clone().unwrap_err();
         assert!(matches!(error, GroupError::CommitLimitReached(_)));
         assert_eq!(error.code(), 28);
     }
-    let taken = harness.machine.bytes();
+    let used_bytes = harness.coordinator.bytes();
     harness.budget = 0;
     for metadata in ["", &"m".repeat(64), "m"] {
         assert_eq!(harness.commit(commit("g", "alpha", metadata)), [Ok(())]);
@@ -439,8 +439,8 @@ fn memory_limit_rejects_new_offsets_and_allows_updates() {
     let longer = harness.commit(commit("g", "alpha", &"m".repeat(65)));
     assert!(matches!(longer[0], Err(GroupError::CommitLimitReached(_))));
     assert_eq!(
-        harness.machine.bytes(),
-        taken,
+        harness.coordinator.bytes(),
+        used_bytes,
         "replacing offsets must not use more memory"
     );
 }
@@ -448,7 +448,7 @@ fn memory_limit_rejects_new_offsets_and_allows_updates() {
 #[test]
 fn group_and_topic_names_count_towards_memory() {
     let mut harness = Harness::without_initial_delay();
-    let before = harness.machine.bytes();
+    let before = harness.coordinator.bytes();
     let topic = "t".repeat(249);
     let id = Uuid::from_u128(9);
     let info = TopicInfo { id, partitions: 1 };
@@ -458,11 +458,11 @@ fn group_and_topic_names_count_towards_memory() {
         let results = harness.commit(simple_commit(&group, vec![to_commit(&topic, 0, 1)]));
         assert_eq!(results, [Ok(())]);
     }
-    assert!(harness.machine.bytes() - before > 10 * (2 * 10_000 + 249));
+    assert!(harness.coordinator.bytes() - before > 10 * (2 * 10_000 + 249));
     harness.topics.0.remove(&topic);
     harness.topics_changed();
     assert_eq!(
-        harness.machine.bytes(),
+        harness.coordinator.bytes(),
         before,
         "all memory must be released"
     );
@@ -511,8 +511,12 @@ fn offset_cleanup_is_deferred_while_disk_is_full() {
         written,
         "no records may be written while the disk is full"
     );
-    let shown = ["alpha", "beta"].map(|topic| harness.offset("g", topic, 0));
-    assert_eq!(shown, [-1, 1], "offsets of a deleted topic must be hidden");
+    let visible = ["alpha", "beta"].map(|topic| harness.offset("g", topic, 0));
+    assert_eq!(
+        visible,
+        [-1, 1],
+        "offsets of a deleted topic must be hidden"
+    );
     harness.is_disk_full = false;
     harness.advance(1_000);
     assert_eq!(harness.live(), 0);

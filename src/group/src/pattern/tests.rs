@@ -61,14 +61,14 @@ fn translates_re2_specific_syntax() {
 
 #[test]
 fn short_character_classes_never_panic() {
-    let signs = ['[', ':', ']', '^', '-', '\\', 'a'];
+    let symbols = ['[', ':', ']', '^', '-', '\\', 'a'];
     let mut classes = vec!["[".to_owned()];
     let mut from = 0;
     for _ in 0..3 {
         let until = classes.len();
         for at in from..until {
             classes.extend(
-                signs
+                symbols
                     .iter()
                     .map(|sign| format!("{}{sign}", classes[at]))
                     .collect::<Vec<_>>(),

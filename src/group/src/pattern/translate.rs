@@ -292,8 +292,8 @@ impl<'a> Translator<'a> {
                         self.count_large_class()?;
                     }
                     let single = self.class_atom()?;
-                    let mut ahead = self.rest.chars();
-                    let range = ahead.next() == Some('-') && ahead.next() != Some(']');
+                    let mut lookahead = self.rest.chars();
+                    let range = lookahead.next() == Some('-') && lookahead.next() != Some(']');
                     if single && range {
                         self.bump();
                         self.out.push('-');
@@ -362,12 +362,12 @@ fn counted(rest: &str) -> Result<Option<usize>, String> {
         return Ok(None);
     };
     let inner = &rest[1..end];
-    let (least, most) = match inner.split_once(',') {
-        Some((least, most)) => (least, Some(most)),
+    let (min, max) = match inner.split_once(',') {
+        Some((min, max)) => (min, Some(max)),
         None => (inner, None),
     };
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number(least) || most.is_some_and(|most| !most.is_empty() && !is_number(most)) {
+    if !is_number(min) || max.is_some_and(|max| !max.is_empty() && !is_number(max)) {
         return Ok(None);
     }
     let number = |text: &str| {
@@ -375,10 +375,10 @@ fn counted(rest: &str) -> Result<Option<usize>, String> {
             .ok()
             .filter(|&count| count <= REPEAT_MAX)
     };
-    let fits = match (number(least), most) {
+    let fits = match (number(min), max) {
         (None, _) => false,
         (Some(_), None | Some("")) => true,
-        (Some(least), Some(most)) => number(most).is_some_and(|most| least <= most),
+        (Some(min), Some(max)) => number(max).is_some_and(|max| min <= max),
     };
     if fits {
         Ok(Some(end + 1))

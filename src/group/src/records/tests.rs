@@ -144,7 +144,7 @@ fn unhex(text: &str) -> Bytes {
         .collect()
 }
 
-fn again(key: &Key, value: &[u8]) -> Bytes {
+fn reencode(key: &Key, value: &[u8]) -> Bytes {
     match key {
         Key::Offset { .. } => OffsetValue::decode(value).unwrap().encode(),
         Key::Group { .. } => GroupValue::decode(value).unwrap().encode(),
@@ -169,7 +169,7 @@ fn kafka_records_round_trip_byte_for_byte() {
         assert_eq!(key.encode(), bytes);
         if value != "-" {
             let value = unhex(value);
-            assert_eq!(again(&key, &value), value, "{key:?}");
+            assert_eq!(reencode(&key, &value), value, "{key:?}");
         }
     }
     assert_eq!(kinds, [1, 2, 3, 4, 5, 6, 7, 8, 16].into());
@@ -177,11 +177,11 @@ fn kafka_records_round_trip_byte_for_byte() {
 
 #[test]
 fn kafka_records_decode_to_expected_values() {
-    let find = |wanted: &Key| {
+    let find = |expected_key: &Key| {
         let (_, value) = WRITTEN_BY_KAFKA
             .lines()
             .filter_map(|line| line.split_once(' '))
-            .find(|(key, value)| unhex(key) == wanted.encode() && *value != "-")
+            .find(|(key, value)| unhex(key) == expected_key.encode() && *value != "-")
             .unwrap();
         unhex(value)
     };

@@ -31,11 +31,11 @@ fn oversized_join_and_sync_leave_group_unchanged() {
     let log = harness.log.clone();
     let (error, _) = harness.rejected_join(with_metadata(join("g", &ids[0]), MAX));
     assert_eq!((error.code(), error), (-1, GroupError::RecordsTooLarge));
-    let mut share = sync("g", generation, &ids[0], &[]);
-    share.assignments = vec![(ids[0].clone(), Bytes::from(vec![0; MAX + 1]))];
-    let reply = harness.call(Request::Sync(share));
+    let mut sync_request = sync("g", generation, &ids[0], &[]);
+    sync_request.assignments = vec![(ids[0].clone(), Bytes::from(vec![0; MAX + 1]))];
+    let reply = harness.call(Request::Sync(sync_request));
     assert_eq!(reply, Reply::Synced(Err(GroupError::RecordsTooLarge)));
-    assert_eq!(harness.beat("g", generation, &ids[1]), Ok(()));
+    assert_eq!(harness.classic_heartbeat("g", generation, &ids[1]), Ok(()));
     assert_eq!(harness.log, log);
 }
 
@@ -46,11 +46,11 @@ fn rejoining_member_is_not_counted_twice() {
     let to = harness.send(Request::Join(first.clone()));
     harness.advance(0);
     let joined = harness.joined(to);
-    let again = JoinGroup {
+    let rejoin = JoinGroup {
         member: joined.member,
         ..first.clone()
     };
-    let to = harness.send(Request::Join(again));
+    let to = harness.send(Request::Join(rejoin));
     harness.advance(0);
     harness.joined(to);
     // The static member rejoins without its member ID.
@@ -62,13 +62,13 @@ fn rejoining_member_is_not_counted_twice() {
 #[test]
 fn oversized_commit_is_rejected_entirely() {
     let mut harness = harness();
-    let noted = |partition| OffsetToCommit {
+    let with_metadata = |partition| OffsetToCommit {
         metadata: Some("m".repeat(4_000).into()),
         ..to_commit("alpha", partition, 1)
     };
-    let all = harness.commit(simple_commit("g", (0..3).map(noted).collect()));
+    let all = harness.commit(simple_commit("g", (0..3).map(with_metadata).collect()));
     assert_eq!(all, vec![Err(GroupError::RecordsTooLarge); 3]);
-    let some = harness.commit(simple_commit("g", (0..2).map(noted).collect()));
+    let some = harness.commit(simple_commit("g", (0..2).map(with_metadata).collect()));
     assert_eq!(some, [Ok(()), Ok(())]);
 }
 
@@ -95,14 +95,14 @@ fn oversized_subscription_is_rejected() {
         access_scope: None,
         regex_matches: None,
     };
-    let mut beat = |request| match harness.call(Request::ConsumerHeartbeat(request)) {
+    let mut send = |request| match harness.call(Request::ConsumerHeartbeat(request)) {
         Reply::ConsumerHeartbeat(result) => result.map(|reply| reply.member_epoch),
         other => panic!("unexpected reply to a heartbeat: {other:?}"),
     };
-    assert_eq!(beat(heartbeat(101, 0)), Err(GroupError::RecordsTooLarge));
-    assert_eq!(beat(heartbeat(60, 0)), Ok(1));
+    assert_eq!(send(heartbeat(101, 0)), Err(GroupError::RecordsTooLarge));
+    assert_eq!(send(heartbeat(60, 0)), Ok(1));
     assert_eq!(
-        beat(heartbeat(60, 1)),
+        send(heartbeat(60, 1)),
         Ok(1),
         "an unchanged subscription must not be counted twice"
     );

@@ -225,13 +225,15 @@ fn read_block<'a>(
     let chunk = if word & STORED != 0 {
         Chunk::Stored(block)
     } else {
-        let room = frame
+        let output_bytes_max = frame
             .block_bytes_max
             .min(block.len().saturating_mul(EXPANSION_MAX));
-        if out.len() < room {
-            out.resize(room, 0);
+        if out.len() < output_bytes_max {
+            out.resize(output_bytes_max, 0);
         }
-        let out = out.get_mut(..room).expect("the buffer was just resized");
+        let out = out
+            .get_mut(..output_bytes_max)
+            .expect("the buffer was just resized");
         let len = if frame.linked {
             decompress_into_with_dict(block, out, history)
         } else {
@@ -255,8 +257,8 @@ fn read_block<'a>(
 
 /// Updates `history` to hold the last 64 KiB of output.
 fn update_history(history: &mut Vec<u8>, produced: &[u8]) {
-    let kept = HISTORY_BYTES.saturating_sub(produced.len());
-    history.drain(..history.len().saturating_sub(kept));
+    let history_bytes = HISTORY_BYTES.saturating_sub(produced.len());
+    history.drain(..history.len().saturating_sub(history_bytes));
     let from = produced.len().saturating_sub(HISTORY_BYTES);
     history.extend_from_slice(
         produced

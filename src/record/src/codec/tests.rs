@@ -171,8 +171,8 @@ fn workspace_is_reusable_across_codecs_and_after_errors() {
         for codec in Codec::ALL {
             let compressed = compressed(Compression::of(codec), &bytes);
             if codec != Codec::None {
-                let cut = &compressed[..compressed.len() / 2];
-                let _ = decompressed_in(codec, cut, &Limits::default(), &mut workspace);
+                let truncated = &compressed[..compressed.len() / 2];
+                let _ = decompressed_in(codec, truncated, &Limits::default(), &mut workspace);
             }
             assert_eq!(
                 decompressed_in(codec, &compressed, &Limits::default(), &mut workspace).unwrap(),
@@ -279,12 +279,12 @@ fn snappy_without_framing_is_read() {
 #[test]
 fn snappy_rejects_oversized_declared_length_without_allocating() {
     // The block declares 100 MB, then 4 GB, of output but has only a few bytes.
-    for claim in [
+    for declared_length in [
         &[0x80, 0xc2, 0xd7, 0x2f][..],
         &[0xff, 0xff, 0xff, 0xff, 0x0f],
     ] {
         let mut workspace = Workspace::new();
-        let block = [claim, &[0, b'x']].concat();
+        let block = [declared_length, &[0, b'x']].concat();
         assert!(
             decompressed_in(Codec::Snappy, &block, &Limits::default(), &mut workspace).is_err()
         );

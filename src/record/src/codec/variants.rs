@@ -15,7 +15,7 @@ struct Variant {
     codec: Codec,
     name: &'static str,
     readers: &'static str,
-    verdict: &'static str,
+    outcome: &'static str,
     payload: Vec<u8>,
 }
 
@@ -26,7 +26,7 @@ fn variants() -> impl Iterator<Item = Variant> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
     rows.map(|row| {
         let columns: Vec<&str> = row.split(" |").map(str::trim).collect();
-        let [codec, name, readers, verdict, bytes] = columns[..] else {
+        let [codec, name, readers, outcome, bytes] = columns[..] else {
             panic!("expected five columns: {row}");
         };
         let digits = bytes.as_bytes().chunks(2);
@@ -38,7 +38,7 @@ fn variants() -> impl Iterator<Item = Variant> {
                 .unwrap(),
             name,
             readers,
-            verdict,
+            outcome,
             payload: digits.map(byte).collect(),
         }
     })
@@ -82,16 +82,16 @@ fn check(codec: Codec) {
         let mut workspace = Workspace::new();
         let produced = validate(&batch, &ValidationRules::default(), 0, &mut workspace);
         let stored = read_from_log(&batch);
-        let verdict = match (&produced, &stored) {
+        let outcome = match (&produced, &stored) {
             (Ok(_), Ok(())) => 0,
             (Err(error), Ok(())) if error.kind() == ErrorKind::InvalidRecord => 1,
             (Err(error), Err(_)) if error.kind() == ErrorKind::InvalidRecord => 2,
             _ => panic!("{codec}, {name}: {produced:?} from a producer, {stored:?} from a log"),
         };
-        counts[verdict] += 1;
+        counts[outcome] += 1;
         assert_eq!(
-            ["taken", "kept", "refused"][verdict],
-            variant.verdict,
+            ["accepted", "log-only", "rejected"][outcome],
+            variant.outcome,
             "{codec}, {name}: {produced:?} from a producer, {stored:?} from a log"
         );
         assert!(

@@ -30,7 +30,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             ids: BTreeMap::new(),
             timers: Timers::default(),
             ids_with_deferred: BTreeSet::new(),
-            ending: Vec::new(),
+            unwritten_markers: Vec::new(),
             expiry: None,
             scan_position: ScanPosition::None,
             last_txn_guard: 0,
@@ -109,7 +109,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                 let at = inputs.now + Duration::from_millis(left_ms);
                 entry.timeout = Some(self.timers.set(at, Timer::Timeout(id)));
             } else if entry.metadata.state.is_ending() {
-                self.ending.push(id);
+                self.unwritten_markers.push(id);
             }
         }
         self.scan_position != ScanPosition::All
@@ -118,7 +118,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     fn loaded(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
         while self.prepare(inputs, topics) {}
         let mut outcome = CoordinatorResult::default();
-        for id in std::mem::take(&mut self.ending) {
+        for id in std::mem::take(&mut self.unwritten_markers) {
             outcome.work.extend(self.pending_markers(&id));
         }
         self.set_expiry(inputs, self.config.expiration_check_ms.max(1));
@@ -179,7 +179,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         self.timers.next()
     }
 
-    fn topics_deleted(&mut self, _moment: &StepContext, _topics: &dyn Topics) -> CoordinatorResult {
+    fn topics_deleted(&mut self, _inputs: &StepContext, _topics: &dyn Topics) -> CoordinatorResult {
         // Nothing to do: the marker writer skips deleted topics.
         CoordinatorResult::default()
     }
@@ -191,12 +191,12 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     ) -> (Vec<Record>, Option<Arc<str>>) {
         use std::ops::Bound;
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&**after));
-        let (mut taken, mut records) = (0, Vec::new());
+        let (mut chunk_bytes, mut records) = (0, Vec::new());
         for (id, entry) in self.ids.range::<str, _>((from, Bound::Unbounded)) {
             let record = records::record(id, &entry.metadata);
-            taken += record.bytes();
+            chunk_bytes += record.bytes();
             records.push(record);
-            if taken >= bytes {
+            if chunk_bytes >= bytes {
                 return (records, Some(id.clone()));
             }
         }

@@ -280,11 +280,11 @@ impl Pieces {
         set_length(&mut self.buffer, total_bytes);
         let mut rest = self.buffer.freeze();
         let mut pieces = SmallVec::with_capacity(2 * self.records.len() + 1);
-        let mut cut = 0;
+        let mut split_position = 0;
         for (at, slice) in self.records {
-            if at > cut {
-                pieces.push(rest.split_to(at - cut));
-                cut = at;
+            if at > split_position {
+                pieces.push(rest.split_to(at - split_position));
+                split_position = at;
             }
             pieces.push(slice);
         }

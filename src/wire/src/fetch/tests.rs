@@ -257,7 +257,7 @@ fn encoding_matches_kafka_protocol_in_every_version() {
 fn records_are_encoded_without_copying() {
     for version in versions() {
         let response = response(version, 2, 5, 1);
-        let given: Vec<_> = response
+        let record_slices: Vec<_> = response
             .topics
             .iter()
             .flat_map(|topic| &topic.partitions)
@@ -271,7 +271,7 @@ fn records_are_encoded_without_copying() {
             .iter()
             .map(|piece| (piece.as_ptr(), piece.len()));
         assert!(
-            given
+            record_slices
                 .iter()
                 .all(|slice| pieces.any(|piece| piece == *slice)),
             "version {version}"
@@ -335,7 +335,7 @@ proptest! {
             match (FetchRequest::decode(version, &body), prevalidate::check(ApiKey::Fetch, version, body)) {
                 (Ok(request), Ok(canonical)) => prop_assert_eq!(request, by_codec(version, canonical)),
                 (Err(_), Err(_)) => {}
-                (ours, schema) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {schema:?}"),
+                (decoded, schema) => prop_assert!(false, "version {version}: decoder returned {decoded:?}, prevalidation {schema:?}"),
             }
         }
     }

@@ -106,11 +106,11 @@ impl SchemaTable {
     ) -> bool {
         let index = self.schemas.len();
         self.schemas.push(schema);
-        let mut fresh = true;
+        let mut all_new = true;
         for version in versions {
-            fresh &= self.rows.insert((api, version), index).is_none();
+            all_new &= self.rows.insert((api, version), index).is_none();
         }
-        fresh
+        all_new
     }
 
     /// Returns every API and version that has a schema.

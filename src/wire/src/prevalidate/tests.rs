@@ -176,7 +176,7 @@ fn rejects_truncated_body_and_overlong_varint_or_string() {
 /// Kafka was observed to accept these requests, which `kafka-protocol` alone would reject.
 #[test]
 fn canonicalizes_input_that_kafka_tolerates() {
-    let pass =
+    let canonicalize =
         |api, version, body: &[u8]| check(api, version, Bytes::copy_from_slice(body)).unwrap();
     // Bytes after the message.
     let request = Request::decode(
@@ -186,22 +186,22 @@ fn canonicalizes_input_that_kafka_tolerates() {
     assert!(matches!(request, Ok(Request::Metadata(m)) if m.topics.is_none()));
     // A negative count for null.
     assert_eq!(
-        &*pass(ApiKey::Metadata, 1, &[0xff, 0xff, 0xff, 0xfe]),
+        &*canonicalize(ApiKey::Metadata, 1, &[0xff, 0xff, 0xff, 0xfe]),
         &[0xff; 4]
     );
     // Invalid UTF-8.
     assert_eq!(
-        &*pass(ApiKey::Metadata, 1, b"\0\0\0\x01\0\x02\xff\xfe"),
+        &*canonicalize(ApiKey::Metadata, 1, b"\0\0\0\x01\0\x02\xff\xfe"),
         "\0\0\0\x01\0\x06\u{fffd}\u{fffd}".as_bytes()
     );
     // Unknown tagged fields.
     assert_eq!(
-        &*pass(ApiKey::Metadata, 9, b"\x01\0\0\0\x01\x63\x02ab"),
+        &*canonicalize(ApiKey::Metadata, 9, b"\x01\0\0\0\x01\x63\x02ab"),
         b"\x01\0\0\0\0"
     );
     // A cursor's presence marker that is neither 1 nor -1.
     assert_eq!(
-        &*pass(
+        &*canonicalize(
             ApiKey::DescribeTopicPartitions,
             0,
             b"\x01\0\0\0\x0a\x05\x02a\0\0\0\0\0\0"
@@ -209,11 +209,11 @@ fn canonicalizes_input_that_kafka_tolerates() {
         b"\x01\0\0\0\x0a\x01\x02a\0\0\0\0\0\0"
     );
     assert_eq!(
-        &*pass(ApiKey::DescribeTopicPartitions, 0, b"\x01\0\0\0\x0a\x80\0"),
+        &*canonicalize(ApiKey::DescribeTopicPartitions, 0, b"\x01\0\0\0\x0a\x80\0"),
         b"\x01\0\0\0\x0a\xff\0"
     );
     // A varint with bits beyond the 32nd.
-    pass(ApiKey::Metadata, 9, b"\x81\x80\x80\x80\x70\0\0\0\0");
+    canonicalize(ApiKey::Metadata, 9, b"\x81\x80\x80\x80\x70\0\0\0\0");
 }
 
 #[test]
@@ -332,8 +332,8 @@ proptest! {
             let mut body = request_body(api, version, &mut rng);
             mutate(&mut body, &mut rng);
             if let Ok(canonical) = check(api, version, Bytes::from(body)) {
-                let again = check(api, version, canonical.clone()).unwrap();
-                prop_assert_eq!(again.as_ptr(), canonical.as_ptr());
+                let rechecked = check(api, version, canonical.clone()).unwrap();
+                prop_assert_eq!(rechecked.as_ptr(), canonical.as_ptr());
             }
         }
     }

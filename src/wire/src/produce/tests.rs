@@ -22,7 +22,7 @@ fn versions() -> impl Iterator<Item = i16> {
 }
 
 /// Converts a request decoded by `kafka-protocol` to this crate's types.
-fn ours(version: i16, request: CodecRequest) -> ProduceRequest {
+fn from_codec_request(version: i16, request: CodecRequest) -> ProduceRequest {
     let topics = request.topic_data.into_iter().map(|topic| ProduceTopic {
         topic: topic_ref(version, topic.name, topic.topic_id),
         partitions: topic
@@ -51,7 +51,7 @@ fn topic_ref(version: i16, name: TopicName, id: Uuid) -> TopicRef {
 }
 
 fn by_codec(version: i16, mut body: Bytes) -> ProduceRequest {
-    ours(version, CodecRequest::decode(&mut body, version).unwrap())
+    from_codec_request(version, CodecRequest::decode(&mut body, version).unwrap())
 }
 
 #[test]
@@ -262,7 +262,7 @@ proptest! {
             match (ProduceRequest::decode(version, &body), prevalidate::check(ApiKey::Produce, version, body)) {
                 (Ok(request), Ok(canonical)) => prop_assert_eq!(request, by_codec(version, canonical)),
                 (Err(_), Err(_)) => {}
-                (ours, schema) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {schema:?}"),
+                (from_codec_request, schema) => prop_assert!(false, "version {version}: decoder returned {from_codec_request:?}, prevalidation {schema:?}"),
             }
         }
     }

@@ -20,7 +20,7 @@ fn full_group_rejects_new_members() {
     let (ids, generation) = harness.stable("g", 2);
     let (error, _) = harness.rejected_join(join("g", ""));
     assert_eq!(error, GroupError::GroupMaxSizeReached);
-    assert_eq!(harness.beat("g", generation, &ids[1]), Ok(()));
+    assert_eq!(harness.classic_heartbeat("g", generation, &ids[1]), Ok(()));
     // Pending member IDs alone can fill an empty group.
     harness.member_id("h");
     harness.member_id("h");
@@ -51,20 +51,20 @@ fn existing_members_rebalance_at_memory_limit() {
     let mut harness = Harness::without_initial_delay();
     let (ids, generation) = harness.stable("g", 2);
     // Leave no memory for new members, while existing members may still grow slightly.
-    harness.budget = harness.machine.bytes() * 8 / 7;
+    harness.budget = harness.coordinator.bytes() * 8 / 7;
     for group in ["g", "h"] {
         let (error, _) = harness.rejected_join(join(group, ""));
         assert!(matches!(error, GroupError::LimitReached(_)));
         assert_eq!(error.code(), 81);
     }
-    assert_eq!(harness.beat("g", generation, &ids[0]), Ok(()));
-    let again = |id: &str| JoinGroup {
+    assert_eq!(harness.classic_heartbeat("g", generation, &ids[0]), Ok(()));
+    let rejoin = |id: &str| JoinGroup {
         protocols: vec![("range".into(), Bytes::from(vec![0; 100]))],
         ..join("g", id)
     };
     let waiting: Vec<_> = ids
         .iter()
-        .map(|id| harness.send(Request::Join(again(id))))
+        .map(|id| harness.send(Request::Join(rejoin(id))))
         .collect();
     harness.advance(0);
     let joined: Vec<_> = waiting.into_iter().map(|to| harness.joined(to)).collect();
@@ -74,14 +74,17 @@ fn existing_members_rebalance_at_memory_limit() {
             .all(|joined| joined.generation == generation + 1)
     );
     // An assignment far above the budget is rejected and leaves the group unchanged.
-    let mut share = sync("g", generation + 1, &joined[0].leader, &[]);
-    share.assignments = vec![(ids[0].clone(), Bytes::from(vec![0; 100_000]))];
-    let reply = harness.call(Request::Sync(share));
+    let mut sync_request = sync("g", generation + 1, &joined[0].leader, &[]);
+    sync_request.assignments = vec![(ids[0].clone(), Bytes::from(vec![0; 100_000]))];
+    let reply = harness.call(Request::Sync(sync_request));
     assert!(matches!(
         reply,
         Reply::Synced(Err(GroupError::LimitReached(_)))
     ));
-    assert_eq!(harness.beat("g", generation + 1, &ids[1]), Ok(()));
+    assert_eq!(
+        harness.classic_heartbeat("g", generation + 1, &ids[1]),
+        Ok(())
+    );
 }
 
 #[test]
@@ -129,23 +132,23 @@ fn topic_names_are_charged_at_parsed_size_on_join() {
     };
     let (error, _) = harness.rejected_join(member("g", 1_000));
     assert!(matches!(error, GroupError::LimitReached(_)));
-    let before = harness.machine.bytes();
-    let waits = harness.send(Request::Join(member("g", 100)));
+    let before = harness.coordinator.bytes();
+    let waiting_join = harness.send(Request::Join(member("g", 100)));
     assert!(
-        harness.machine.bytes() > before + 100 * 64,
+        harness.coordinator.bytes() > before + 100 * 64,
         "topic names must be charged while the join waits"
     );
     harness.advance(0);
-    harness.joined(waits);
+    harness.joined(waiting_join);
     assert!(
-        harness.machine.bytes() > before + 100 * 64,
+        harness.coordinator.bytes() > before + 100 * 64,
         "topic names must stay charged after the join"
     );
-    assert!(harness.machine.bytes() < harness.budget);
+    assert!(harness.coordinator.bytes() < harness.budget);
 }
 
 /// Sends the JoinGroup requests and returns their successful replies.
-fn join_again(harness: &mut Harness, joins: Vec<JoinGroup>) -> Vec<crate::Joined> {
+fn rejoin_all(harness: &mut Harness, joins: Vec<JoinGroup>) -> Vec<crate::Joined> {
     let joins = joins.into_iter();
     let waiting: Vec<_> = joins
         .map(|join| harness.send(Request::Join(join)))
@@ -155,9 +158,13 @@ fn join_again(harness: &mut Harness, joins: Vec<JoinGroup>) -> Vec<crate::Joined
 }
 
 /// Sends the leader's SyncGroup with these assignments.
-fn assign(harness: &mut Harness, joined: &crate::Joined, shares: Vec<(Arc<str>, Bytes)>) -> Reply {
+fn assign(
+    harness: &mut Harness,
+    joined: &crate::Joined,
+    assignments: Vec<(Arc<str>, Bytes)>,
+) -> Reply {
     let mut all = sync("g", joined.generation, &joined.leader, &[]);
-    all.assignments = shares;
+    all.assignments = assignments;
     harness.call(Request::Sync(all))
 }
 
@@ -167,10 +174,10 @@ fn group_memory_stays_reserved_for_next_generation() {
     harness.commit(simple_commit("other", vec![to_commit("alpha", 0, 1)]));
     let (ids, _) = harness.stable("g", 3);
     // Exhaust the memory budget.
-    harness.budget = harness.machine.bytes();
+    harness.budget = harness.coordinator.bytes();
     harness.call(Request::Leave(leave("g", &ids[2], None)));
     assert_eq!(
-        harness.machine.bytes(),
+        harness.coordinator.bytes(),
         harness.budget,
         "the group's memory must stay reserved"
     );
@@ -181,34 +188,34 @@ fn group_memory_stays_reserved_for_next_generation() {
         matches!(results[..], [Err(GroupError::CommitLimitReached(_))]),
         "another group must not use the reservation: {results:?}"
     );
-    let joined = join_again(
+    let joined = rejoin_all(
         &mut harness,
         ids[..2].iter().map(|id| join("g", id)).collect(),
     );
     // Two members get assignments as large in total as those of the previous three.
-    let share = |id: &Arc<str>| (id.clone(), Bytes::from(vec![7; 3 * id.len() / 2]));
-    let shares = ids[..2].iter().map(share).collect();
-    let reply = assign(&mut harness, &joined[0], shares);
+    let assignment = |id: &Arc<str>| (id.clone(), Bytes::from(vec![7; 3 * id.len() / 2]));
+    let assignments = ids[..2].iter().map(assignment).collect();
+    let reply = assign(&mut harness, &joined[0], assignments);
     assert!(matches!(reply, Reply::Synced(Ok(_))), "{reply:?}");
     assert!(
-        harness.machine.bytes() < harness.budget,
+        harness.coordinator.bytes() < harness.budget,
         "the next generation is smaller"
     );
     // A rebalance that restarts midway needs no more memory than the previous one.
-    harness.budget = harness.machine.bytes();
-    let again = || ids[..2].iter().map(|id| join("g", id));
-    let leads = |joined: &[crate::Joined]| joined[0].clone();
+    harness.budget = harness.coordinator.bytes();
+    let rejoins = || ids[..2].iter().map(|id| join("g", id));
+    let leader = |joined: &[crate::Joined]| joined[0].clone();
     for _ in 0..2 {
-        let mut changed: Vec<JoinGroup> = again().collect();
+        let mut changed: Vec<JoinGroup> = rejoins().collect();
         changed[0].protocols = vec![("range".into(), subscription(&["omega"]))];
-        let joined = join_again(&mut harness, changed);
-        let joined = leads(&joined);
-        let back = join_again(&mut harness, again().collect());
-        assert_eq!(back[0].generation, joined.generation + 1);
-        let shares = ids[..2].iter().map(share).collect();
-        let reply = assign(&mut harness, &back[0], shares);
+        let joined = rejoin_all(&mut harness, changed);
+        let joined = leader(&joined);
+        let rejoined = rejoin_all(&mut harness, rejoins().collect());
+        assert_eq!(rejoined[0].generation, joined.generation + 1);
+        let assignments = ids[..2].iter().map(assignment).collect();
+        let reply = assign(&mut harness, &rejoined[0], assignments);
         assert!(matches!(reply, Reply::Synced(Ok(_))), "{reply:?}");
-        assert_eq!(harness.machine.bytes(), harness.budget);
+        assert_eq!(harness.coordinator.bytes(), harness.budget);
     }
 }
 
@@ -224,18 +231,18 @@ fn members_rejoin_after_restart_with_smaller_budget() {
     let mut harness = Harness::without_initial_delay();
     let ids: Vec<Arc<str>> = (0..2).map(|_| harness.member_id("g")).collect();
     let joins = |ids: &[Arc<str>]| ids.iter().map(|id| two(id)).collect::<Vec<_>>();
-    let joined = join_again(&mut harness, joins(&ids));
-    let share = |id: &Arc<str>| (id.clone(), Bytes::from(vec![7; 100]));
-    let shares = || ids.iter().map(share).collect::<Vec<_>>();
-    let reply = assign(&mut harness, &joined[0], shares());
+    let joined = rejoin_all(&mut harness, joins(&ids));
+    let assignment = |id: &Arc<str>| (id.clone(), Bytes::from(vec![7; 100]));
+    let assignments = || ids.iter().map(assignment).collect::<Vec<_>>();
+    let reply = assign(&mut harness, &joined[0], assignments());
     assert!(matches!(reply, Reply::Synced(Ok(_))), "{reply:?}");
     harness.restart(harness.log.len());
-    harness.budget = harness.machine.bytes() / 2;
+    harness.budget = harness.coordinator.bytes() / 2;
     let (error, _) = harness.rejected_join(join("g", ""));
     assert!(matches!(error, GroupError::LimitReached(_)));
     for _ in 0..3 {
-        let joined = join_again(&mut harness, joins(&ids));
-        let reply = assign(&mut harness, &joined[0], shares());
+        let joined = rejoin_all(&mut harness, joins(&ids));
+        let reply = assign(&mut harness, &joined[0], assignments());
         assert!(matches!(reply, Reply::Synced(Ok(_))), "{reply:?}");
     }
 }

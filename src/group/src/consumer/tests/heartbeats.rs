@@ -10,42 +10,42 @@ fn stable(members: u64) -> (Harness, crate::GroupCoordinatorShard, i32) {
         partitions: members as i32,
     };
     harness.topics.0.insert("wide".into(), wide);
-    let mut machine = crate::GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
-    let mut beat = |request| {
+    let mut coordinator = crate::GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
+    let mut heartbeat = |request| {
         let inputs = harness.inputs();
         let request = Request::ConsumerHeartbeat(request);
-        let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(0), request);
+        let outcome = coordinator.handle(&inputs, &harness.topics, ReplyTo(0), request);
         match outcome.replies.into_iter().next() {
             Some((_, Reply::ConsumerHeartbeat(Ok(reply)))) => reply,
             other => panic!("unexpected reply to a heartbeat: {other:?}"),
         }
     };
     let mut replies: Vec<_> = (0..members)
-        .map(|at| beat(joining(&format!("m{at}"), &["wide"])))
+        .map(|at| heartbeat(joining(&format!("m{at}"), &["wide"])))
         .collect();
     // Each member acknowledges its assignment until all have reached the group epoch.
     for _ in 0..3 {
         for reply in &mut replies {
-            let says = ConsumerHeartbeat {
+            let full_request = ConsumerHeartbeat {
                 owned: reply.assignment.clone(),
                 ..request(&reply.member, reply.member_epoch)
             };
-            let next = beat(says);
+            let next = heartbeat(full_request);
             reply.member_epoch = next.member_epoch;
             reply.assignment = next.assignment.or_else(|| reply.assignment.take());
         }
     }
     let epoch = replies[0].member_epoch;
     assert!(replies.iter().all(|reply| reply.member_epoch == epoch));
-    (harness, machine, epoch)
+    (harness, coordinator, epoch)
 }
 
 fn allocated(members: u64) -> allocation_counter::AllocationInfo {
-    let (mut harness, mut machine, epoch) = stable(members);
-    let beat = Request::ConsumerHeartbeat(request("m1", epoch));
+    let (mut harness, mut coordinator, epoch) = stable(members);
+    let heartbeat_request = Request::ConsumerHeartbeat(request("m1", epoch));
     let inputs = harness.inputs();
     allocation_counter::measure(|| {
-        let outcome = machine.handle(&inputs, &harness.topics, ReplyTo(1), beat);
+        let outcome = coordinator.handle(&inputs, &harness.topics, ReplyTo(1), heartbeat_request);
         assert!(outcome.records.is_empty());
     })
 }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::testing::{Harness, join};
 use crate::{ConsumerHeartbeat, GroupError, Reply, Request};
 
-fn beat(
+fn heartbeat(
     harness: &mut Harness,
     group: &str,
     member: &str,
@@ -38,7 +38,7 @@ fn beat(
     }
 }
 
-fn reads(topics: &[&str]) -> impl FnOnce(&mut ConsumerHeartbeat) {
+fn subscribe_to(topics: &[&str]) -> impl FnOnce(&mut ConsumerHeartbeat) {
     let names = topics.iter().map(|name| Arc::from(*name)).collect();
     |request| request.topic_names = Some(names)
 }
@@ -46,21 +46,27 @@ fn reads(topics: &[&str]) -> impl FnOnce(&mut ConsumerHeartbeat) {
 #[test]
 fn memory_limit_rejects_new_members_and_keeps_existing_ones() {
     let mut harness = Harness::without_initial_delay();
-    assert_eq!(beat(&mut harness, "g", "m", 0, reads(&["alpha"])), Ok(1));
-    harness.budget = harness.machine.bytes() * 8 / 7 + 100;
+    assert_eq!(
+        heartbeat(&mut harness, "g", "m", 0, subscribe_to(&["alpha"])),
+        Ok(1)
+    );
+    harness.budget = harness.coordinator.bytes() * 8 / 7 + 100;
     for (group, member) in [("g", "n"), ("h", "m")] {
-        let rejected = beat(&mut harness, group, member, 0, reads(&["alpha"]));
+        let rejected = heartbeat(&mut harness, group, member, 0, subscribe_to(&["alpha"]));
         let error = rejected.unwrap_err();
         assert!(matches!(error, GroupError::LimitReached(_)));
         assert_eq!(error.code(), 81);
     }
-    assert_eq!(beat(&mut harness, "g", "m", 1, |_| {}), Ok(1));
+    assert_eq!(heartbeat(&mut harness, "g", "m", 1, |_| {}), Ok(1));
     let longer = vec![Arc::from("x".repeat(5_000))];
-    let rejected = beat(&mut harness, "g", "m", 1, |it| {
+    let rejected = heartbeat(&mut harness, "g", "m", 1, |it| {
         it.topic_names = Some(longer)
     });
     assert!(matches!(rejected, Err(GroupError::LimitReached(_))));
-    assert_eq!(beat(&mut harness, "g", "m", 1, reads(&["alpha"])), Ok(1));
+    assert_eq!(
+        heartbeat(&mut harness, "g", "m", 1, subscribe_to(&["alpha"])),
+        Ok(1)
+    );
 }
 
 #[test]
@@ -74,20 +80,26 @@ fn partition_memory_is_checked_before_subscribing() {
             .0
             .insert(name.into(), TopicInfo { id, partitions });
     }
-    assert_eq!(beat(&mut harness, "g", "m", 0, reads(&["wide"])), Ok(1));
-    assert!(harness.machine.bytes() > 10_000 * 100);
-    harness.budget = harness.machine.bytes() + 500_000;
+    assert_eq!(
+        heartbeat(&mut harness, "g", "m", 0, subscribe_to(&["wide"])),
+        Ok(1)
+    );
+    assert!(harness.coordinator.bytes() > 10_000 * 100);
+    harness.budget = harness.coordinator.bytes() + 500_000;
     // Another subscriber of the same topic needs no more memory for partitions.
-    assert_eq!(beat(&mut harness, "g", "n", 0, reads(&["wide"])), Ok(2));
-    let taken = harness.machine.bytes();
+    assert_eq!(
+        heartbeat(&mut harness, "g", "n", 0, subscribe_to(&["wide"])),
+        Ok(2)
+    );
+    let used_bytes = harness.coordinator.bytes();
     for (group, member) in [("g", "o"), ("h", "m")] {
-        let rejected = beat(&mut harness, group, member, 0, reads(&["wider"]));
+        let rejected = heartbeat(&mut harness, group, member, 0, subscribe_to(&["wider"]));
         assert!(matches!(rejected, Err(GroupError::LimitReached(_))));
         let regex = |it: &mut ConsumerHeartbeat| it.topic_regex = Some("wid.+".into());
-        let rejected = beat(&mut harness, group, member, 0, regex);
+        let rejected = heartbeat(&mut harness, group, member, 0, regex);
         assert!(matches!(rejected, Err(GroupError::LimitReached(_))));
     }
-    assert_eq!(harness.machine.bytes(), taken);
+    assert_eq!(harness.coordinator.bytes(), used_bytes);
 }
 
 #[test]
@@ -101,36 +113,36 @@ fn new_partitions_are_assigned_once_memory_is_available() {
             .insert(name.into(), TopicInfo { id, partitions });
     };
     add(&mut harness, "wide", 7, 10);
-    let names = reads(&["wide", "later"]);
-    assert_eq!(beat(&mut harness, "g", "m", 0, names), Ok(1));
+    let names = subscribe_to(&["wide", "later"]);
+    assert_eq!(heartbeat(&mut harness, "g", "m", 0, names), Ok(1));
     let regex = |it: &mut ConsumerHeartbeat| it.topic_regex = Some("wi.+|more.*".into());
-    assert_eq!(beat(&mut harness, "h", "m", 0, regex), Ok(1));
-    harness.budget = harness.machine.bytes() + 20_000;
+    assert_eq!(heartbeat(&mut harness, "h", "m", 0, regex), Ok(1));
+    harness.budget = harness.coordinator.bytes() + 20_000;
     add(&mut harness, "later", 8, 10_000);
     add(&mut harness, "more", 9, 10_000);
-    let taken = harness.machine.bytes();
+    let used_bytes = harness.coordinator.bytes();
     for group in ["g", "h"] {
         assert_eq!(
-            beat(&mut harness, group, "m", 1, |_| {}),
+            heartbeat(&mut harness, group, "m", 1, |_| {}),
             Ok(1),
             "the group must keep its epoch"
         );
     }
-    assert_eq!(harness.machine.bytes(), taken);
+    assert_eq!(harness.coordinator.bytes(), used_bytes);
     // Replacing the member reassigns the existing partitions without adding the new ones.
-    assert_eq!(beat(&mut harness, "g", "m", -1, |_| {}), Ok(-1));
-    let again = beat(&mut harness, "g", "n", 0, reads(&["wide"]));
-    assert_eq!(again, Ok(3));
-    assert!(harness.machine.bytes() < taken + 10_000);
+    assert_eq!(heartbeat(&mut harness, "g", "m", -1, |_| {}), Ok(-1));
+    let retried = heartbeat(&mut harness, "g", "n", 0, subscribe_to(&["wide"]));
+    assert_eq!(retried, Ok(3));
+    assert!(harness.coordinator.bytes() < used_bytes + 10_000);
     harness.budget = u64::MAX;
-    assert_eq!(beat(&mut harness, "h", "m", 1, |_| {}), Ok(2));
-    assert!(harness.machine.bytes() > taken + 10_000 * 100);
+    assert_eq!(heartbeat(&mut harness, "h", "m", 1, |_| {}), Ok(2));
+    assert!(harness.coordinator.bytes() > used_bytes + 10_000 * 100);
 }
 
 #[test]
 fn rejects_subscription_with_too_many_topics() {
     let mut harness = Harness::without_initial_delay();
     let names: Vec<Arc<str>> = (0..100_001).map(|at| at.to_string().into()).collect();
-    let rejected = beat(&mut harness, "g", "m", 0, |it| it.topic_names = Some(names));
+    let rejected = heartbeat(&mut harness, "g", "m", 0, |it| it.topic_names = Some(names));
     assert!(matches!(rejected, Err(GroupError::InvalidRequest(_))));
 }

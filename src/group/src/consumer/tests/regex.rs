@@ -90,7 +90,7 @@ fn denied_topic_is_revoked_even_without_memory_for_new_matches() {
             partitions: 10_000,
         },
     );
-    harness.budget = harness.machine.bytes() + 20_000;
+    harness.budget = harness.coordinator.bytes() + 20_000;
     let reply = harness
         .heartbeat(scoped(request("a", 1), "x", &["wide"], 3))
         .unwrap();

@@ -37,7 +37,7 @@ fn static_member_upgrades_and_downgrades_its_group() {
     };
     assert_eq!(harness.commit(commit), [Ok(())]);
     // The instance rejoins with the consumer protocol and keeps its partitions.
-    let new = of_instance(joining("n", &["alpha"]), "i");
+    let new = with_instance_id(joining("n", &["alpha"]), "i");
     let reply = harness.heartbeat(new).unwrap();
     assert_eq!(reply.assignment, alpha(&[0, 1, 2, 3]));
     assert_eq!(harness.kind(), "consumer");
@@ -67,7 +67,7 @@ fn static_member_upgrades_and_downgrades_its_group() {
         other => panic!("expected a successful SyncGroup reply, got {other:?}"),
     }
     assert_eq!(harness.offset("g", "alpha", 1), 9);
-    let fenced = harness.heartbeat(of_instance(request_of_new(joined.generation), "i"));
+    let fenced = harness.heartbeat(with_instance_id(new_member_request(joined.generation), "i"));
     assert_eq!(
         fenced.unwrap_err().code(),
         69,
@@ -75,7 +75,7 @@ fn static_member_upgrades_and_downgrades_its_group() {
     );
 }
 
-fn request_of_new(epoch: i32) -> ConsumerHeartbeat {
+fn new_member_request(epoch: i32) -> ConsumerHeartbeat {
     request("n", epoch)
 }
 
@@ -83,7 +83,7 @@ fn request_of_new(epoch: i32) -> ConsumerHeartbeat {
 fn classic_static_rejoin_does_not_downgrade_mixed_group() {
     let mut harness = Harness::without_initial_delay();
     harness
-        .heartbeat(of_instance(joining("n", &["alpha"]), "i"))
+        .heartbeat(with_instance_id(joining("n", &["alpha"]), "i"))
         .unwrap();
     harness.heartbeat(joining("m", &["alpha"])).unwrap();
     let epoch = harness.description().group_epoch;

@@ -27,7 +27,7 @@ fn commit_pending(harness: &mut Harness, group: &str, offset: i64) -> Vec<Record
     };
     let (inputs, request) = (harness.inputs(), Request::Commit(commit));
     harness
-        .machine
+        .coordinator
         .handle(&inputs, &harness.topics, ReplyTo(0), request)
         .records
 }
@@ -42,7 +42,7 @@ fn fetch(harness: &mut Harness) -> i64 {
     });
     let inputs = harness.inputs();
     let outcome = harness
-        .machine
+        .coordinator
         .handle(&inputs, &harness.topics, ReplyTo(0), request);
     let Reply::Fetched(Ok(fetched)) = &outcome.replies[0].1 else {
         panic!("{outcome:?}");
@@ -79,7 +79,7 @@ fn stale_pending_offset_is_invisible_before_the_scan() {
     commit_pending(&mut harness, "g", 3);
     recreate_alpha(&mut harness);
     assert_eq!(fetch(&mut harness), -1);
-    harness.machine.replay_txn_marker(PRODUCER_ID, true);
+    harness.coordinator.replay_txn_marker(PRODUCER_ID, true);
     assert_eq!(fetch(&mut harness), -1);
 }
 
@@ -91,21 +91,21 @@ fn scan_does_not_erase_a_pending_offset_of_the_new_topic() {
     let pending = commit_pending(&mut harness, "g", 1);
     let inputs = harness.inputs();
     let scanned = harness
-        .machine
+        .coordinator
         .topics_deleted(&inputs, &harness.topics)
         .records;
 
-    harness.machine = GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
+    harness.coordinator = GroupCoordinatorShard::new(Arc::new(GroupConfig::default()));
     for (records, producer_id) in [
         (&harness.log, None),
         (&pending, Some(PRODUCER_ID)),
         (&scanned, None),
     ] {
         for record in records {
-            harness.machine.replay(record, producer_id).unwrap();
+            harness.coordinator.replay(record, producer_id).unwrap();
         }
     }
-    harness.machine.replay_txn_marker(PRODUCER_ID, true);
+    harness.coordinator.replay_txn_marker(PRODUCER_ID, true);
     assert_eq!(fetch(&mut harness), 1);
 }
 
@@ -118,11 +118,11 @@ fn pending_offsets_are_removed_in_slices() {
     recreate_alpha(&mut harness);
     let inputs = harness.inputs();
     let tombstones = [
-        harness.machine.topics_deleted(&inputs, &harness.topics),
-        harness.machine.tick(&inputs, &harness.topics),
-        harness.machine.tick(&inputs, &harness.topics),
+        harness.coordinator.topics_deleted(&inputs, &harness.topics),
+        harness.coordinator.tick(&inputs, &harness.topics),
+        harness.coordinator.tick(&inputs, &harness.topics),
     ];
     assert_eq!(tombstones.map(|it| it.records.len()), [1_000, 1_000, 500]);
-    assert_eq!(harness.machine.bytes(), 0);
-    harness.machine.check_invariants();
+    assert_eq!(harness.coordinator.bytes(), 0);
+    harness.coordinator.check_invariants();
 }

@@ -30,10 +30,10 @@ fn assert_bounded(bytes: Vec<u8>, decode: impl FnOnce(&Bytes) -> Result<(), Wire
 
 #[test]
 fn every_version_of_every_api_has_a_schema() {
-    let of_api = |api: &ApiKey| api.response_codec().versions.zip(std::iter::repeat(*api));
+    let api_rows = |api: &ApiKey| api.response_codec().versions.zip(std::iter::repeat(*api));
     let expected = ApiKey::ALL
         .iter()
-        .flat_map(of_api)
+        .flat_map(api_rows)
         .map(|(version, api)| (api, version));
     assert!(RESPONSE_SCHEMAS.rows().eq(expected));
 }
