@@ -2,22 +2,32 @@
 
 use crate::BrokerError;
 use crate::broker::{Broker, BrokerShard};
-use crate::config::{
-    ConfigChange, ConfigEntry, ConfigOutcome, ConfigQuery, ConfigResource, ConfigSource, Listing,
-    ResourceKind, broker_entries, topic_entries,
-};
+use crate::controller_service::new_topic_id;
 use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
-use crate::metadata::{
-    Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, CreatedTopic, DeletedTopic,
-    TopicKey, broker_scope, check_topic_name, new_topic_id, unexpected_broker_id, unknown_resource,
-};
 use crate::routing::Routing;
 use crate::shadow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_metadata::config::{
+    ConfigChange, ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, Listing, ResourceKind,
+    broker_entries, topic_entries,
+};
+use tailwater_metadata::request::{
+    AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
+    ItemResults,
+};
+use tailwater_metadata::{
+    CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, MetadataError, TopicKey,
+    broker_scope, check_topic_name, unexpected_broker_id, unknown_resource,
+};
 use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
+
+/// The result of CreateTopics for one topic name.
+pub type CreateTopicOutcome = (String, Result<CreatedTopic, BrokerError>);
+/// The result of a configuration change for one resource.
+pub type ConfigOutcome = (ConfigResource, Result<(), BrokerError>);
 
 impl Broker {
     /// Returns whether any client quota is configured.
@@ -36,11 +46,23 @@ async fn within<T>(
         .unwrap_or(Err(BrokerError::RequestTimedOut))
 }
 
-/// Returns `error` as the result for every key of a request that failed as a whole.
-fn all_failed<K, T>(keys: BTreeSet<K>, error: BrokerError) -> Vec<(K, Result<T, BrokerError>)> {
-    keys.into_iter()
-        .map(|key| (key, Err(error.clone())))
-        .collect()
+/// Converts the controller's per-item results. If the request failed as a whole, each of `keys` gets that error.
+async fn item_results<K, T>(
+    keys: BTreeSet<K>,
+    response: Result<ItemResults<K, T>, BrokerError>,
+) -> Vec<(K, Result<T, BrokerError>)> {
+    match response {
+        Ok(results) => {
+            let results = results
+                .into_iter()
+                .map(|(key, result)| (key, result.map_err(BrokerError::from)));
+            results.collect_yielding().await
+        }
+        Err(error) => keys
+            .into_iter()
+            .map(|key| (key, Err(error.clone())))
+            .collect(),
+    }
 }
 
 pub(crate) async fn create_topics(
@@ -51,16 +73,12 @@ pub(crate) async fn create_topics(
 ) -> Vec<CreateTopicOutcome> {
     let names = topics.iter().map(|topic| topic.name.clone());
     let names: BTreeSet<String> = names.collect_yielding().await;
-    let ids = topics.iter().map(|_| new_topic_id());
-    let mut ids: Vec<_> = ids.collect_yielding().await;
-    let nested = |topic: &CreateTopic| topic.configs.len() + topic.assignments.len();
-    let items = topics.len() + topics.iter().map(nested).sum::<usize>();
-    let decide = move |it: &mut Controller| {
-        let mut fresh_id = || ids.pop().expect("there is an id for each topic");
-        it.create_topics(&topics, validate_only, &mut fresh_id)
+    let topics = topics.into_iter().map(|topic| (topic, new_topic_id()));
+    let request = CreateTopicsRequest {
+        topics: topics.collect_yielding().await,
+        validate_only,
     };
-    let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
-    outcomes.unwrap_or_else(|error| all_failed(names, error))
+    item_results(names, within(wait_max, broker.control(request)).await).await
 }
 
 /// The timeout for topic auto-creation during a Metadata request.
@@ -81,13 +99,16 @@ impl Broker {
         for name in &names {
             work.spend(1).await;
             if let Err(error) = check_topic_name(name) {
-                rejected.insert(name.to_string(), error);
+                rejected.insert(name.to_string(), error.into());
             } else if !enabled {
-                rejected.insert(name.to_string(), BrokerError::UnknownTopicOrPartition);
+                rejected.insert(
+                    name.to_string(),
+                    MetadataError::UnknownTopicOrPartition.into(),
+                );
             } else if seen.insert(name) {
-                let own = INTERNAL_TOPICS.iter().find(|own| *own.name == **name);
-                topics.push(match own {
-                    Some(own) => internal_topic(own, &broker.settings()),
+                let internal = INTERNAL_TOPICS.iter().find(|topic| *topic.name == **name);
+                topics.push(match internal {
+                    Some(internal) => internal_topic(internal, &broker.settings()),
                     None => CreateTopic {
                         name: name.to_string(),
                         num_partitions: -1,
@@ -104,7 +125,7 @@ impl Broker {
                 work.spend(1).await;
                 match outcome {
                     // Another client may have created the topic concurrently.
-                    Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
+                    Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
                     Err(error) => {
                         rejected.insert(name, error);
                     }
@@ -124,16 +145,23 @@ impl Broker {
         &self,
         keys: Vec<TopicKey>,
         wait_max: Duration,
-    ) -> Vec<DeletedTopic> {
+    ) -> Vec<DeletedTopic<BrokerError>> {
         let broker = &self.inner;
         let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
-        let items = keys.len();
-        let decide = move |it: &mut Controller| it.delete_topics(&keys);
-        let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
-        outcomes.unwrap_or_else(|error| {
-            let failed = |key| DeletedTopic::from_key(key, Err(error.clone()));
-            requested.into_iter().map(failed).collect()
-        })
+        let request = DeleteTopicsRequest { topics: keys };
+        match within(wait_max, broker.control(request)).await {
+            Ok(deleted) => {
+                deleted
+                    .into_iter()
+                    .map(DeletedTopic::err_into)
+                    .collect_yielding()
+                    .await
+            }
+            Err(error) => {
+                let failed = |key| DeletedTopic::from_key(key, Err(error.clone()));
+                requested.into_iter().map(failed).collect()
+            }
+        }
     }
 
     /// Adds partitions to topics. A name that is repeated in the request gets one result.
@@ -146,10 +174,11 @@ impl Broker {
         let broker = &self.inner;
         let names = topics.iter().map(|topic| topic.name.clone());
         let names: BTreeSet<String> = names.collect_yielding().await;
-        let items = topics.len();
-        let decide = move |it: &mut Controller| it.create_partitions(&topics, validate_only);
-        let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
-        outcomes.unwrap_or_else(|error| all_failed(names, error))
+        let request = CreatePartitionsRequest {
+            topics,
+            validate_only,
+        };
+        item_results(names, within(wait_max, broker.control(request)).await).await
     }
 
     /// Returns all configuration entries of a topic that was just created or validated.
@@ -190,9 +219,8 @@ pub(crate) async fn alter_configs(
 ) -> Vec<ConfigOutcome> {
     let image = broker.image();
     let (mut outcomes, mut others) = (Vec::new(), Vec::new());
-    let (mut items, mut work) = (0, YieldBudget::default());
+    let mut work = YieldBudget::default();
     for change in changes {
-        items += 1 + change.alteration.values().len();
         work.spend(1).await;
         match shadow::to_promote(&image, &change) {
             Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
@@ -202,9 +230,11 @@ pub(crate) async fn alter_configs(
     }
     let resources = others.iter().map(|one| one.resource.clone());
     let resources = resources.collect_yielding().await;
-    let altered = broker.control_batch(items, move |it| it.alter_configs(&others, validate_only));
-    let altered = altered.await;
-    outcomes.extend(altered.unwrap_or_else(|error| all_failed(resources, error)));
+    let request = AlterConfigsRequest {
+        changes: others,
+        validate_only,
+    };
+    outcomes.extend(item_results(resources, broker.control(request).await).await);
     outcomes
 }
 
@@ -223,7 +253,7 @@ fn entries_of(
             check_topic_name(&resource.name)?;
             let topic = image
                 .topic(&resource.name)
-                .ok_or(BrokerError::UnknownTopicOrPartition)?;
+                .ok_or(MetadataError::UnknownTopicOrPartition)?;
             let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
             entries.extend(shadow::source_entry(topic, listing));
             Ok(entries)
@@ -236,7 +266,7 @@ fn entries_of(
                 Err(_) => Ok(entries),
             }
         }
-        ResourceKind::Other(number) => Err(unknown_resource(number)),
+        ResourceKind::Other(number) => Err(unknown_resource(number).into()),
     }
 }
 
@@ -248,9 +278,9 @@ fn of_node(
     id: i32,
     mut entries: Vec<ConfigEntry>,
 ) -> Result<Vec<ConfigEntry>, BrokerError> {
-    let own = broker.nodes.id(broker.shard);
-    if routing == Routing::LocalOnly && id != own {
-        return Err(unexpected_broker_id(&own.to_string(), &id.to_string()));
+    let local_id = broker.nodes.id(broker.shard);
+    if routing == Routing::LocalOnly && id != local_id {
+        return Err(unexpected_broker_id(&local_id.to_string(), &id.to_string()).into());
     }
     for (name, value) in broker.nodes.configs(id) {
         for entry in entries.iter_mut().filter(|entry| entry.name == *name) {

@@ -4,12 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_group::GroupCoordinatorShard;
+use tailwater_metadata::{MetadataRecord, Topic};
 use tailwater_shards::{YieldBudget, wall_clock_ms};
 use tailwater_storage::{LogConfig, TopicPartition, owner};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
-use crate::metadata::{MetadataDelta, MetadataRecord, Topic};
+use crate::controller_service::MetadataDelta;
 use crate::partition::{Partition, log_config};
 use crate::{BrokerError, coordinator};
 
@@ -104,7 +105,7 @@ impl BrokerShard {
         // A shadow (mirrored) partition uses the source cluster's leader epoch instead of starting its own.
         let epoch = match topic.followed() {
             Some(_) => -1,
-            None => self.leader_epoch(topic, tp.partition),
+            None => self.partition_state(topic, tp.partition).leader_epoch,
         };
         let opened = self.storage.open_log(tp, Rc::clone(config), epoch);
         let log = opened.map_err(|error| BrokerError::Storage {

@@ -1,31 +1,32 @@
 //! The per-shard broker: its state and its public entry points.
 
-use crate::config::{BrokerSettings, ConfigChange, ConfigOutcome};
+use crate::controller_service::ControllerService;
 use crate::coordinator::{self, CoordinatorKind, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches, ResponseMemory, ResponseReservation};
-use crate::metadata::{
-    Controller, ControllerService, CreateTopic, CreateTopicOutcome, MetadataImage, MetadataState,
-    Topic, TopicTarget,
-};
-use crate::nodes::Nodes;
 use crate::partition::PartitionStats;
 use crate::partition_table::PartitionTable;
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::{ProducerIds, allocate_producer_id};
 use crate::routing::Routing;
 use crate::{BrokerError, admin, fetch};
+use crate::{ConfigOutcome, CreateTopicOutcome};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::GroupCoordinatorShard;
+use tailwater_metadata::config::{BrokerSettings, ConfigChange};
+use tailwater_metadata::{
+    Controller, CreateTopic, MetadataImage, MetadataState, Nodes, PartitionState, Topic,
+    TopicTarget,
+};
 use tailwater_record::Workspace;
-use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Mesh, ShardId, UnattachedMesh};
-use tailwater_storage::{Generation, Storage, TopicPartition, owner};
+use tailwater_storage::{Generation, RecoveryTopicInfo, Storage, TopicPartition, owner};
 use tailwater_transaction::TransactionCoordinatorShard;
 use uuid::Uuid;
 
@@ -68,6 +69,15 @@ pub struct RecoveredMetadata {
     pub cluster_id: Uuid,
     /// The cluster metadata, replayed on top of the static settings.
     pub metadata: MetadataState,
+}
+
+/// Returns what storage recovery needs to know about the topics that exist in `metadata`.
+pub fn recovery_topics(metadata: &MetadataState) -> BTreeMap<Uuid, RecoveryTopicInfo> {
+    let info = |partitions| RecoveryTopicInfo { partitions };
+    let topics = metadata.image().topics();
+    topics
+        .map(|topic| (topic.id, info(topic.partitions)))
+        .collect()
 }
 
 /// Handle to one shard's broker; cheap to clone. Methods must be called on that shard. They forward work for other
@@ -205,9 +215,9 @@ impl Broker {
         found.map(|(_, shard)| shard)
     }
 
-    /// Returns the leader epoch of a partition.
-    pub fn leader_epoch(&self, topic: &Topic, partition: i32) -> i32 {
-        self.inner.leader_epoch(topic, partition)
+    /// Returns the leader, leader epoch, replicas and ISR of a partition. Does not allocate.
+    pub fn partition_state(&self, topic: &Topic, partition: i32) -> PartitionState {
+        self.inner.partition_state(topic, partition)
     }
 
     /// Creates an empty produce operation, to which the caller adds batches.
@@ -354,15 +364,9 @@ impl BrokerShard {
         self.is_stopping.get()
     }
 
-    pub(crate) fn leader_epoch(&self, topic: &Topic, partition: i32) -> i32 {
-        if let Some(origin) = &topic.origin {
-            return origin.leader_epoch(partition, self.generation.0);
-        }
-        if mutant::is(Mutant::EpochNotRaised) {
-            return 0;
-        }
-        let epoch = self.generation.0.saturating_sub(topic.created_generation);
-        i32::try_from(epoch).unwrap_or(i32::MAX)
+    pub(crate) fn partition_state(&self, topic: &Topic, partition: i32) -> PartitionState {
+        let owner = self.owner(TopicPartition::new(topic.id, partition));
+        PartitionState::unreplicated(topic, partition, self.generation.0, self.nodes.id(owner))
     }
 
     /// Unregisters the watches (requests to be notified of new records) that the fetch with watch set ID `set` has on

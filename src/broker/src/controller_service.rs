@@ -4,18 +4,18 @@
 //! change is durable and every shard has applied it. A caller that is cancelled or times out does not stop the change,
 //! because shard 0 always finishes a request that it has received.
 
-use super::controller::{Controller, Decision};
-use super::image::MetadataImage;
-use super::record::MetadataRecord;
 use crate::BrokerError;
 use crate::ack_waiter::{AckWaiter, RequiredOffset};
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_metadata::{
+    Controller, ControllerCall, ControllerRequest, ControllerResponse, Decision, MetadataImage,
+    MetadataRecord,
+};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Instant, ShardId, now, random_uuid, spawn_blocking};
@@ -24,61 +24,32 @@ use uuid::Uuid;
 /// The minimum interval between warnings that a batch size limit was clamped. Clients can trigger this warning at will.
 const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A closure to run on the controller. See [`BrokerShard::control`].
-struct ControllerRequest {
-    decide: Box<Decide>,
-    /// Whether the closure runs on a worker thread, because it could delay shard 0's other work.
-    is_large: bool,
-}
-
 /// The most items (topics, configuration entries, ACLs) in a request that is processed directly on shard 0. Larger
-/// requests go to a worker thread.
+/// requests go to a worker thread, because they could delay shard 0's other work.
 const INLINE_ITEMS_MAX: usize = 64;
 
-type Decide = dyn FnOnce(&mut Controller) -> Decision<Outcomes> + Send;
-
-/// The closure's result, or an error if its changes could not be made durable.
-type ControllerReply = Result<Outcomes, BrokerError>;
-type Outcomes = Box<dyn Any + Send>;
+/// The controller's response, or an error if its changes could not be made durable.
+type ControllerReply = Result<ControllerResponse, BrokerError>;
 
 impl BrokerShard {
-    /// Runs `decide` on the controller. Waits first if this shard has too many metadata changes in flight.
-    pub(crate) async fn control<T: Send + 'static>(
+    /// Sends a request to the controller. Waits first if this shard has too many metadata changes in flight.
+    pub(crate) async fn control<C: ControllerCall>(
         &self,
-        decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
-    ) -> Result<T, BrokerError> {
-        self.control_batch(1, decide).await
+        request: C,
+    ) -> Result<C::Response, BrokerError> {
+        let _permit = self.changes.acquire(1).await;
+        self.control_now(request).await
     }
 
-    /// Like [`Self::control`], for a request with `items` items. A large decision runs on a worker thread, so
-    /// `decide` must not use the shard's clock or random numbers.
-    pub(crate) async fn control_batch<T: Send + 'static>(
+    /// Like [`Self::control`], but bypasses the in-flight limit, for callers that limit their own requests.
+    pub(crate) async fn control_now<C: ControllerCall>(
         &self,
-        items: usize,
-        decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
-    ) -> Result<T, BrokerError> {
-        let _turn = self.changes.acquire(1).await;
-        self.control_now(items, decide).await
-    }
-
-    /// Like [`Self::control_batch`], but bypasses the in-flight limit, for callers that limit their own requests.
-    pub(crate) async fn control_now<T: Send + 'static>(
-        &self,
-        items: usize,
-        decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
-    ) -> Result<T, BrokerError> {
-        let request = ControllerRequest {
-            decide: Box::new(|controller| {
-                decide(controller).map(|outcomes| Box::new(outcomes) as Outcomes)
-            }),
-            is_large: items > INLINE_ITEMS_MAX,
-        };
+        request: C,
+    ) -> Result<C::Response, BrokerError> {
+        let request: ControllerRequest = request.into();
         let run = async move |broker: &Rc<BrokerShard>| control(broker, request).await;
         let reply = self.submit_to(ShardId(0), CallKind::Internal, run).await;
-        Ok(*reply
-            .await??
-            .downcast()
-            .expect("controller reply has the type that the request returns"))
+        Ok(C::extract_response(reply.await??).expect("controller response matches its request"))
     }
 }
 
@@ -118,17 +89,21 @@ async fn control(broker: &Rc<BrokerShard>, request: ControllerRequest) -> Contro
         .controller
         .as_ref()
         .expect("controller requests are sent to shard 0 only");
-    let _turn = service.turn.acquire(1).await;
+    let _permit = service.turn.acquire(1).await;
+    let is_large = request.has_more_items_than(
+        INLINE_ITEMS_MAX,
+        service.controller.borrow().state().image(),
+    );
     let decide = |controller: &mut Controller| {
-        let decision = (request.decide)(controller);
+        let decision = controller.handle(request);
         let entries: Vec<_> = decision
-            .changes
+            .records
             .iter()
             .map(MetadataRecord::encode)
             .collect();
         (decision, entries)
     };
-    let (Decision { outcomes, changes }, entries) = if request.is_large {
+    let (Decision { response, records }, entries) = if is_large {
         // The worker thread changes a copy of the controller. Meanwhile the permit blocks other changes, and
         // checkpoints see the old state until the copy replaces it.
         let mut copy = service.controller.borrow().clone();
@@ -143,15 +118,15 @@ async fn control(broker: &Rc<BrokerShard>, request: ControllerRequest) -> Contro
     for entry in entries {
         broker.storage.append_metadata(entry);
     }
-    warn_if_clamped(service, &changes);
-    if !changes.is_empty() {
+    warn_if_clamped(service, &records);
+    if !records.is_empty() {
         let required_offset = RequiredOffset::Metadata(broker.storage.metadata_end());
-        if !changes.iter().any(responds_early) {
+        if !records.iter().any(responds_early) {
             AckWaiter::durable(broker, required_offset).await?;
         }
-        publish(broker, service, changes).await;
+        publish(broker, service, records).await;
     }
-    Ok(outcomes)
+    Ok(response)
 }
 
 /// Logs one warning if the changes set a batch size limit above what storage can hold.
@@ -205,6 +180,7 @@ fn responds_early(change: &MetadataRecord) -> bool {
     })
 }
 
+/// Generates a random topic ID.
 pub(crate) fn new_topic_id() -> Uuid {
     Uuid::from_bytes(random_uuid())
 }

@@ -1,8 +1,7 @@
 //! The broker's error type and its mapping to Kafka error codes.
 
-use crate::error_code as code;
-use crate::metadata::SecurityError;
-use std::sync::Arc;
+use crate::ResponseBudget;
+use tailwater_metadata::{MetadataError, SecurityError, error_code as code};
 use tailwater_storage::{ReadError, StorageError};
 use tailwater_transaction::TransactionError;
 use uuid::Uuid;
@@ -12,58 +11,21 @@ use uuid::Uuid;
 /// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
-    /// The topic name or partition does not exist.
-    #[error("This server does not host this topic-partition.")]
-    UnknownTopicOrPartition,
-    /// The topic ID does not exist.
-    #[error("This server does not host this topic ID.")]
-    UnknownTopicId,
+    /// A metadata lookup or change failed, for example because the topic or partition does not exist.
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
     /// The topic with this ID was deleted, and another topic now has its name.
     #[error("The log's topic ID did not match the topic ID in the request.")]
     InconsistentTopicId,
-    /// The topic does not exist. Used where Kafka's message includes the name.
-    #[error("The topic '{0}' does not exist.")]
-    NoSuchTopic(String),
-    /// The topic name is invalid; the message says which rule it breaks.
-    #[error("{0}")]
-    InvalidTopic(String),
-    /// A topic with this name already exists.
-    #[error("Topic '{0}' already exists.")]
-    TopicAlreadyExists(String),
-    /// The partition count is invalid; the message says why.
-    #[error("{0}")]
-    InvalidPartitions(String),
-    /// The replication factor is invalid or needs more than one broker.
-    #[error("{0}")]
-    InvalidReplicationFactor(String),
-    /// The manual replica assignment is invalid or unsupported; the message says why.
-    #[error("{0}")]
-    InvalidReplicaAssignment(String),
-    /// A configuration key or value is invalid; the message names it.
-    #[error("{0}")]
-    InvalidConfig(String),
-    /// The request is malformed or inconsistent; the message says how.
-    #[error("{0}")]
-    InvalidRequest(String),
-    /// The request exceeds a limit of this broker; the message names it.
-    #[error("{0}")]
-    PolicyViolation(String),
-    /// The request would modify a shadow topic, which is a read-only mirror of a topic in another cluster.
-    #[error(
-        "Topic {topic} is a shadow of the cluster at {of}: write there, or stop mirroring with `tailwater shadow promote {topic}`."
-    )]
-    Shadowed {
-        /// The topic's name.
-        topic: Arc<str>,
-        /// The source cluster's bootstrap servers.
-        of: Arc<str>,
-    },
+    /// The request lists a partition more than once.
+    #[error("A partition appears more than once in the request.")]
+    DuplicatePartition,
+    /// The result does not fit in the request's [`ResponseBudget`].
+    #[error("{}", ResponseBudget::EXCEEDED)]
+    ResponseTooLarge,
     /// The API is known, but this version or use of it is unsupported.
     #[error("{0}")]
     UnsupportedVersion(String),
-    /// `delete.topic.enable` is false.
-    #[error("Topic deletion is disabled.")]
-    TopicDeletionDisabled,
     /// Another shard or broker leads the partition.
     #[error(
         "For requests intended only for the leader, this error indicates that the broker is not the current leader. For requests intended for any replica, this error indicates that the broker is not a replica of the topic partition."
@@ -197,9 +159,6 @@ pub enum BrokerError {
     /// The principal is not authorized for this cluster operation.
     #[error("Cluster authorization failed.")]
     ClusterDenied,
-    /// A change to ACLs, credentials, quotas or delegation tokens was rejected.
-    #[error(transparent)]
-    Security(#[from] SecurityError),
     /// The request's timeout elapsed.
     #[error("The request timed out.")]
     RequestTimedOut,
@@ -229,15 +188,6 @@ pub enum BrokerError {
     /// The fetch session was created with topic names and used with topic IDs, or vice versa.
     #[error("The fetch session encountered inconsistent topic ID usage.")]
     FetchSessionTopicId,
-    /// An internal error: a bug, or data that should be impossible.
-    #[error("The server experienced an unexpected error when processing the request.")]
-    Unexpected {
-        /// Details for the log; never sent to the client.
-        detail: String,
-    },
-    /// Stored metadata cannot be decoded. This aborts startup.
-    #[error("the stored metadata cannot be read: {0}")]
-    StoredMetadata(String),
     /// A topic that was expected to exist is not in the metadata.
     #[error("topic {0} is not in the metadata")]
     TopicGone(Uuid),
@@ -255,23 +205,14 @@ impl BrokerError {
     /// Returns the Kafka error code. The match is exhaustive so that every new variant must be mapped.
     pub fn code(&self) -> i16 {
         match self {
-            Self::UnknownTopicOrPartition | Self::NoSuchTopic(_) | Self::TopicGone(_) => {
-                code::UNKNOWN_TOPIC_OR_PARTITION
-            }
-            Self::UnknownTopicId => code::UNKNOWN_TOPIC_ID,
+            Self::Metadata(error) => error.code(),
+            Self::TopicGone(_) => code::UNKNOWN_TOPIC_OR_PARTITION,
             Self::TopicDenied => code::TOPIC_AUTHORIZATION_FAILED,
             Self::ClusterDenied => code::CLUSTER_AUTHORIZATION_FAILED,
             Self::InconsistentTopicId => code::INCONSISTENT_TOPIC_ID,
-            Self::InvalidTopic(_) => code::INVALID_TOPIC_EXCEPTION,
-            Self::TopicAlreadyExists(_) => code::TOPIC_ALREADY_EXISTS,
-            Self::InvalidPartitions(_) => code::INVALID_PARTITIONS,
-            Self::InvalidReplicationFactor(_) => code::INVALID_REPLICATION_FACTOR,
-            Self::InvalidReplicaAssignment(_) => code::INVALID_REPLICA_ASSIGNMENT,
-            Self::InvalidConfig(_) => code::INVALID_CONFIG,
-            Self::InvalidRequest(_) => code::INVALID_REQUEST,
-            Self::PolicyViolation(_) | Self::Shadowed { .. } => code::POLICY_VIOLATION,
+            Self::DuplicatePartition => code::INVALID_REQUEST,
+            Self::ResponseTooLarge => code::POLICY_VIOLATION,
             Self::UnsupportedVersion(_) => code::UNSUPPORTED_VERSION,
-            Self::TopicDeletionDisabled => code::TOPIC_DELETION_DISABLED,
             Self::NotLeaderOrFollower | Self::ShuttingDown => code::NOT_LEADER_OR_FOLLOWER,
             Self::FencedLeaderEpoch { .. } => code::FENCED_LEADER_EPOCH,
             Self::UnknownLeaderEpoch { .. } => code::UNKNOWN_LEADER_EPOCH,
@@ -287,7 +228,6 @@ impl BrokerError {
             Self::InvalidProducerEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
             Self::InvalidTxnState(_) => code::INVALID_TXN_STATE,
             Self::Transaction(error) => error.code(),
-            Self::Security(rejection) => rejection.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
             Self::NotVerified(_) => code::NOT_ENOUGH_REPLICAS,
             Self::TransactionCoordinatorFenced { .. } => code::TRANSACTION_COORDINATOR_FENCED,
@@ -297,7 +237,6 @@ impl BrokerError {
             Self::FetchSessionIdNotFound { .. } => code::FETCH_SESSION_ID_NOT_FOUND,
             Self::InvalidFetchSessionEpoch { .. } => code::INVALID_FETCH_SESSION_EPOCH,
             Self::FetchSessionTopicId => code::FETCH_SESSION_TOPIC_ID_ERROR,
-            Self::Unexpected { .. } | Self::StoredMetadata(_) => code::UNKNOWN_SERVER_ERROR,
         }
     }
 }
@@ -310,11 +249,17 @@ pub fn code_of<T>(result: &Result<T, BrokerError>) -> i16 {
     }
 }
 
+impl From<SecurityError> for BrokerError {
+    fn from(error: SecurityError) -> Self {
+        Self::Metadata(error.into())
+    }
+}
+
 /// Maps a storage error to the error that clients see.
 impl From<StorageError> for BrokerError {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::Dropped => Self::UnknownTopicOrPartition,
+            StorageError::Dropped => MetadataError::UnknownTopicOrPartition.into(),
             StorageError::ShuttingDown => Self::ShuttingDown,
             StorageError::Truncating => Self::NotLeaderOrFollower,
             StorageError::OutOfOrderAppend { .. } => Self::CorruptMessage(error.to_string()),
@@ -355,7 +300,7 @@ impl From<ReadError> for BrokerError {
                 log_start,
                 end,
             },
-            ReadError::Dropped => Self::UnknownTopicOrPartition,
+            ReadError::Dropped => MetadataError::UnknownTopicOrPartition.into(),
             ReadError::Truncated => Self::NotLeaderOrFollower,
             ReadError::Corrupt(_) | ReadError::Io { .. } => Self::Storage {
                 detail: error.to_string(),

@@ -7,6 +7,7 @@ use tailwater_coordinator::CoordinatorError;
 use tailwater_group::{
     GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply, Request,
 };
+use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::ResponseBudget;
@@ -14,7 +15,6 @@ use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
     CoordinatorKind, Coordinators, InternalTopic, call_all, call_each, call_one, call_parked,
 };
-use crate::metadata::OFFSETS_TOPIC;
 use crate::partition::Partition;
 
 /// A group coordinator's reply or error.

@@ -1,4 +1,4 @@
-//! The broker: partitions, producer state, topics and their configuration, and fetches.
+//! The broker: partitions, producer state, fetches, and the tasks that run the controller and the coordinators.
 //!
 //! Implements Kafka's semantics for produce, fetch, offsets and metadata on top of the `storage` logs and the
 //! cross-shard mesh. It is independent of the wire protocol, so gateways for other protocols can use it too: requests
@@ -13,16 +13,12 @@ mod ack_waiter;
 mod admin;
 mod apply_metadata;
 mod broker;
-mod codec;
-pub mod config;
+mod controller_service;
 mod coordinator;
 mod cross_shard;
 mod error;
-pub mod error_code;
 pub mod fetch;
 mod group;
-pub mod metadata;
-mod nodes;
 pub mod offsets;
 mod partition;
 mod partition_table;
@@ -31,19 +27,20 @@ mod producer_ids;
 mod producer_state;
 mod response_budget;
 mod routing;
+mod security;
 mod serve;
 mod shadow;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
 
+pub use admin::{ConfigOutcome, CreateTopicOutcome};
 pub use broker::{
     Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, broker_mesh,
+    recovery_topics,
 };
-pub use config::BrokerSettings;
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, code_of};
-pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use partition::{HighWatermark, LastStableOffset, PartitionStats, Truncation};
 pub use response_budget::ResponseBudget;
 pub use shadow::ShadowPartition;

@@ -14,9 +14,7 @@ mod follower;
 pub use follower::Truncation;
 
 use crate::BrokerError;
-use crate::config::TopicConfig;
 use crate::fetch::TailSnapshotCell;
-use crate::metadata::Topic;
 use crate::producer_state::{ProducerStates, TxnMarker};
 use bytes::Bytes;
 use std::cell::{Cell, OnceCell, Ref, RefCell, RefMut};
@@ -24,6 +22,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tailwater_metadata::config::TopicConfig;
+use tailwater_metadata::{MetadataError, Topic};
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{ReadyMarker, wall_clock_ms};
@@ -321,7 +321,11 @@ impl Partition {
         match self.service.get() {
             PartitionState::Open => {}
             PartitionState::Truncating => return Err(BrokerError::NotLeaderOrFollower),
-            PartitionState::Deleted => return Err(BrokerError::UnknownTopicOrPartition),
+            PartitionState::Deleted => {
+                return Err(BrokerError::Metadata(
+                    MetadataError::UnknownTopicOrPartition,
+                ));
+            }
             PartitionState::Stopping => return Err(BrokerError::ShuttingDown),
         }
         self.log.health().map_err(|corrupt| BrokerError::Storage {

@@ -5,6 +5,7 @@ use crate::partition::Partition;
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::rc::Rc;
+use tailwater_metadata::MetadataError;
 use tailwater_storage::TopicPartition;
 
 /// The partitions of one shard, by ID. The broker generates the IDs, so a fast non-cryptographic hasher is safe.
@@ -19,7 +20,9 @@ impl PartitionTable {
         self.partitions
             .get(&tp)
             .cloned()
-            .ok_or(BrokerError::UnknownTopicOrPartition)
+            .ok_or(BrokerError::Metadata(
+                MetadataError::UnknownTopicOrPartition,
+            ))
     }
 
     pub(crate) fn contains(&self, tp: TopicPartition) -> bool {

@@ -5,9 +5,10 @@
 
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::metadata::PRODUCER_ID_BLOCK;
 use std::cell::Cell;
 use std::rc::Rc;
+use tailwater_metadata::PRODUCER_ID_BLOCK;
+use tailwater_metadata::request::AllocateProducerIdsRequest;
 use tailwater_shards::sync::Semaphore;
 
 /// The unused part of a shard's producer ID block.
@@ -44,13 +45,11 @@ pub(crate) async fn allocate_producer_id(broker: &Rc<BrokerShard>) -> Result<i64
         if let Some(id) = ids.take() {
             return Ok(id);
         }
-        let _asking = ids.block_request.acquire(1).await;
+        let _permit = ids.block_request.acquire(1).await;
         if ids.next.get() < ids.end.get() {
             continue;
         }
-        let first = broker
-            .control_now(1, |controller| controller.grant_producer_ids())
-            .await??;
+        let first = broker.control_now(AllocateProducerIdsRequest).await??;
         ids.next.set(first);
         ids.end.set(first + PRODUCER_ID_BLOCK);
     }

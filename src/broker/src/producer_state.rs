@@ -21,11 +21,12 @@ mod replay;
 mod transactions;
 
 use crate::BrokerError;
-use crate::codec::{Decoder, Encoder};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, VecDeque};
+use tailwater_metadata::MetadataError;
+use tailwater_metadata::codec::{Decoder, Encoder};
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -347,8 +348,8 @@ impl ProducerStates {
         let mut from = Decoder::new(bytes);
         let version = from.u8()?;
         if version != VERSION && version != VERSION_PLAIN {
-            return Err(BrokerError::StoredMetadata(format!(
-                "unknown producer snapshot version {version}"
+            return Err(BrokerError::Metadata(MetadataError::StoredMetadata(
+                format!("unknown producer snapshot version {version}"),
             )));
         }
         let mut states = Self::default();

@@ -1,6 +1,8 @@
 //! Decides whether a request may be forwarded to other shards.
 
+use crate::BrokerError;
 use crate::broker::BrokerShard;
+use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
@@ -22,5 +24,25 @@ impl Routing {
     /// Like [`Routing::covers`], for the owner of a partition.
     pub(crate) fn covers_partition(self, broker: &BrokerShard, tp: TopicPartition) -> bool {
         self.covers(broker, broker.owner(tp))
+    }
+}
+
+/// Returns the topic, or an error if it is unknown, unauthorized or has no partition `index`.
+#[inline]
+pub(crate) fn topic_with_partition(
+    image: &MetadataImage,
+    topic: TopicTarget,
+    index: i32,
+) -> Result<&Topic, BrokerError> {
+    let id = match topic {
+        TopicTarget::Known(id) => id,
+        TopicTarget::UnknownName => return Err(MetadataError::UnknownTopicOrPartition.into()),
+        TopicTarget::UnknownId => return Err(MetadataError::UnknownTopicId.into()),
+        TopicTarget::Denied => return Err(BrokerError::TopicDenied),
+        TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
+    };
+    match image.topic_by_id(id) {
+        Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
+        _ => Err(MetadataError::UnknownTopicOrPartition.into()),
     }
 }

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use tailwater_broker::BrokerSettings;
-use tailwater_broker::metadata::MetadataState;
+use tailwater_broker::recovery_topics;
+use tailwater_metadata::MetadataState;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_shards as shards;
 use tailwater_storage::{MetadataReplay, VerifyReport, verify_known};
 
@@ -56,7 +57,7 @@ fn run(dir: &Path, wal_dir: Option<&Path>) -> Result<VerifyReport, String> {
                 let settings = Arc::new(BrokerSettings::default());
                 let snapshot = replay.snapshot.as_deref();
                 let state = MetadataState::replay(settings, snapshot, &replay.entries);
-                Ok(state.map_err(|error| error.to_string())?.recovery_topics())
+                Ok(recovery_topics(&state.map_err(|error| error.to_string())?))
             };
             let report = verify_known(&dir, wal_dir.as_deref(), known).await;
             sender

@@ -3,7 +3,7 @@
 use super::limits::config_usage;
 use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
-use crate::BrokerError;
+use crate::MetadataError;
 use crate::config::{BrokerSettings, TopicConfig};
 use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
@@ -47,10 +47,10 @@ impl Topic {
     }
 
     /// Fails if the topic is a shadow, which clients cannot modify.
-    pub(crate) fn check_writable(&self) -> Result<(), BrokerError> {
+    pub fn check_writable(&self) -> Result<(), MetadataError> {
         match self.shadow() {
             None => Ok(()),
-            Some(origin) => Err(BrokerError::Shadowed {
+            Some(origin) => Err(MetadataError::Shadowed {
                 topic: self.name.clone(),
                 of: origin.source.clone(),
             }),
@@ -80,21 +80,6 @@ pub struct MetadataImage {
 }
 
 impl MetadataImage {
-    /// Returns the topic, or an error if it is unknown, unauthorized or has no partition `index`.
-    pub(crate) fn topic_with(&self, topic: TopicTarget, index: i32) -> Result<&Topic, BrokerError> {
-        let id = match topic {
-            TopicTarget::Known(id) => id,
-            TopicTarget::UnknownName => return Err(BrokerError::UnknownTopicOrPartition),
-            TopicTarget::UnknownId => return Err(BrokerError::UnknownTopicId),
-            TopicTarget::Denied => return Err(BrokerError::TopicDenied),
-            TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
-        };
-        match self.topic_by_id(id) {
-            Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
-            _ => Err(BrokerError::UnknownTopicOrPartition),
-        }
-    }
-
     /// Creates an image without topics.
     pub fn new(settings: Arc<BrokerSettings>) -> Self {
         Self {

@@ -82,7 +82,7 @@ impl Nodes {
     }
 
     /// Returns the configuration values in which broker `id` differs from the process.
-    pub(crate) fn configs(&self, id: i32) -> &[(String, String)] {
+    pub fn configs(&self, id: i32) -> &[(String, String)] {
         let index = id.checked_sub(self.id(ShardId(0)));
         let index = index.and_then(|index| usize::try_from(index).ok());
         let configs = index.and_then(|index| self.shards.get(index));

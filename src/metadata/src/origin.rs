@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use crate::BrokerError;
+use crate::MetadataError;
 use crate::codec::{Decoder, Encoder};
 
 /// The topic configuration key that names a shadow's source. Deleting it promotes the topic.
@@ -108,7 +108,7 @@ impl Origin {
         }
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Arc<Self>, BrokerError> {
+    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Arc<Self>, MetadataError> {
         let (source, cluster_id, topic_id) =
             (from.text()?.into(), from.text()?.into(), from.uuid()?);
         let epochs = (0..from.count(4)?)
@@ -134,7 +134,7 @@ impl Origin {
                 }
             }
             other => {
-                return Err(BrokerError::StoredMetadata(format!(
+                return Err(MetadataError::StoredMetadata(format!(
                     "unknown shadow topic phase {other}"
                 )));
             }

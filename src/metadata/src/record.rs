@@ -2,7 +2,7 @@
 
 use super::Origin;
 use super::security::SecurityRecord;
-use crate::BrokerError;
+use crate::MetadataError;
 use crate::codec::{Decoder, Encoder};
 use crate::config::BrokerScope;
 use bytes::Bytes;
@@ -15,48 +15,77 @@ const VERSION: u8 = 1;
 
 /// One entry of the metadata log.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum MetadataRecord {
+pub enum MetadataRecord {
     /// Creates a topic.
     CreateTopic {
+        /// The topic's ID.
         id: Uuid,
+        /// The topic's name.
         name: Arc<str>,
+        /// The partition count.
         partitions: i32,
+        /// The generation (process run) in which the topic was created.
         created_generation: u64,
+        /// All of the topic's configuration overrides.
         overrides: BTreeMap<String, String>,
     },
     /// Deletes a topic.
-    DeleteTopic { id: Uuid },
+    DeleteTopic {
+        /// The topic's ID.
+        id: Uuid,
+    },
     /// Sets a topic's partition count.
-    SetPartitions { id: Uuid, partitions: i32 },
+    SetPartitions {
+        /// The topic's ID.
+        id: Uuid,
+        /// The partition count.
+        partitions: i32,
+    },
     /// Replaces a topic's configuration overrides.
     SetTopicOverrides {
+        /// The topic's ID.
         id: Uuid,
+        /// All of the topic's configuration overrides.
         overrides: BTreeMap<String, String>,
     },
     /// Replaces the dynamic broker configuration of a scope.
     SetBrokerValues {
+        /// The brokers that the values apply to.
         scope: BrokerScope,
+        /// All dynamic values of the scope.
         values: BTreeMap<String, String>,
     },
     /// Records that all producer IDs below `end` have been allocated.
-    GrantProducerIds { end: i64 },
+    GrantProducerIds {
+        /// The lowest producer ID that has not been allocated.
+        end: i64,
+    },
     /// Changes ACLs, credentials, quotas or delegation tokens.
     Secure(SecurityRecord),
     /// Creates a shadow topic, which mirrors a topic of another cluster.
     CreateShadow {
+        /// The topic's ID.
         id: Uuid,
+        /// The topic's name.
         name: Arc<str>,
+        /// All of the topic's configuration overrides.
         overrides: BTreeMap<String, String>,
+        /// The source topic and the mirroring state.
         origin: Arc<Origin>,
     },
     /// Sets a shadow topic's origin (its source topic and mirroring state). Adds partitions if the origin has leader
     /// epochs for more partitions than the topic has.
-    SetOrigin { id: Uuid, origin: Arc<Origin> },
+    SetOrigin {
+        /// The topic's ID.
+        id: Uuid,
+        /// The source topic and the mirroring state.
+        origin: Arc<Origin>,
+    },
 }
 
 impl MetadataRecord {
     /// Encodes the record for the metadata log.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut out = Encoder::default();
         out.u8(VERSION);
         match self {
@@ -123,11 +152,11 @@ impl MetadataRecord {
     }
 
     /// Decodes an entry of the metadata log.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BrokerError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Decoder::new(bytes);
         let version = from.u8()?;
         if version != VERSION {
-            return Err(BrokerError::StoredMetadata(format!(
+            return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata record version {version}"
             )));
         }
@@ -165,7 +194,7 @@ impl MetadataRecord {
                 origin: Origin::decode(&mut from)?,
             },
             other => {
-                return Err(BrokerError::StoredMetadata(format!(
+                return Err(MetadataError::StoredMetadata(format!(
                     "unknown metadata record type {other}"
                 )));
             }
@@ -182,11 +211,11 @@ fn scope_number(scope: BrokerScope) -> u8 {
     }
 }
 
-fn scope_of(number: u8) -> Result<BrokerScope, BrokerError> {
+fn scope_of(number: u8) -> Result<BrokerScope, MetadataError> {
     match number {
         0 => Ok(BrokerScope::AllBrokers),
         1 => Ok(BrokerScope::ThisBroker),
-        other => Err(BrokerError::StoredMetadata(format!(
+        other => Err(MetadataError::StoredMetadata(format!(
             "unknown broker config scope {other}"
         ))),
     }

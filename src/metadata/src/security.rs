@@ -12,7 +12,7 @@ use tailwater_security::{
 };
 
 use super::limits::{Usage, acl_bytes, credential_bytes, entity_bytes};
-use crate::BrokerError;
+use crate::MetadataError;
 use crate::codec::{Decoder, Encoder};
 
 /// A credential's owner and mechanism.
@@ -67,7 +67,7 @@ impl Default for Security {
 
 /// A metadata record that changes security metadata.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum SecurityRecord {
+pub enum SecurityRecord {
     /// Adds ACLs.
     AddAcls(Vec<Acl>),
     /// Removes ACLs.
@@ -289,7 +289,7 @@ impl SecurityRecord {
         }
     }
 
-    pub(crate) fn decode(from: &mut Decoder<'_>) -> Result<Self, BrokerError> {
+    pub(crate) fn decode(from: &mut Decoder<'_>) -> Result<Self, MetadataError> {
         Ok(match from.u8()? {
             1 => Self::AddAcls(decode_acls(from)?),
             2 => Self::RemoveAcls(decode_acls(from)?),
@@ -323,7 +323,7 @@ impl SecurityRecord {
             }),
             6 => Self::RemoveToken(Arc::from(from.text()?)),
             7 => {
-                let mut name = || -> Result<_, BrokerError> {
+                let mut name = || -> Result<_, MetadataError> {
                     Ok(match from.u8()? {
                         0 => None,
                         1 => Some(EntityName::Default),
@@ -347,8 +347,8 @@ impl SecurityRecord {
     }
 }
 
-fn unknown() -> BrokerError {
-    BrokerError::StoredMetadata("unknown or invalid security metadata record".to_owned())
+fn unknown() -> MetadataError {
+    MetadataError::StoredMetadata("unknown or invalid security metadata record".to_owned())
 }
 
 fn encode_acls(acls: &[Acl], out: &mut Encoder) {
@@ -369,7 +369,7 @@ fn encode_acls(acls: &[Acl], out: &mut Encoder) {
     }
 }
 
-fn decode_acls(from: &mut Decoder<'_>) -> Result<Vec<Acl>, BrokerError> {
+fn decode_acls(from: &mut Decoder<'_>) -> Result<Vec<Acl>, MetadataError> {
     let count = from.count(ACL_BYTES_MIN)?;
     let mut acls = Vec::with_capacity(count);
     for _ in 0..count {

@@ -4,13 +4,11 @@ use super::Origin;
 use super::image::{MetadataImage, Topic};
 use super::record::MetadataRecord;
 use super::security::SecurityRecord;
-use crate::BrokerError;
+use crate::MetadataError;
 use crate::codec::{Decoder, Encoder};
 use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use tailwater_storage::RecoveryTopicInfo;
 use uuid::Uuid;
 
 /// The current snapshot format version.
@@ -51,7 +49,7 @@ impl MetadataState {
         settings: Arc<BrokerSettings>,
         snapshot: Option<&[u8]>,
         entries: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) -> Result<Self, BrokerError> {
+    ) -> Result<Self, MetadataError> {
         let mut state = match snapshot {
             Some(bytes) => Self::decode(settings, bytes)?,
             None => Self::new(settings),
@@ -70,10 +68,14 @@ impl MetadataState {
                 .and_then(|value| value.parse::<i32>().ok())
                 .is_some_and(|bytes| bytes > settings.batch_bytes_max)
         };
-        let own = |topic: &&Arc<Topic>| {
+        let has_clamped_override = |topic: &&Arc<Topic>| {
             is_over(topic.overrides.get("max.message.bytes").map(String::as_str))
         };
-        let mut topics = self.image.topics().filter(own).map(|topic| &*topic.name);
+        let mut topics = self
+            .image
+            .topics()
+            .filter(has_clamped_override)
+            .map(|topic| &*topic.name);
         let mut set: Vec<String> = topics
             .by_ref()
             .take(LISTED_TOPICS_MAX)
@@ -96,13 +98,6 @@ impl MetadataState {
         })
     }
 
-    /// Returns the information about live topics that recovery needs.
-    pub fn recovery_topics(&self) -> BTreeMap<Uuid, RecoveryTopicInfo> {
-        let era = |partitions| RecoveryTopicInfo { partitions };
-        let topics = self.image.topics();
-        topics.map(|t| (t.id, era(t.partitions))).collect()
-    }
-
     /// Returns the current image.
     pub fn image(&self) -> &MetadataImage {
         &self.image
@@ -114,7 +109,7 @@ impl MetadataState {
 
     /// Applies a record. Fails only for records that the controller never writes. Idempotent, because checkpoints are
     /// taken concurrently with changes and replay may repeat records that the snapshot already includes.
-    pub(crate) fn apply(&mut self, change: &MetadataRecord) -> Result<(), BrokerError> {
+    pub(crate) fn apply(&mut self, change: &MetadataRecord) -> Result<(), MetadataError> {
         match change {
             MetadataRecord::CreateTopic {
                 id,
@@ -189,16 +184,16 @@ impl MetadataState {
         partitions: i32,
         created_generation: u64,
         overrides: &Overrides,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), MetadataError> {
         if partitions < 1 {
-            return Err(BrokerError::StoredMetadata(format!(
+            return Err(MetadataError::StoredMetadata(format!(
                 "topic {name} has {partitions} partitions"
             )));
         }
         if let Some(other) = self.image.topic(name)
             && other.id != id
         {
-            return Err(BrokerError::StoredMetadata(format!(
+            return Err(MetadataError::StoredMetadata(format!(
                 "duplicate topic name {name}"
             )));
         }
@@ -207,7 +202,7 @@ impl MetadataState {
             .topic_by_id(id)
             .is_some_and(|other| other.name != *name)
         {
-            return Err(BrokerError::StoredMetadata(format!(
+            return Err(MetadataError::StoredMetadata(format!(
                 "duplicate topic ID {id}"
             )));
         }
@@ -254,11 +249,11 @@ impl MetadataState {
         out.finish()
     }
 
-    fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, BrokerError> {
+    fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Decoder::new(bytes);
         let version = from.u8()?;
         if !(WITHOUT_SECURITY..=SNAPSHOT_VERSION).contains(&version) {
-            return Err(BrokerError::StoredMetadata(format!(
+            return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
         }

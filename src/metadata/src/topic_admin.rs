@@ -1,38 +1,9 @@
-//! Cluster metadata: the image that every shard holds, and the controller on shard 0 that changes it.
+//! The per-topic entries of CreateTopics, DeleteTopics and CreatePartitions, and their results.
 
-mod controller;
-mod image;
-mod limits;
-mod origin;
-mod record;
-pub mod security;
-mod service;
-mod state;
-mod topic_name;
-mod topic_ref;
-
-use crate::BrokerError;
+use crate::TopicKey;
 use crate::config::Overrides;
 use std::sync::Arc;
 use uuid::Uuid;
-
-pub use controller::{AlteredCredentials, SecurityError, SecurityResult, SourceTopic, Upsertion};
-pub(crate) use controller::{
-    Controller, PRODUCER_ID_BLOCK, PRODUCER_IDS_PER_GENERATION, broker_scope, unexpected_broker_id,
-    unknown_resource,
-};
-pub use image::{MetadataImage, Topic};
-pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
-pub(crate) use record::MetadataRecord;
-pub(crate) use service::{ControllerService, MetadataDelta, new_topic_id};
-pub use state::MetadataState;
-pub use topic_name::check_topic_name;
-pub use topic_ref::{TopicKey, TopicTarget};
-
-/// The internal topic that stores groups and committed offsets.
-pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// The internal topic that stores transaction state.
-pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 
 /// One topic of a CreateTopics request.
 #[derive(Clone, Debug)]
@@ -58,17 +29,13 @@ pub struct CreatedTopic {
     pub partitions: i32,
     /// The replication factor, which is always 1.
     pub replication_factor: i16,
-    /// The topic's configuration overrides; see
-    /// [`Broker::created_topic_configs`](crate::Broker::created_topic_configs).
-    pub(crate) overrides: Overrides,
+    /// The topic's configuration overrides.
+    pub overrides: Overrides,
 }
 
-/// The outcome for one topic of CreateTopics, in the request's order.
-pub type CreateTopicOutcome = (String, Result<CreatedTopic, BrokerError>);
-
-/// The outcome for one topic of DeleteTopics, in the request's order.
+/// The outcome for one topic of DeleteTopics, with errors of type `E`.
 #[derive(Clone, Debug)]
-pub struct DeletedTopic {
+pub struct DeletedTopic<E> {
     /// The name or ID from the request.
     pub key: TopicKey,
     /// The topic's name, if known.
@@ -76,12 +43,12 @@ pub struct DeletedTopic {
     /// The topic's ID, if known.
     pub id: Option<Uuid>,
     /// `Ok` if the topic was deleted.
-    pub result: Result<(), BrokerError>,
+    pub result: Result<(), E>,
 }
 
-impl DeletedTopic {
+impl<E> DeletedTopic<E> {
     /// Creates a result that contains only the name or ID that the request gave.
-    pub fn from_key(key: TopicKey, result: Result<(), BrokerError>) -> Self {
+    pub fn from_key(key: TopicKey, result: Result<(), E>) -> Self {
         let (name, id) = match &key {
             TopicKey::Name(name) => (Some(name.clone()), None),
             TopicKey::Id(id) => (None, Some(*id)),
@@ -91,6 +58,16 @@ impl DeletedTopic {
             name,
             id,
             result,
+        }
+    }
+
+    /// Converts the error to another type.
+    pub fn err_into<F: From<E>>(self) -> DeletedTopic<F> {
+        DeletedTopic {
+            key: self.key,
+            name: self.name,
+            id: self.id,
+            result: self.result.map_err(F::from),
         }
     }
 }

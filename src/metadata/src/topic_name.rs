@@ -1,6 +1,6 @@
 //! Kafka's rules for topic names.
 
-use crate::BrokerError;
+use crate::MetadataError;
 
 /// The maximum length of a topic name.
 const TOPIC_NAME_BYTES_MAX: usize = 249;
@@ -9,7 +9,7 @@ const TOPIC_NAME_BYTES_MAX: usize = 249;
 ///
 /// # Errors
 /// `InvalidTopic`, with Kafka's message.
-pub fn check_topic_name(name: &str) -> Result<(), BrokerError> {
+pub fn check_topic_name(name: &str) -> Result<(), MetadataError> {
     let fault = if name.is_empty() {
         "the empty string is not allowed".to_owned()
     } else if name == "." || name == ".." {
@@ -25,7 +25,7 @@ pub fn check_topic_name(name: &str) -> Result<(), BrokerError> {
     } else {
         return Ok(());
     };
-    Err(BrokerError::InvalidTopic(format!(
+    Err(MetadataError::InvalidTopic(format!(
         "Topic name is invalid: {fault}"
     )))
 }

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::{BrokerError, error_code};
+use tailwater_broker::BrokerError;
 use tailwater_client::code_name;
 use tailwater_group::GroupError;
+use tailwater_metadata::{MetadataError, error_code};
 
 /// An error that prevents a topic, partition or group from being mirrored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,7 +95,7 @@ impl From<BrokerError> for ShadowError {
     fn from(error: BrokerError) -> Self {
         match error {
             BrokerError::BatchTooLarge(message) => Self::TooLarge(message),
-            BrokerError::TopicAlreadyExists(_) => Self::NameTaken,
+            BrokerError::Metadata(MetadataError::TopicAlreadyExists(_)) => Self::NameTaken,
             error => Self::Local(error),
         }
     }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tailwater_broker::metadata::{self, Origin, Phase, SOURCE_CONFIG, SourceTopic};
-use tailwater_broker::{Broker, error_code};
+use tailwater_broker::Broker;
 use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OnShard, Topic};
+use tailwater_metadata::{Origin, Phase, SOURCE_CONFIG, SourceTopic, error_code};
 use tailwater_shards::{Instant, now, sleep, yield_now};
 
 use crate::Shadow;
@@ -166,7 +166,7 @@ impl MetadataSync<'_> {
         &self,
         client: &mut Client<OnShard>,
         cluster: &Cluster,
-        topic: &metadata::Topic,
+        topic: &tailwater_metadata::Topic,
     ) -> Result<(), ShadowError> {
         let Some(origin) = topic.followed() else {
             return Ok(());

@@ -6,8 +6,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tailwater_broker::metadata::MetadataImage;
 use tailwater_client::{Address, Topic};
+use tailwater_metadata::MetadataImage;
 use tailwater_shards::Instant;
 use uuid::Uuid;
 

@@ -1,7 +1,7 @@
 //! The mirroring status, shown at startup, by `tailwater shadow status`, and in metrics.
 
 use serde::{Deserialize, Serialize};
-use tailwater_broker::metadata::{MetadataImage, Origin, Phase, Topic};
+use tailwater_metadata::{MetadataImage, Origin, Phase, Topic};
 
 use crate::Shadow;
 use crate::shared_state::{Progress, SyncReport};

@@ -292,7 +292,7 @@ NO_EFFECT_CONFIGS = [
 ]  # fmt: skip
 # The broker configs without effect are also compared, except those that these tests set when starting Kafka.
 STARTED_WITH = ("offsets.topic.replication", "transaction.state.log", "share.coordinator.state", "controller.quorum.voters")
-TABLE = Path(__file__).resolve().parents[3] / "src/broker/src/config/without_effect.txt"
+TABLE = Path(__file__).resolve().parents[3] / "src/metadata/src/config/without_effect.txt"
 ROWS = [line.split() for line in TABLE.read_text(encoding="utf-8").splitlines() if line and line[0] not in "#="]
 BROKER_KEYS = [row[0] for row in ROWS if not row[0].startswith(STARTED_WITH)]
 

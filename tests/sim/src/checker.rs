@@ -4,8 +4,8 @@
 use std::rc::Rc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::metadata::{Topic, TopicTarget};
 use tailwater_broker::offsets::{EpochQuery, Isolation, OffsetQuery};
+use tailwater_metadata::{Topic, TopicTarget};
 use tailwater_shards::wall_clock_ms;
 
 use crate::clients::{name, parse, scan};
@@ -83,7 +83,7 @@ async fn read(broker: &Broker, world: &World, topic: &Topic, tp: Tp) -> Option<F
         log_start: -1,
         high_watermark: -1,
         last_stable: -1,
-        leader_epoch: broker.leader_epoch(topic, tp.1),
+        leader_epoch: broker.partition_state(topic, tp.1).leader_epoch,
         batches: Vec::new(),
         times: Vec::new(),
         epochs: Vec::new(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_broker::metadata::Topic;
+use tailwater_metadata::Topic;
 use uuid::Uuid;
 
 use crate::corruption::InjectedCorruption;

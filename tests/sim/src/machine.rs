@@ -7,18 +7,17 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::metadata::MetadataState;
 use tailwater_broker::{
-    Broker, BrokerConfig, BrokerMeshEnds, BrokerSettings, Nodes, RecoveredMetadata, broker_mesh,
+    Broker, BrokerConfig, BrokerMeshEnds, RecoveredMetadata, broker_mesh, recovery_topics,
 };
+use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::{MetadataState, Nodes};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, sleep, spawn};
 use tailwater_storage::{
-    MetadataReplay, RecoveredShard, RecoveryTopicInfo, STAGING_DIR_NAME, Storage, StorageConfig,
-    recover, verify_known,
+    MetadataReplay, RecoveredShard, STAGING_DIR_NAME, Storage, StorageConfig, recover, verify_known,
 };
-use uuid::Uuid;
 
 use crate::checker;
 use crate::clients::{self, Client};
@@ -230,9 +229,9 @@ impl Boot {
         let mut replayed = None;
         let recovered = recover(&config, 1, self.shards, |replay| {
             let state = metadata(replay)?;
-            let eras = eras(&state);
+            let topics = recovery_topics(&state);
             replayed = Some(state);
-            Ok(eras)
+            Ok(topics)
         });
         let recovered = recovered.await.map_err(|error| error.to_string())?;
         let metadata = replayed.expect("recovery replayed the metadata");
@@ -316,17 +315,9 @@ fn metadata(replay: &MetadataReplay) -> Result<MetadataState, String> {
         .map_err(|error| error.to_string())
 }
 
-fn eras(state: &MetadataState) -> BTreeMap<Uuid, RecoveryTopicInfo> {
-    let era = |partitions| RecoveryTopicInfo { partitions };
-    let topics = state.image().topics();
-    topics
-        .map(|topic| (topic.id, era(topic.partitions)))
-        .collect()
-}
-
 /// Verifies the files of all existing topics while the broker is down.
 pub(crate) async fn verify() -> Vec<String> {
-    let known = |replay: &MetadataReplay| metadata(replay).map(|state| eras(&state));
+    let known = |replay: &MetadataReplay| metadata(replay).map(|state| recovery_topics(&state));
     let report = verify_known(Path::new(DATA), None, known).await;
     report.problems.iter().map(ToString::to_string).collect()
 }

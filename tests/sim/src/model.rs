@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_broker::metadata::Topic;
+use tailwater_metadata::Topic;
 use tailwater_shards::sim::DurableView;
 use uuid::Uuid;
 

@@ -3,11 +3,14 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::config::{
+    Alteration, BrokerSettings, ConfigChange, ConfigResource, DELETE, ResourceKind, SET,
+};
+use tailwater_metadata::{CreateTopic, MetadataError, Topic};
+
+use crate::BrokerError;
 use crate::admin::{alter_configs, create_topics};
 use crate::broker::BrokerShard;
-use crate::config::{Alteration, ConfigChange, ConfigResource, DELETE, ResourceKind, SET};
-use crate::metadata::{CreateTopic, Topic};
-use crate::{BrokerError, BrokerSettings};
 
 /// The timeout for creating the topic during a FindCoordinator request.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -55,7 +58,9 @@ pub(crate) async fn ensure(
     let topic = internal_topic(wanted, &broker.settings());
     let mut outcomes = create_topics(broker, vec![topic], false, CREATE_WAIT_MAX).await;
     match outcomes.pop() {
-        Some((_, Ok(_) | Err(BrokerError::TopicAlreadyExists(_)))) => Ok(()),
+        Some((_, Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))))) => {
+            Ok(())
+        }
         Some((_, Err(error))) => Err(error),
         None => unreachable!("each topic has an outcome"),
     }

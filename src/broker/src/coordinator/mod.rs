@@ -12,7 +12,6 @@ mod pending;
 mod routing;
 mod runtime;
 mod snapshot;
-mod topics;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,12 +21,13 @@ use std::time::Duration;
 
 use tailwater_coordinator::CoordinatorShard;
 use tailwater_group::GroupCoordinatorShard;
+use tailwater_metadata::{MetadataImage, MetadataRecord, Topic};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
-use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, Topic};
+use crate::controller_service::MetadataDelta;
 use crate::partition::Partition;
 use pending::PendingRequests;
 use runtime::since_start;

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use tailwater_coordinator::{
     CoordinatorError, CoordinatorResult, Record, ReplyTo, StepContext, Topics,
 };
+use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
@@ -32,7 +33,6 @@ use uuid::Uuid;
 use super::CoordinatorKind;
 use super::memory::{CoordinatorMemory, MemoryReservation};
 use super::pending::{CompletedReply, PendingRequests, Slot};
-use crate::metadata::OFFSETS_TOPIC;
 use crate::partition::Partition;
 
 /// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.

@@ -11,11 +11,11 @@ mod scope;
 mod session;
 mod tail_snapshot;
 
-use crate::metadata::TopicKey;
 use crate::offsets::Isolation;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use std::time::Duration;
+use tailwater_metadata::TopicKey;
 use tailwater_storage::AbortedTransaction;
 
 /// A Fetch request of a consumer.

@@ -6,11 +6,11 @@
 
 use super::{FetchPartition, TailSnapshotCell};
 use crate::Parts;
-use crate::metadata::TopicKey;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use tailwater_metadata::TopicKey;
 use tailwater_shards::{ReadyMarker, ReadySet};
 use tailwater_storage::TopicPartition;
 

@@ -7,11 +7,11 @@ use super::read::{PendingReads, ReadOutcome, ReadPart, ReadRequest, read};
 use super::read_results::ReadResults;
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::metadata::{MetadataImage, TopicKey};
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
 use std::cell::RefCell;
 use std::rc::Rc;
+use tailwater_metadata::{MetadataError, MetadataImage, TopicKey};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
@@ -255,13 +255,15 @@ fn part_of(
         slot.topic_name = Some(topic.name.clone());
     }
     if !(0..topic.partitions).contains(&slot.wanted.partition) {
-        return Err(rejected(BrokerError::UnknownTopicOrPartition));
+        return Err(rejected(BrokerError::Metadata(
+            MetadataError::UnknownTopicOrPartition,
+        )));
     }
     let tp = TopicPartition::new(topic.id, slot.wanted.partition);
     if !params.routing.covers_partition(broker, tp) {
         // No watch is registered, so the error repeats until the client removes the partition.
         return Err(Box::new(ReadOutcome {
-            leader_epoch: Some(broker.leader_epoch(topic, tp.partition)),
+            leader_epoch: Some(broker.partition_state(topic, tp.partition).leader_epoch),
             ..ReadOutcome::failed(BrokerError::NotLeaderOrFollower)
         }));
     }
@@ -285,14 +287,14 @@ fn part_of(
 fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
     let successor = match (&slot.wanted.topic, &slot.topic_name) {
         (TopicKey::Name(_), _) => None,
-        (TopicKey::Id(_), None) => return BrokerError::UnknownTopicId,
+        (TopicKey::Id(_), None) => return BrokerError::Metadata(MetadataError::UnknownTopicId),
         (TopicKey::Id(_), Some(name)) => image.topic(name),
     };
     match successor {
         Some(successor) if (0..successor.partitions).contains(&slot.wanted.partition) => {
             BrokerError::InconsistentTopicId
         }
-        _ => BrokerError::UnknownTopicOrPartition,
+        _ => BrokerError::Metadata(MetadataError::UnknownTopicOrPartition),
     }
 }
 

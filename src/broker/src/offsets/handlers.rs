@@ -182,7 +182,7 @@ pub(super) async fn handle_describe_producers(
 ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
     /// The estimated memory in bytes for one producer, in the result and in the response built from it.
     const PRODUCER_BYTES: usize = 128;
-    let too_large = || BrokerError::PolicyViolation(ResponseBudget::EXCEEDED.to_owned());
+    let too_large = || BrokerError::ResponseTooLarge;
     let active = |tp: TopicPartition| {
         let partition = broker.partitions.borrow().find(tp)?;
         partition.check_available()?;

@@ -4,8 +4,8 @@ mod handlers;
 mod requests;
 
 use crate::BrokerError;
-use crate::metadata::TopicTarget;
 use std::sync::Arc;
+use tailwater_metadata::TopicTarget;
 
 /// One partition of a ListOffsets request.
 #[derive(Clone, Copy, Debug)]

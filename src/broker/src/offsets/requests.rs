@@ -10,13 +10,14 @@ use super::{
 };
 use crate::broker::{Broker, BrokerShard};
 use crate::cross_shard::{CallKind, scatter_gather};
-use crate::metadata::{MetadataImage, TopicTarget};
 use crate::producer_state::ActiveProducer;
+use crate::routing::topic_with_partition;
 use crate::{BrokerError, ResponseBudget};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_metadata::{MetadataError, MetadataImage, TopicTarget};
 use tailwater_shards::sync::Permit;
 use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
@@ -116,7 +117,7 @@ impl Broker {
     }
 
     /// Returns the active producers of each partition, in order. Results that do not fit in `budget` are replaced by
-    /// [`BrokerError::PolicyViolation`].
+    /// [`BrokerError::ResponseTooLarge`].
     pub async fn producers(
         &self,
         partitions: Vec<(TopicTarget, i32)>,
@@ -145,7 +146,8 @@ impl Broker {
         query: Q,
     ) -> Result<(ShardId, (TopicPartition, Q)), BrokerError> {
         let broker = &self.inner;
-        let tp = TopicPartition::new(broker.image().topic_with(topic, partition)?.id, partition);
+        let topic_id = topic_with_partition(&broker.image(), topic, partition)?.id;
+        let tp = TopicPartition::new(topic_id, partition);
         match self.routing.covers_partition(broker, tp) {
             true => Ok((broker.owner(tp), (tp, query))),
             false => Err(BrokerError::NotLeaderOrFollower),
@@ -169,11 +171,12 @@ fn check_deletable(broker: &BrokerShard, topic: TopicTarget) -> Result<(), Broke
         return Ok(());
     };
     match image.topic_by_id(id) {
-        Some(topic) if topic.is_internal() => Err(BrokerError::InvalidTopic(format!(
+        Some(topic) if topic.is_internal() => Err(MetadataError::InvalidTopic(format!(
             "Cannot delete records of internal topic {}.",
             topic.name
-        ))),
-        Some(topic) => topic.check_writable(),
+        ))
+        .into()),
+        Some(topic) => Ok(topic.check_writable()?),
         None => Ok(()),
     }
 }

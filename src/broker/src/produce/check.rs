@@ -2,9 +2,9 @@
 
 use super::ProduceRejection;
 use crate::BrokerError;
-use crate::config::{Compression, TopicConfig};
-use crate::metadata::Topic;
 use bytes::Bytes;
+use tailwater_metadata::Topic;
+use tailwater_metadata::config::{Compression, TopicConfig};
 use tailwater_record::{
     BatchHeader, Codec, Compression as RecordCompression, ErrorKind, Limits, RecordError, Rewrite,
     TimestampType, ValidationMode, ValidationRules, Workspace, rewrite, validate,

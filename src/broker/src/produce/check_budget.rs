@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use tailwater_metadata::config::{Compression, TopicConfig};
 use tailwater_record::{BatchHeader, Codec, Limits};
 
 use super::ProduceRejection;
-use crate::config::{Compression, TopicConfig};
 
 /// The validation work allowed between two yields (one slice), in bytes of records read.
 const SLICE_BYTES: usize = 2 << 20;

@@ -11,6 +11,7 @@ mod transactional;
 use crate::BrokerError;
 use crate::transaction::ProducerTransaction;
 use std::time::Duration;
+use tailwater_metadata::MetadataError;
 use tailwater_storage::WalBatchTimes;
 
 /// The request-level parameters of a Produce request.
@@ -85,7 +86,8 @@ impl From<BrokerError> for Box<ProduceRejection> {
     /// message, which names the source cluster.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
-            message: matches!(error, BrokerError::Shadowed { .. }).then(|| error.to_string()),
+            message: matches!(error, BrokerError::Metadata(MetadataError::Shadowed { .. }))
+                .then(|| error.to_string()),
             error,
             record_errors: Vec::new(),
             log_start_offset: -1,

@@ -8,15 +8,15 @@ use super::{PartOutcome, ProduceParams, ProduceRejection, ProduceTimes, transact
 use crate::ack_waiter::AckWaiter;
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::metadata::{MetadataImage, Topic, TopicTarget};
 use crate::partition::Acks;
-use crate::routing::Routing;
+use crate::routing::{Routing, topic_with_partition};
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_record::{Limits, Workspace};
 use tailwater_shards::{PendingReply, ShardId, now, offload, spawn, wall_clock_ms, yield_now};
 use tailwater_storage::TopicPartition;
@@ -297,7 +297,7 @@ impl Produce {
     ) -> Result<&'a Topic, Box<ProduceRejection>> {
         let broker = &self.ack_waiter.broker;
         let (acks, zstd_allowed) = (self.params.acks, self.params.zstd_allowed);
-        let topic = image.topic_with(batch.topic, batch.partition)?;
+        let topic = topic_with_partition(image, batch.topic, batch.partition)?;
         if acks_of(acks).is_none() {
             let workspace = &mut broker.workspace.borrow_mut();
             let before = rejection_before_acks(
@@ -311,9 +311,9 @@ impl Produce {
         }
         if topic.is_internal() && !self.params.internal_allowed {
             let message = format!("Cannot append to internal topic {}", topic.name);
-            return Err(BrokerError::InvalidTopic(message).into());
+            return Err(BrokerError::Metadata(MetadataError::InvalidTopic(message)).into());
         }
-        topic.check_writable()?;
+        topic.check_writable().map_err(BrokerError::from)?;
         let tp = TopicPartition::new(topic.id, batch.partition);
         if !self.routing.covers_partition(broker, tp) {
             return Err(BrokerError::NotLeaderOrFollower.into());

@@ -118,7 +118,7 @@ fn deduplicates_last_five_batches_only() {
     let error = log.produce(1, 0, 0, 2).unwrap_err();
     assert_eq!(
         error.code(),
-        crate::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
+        tailwater_metadata::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
     );
     assert_eq!(
         error.to_string(),
@@ -134,7 +134,7 @@ fn sequence_gap_or_overlap_is_out_of_order() {
         let error = log.produce(1, 0, base_sequence, records).unwrap_err();
         assert_eq!(
             error.code(),
-            crate::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
+            tailwater_metadata::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
         );
     }
     assert_eq!(log.produce(1, 0, 4, 1), Ok(SequenceCheck::New));
@@ -147,11 +147,14 @@ fn higher_epoch_starts_at_zero_and_fences_lower() {
     let error = log.produce(1, 4, 4, 1).unwrap_err();
     assert_eq!(
         error.code(),
-        crate::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
+        tailwater_metadata::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
     );
     assert_eq!(log.produce(1, 4, 0, 4), Ok(SequenceCheck::New));
     let error = log.produce(1, 3, 4, 1).unwrap_err();
-    assert_eq!(error.code(), crate::error_code::INVALID_PRODUCER_EPOCH);
+    assert_eq!(
+        error.code(),
+        tailwater_metadata::error_code::INVALID_PRODUCER_EPOCH
+    );
     // A retry of the same sequences in the new producer epoch is a duplicate of the batch written in that epoch.
     assert_eq!(
         log.produce(1, 4, 0, 4),

@@ -6,15 +6,17 @@ mod promotion;
 
 use std::collections::BTreeMap;
 
+use tailwater_metadata::config::{SET, alter_topic};
+use tailwater_metadata::request::{DeleteShadowRequest, RaiseEpochsRequest, SyncShadowRequest};
+use tailwater_metadata::{SourceEpoch, SourceTopic};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 pub use self::partition::ShadowPartition;
 pub(crate) use self::promotion::{promote, source_entry, to_promote};
 use crate::BrokerError;
-use crate::broker::{Broker, BrokerShard};
-use crate::config::{SET, alter_topic};
-use crate::metadata::{Controller, MetadataRecord, SourceTopic, new_topic_id};
+use crate::broker::Broker;
+use crate::controller_service::new_topic_id;
 
 impl Broker {
     /// Creates a shadow topic, or updates its partitions and configuration to match the source. Returns once the change
@@ -24,15 +26,19 @@ impl Broker {
     /// `TopicAlreadyExists` if the name belongs to a topic that does not mirror this source; `PolicyViolation` above
     /// the partition limits.
     pub async fn follow(&self, topic: SourceTopic) -> Result<(), BrokerError> {
-        apply_on_controller(&self.inner, |it| it.follow(topic, new_topic_id)).await
+        let request = SyncShadowRequest {
+            source: topic,
+            new_topic_id: new_topic_id(),
+        };
+        Ok(self.inner.control(request).await??)
     }
 
     /// Deletes a shadow topic, unless its promotion has started.
     ///
     /// # Errors
     /// Fails if the broker is shutting down.
-    pub async fn delete_shadow(&self, id: Uuid) -> Result<(), BrokerError> {
-        apply_on_controller(&self.inner, move |it| Ok(it.delete_shadow(id))).await
+    pub async fn delete_shadow(&self, topic_id: Uuid) -> Result<(), BrokerError> {
+        self.inner.control(DeleteShadowRequest { topic_id }).await
     }
 
     /// Raises the leader epochs that shadow partitions report to clients. Batches of a new epoch are accepted only
@@ -47,7 +53,13 @@ impl Broker {
         if epochs.is_empty() {
             return Ok(());
         }
-        apply_on_controller(&self.inner, move |it| Ok(it.raise_epochs(&epochs))).await
+        let epochs = epochs.into_iter().map(|(tp, leader_epoch)| SourceEpoch {
+            topic_id: tp.topic,
+            partition: tp.partition,
+            leader_epoch,
+        });
+        let epochs = epochs.collect();
+        self.inner.control(RaiseEpochsRequest { epochs }).await
     }
 
     /// Returns the source topic's configs that this broker supports, and a note on each config that is dropped
@@ -71,16 +83,4 @@ impl Broker {
         }));
         (overrides, left_out)
     }
-}
-
-/// Runs `decide` on the controller and applies the records that it returns.
-async fn apply_on_controller(
-    broker: &BrokerShard,
-    decide: impl FnOnce(&Controller) -> Result<Vec<MetadataRecord>, BrokerError> + Send + 'static,
-) -> Result<(), BrokerError> {
-    let decide = |it: &mut Controller| match decide(it) {
-        Ok(changes) => it.take_all(Ok(()), changes),
-        Err(error) => it.take_all(Err(error), Vec::new()),
-    };
-    broker.control(decide).await?
 }

@@ -4,16 +4,18 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
+};
+use tailwater_metadata::request::{BeginPromotionRequest, EndPromotionRequest};
+use tailwater_metadata::{
+    Handover, MetadataImage, PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG, Topic,
+};
 use tailwater_shards::{now, sleep, wall_clock_ms};
 use uuid::Uuid;
 
-use super::apply_on_controller;
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::config::{
-    Alteration, ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
-};
-use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG, Topic};
 use crate::partition::Partition;
 
 /// The timeout for a shard's wait for truncations and WAL space during a promotion.
@@ -51,7 +53,9 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
 
 /// Runs all three promotion steps for topic `id`.
 pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), BrokerError> {
-    apply_on_controller(broker, move |it| Ok(it.begin_promotion(id))).await?;
+    broker
+        .control(BeginPromotionRequest { topic_id: id })
+        .await?;
     let permit = broker.disk_requests.acquire(1).await;
     let replies = broker.broadcast(async move |broker| hand_over(broker, id).await);
     let mut all = Vec::new();
@@ -61,10 +65,11 @@ pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), Br
     drop(permit);
     all.sort_unstable_by_key(|(partition, _)| *partition);
     let handovers = all.into_iter().map(|(_, handover)| handover).collect();
-    apply_on_controller(broker, move |it| {
-        Ok(Vec::from_iter(it.end_promotion(id, handovers)))
-    })
-    .await
+    let request = EndPromotionRequest {
+        topic_id: id,
+        handovers,
+    };
+    broker.control(request).await
 }
 
 /// Runs the second promotion step for this shard's partitions: starts a new leader epoch and aborts open transactions.
@@ -97,7 +102,7 @@ async fn hand_over(broker: &BrokerShard, id: Uuid) -> Result<Vec<(i32, Handover)
         else {
             return Ok(Vec::new());
         };
-        let epoch = broker.leader_epoch(&topic, tp.partition);
+        let epoch = broker.partition_state(&topic, tp.partition).leader_epoch;
         handovers.push((tp.partition, lead(&partition, source_epoch, epoch)?));
     }
     // Only a checkpoint persists the removal of producer IDs.

@@ -2,14 +2,13 @@
 
 use super::groups::{ask, fetch, with_coordinators};
 use super::harness::*;
-use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
-use crate::error_code as code;
-use crate::metadata::OFFSETS_TOPIC;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 use tailwater_group::{CommitOffsets, OffsetToCommit, Reply, Request, TopicRef};
+use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::{OFFSETS_TOPIC, error_code as code};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sleep;
 

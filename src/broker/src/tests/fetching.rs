@@ -1,7 +1,7 @@
 use super::harness::*;
-use crate::error_code as code;
 use crate::fetch::{FETCH_BYTES_FREE, FetchRequest};
 use std::time::Duration;
+use tailwater_metadata::error_code as code;
 use tailwater_shards::sim::{IoKind, Matching};
 
 fn parked(partitions: &[(&str, i32, i64)], min_bytes: i32) -> FetchRequest {

@@ -3,9 +3,9 @@
 use super::groups::{ask, commit, committed, with_coordinators};
 use super::harness::SimMachine;
 use crate::Broker;
-use crate::metadata::TopicKey;
 use std::time::Duration;
 use tailwater_group::{GroupError, OffsetToCommit, Reply, Request, TopicRef};
+use tailwater_metadata::TopicKey;
 use tailwater_shards::{Counter, counters, sleep, yield_now};
 
 const BUDGET: u64 = 100_000;

@@ -1,7 +1,6 @@
 //! Tests of group coordinators: recovery after every kind of restart, and cross-shard requests.
 
 use super::harness::{DISK_RESERVE_BYTES, SimMachine, batch};
-use crate::metadata::OFFSETS_TOPIC;
 use crate::{Broker, BrokerError};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
@@ -14,6 +13,7 @@ use tailwater_group::{
     CommitOffsets, FetchOffsets, GroupError, Heartbeat, Identity, JoinGroup, Joined, ListGroups,
     OffsetSelection, OffsetToCommit, Reply, Request, SyncGroup, TopicRef,
 };
+use tailwater_metadata::{MetadataError, OFFSETS_TOPIC};
 use tailwater_shards::{Counter, counters, now, sleep, timeout, yield_now};
 
 const SETTINGS: &[(&str, &str)] = &[("offsets.topic.num.partitions", "8")];
@@ -310,7 +310,10 @@ fn clients_cannot_produce_to_offsets_topic() {
     let mut machine = with_coordinators(3, 2, &[]);
     let rejected = machine.produce(0, OFFSETS_TOPIC, 0, -1, batch(&["x"]));
     let error = rejected.unwrap_err().error;
-    assert!(matches!(error, BrokerError::InvalidTopic(_)), "{error:?}");
+    assert!(
+        matches!(error, BrokerError::Metadata(MetadataError::InvalidTopic(_))),
+        "{error:?}"
+    );
 }
 
 #[test]

@@ -2,15 +2,10 @@
 
 use crate::broker::BrokerShard;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
-use crate::metadata::{CreateTopic, MetadataState, TopicKey, TopicTarget};
-use crate::nodes::Nodes;
 use crate::offsets::{Isolation, OffsetFound, OffsetQuery};
 use crate::produce::{PartOutcome, Produce, ProduceParams, Produced};
 use crate::routing::Routing;
-use crate::{
-    Broker, BrokerConfig, BrokerError, BrokerMeshEnds, BrokerSettings, RecoveredMetadata,
-    broker_mesh,
-};
+use crate::{Broker, BrokerConfig, BrokerError, BrokerMeshEnds, RecoveredMetadata, broker_mesh};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use std::cell::RefCell;
@@ -19,10 +14,12 @@ use std::future::Future;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::{CreateTopic, MetadataState, Nodes, TopicKey, TopicTarget};
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::{ReadyMarker, ReadySet, ShardId, sleep, spawn};
-use tailwater_storage::{RecoveredShard, RecoveryTopicInfo, Storage, StorageConfig, recover};
+use tailwater_storage::{RecoveredShard, Storage, StorageConfig, recover};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 20;
@@ -474,17 +471,9 @@ async fn run(
             let state =
                 MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
                     .map_err(|error| error.to_string())?;
-            let eras = state.image().topics().map(|topic| {
-                (
-                    topic.id,
-                    RecoveryTopicInfo {
-                        partitions: topic.partitions,
-                    },
-                )
-            });
-            let eras = eras.collect();
+            let topics = crate::recovery_topics(&state);
             replayed = Some(state);
-            Ok(eras)
+            Ok(topics)
         });
         let recovered = recovered.await.unwrap();
         let seed = RecoveredMetadata {

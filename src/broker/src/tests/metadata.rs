@@ -1,10 +1,9 @@
 use super::harness::*;
-use crate::config::{
+use std::collections::BTreeSet;
+use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigQuery, ConfigResource, ConfigSource, ResourceKind,
 };
-use crate::error_code as code;
-use crate::metadata::{CreatePartitions, CreateTopic, TopicKey};
-use std::collections::BTreeSet;
+use tailwater_metadata::{CreatePartitions, CreateTopic, TopicKey, error_code as code};
 
 fn on_topic(name: &str) -> ConfigResource {
     ConfigResource {

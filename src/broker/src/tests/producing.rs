@@ -1,9 +1,8 @@
 use super::harness::*;
-use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
-use crate::error_code as code;
-use crate::metadata::TopicTarget;
 use crate::produce::ProduceRejection;
 use bytes::Bytes;
+use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::{TopicTarget, error_code as code};
 use tailwater_record::{Codec, TimestampType};
 use tailwater_shards::sim::{IoKind, Matching};
 

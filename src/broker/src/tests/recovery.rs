@@ -1,6 +1,6 @@
 use super::harness::*;
-use crate::error_code as code;
 use crate::offsets::EpochQuery;
+use tailwater_metadata::error_code as code;
 
 /// Produces ten records per partition with acks=all and adds their values to `acknowledged`.
 fn produce_some(machine: &mut SimMachine, round: i32, acknowledged: &mut [Vec<String>]) {

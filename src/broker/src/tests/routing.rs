@@ -3,12 +3,11 @@
 use super::groups::{ask, commit};
 use super::harness::*;
 use crate::fetch::{FetchOutcome, FetchRequest};
-use crate::metadata::{CreatePartitions, CreateTopic};
-use crate::nodes::Nodes;
 use crate::offsets::{DeleteRecords, EpochQuery, Isolation, OffsetQuery};
-use crate::{Broker, BrokerError, error_code as code};
+use crate::{Broker, BrokerError};
 use std::sync::Arc;
 use tailwater_group::{GroupError, ListGroups, Request};
+use tailwater_metadata::{CreatePartitions, CreateTopic, Nodes, error_code as code};
 use tailwater_shards::{Counter, counters};
 
 const SHARDS: u16 = 3;

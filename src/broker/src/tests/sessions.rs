@@ -1,10 +1,9 @@
 use super::harness::*;
 use super::transactions::{self, Producer};
-use crate::error_code as code;
 use crate::fetch::FORWARDED_FETCHES_MAX;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest, SessionCache};
-use crate::metadata::TopicKey;
 use crate::offsets::Isolation;
+use tailwater_metadata::{TopicKey, error_code as code};
 
 /// A consumer with a fetch session.
 struct Consumer {

@@ -4,7 +4,6 @@ use super::compacting::set;
 use super::groups::{ask, commit, fetch};
 use super::harness::*;
 use crate::BrokerError;
-use crate::error_code as code;
 use crate::offsets::{DeleteRecords, Isolation, OffsetQuery};
 use crate::produce::{ProduceRejection, Produced};
 use crate::transaction::{
@@ -15,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::{GroupError, OffsetSelection, Reply, Request, TopicRef};
+use tailwater_metadata::{MetadataError, error_code as code};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sleep;
 
@@ -248,7 +248,15 @@ fn markers_repeated_after_a_restart_change_nothing() {
         let written = machine.on(1, move |broker| async move {
             broker.write_txn_marker(end).await
         });
-        assert_eq!(written, [Ok(()), Err(BrokerError::UnknownTopicOrPartition)]);
+        assert_eq!(
+            written,
+            [
+                Ok(()),
+                Err(BrokerError::Metadata(
+                    MetadataError::UnknownTopicOrPartition
+                ))
+            ]
+        );
         assert_eq!(committed(&mut machine, 0).0, ["x"]);
     }
     // The producer can continue.

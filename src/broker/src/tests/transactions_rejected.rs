@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tailwater_metadata::MetadataError;
+
 use super::harness::*;
 use super::transactions::{Producer, committed, machine};
 use crate::BrokerError;
@@ -22,12 +24,18 @@ fn coordinator_state_cannot_be_deleted() {
             broker.delete_records(vec![part], SECOND).await.remove(0)
         });
         assert!(
-            matches!(deleted, Err(BrokerError::InvalidTopic(_))),
+            matches!(
+                deleted,
+                Err(BrokerError::Metadata(MetadataError::InvalidTopic(_)))
+            ),
             "{name}"
         );
     }
     let deleted = machine.delete("__transaction_state");
-    assert!(matches!(deleted, Err(BrokerError::InvalidTopic(_))));
+    assert!(matches!(
+        deleted,
+        Err(BrokerError::Metadata(MetadataError::InvalidTopic(_)))
+    ));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_group::GroupCoordinatorShard;
+use tailwater_metadata::MetadataError;
 use tailwater_record::EndTxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{ShardId, sleep, spawn, wall_clock_ms};
@@ -144,7 +145,7 @@ fn failed(tps: &[TopicPartition], ended: &Ended) -> Vec<TopicPartition> {
         Ok(()) => true,
         Err(error) => matches!(
             error,
-            BrokerError::UnknownTopicOrPartition
+            BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)
                 | BrokerError::InvalidProducerEpoch { .. }
                 | BrokerError::TransactionCoordinatorFenced { .. }
         ),

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_coordinator::CoordinatorError;
+use tailwater_metadata::{MetadataError, TRANSACTIONS_TOPIC};
 use tailwater_record::EndTxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{ShardId, YieldBudget};
@@ -26,7 +27,6 @@ use crate::coordinator::{
     self, CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
     call_one, call_parked, coordinator_of,
 };
-use crate::metadata::TRANSACTIONS_TOPIC;
 use crate::producer_ids::allocate_producer_id;
 use crate::producer_state::TxnMarker;
 use crate::{BrokerError, ResponseBudget};
@@ -272,7 +272,9 @@ impl Broker {
         let mut ended = ended.into_iter();
         let outcome = |tp: &Option<TopicPartition>| match tp {
             Some(_) => ended.next().expect("each partition has an outcome"),
-            None => Err(BrokerError::UnknownTopicOrPartition),
+            None => Err(BrokerError::Metadata(
+                MetadataError::UnknownTopicOrPartition,
+            )),
         };
         tps.iter().map(outcome).collect()
     }

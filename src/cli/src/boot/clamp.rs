@@ -4,7 +4,7 @@
 //! Limits that depend on the memory budget, the WAL or the open file limit are clamped elsewhere, where those are
 //! known.
 
-use tailwater_broker::BrokerSettings;
+use tailwater_metadata::config::BrokerSettings;
 
 use super::listeners::items;
 use crate::settings::Settings;

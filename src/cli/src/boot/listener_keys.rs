@@ -3,7 +3,7 @@
 //! Startup fails if a restriction is meant for an existing listener but would not take effect. A key for a listener or
 //! protocol that this broker does not serve only causes a warning, because there is nothing for it to protect.
 
-use tailwater_broker::BrokerSettings;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::ClientAuth;
 use tailwater_server::{ListenerConfig, Mechanism};
 

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tailwater_admin::AdminAuth;
-use tailwater_broker::BrokerSettings;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
 use tailwater_server::{
     ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, ServerConfig,

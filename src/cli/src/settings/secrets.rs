@@ -1,6 +1,6 @@
 //! Secret values: which keys hold them, how they are resolved, and how they are kept out of messages.
 
-use tailwater_broker::BrokerSettings;
+use tailwater_metadata::config::BrokerSettings;
 
 use super::providers::{PROVIDERS_KEY, Providers, has_placeholder};
 use super::{KEYS, Settings, SettingsError, Source};

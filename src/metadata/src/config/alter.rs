@@ -4,17 +4,19 @@
 use super::broker_settings::dynamic_key;
 use super::topic_keys::topic_key;
 use super::{BrokerSettings, ConfigType, TopicConfig};
-use crate::BrokerError;
+use crate::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Configuration values by name, in canonical form.
-pub(crate) type Overrides = BTreeMap<String, String>;
+pub type Overrides = BTreeMap<String, String>;
 
 /// One IncrementalAlterConfigs entry: name, operation, value.
 pub(crate) type Operation = (String, i8, Option<String>);
 
-pub(crate) const SET: i8 = 0;
-pub(crate) const DELETE: i8 = 1;
+/// The IncrementalAlterConfigs operation that sets a value.
+pub const SET: i8 = 0;
+/// The IncrementalAlterConfigs operation that removes an override.
+pub const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
@@ -36,15 +38,23 @@ impl Alteration {
         }
     }
 
+    /// Returns the number of entries in the change.
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Replace(entries) => entries.len(),
+            Self::Operations(operations) => operations.len(),
+        }
+    }
+
     /// Returns a topic's overrides after the change.
     pub(crate) fn of_topic(
         &self,
         current: &Overrides,
         settings: &BrokerSettings,
-    ) -> Result<Overrides, BrokerError> {
+    ) -> Result<Overrides, MetadataError> {
         match self {
             Self::Replace(entries) => match nulls(entries) {
-                Some(names) => Err(BrokerError::InvalidRequest(format!(
+                Some(names) => Err(MetadataError::InvalidRequest(format!(
                     "Null value not supported for : {names}"
                 ))),
                 None => topic_overrides(entries, settings),
@@ -54,7 +64,7 @@ impl Alteration {
     }
 
     /// Returns the broker's dynamic configuration after the change.
-    pub(crate) fn of_broker(&self, current: &Overrides) -> Result<Overrides, BrokerError> {
+    pub(crate) fn of_broker(&self, current: &Overrides) -> Result<Overrides, MetadataError> {
         match self {
             Self::Replace(entries) => broker_values(entries),
             Self::Operations(operations) => alter_broker(current, operations),
@@ -66,9 +76,9 @@ impl Alteration {
 pub(crate) fn topic_overrides(
     entries: &[(String, Option<String>)],
     settings: &BrokerSettings,
-) -> Result<Overrides, BrokerError> {
+) -> Result<Overrides, MetadataError> {
     if let Some(names) = nulls(entries) {
-        return Err(BrokerError::InvalidConfig(format!(
+        return Err(MetadataError::InvalidConfig(format!(
             "Null value not supported for topic configs: {names}"
         )));
     }
@@ -86,7 +96,7 @@ pub(crate) fn topic_overrides(
 }
 
 /// Checks that `min.compaction.lag.ms` does not exceed `max.compaction.lag.ms`.
-fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), BrokerError> {
+fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), MetadataError> {
     let [min, max] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
     if !overrides.contains_key(min) && !overrides.contains_key(max) {
         return Ok(());
@@ -94,7 +104,7 @@ fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), Br
     let config = TopicConfig::resolve(settings, overrides);
     let (least, most) = (config.compaction_lag_min_ms, config.compaction_lag_max_ms);
     if least > most {
-        return Err(BrokerError::InvalidConfig(format!(
+        return Err(MetadataError::InvalidConfig(format!(
             "conflict topic config setting {min} ({least}) > {max} ({most})"
         )));
     }
@@ -109,11 +119,11 @@ fn nulls(entries: &[(String, Option<String>)]) -> Option<String> {
 }
 
 /// Applies operations to a topic's overrides.
-pub(crate) fn alter_topic(
+pub fn alter_topic(
     current: &Overrides,
     operations: &[Operation],
     settings: &BrokerSettings,
-) -> Result<Overrides, BrokerError> {
+) -> Result<Overrides, MetadataError> {
     check_operations(operations)?;
     let mut overrides = current.clone();
     for (name, operation, value) in operations {
@@ -146,7 +156,7 @@ pub(crate) fn alter_topic(
 }
 
 /// Applies operations to the broker's dynamic configuration.
-fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrides, BrokerError> {
+fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrides, MetadataError> {
     check_operations(operations)?;
     let mut values = current.clone();
     for (name, operation, value) in operations {
@@ -170,11 +180,11 @@ fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrid
 }
 
 /// Validates a complete dynamic broker configuration from AlterConfigs.
-fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, BrokerError> {
+fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, MetadataError> {
     let mut values = Overrides::new();
     for (name, value) in entries {
         let Some(text) = value else {
-            return Err(BrokerError::InvalidRequest(format!(
+            return Err(MetadataError::InvalidRequest(format!(
                 "Null value not supported for broker configs: {name}"
             )));
         };
@@ -183,32 +193,32 @@ fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, Brok
     Ok(values)
 }
 
-fn broker_value(name: &str, text: &str) -> Result<String, BrokerError> {
+fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {
     let Some(key) = dynamic_key(name) else {
-        return Err(BrokerError::InvalidRequest(format!(
+        return Err(MetadataError::InvalidRequest(format!(
             "Cannot update these configs dynamically: [{name}]"
         )));
     };
     // Kafka returns INVALID_REQUEST for an invalid broker value and INVALID_CONFIG for an invalid topic value.
     key.parse_stored(text)
-        .map_err(|error| BrokerError::InvalidRequest(error.to_string()))
+        .map_err(|error| MetadataError::InvalidRequest(error.to_string()))
 }
 
-fn check_operations(operations: &[Operation]) -> Result<(), BrokerError> {
+fn check_operations(operations: &[Operation]) -> Result<(), MetadataError> {
     let mut names = BTreeSet::new();
     for (name, operation, value) in operations {
         if !names.insert(name.as_str()) {
-            return Err(BrokerError::InvalidRequest(
+            return Err(MetadataError::InvalidRequest(
                 "Error due to duplicate config keys".to_owned(),
             ));
         }
         if !(SET..=SUBTRACT).contains(operation) {
-            return Err(BrokerError::InvalidRequest(format!(
+            return Err(MetadataError::InvalidRequest(format!(
                 "Unknown operation type {operation} is used for {name}"
             )));
         }
         if value.is_none() && *operation != DELETE {
-            return Err(BrokerError::InvalidRequest(format!(
+            return Err(MetadataError::InvalidRequest(format!(
                 "Null value not supported for : {name}"
             )));
         }
@@ -223,14 +233,14 @@ fn merged_list(
     operation: i8,
     current: &str,
     change: &str,
-) -> Result<String, BrokerError> {
+) -> Result<String, MetadataError> {
     if kind != Some(ConfigType::List) {
         let word = if operation == APPEND {
             "APPEND"
         } else {
             "SUBTRACT"
         };
-        return Err(BrokerError::InvalidConfig(format!(
+        return Err(MetadataError::InvalidConfig(format!(
             "Can't {word} to key {name} because its type is not LIST."
         )));
     }
@@ -249,6 +259,6 @@ fn merged_list(
     Ok(words.join(","))
 }
 
-fn unknown_topic_config(name: &str) -> BrokerError {
-    BrokerError::InvalidConfig(format!("Unknown topic config name: {name}"))
+fn unknown_topic_config(name: &str) -> MetadataError {
+    MetadataError::InvalidConfig(format!("Unknown topic config name: {name}"))
 }

@@ -10,7 +10,7 @@ use super::server_keys::SERVER_KEYS;
 use super::text_tables::text_tables;
 use super::topic_keys::TOPIC_KEYS;
 use super::transaction_keys::TRANSACTION_KEYS;
-use crate::BrokerError;
+use crate::MetadataError;
 
 /// A broker configuration key.
 #[derive(Clone, Copy)]
@@ -128,12 +128,12 @@ pub(super) fn is_removed_in_kafka_4(name: &str) -> bool {
 }
 
 /// Returns the error for an unknown key, suggesting the closest known name.
-pub(super) fn unknown_name(name: &str) -> BrokerError {
+pub(super) fn unknown_name(name: &str) -> MetadataError {
     let hint = match listener_base_key(name) {
         Some(key) => format!(": it cannot be set per listener, so set {}", key.key.name),
         None => nearest(name).map_or_else(String::new, |known| format!(" (did you mean {known}?)")),
     };
-    BrokerError::InvalidConfig(format!("Unknown broker config name: {name}{hint}"))
+    MetadataError::InvalidConfig(format!("Unknown broker config name: {name}{hint}"))
 }
 
 fn nearest(name: &str) -> Option<&'static str> {

@@ -5,7 +5,7 @@ use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown
 use super::key::{ConfigType, Effect, Key};
 use super::plugins;
 use super::topic_keys::topic_key;
-use crate::BrokerError;
+use crate::MetadataError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,7 +79,7 @@ pub enum BrokerScope {
 impl BrokerSettings {
     /// Validates static broker configuration. An unknown name or unsupported value gives `InvalidConfig`, whose message
     /// names the key (and the closest known name).
-    pub fn from_pairs(pairs: &BTreeMap<String, String>) -> Result<Self, BrokerError> {
+    pub fn from_pairs(pairs: &BTreeMap<String, String>) -> Result<Self, MetadataError> {
         let mut statics = BTreeMap::new();
         for (name, raw) in pairs {
             let Some(key) = broker_key(name) else {
@@ -110,7 +110,7 @@ impl BrokerSettings {
 
     /// Returns the entries of `values` that set a batch size limit above what storage can hold, and are therefore
     /// clamped.
-    pub(crate) fn clamped<'a>(
+    pub fn clamped<'a>(
         &self,
         values: &'a BTreeMap<String, String>,
     ) -> impl Iterator<Item = (&'a String, &'a String)> {
@@ -353,7 +353,7 @@ impl BrokerSettings {
     }
 
     /// Returns the configuration of the transaction coordinators.
-    pub(crate) fn transaction_config(&self) -> TransactionConfig {
+    pub fn transaction_config(&self) -> TransactionConfig {
         TransactionConfig {
             timeout_max_ms: self.number("transaction.max.timeout.ms"),
             expiration_ms: self.number("transactional.id.expiration.ms"),
@@ -372,7 +372,11 @@ impl BrokerSettings {
             .collect()
     }
 
-    pub(crate) fn number<T: TryFrom<i64>>(&self, name: &str) -> T {
+    /// Returns the effective value of a numeric key.
+    ///
+    /// # Panics
+    /// If the key has no numeric value that fits in `T`.
+    pub fn number<T: TryFrom<i64>>(&self, name: &str) -> T {
         let number: i64 = self
             .value(name)
             .and_then(|value| value.parse().ok())

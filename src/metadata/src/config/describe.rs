@@ -8,23 +8,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Options that select which entries and fields to return.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Listing<'a> {
+pub struct Listing<'a> {
     /// The keys to return; `None` means all.
-    pub(crate) names: Option<&'a BTreeSet<String>>,
+    pub names: Option<&'a BTreeSet<String>>,
     /// Whether to include synonyms.
-    pub(crate) synonyms: bool,
+    pub synonyms: bool,
     /// Whether to include descriptions.
-    pub(crate) documentation: bool,
+    pub documentation: bool,
 }
 
 impl Listing<'_> {
-    pub(crate) fn wants(&self, name: &str) -> bool {
+    /// Returns whether the key `name` is selected.
+    pub fn wants(&self, name: &str) -> bool {
         self.names.is_none_or(|names| names.contains(name))
     }
 }
 
 /// Returns a topic's configuration entries, sorted by name.
-pub(crate) fn topic_entries(
+pub fn topic_entries(
     settings: &BrokerSettings,
     overrides: &BTreeMap<String, String>,
     listing: Listing<'_>,
@@ -67,7 +68,7 @@ fn topic_entry(
 }
 
 /// Returns all entries of this broker, or only the cluster-wide dynamic defaults, depending on `scope`.
-pub(crate) fn broker_entries(
+pub fn broker_entries(
     settings: &BrokerSettings,
     scope: BrokerScope,
     listing: Listing<'_>,

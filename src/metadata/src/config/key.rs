@@ -3,7 +3,7 @@
 pub(super) use super::ConfigType;
 use super::access;
 use super::double::canonical_double;
-use crate::BrokerError;
+use crate::MetadataError;
 
 pub(super) const BOOLEAN: ConfigType = ConfigType::Boolean;
 pub(super) const STRING: ConfigType = ConfigType::String;
@@ -162,7 +162,7 @@ impl Key {
     ///
     /// # Errors
     /// `InvalidConfig`, with Kafka's message for an invalid value and Tailwater's own for an unsupported one.
-    pub(super) fn parse(&self, raw: &str) -> Result<String, BrokerError> {
+    pub(super) fn parse(&self, raw: &str) -> Result<String, MetadataError> {
         let text = raw.trim();
         let value = match self.kind {
             ConfigType::Boolean => self.parse_boolean(text, raw)?,
@@ -180,7 +180,7 @@ impl Key {
                 None | Some("") => "none",
                 Some(default) => default,
             };
-            return Err(BrokerError::InvalidConfig(format!(
+            return Err(MetadataError::InvalidConfig(format!(
                 "Invalid value {value} for configuration {}: this broker supports only {supported}. {}",
                 self.name, self.doc
             )));
@@ -192,9 +192,9 @@ impl Key {
     ///
     /// # Errors
     /// As [`Key::parse`], or `InvalidConfig` if the value is too long.
-    pub(super) fn parse_stored(&self, raw: &str) -> Result<String, BrokerError> {
+    pub(super) fn parse_stored(&self, raw: &str) -> Result<String, MetadataError> {
         if raw.trim().len() > VALUE_BYTES_MAX {
-            return Err(BrokerError::InvalidConfig(format!(
+            return Err(MetadataError::InvalidConfig(format!(
                 "The configuration value cannot be added because it exceeds the maximum value size of \
                  {VALUE_BYTES_MAX} bytes."
             )));
@@ -210,14 +210,14 @@ impl Key {
                 .is_ok_and(|bytes| bytes > batch_bytes_max)
     }
 
-    fn invalid(&self, value: &str, why: &str) -> BrokerError {
-        BrokerError::InvalidConfig(format!(
+    fn invalid(&self, value: &str, why: &str) -> MetadataError {
+        MetadataError::InvalidConfig(format!(
             "Invalid value {value} for configuration {}: {why}",
             self.name
         ))
     }
 
-    fn parse_boolean(&self, text: &str, raw: &str) -> Result<String, BrokerError> {
+    fn parse_boolean(&self, text: &str, raw: &str) -> Result<String, MetadataError> {
         if text.eq_ignore_ascii_case("true") {
             Ok("true".to_owned())
         } else if text.eq_ignore_ascii_case("false") {
@@ -227,7 +227,7 @@ impl Key {
         }
     }
 
-    fn parse_number(&self, text: &str, raw: &str) -> Result<String, BrokerError> {
+    fn parse_number(&self, text: &str, raw: &str) -> Result<String, MetadataError> {
         let (word, parsed) = match self.kind {
             ConfigType::Int => ("INT", text.parse::<i32>().map(i64::from)),
             ConfigType::Short => ("SHORT", text.parse::<i16>().map(i64::from)),
@@ -255,7 +255,7 @@ impl Key {
         }
     }
 
-    fn parse_double(&self, text: &str, raw: &str) -> Result<String, BrokerError> {
+    fn parse_double(&self, text: &str, raw: &str) -> Result<String, MetadataError> {
         // Java allows a type suffix, as in 0.5d.
         let digits = text.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(text);
         let Ok(number) = digits.parse::<f64>() else {
@@ -274,7 +274,7 @@ impl Key {
         Ok(shown)
     }
 
-    fn parse_list(&self, text: &str) -> Result<String, BrokerError> {
+    fn parse_list(&self, text: &str) -> Result<String, MetadataError> {
         let mut words: Vec<&str> = if text.is_empty() {
             Vec::new()
         } else {
@@ -303,7 +303,7 @@ impl Key {
         Ok(words.join(","))
     }
 
-    fn parse_word(&self, text: &str) -> Result<String, BrokerError> {
+    fn parse_word(&self, text: &str) -> Result<String, MetadataError> {
         let (allowed, found) = match self.check {
             Check::OneOf(allowed) => (allowed, allowed.iter().find(|word| **word == text)),
             Check::OneOfAnyCase(allowed) => {

@@ -17,12 +17,10 @@ mod transaction_keys;
 
 use std::collections::BTreeSet;
 
-use crate::BrokerError;
-
-pub use alter::Alteration;
-pub(crate) use alter::{DELETE, Overrides, SET, alter_topic, topic_overrides};
+pub(crate) use alter::topic_overrides;
+pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
 pub use broker_settings::{BrokerScope, BrokerSettings};
-pub(crate) use describe::{Listing, broker_entries, topic_entries};
+pub use describe::{Listing, broker_entries, topic_entries};
 pub use topic_config::{Compression, TopicConfig};
 
 /// The type of a configuration resource in the Kafka protocol.
@@ -144,9 +142,6 @@ pub struct ConfigChange {
     /// The change to its overrides.
     pub alteration: Alteration,
 }
-
-/// The result of a configuration change for one resource.
-pub type ConfigOutcome = (ConfigResource, Result<(), BrokerError>);
 
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@
 //! Plug-ins that cannot restrict access have no effect: metric reporters, the replica selector, tiered storage, the
 //! share persister, and the classes with which a broker obtains its own client credentials.
 
-use crate::BrokerError;
+use crate::MetadataError;
 
 const CALLBACK_HANDLER: &str = "sasl.server.callback.handler.class";
 
@@ -72,7 +72,7 @@ fn builtin_handlers(name: &str) -> &'static [&'static str] {
 ///
 /// # Errors
 /// `InvalidConfig` if it names a plug-in that could restrict access and is not built in.
-pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), BrokerError> {
+pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), MetadataError> {
     let Some(builtins) = builtins(name, key) else {
         return Ok(());
     };
@@ -88,7 +88,7 @@ pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), BrokerErro
         [] => String::new(),
         _ => format!(", or set it to one of: {}", builtins.join(", ")),
     };
-    Err(BrokerError::InvalidConfig(format!(
+    Err(MetadataError::InvalidConfig(format!(
         "Invalid value {value} for configuration {name}: Java plug-ins cannot run here, and ignoring this one \
          could admit clients that it rejects. Remove the key{alternatives}."
     )))

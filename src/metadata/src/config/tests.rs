@@ -1,7 +1,8 @@
 use super::*;
+use crate::MetadataError;
 use std::collections::BTreeMap;
 
-fn settings(pairs: &[(&str, &str)]) -> Result<BrokerSettings, BrokerError> {
+fn settings(pairs: &[(&str, &str)]) -> Result<BrokerSettings, MetadataError> {
     let pairs = pairs
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))

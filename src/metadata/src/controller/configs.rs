@@ -1,48 +1,52 @@
 //! AlterConfigs and IncrementalAlterConfigs.
 
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
-use crate::BrokerError;
-use crate::config::{BrokerScope, ConfigChange, ConfigOutcome, ResourceKind};
-use crate::metadata::image::Topic;
-use crate::metadata::limits::{BROKER_CONFIGS, config_usage};
-use crate::metadata::record::MetadataRecord;
-use crate::metadata::topic_name::check_topic_name;
+use crate::MetadataError;
+use crate::config::{BrokerScope, ConfigChange, ConfigResource, ResourceKind};
+use crate::image::Topic;
+use crate::limits::{BROKER_CONFIGS, config_usage};
 use crate::nodes::Nodes;
+use crate::record::MetadataRecord;
+use crate::request::ItemResults;
+use crate::topic_name::check_topic_name;
 use std::sync::Arc;
 
 impl Controller {
     /// Changes the overrides of each resource. A resource that is repeated in the request gets one result.
-    pub(crate) fn alter_configs(
+    pub(super) fn alter_configs(
         &mut self,
-        asked: &[ConfigChange],
+        changes: &[ConfigChange],
         validate_only: bool,
-    ) -> Decision<Vec<ConfigOutcome>> {
-        let (unique, duplicates) = split_duplicates(asked, |one| &one.resource);
+    ) -> Decision<ItemResults<ConfigResource, ()>> {
+        let (unique, duplicates) = split_duplicates(changes, |change| &change.resource);
         let mut outcomes = reject_duplicates(duplicates, "Each resource must appear at most once.");
-        let mut changes = Vec::new();
-        for one in unique {
-            let outcome = self.decide_alteration(one).map(|change| {
-                if let Some(change) = change.filter(|_| !validate_only) {
-                    self.take(&change);
-                    changes.push(change);
+        let mut records = Vec::new();
+        for change in unique {
+            let outcome = self.check_alteration(change).map(|record| {
+                if let Some(record) = record.filter(|_| !validate_only) {
+                    self.apply(&record);
+                    records.push(record);
                 }
             });
-            outcomes.push((one.resource.clone(), outcome));
+            outcomes.push((change.resource.clone(), outcome));
         }
-        Decision { outcomes, changes }
+        Decision {
+            response: outcomes,
+            records,
+        }
     }
 
     /// Validates a change and returns its metadata record, or `None` if nothing would change.
-    fn decide_alteration(
+    fn check_alteration(
         &self,
-        asked: &ConfigChange,
-    ) -> Result<Option<MetadataRecord>, BrokerError> {
-        let (resource, settings) = (&asked.resource, self.state.image().settings());
+        change: &ConfigChange,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let (resource, settings) = (&change.resource, self.state.image().settings());
         match resource.kind {
             ResourceKind::Topic => {
                 let topic = self.topic_to_alter(&resource.name)?;
                 topic.check_writable()?;
-                let overrides = asked.alteration.of_topic(&topic.overrides, settings)?;
+                let overrides = change.alteration.of_topic(&topic.overrides, settings)?;
                 self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(MetadataRecord::SetTopicOverrides {
@@ -53,7 +57,7 @@ impl Controller {
             ResourceKind::Broker => {
                 let scope = broker_scope(&resource.name, &self.nodes)?;
                 let current = settings.dynamic(scope);
-                let values = asked.alteration.of_broker(current)?;
+                let values = change.alteration.of_broker(current)?;
                 BROKER_CONFIGS.check(config_usage(current), config_usage(&values))?;
                 let changed = values != *current;
                 Ok(changed.then_some(MetadataRecord::SetBrokerValues { scope, values }))
@@ -62,22 +66,22 @@ impl Controller {
         }
     }
 
-    fn topic_to_alter(&self, name: &str) -> Result<&Arc<Topic>, BrokerError> {
+    fn topic_to_alter(&self, name: &str) -> Result<&Arc<Topic>, MetadataError> {
         if let Some(topic) = self.state.image().topic(name) {
             return Ok(topic);
         }
         check_topic_name(name)?;
-        Err(BrokerError::NoSuchTopic(name.to_owned()))
+        Err(MetadataError::NoSuchTopic(name.to_owned()))
     }
 }
 
 /// Resolves the name of a broker resource to a configuration scope.
-pub(crate) fn broker_scope(name: &str, nodes: &Nodes) -> Result<BrokerScope, BrokerError> {
+pub fn broker_scope(name: &str, nodes: &Nodes) -> Result<BrokerScope, MetadataError> {
     if name.is_empty() {
         return Ok(BrokerScope::AllBrokers);
     }
     let Ok(id) = name.parse::<i32>() else {
-        return Err(BrokerError::InvalidRequest(format!(
+        return Err(MetadataError::InvalidRequest(format!(
             "Broker id must be an integer, but it is: {name}"
         )));
     };
@@ -89,13 +93,13 @@ pub(crate) fn broker_scope(name: &str, nodes: &Nodes) -> Result<BrokerScope, Bro
 }
 
 /// Returns the error for a broker ID that is not this broker's.
-pub(crate) fn unexpected_broker_id(expected: &str, got: &str) -> BrokerError {
-    BrokerError::InvalidRequest(format!(
+pub fn unexpected_broker_id(expected: &str, got: &str) -> MetadataError {
+    MetadataError::InvalidRequest(format!(
         "Unexpected broker id, expected {expected} or empty string, but received {got}"
     ))
 }
 
 /// Returns the error for an unsupported resource type.
-pub(crate) fn unknown_resource(number: i8) -> BrokerError {
-    BrokerError::InvalidRequest(format!("Unknown resource type {number}"))
+pub fn unknown_resource(number: i8) -> MetadataError {
+    MetadataError::InvalidRequest(format!("Unknown resource type {number}"))
 }

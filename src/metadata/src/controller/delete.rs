@@ -1,18 +1,20 @@
 //! DeleteTopics.
 
 use super::{Controller, Decision, split_duplicates};
-use crate::BrokerError;
-use crate::coordinator::CoordinatorKind;
-use crate::metadata::record::MetadataRecord;
-use crate::metadata::{DeletedTopic, TopicKey};
+use crate::MetadataError;
+use crate::record::MetadataRecord;
+use crate::{DeletedTopic, TRANSACTIONS_TOPIC, TopicKey};
 use std::collections::BTreeSet;
-use tailwater_transaction::TransactionCoordinatorShard;
 
 impl Controller {
     /// Deletes topics. As in Kafka, a name or ID that is repeated in the request gets one result.
-    pub(crate) fn delete_topics(&mut self, keys: &[TopicKey]) -> Decision<Vec<DeletedTopic>> {
+    pub(super) fn delete_topics(
+        &mut self,
+        keys: &[TopicKey],
+    ) -> Decision<Vec<DeletedTopic<MetadataError>>> {
         let (unique, duplicates) = split_duplicates(keys, |key| key);
-        let mut outcomes: Vec<DeletedTopic> = duplicates.into_iter().map(duplicate_error).collect();
+        let mut outcomes: Vec<DeletedTopic<MetadataError>> =
+            duplicates.into_iter().map(duplicate_error).collect();
         // Process IDs first, so that a name that refers to the same topic is the one reported as a duplicate.
         let (by_id, by_name): (Vec<_>, Vec<_>) = unique
             .into_iter()
@@ -23,49 +25,52 @@ impl Controller {
                 && !ids.insert(topic.id)
             {
                 let message = "The provided topic name maps to an ID that was already supplied.";
-                let error = BrokerError::InvalidRequest(message.to_owned());
+                let error = MetadataError::InvalidRequest(message.to_owned());
                 outcomes.push(DeletedTopic::from_key(key.clone(), Err(error)));
             }
         }
-        let (mut deleted, mut changes) = (BTreeSet::new(), Vec::new());
+        let (mut deleted, mut records) = (BTreeSet::new(), Vec::new());
         let rejected: BTreeSet<TopicKey> =
             outcomes.iter().map(|outcome| outcome.key.clone()).collect();
         for key in keys.iter().filter(|key| !rejected.contains(key)) {
-            let outcome = self.delete_topic(key, &mut deleted, &mut changes);
+            let outcome = self.delete_topic(key, &mut deleted, &mut records);
             outcomes.push(outcome);
         }
-        Decision { outcomes, changes }
+        Decision {
+            response: outcomes,
+            records,
+        }
     }
 
     fn delete_topic(
         &mut self,
         key: &TopicKey,
         deleted: &mut BTreeSet<uuid::Uuid>,
-        changes: &mut Vec<MetadataRecord>,
-    ) -> DeletedTopic {
+        records: &mut Vec<MetadataRecord>,
+    ) -> DeletedTopic<MetadataError> {
         let image = self.state.image();
         let Some(topic) = image.topic_by_key(key).cloned() else {
             let error = match key {
-                TopicKey::Name(_) => BrokerError::UnknownTopicOrPartition,
-                TopicKey::Id(_) => BrokerError::UnknownTopicId,
+                TopicKey::Name(_) => MetadataError::UnknownTopicOrPartition,
+                TopicKey::Id(_) => MetadataError::UnknownTopicId,
             };
             return DeletedTopic::from_key(key.clone(), Err(error));
         };
         let result = if !image.settings().delete_topics {
-            Err(BrokerError::TopicDeletionDisabled)
-        } else if &*topic.name == TransactionCoordinatorShard::TOPIC.name {
+            Err(MetadataError::TopicDeletionDisabled)
+        } else if &*topic.name == TRANSACTIONS_TOPIC {
             // Kafka allows deleting `__transaction_state`, but open transactions would then block `read_committed`
             // consumers forever.
             let message = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
-            Err(BrokerError::InvalidTopic(message))
+            Err(MetadataError::InvalidTopic(message))
         } else {
             assert!(
                 deleted.insert(topic.id),
                 "topic is deleted twice in one request"
             );
-            let change = MetadataRecord::DeleteTopic { id: topic.id };
-            self.take(&change);
-            changes.push(change);
+            let record = MetadataRecord::DeleteTopic { id: topic.id };
+            self.apply(&record);
+            records.push(record);
             Ok(())
         };
         DeletedTopic {
@@ -77,11 +82,11 @@ impl Controller {
     }
 }
 
-fn duplicate_error(key: &TopicKey) -> DeletedTopic {
+fn duplicate_error(key: &TopicKey) -> DeletedTopic<MetadataError> {
     let message = match key {
         TopicKey::Name(_) => "Duplicate topic name.",
         TopicKey::Id(_) => "Duplicate topic id.",
     };
-    let error = BrokerError::InvalidRequest(message.to_owned());
+    let error = MetadataError::InvalidRequest(message.to_owned());
     DeletedTopic::from_key(key.clone(), Err(error))
 }

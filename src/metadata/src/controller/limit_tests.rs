@@ -1,4 +1,4 @@
-//! The limits of [`crate::metadata::limits`], as the controller enforces them.
+//! The limits of [`crate::limits`], as the controller enforces them.
 
 use std::sync::Arc;
 
@@ -6,20 +6,21 @@ use tailwater_security::{
     Acl, AclFilter, Entity, EntityName, Filter, NamePattern, Operation, PatternFilter, Permission,
     ResourceType, Token,
 };
+use uuid::Uuid;
 
 use super::*;
+use crate::CreateTopic;
 use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code::{INVALID_REQUEST, NONE, POLICY_VIOLATION, UNACCEPTABLE_CREDENTIAL};
-use crate::metadata::CreateTopic;
-use crate::metadata::limits::{self, NAME_BYTES_MAX};
-use crate::metadata::security::SecurityRecord;
+use crate::limits::{self, NAME_BYTES_MAX};
+use crate::security::SecurityRecord;
 
 fn controller() -> Controller {
     Controller::new(MetadataState::new(Arc::default()), 1, Nodes::one(1))
 }
 
 fn apply(controller: &mut Controller, changes: impl IntoIterator<Item = SecurityRecord>) {
-    controller.take_all(
+    controller.apply_all(
         (),
         changes.into_iter().map(MetadataRecord::Secure).collect(),
     );
@@ -27,6 +28,10 @@ fn apply(controller: &mut Controller, changes: impl IntoIterator<Item = Security
 
 fn code(outcome: &SecurityResult<()>) -> i16 {
     outcome.as_ref().err().map_or(NONE, SecurityError::code)
+}
+
+fn code_of<T>(result: &Result<T, MetadataError>) -> i16 {
+    result.as_ref().err().map_or(NONE, MetadataError::code)
 }
 
 /// Returns a name of exactly `bytes` that is unique to `index`.
@@ -252,7 +257,7 @@ fn alter(
         alteration,
     };
     let decision = controller.alter_configs(&[change], false);
-    crate::code_of(&decision.outcomes[0].1)
+    code_of(&decision.response[0].1)
 }
 
 #[test]
@@ -285,16 +290,11 @@ fn topic_configs_are_limited_per_value_and_over_all_topics() {
         configs: vec![(KEY.to_owned(), value(32_000))],
     };
     let fitting = limits::TOPIC_CONFIG_BYTES_MAX / (KEY.len() + 32_000);
-    let topics: Vec<_> = (0..=fitting).map(topic).collect();
-    let (mut controller, mut id) = (controller(), 0);
-    let mut fresh_id = || {
-        id += 1;
-        Uuid::from_u128(id)
-    };
-    let outcomes = controller
-        .create_topics(&topics, false, &mut fresh_id)
-        .outcomes;
-    assert_eq!(crate::code_of(&outcomes[fitting].1), POLICY_VIOLATION);
+    let ids = (1..).map(Uuid::from_u128);
+    let topics: Vec<_> = (0..=fitting).map(topic).zip(ids).collect();
+    let mut controller = controller();
+    let outcomes = controller.create_topics(&topics, false).response;
+    assert_eq!(code_of(&outcomes[fitting].1), POLICY_VIOLATION);
     assert_eq!(controller.state().image().topic_count(), fitting);
     let mut change = |key: &str, operation, bytes| {
         let operations = Alteration::Operations(vec![(key.to_owned(), operation, value(bytes))]);

@@ -1,9 +1,7 @@
-//! The controller, which decides every metadata change on shard 0.
+//! The controller, which decides every metadata change.
 //!
-//! It is a deterministic state machine: a request comes with its external inputs (new IDs) and returns results plus the
-//! records to log. The records are applied to the state immediately, because a snapshot must contain everything handed
-//! to the log. Results may be sent only after the records are durable and every shard has the new image;
-//! `metadata::service` ensures that, one request at a time.
+//! It is a state machine without I/O: a request comes with its external inputs (new topic IDs, the time) and returns a
+//! response plus the records to log.
 
 mod configs;
 mod create;
@@ -19,15 +17,14 @@ mod tests;
 use super::limits::{TOPIC_CONFIG_BYTES_MAX, config_usage};
 use super::record::MetadataRecord;
 use super::state::MetadataState;
-use crate::BrokerError;
 use crate::config::Overrides;
 use crate::nodes::Nodes;
-pub(crate) use configs::{broker_scope, unexpected_broker_id, unknown_resource};
-pub use security::{AlteredCredentials, SecurityError, SecurityResult, Upsertion};
-pub use shadow::SourceTopic;
+use crate::{ControllerRequest, ControllerResponse, MetadataError};
+pub use configs::{broker_scope, unexpected_broker_id, unknown_resource};
+pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityResult, Upsertion};
+pub use shadow::{SourceEpoch, SourceTopic};
 use std::collections::BTreeSet;
 use tailwater_shards::mutant::{self, Mutant};
-use uuid::Uuid;
 
 /// The most partitions that one request may ask for, as in Kafka.
 pub(crate) const REQUEST_PARTITIONS_MAX: usize = 10_000;
@@ -36,40 +33,43 @@ pub(crate) const TOPIC_PARTITIONS_MAX: usize = 100_000;
 /// The maximum partition count over all topics, because every partition permanently uses memory.
 pub(crate) const ALL_PARTITIONS_MAX: usize = 200_000;
 /// The number of producer IDs allocated per block.
-pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
+pub const PRODUCER_ID_BLOCK: i64 = 1000;
 /// The size of the producer ID range reserved for each generation (process run).
-pub(crate) const PRODUCER_IDS_PER_GENERATION: i64 = 1 << 40;
+pub const PRODUCER_IDS_PER_GENERATION: i64 = 1 << 40;
 
-/// A request's results, with the records that must be durable before the results are sent.
+/// A response, with the records that must be durable before it is sent.
 #[derive(Debug)]
-pub(crate) struct Decision<T> {
-    /// The results for the response.
-    pub(crate) outcomes: T,
+pub struct Decision<T> {
+    /// The response.
+    pub response: T,
     /// The records to log, in order; empty if nothing changed.
-    pub(crate) changes: Vec<MetadataRecord>,
+    pub records: Vec<MetadataRecord>,
 }
 
 impl<T> Decision<T> {
-    /// Transforms the results, keeping the records.
-    pub(crate) fn map<U>(self, outcomes: impl FnOnce(T) -> U) -> Decision<U> {
+    /// Transforms the response, keeping the records.
+    fn map<U>(self, transform: impl FnOnce(T) -> U) -> Decision<U> {
         Decision {
-            outcomes: outcomes(self.outcomes),
-            changes: self.changes,
+            response: transform(self.response),
+            records: self.records,
         }
     }
 }
 
-/// The metadata state machine.
+/// The state machine that validates metadata changes and turns them into records.
+///
+/// A clone is cheap, because it shares most of its state with the original.
 #[derive(Clone)]
-pub(crate) struct Controller {
+pub struct Controller {
     state: MetadataState,
     generation: u64,
     nodes: Nodes,
 }
 
 impl Controller {
-    /// Creates a controller from replayed state.
-    pub(crate) fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
+    /// Creates a controller from replayed state. `generation` identifies this run of the process and must increase with
+    /// each restart.
+    pub fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
         Self {
             state,
             generation,
@@ -78,8 +78,81 @@ impl Controller {
     }
 
     /// Returns the state, including all changes decided so far.
-    pub(crate) fn state(&self) -> &MetadataState {
+    pub fn state(&self) -> &MetadataState {
         &self.state
+    }
+
+    /// Validates a request and applies the resulting records to the state.
+    ///
+    /// The records are applied immediately, because a snapshot must contain everything handed to the log. The caller
+    /// must log them before it takes the next snapshot, and may send the response only after they are durable and every
+    /// shard has the new image.
+    pub fn handle(&mut self, request: ControllerRequest) -> Decision<ControllerResponse> {
+        use {ControllerRequest as Request, ControllerResponse as Response};
+        match request {
+            Request::CreateTopics(request) => self
+                .create_topics(&request.topics, request.validate_only)
+                .map(Response::CreateTopics),
+            Request::DeleteTopics(request) => self
+                .delete_topics(&request.topics)
+                .map(Response::DeleteTopics),
+            Request::CreatePartitions(request) => self
+                .create_partitions(&request.topics, request.validate_only)
+                .map(Response::CreatePartitions),
+            Request::AlterConfigs(request) => self
+                .alter_configs(&request.changes, request.validate_only)
+                .map(Response::AlterConfigs),
+            Request::AllocateProducerIds(_) => self
+                .allocate_producer_ids()
+                .map(Response::AllocateProducerIds),
+            Request::CreateAcls(request) => self
+                .change_security(|this, changes| this.create_acls(request.acls, changes))
+                .map(Response::CreateAcls),
+            Request::DeleteAcls(request) => self
+                .change_security(|this, changes| this.delete_acls(&request.filters, changes))
+                .map(Response::DeleteAcls),
+            Request::AlterCredentials(request) => self
+                .change_security(|this, changes| {
+                    this.alter_credentials(request.deletions, request.upsertions, changes)
+                })
+                .map(Response::AlterCredentials),
+            Request::AlterQuotas(request) => self
+                .change_security(|this, changes| this.alter_all_quotas(request, changes))
+                .map(Response::AlterQuotas),
+            Request::CreateToken(request) => self
+                .change_security(|this, changes| this.create_token(request.token, changes))
+                .map(Response::CreateToken),
+            Request::SetTokenExpiry(request) => self
+                .change_security(|this, changes| this.set_token_expiry(&request, changes))
+                .map(Response::SetTokenExpiry),
+            Request::RemoveExpiredTokens(request) => self
+                .change_security(|this, changes| {
+                    this.remove_expired_tokens(request.now_ms, changes)
+                })
+                .map(Response::RemoveExpiredTokens),
+            Request::SyncShadow(request) => {
+                match self.sync_shadow(request.source, request.new_topic_id) {
+                    Ok(records) => self.apply_all(Response::SyncShadow(Ok(())), records),
+                    Err(error) => self.apply_all(Response::SyncShadow(Err(error)), Vec::new()),
+                }
+            }
+            Request::DeleteShadow(request) => {
+                let records = self.delete_shadow(request.topic_id);
+                self.apply_all(Response::DeleteShadow(()), records)
+            }
+            Request::RaiseEpochs(request) => {
+                let records = self.raise_epochs(&request.epochs);
+                self.apply_all(Response::RaiseEpochs(()), records)
+            }
+            Request::BeginPromotion(request) => {
+                let records = self.begin_promotion(request.topic_id);
+                self.apply_all(Response::BeginPromotion(()), records)
+            }
+            Request::EndPromotion(request) => {
+                let record = self.end_promotion(request.topic_id, request.handovers);
+                self.apply_all(Response::EndPromotion(()), Vec::from_iter(record))
+            }
+        }
     }
 
     /// Returns the first producer ID of this generation (process run). Each generation has its own ID range, because
@@ -94,25 +167,24 @@ impl Controller {
     }
 
     /// Allocates a block of producer IDs and returns the first.
-    pub(crate) fn grant_producer_ids(&mut self) -> Decision<Result<i64, BrokerError>> {
+    fn allocate_producer_ids(&mut self) -> Decision<Result<i64, MetadataError>> {
         let first = self.state.next_producer_id().max(self.first_producer_id());
         let Some(end) = first.checked_add(PRODUCER_ID_BLOCK) else {
-            let detail = "producer IDs are exhausted".to_owned();
-            return self.take_all(Err(BrokerError::Unexpected { detail }), Vec::new());
+            return self.apply_all(Err(MetadataError::ProducerIdsExhausted), Vec::new());
         };
-        self.take_all(Ok(first), vec![MetadataRecord::GrantProducerIds { end }])
+        self.apply_all(Ok(first), vec![MetadataRecord::GrantProducerIds { end }])
     }
 
-    /// Applies `changes` to the state and returns them as a decision.
-    pub(crate) fn take_all<T>(&mut self, outcomes: T, changes: Vec<MetadataRecord>) -> Decision<T> {
-        changes.iter().for_each(|change| self.take(change));
-        Decision { outcomes, changes }
+    /// Applies `records` to the state and returns them as a decision.
+    fn apply_all<T>(&mut self, response: T, records: Vec<MetadataRecord>) -> Decision<T> {
+        records.iter().for_each(|record| self.apply(record));
+        Decision { response, records }
     }
 
     /// Applies a record to the state.
-    fn take(&mut self, change: &MetadataRecord) {
+    fn apply(&mut self, record: &MetadataRecord) {
         self.state
-            .apply(change)
+            .apply(record)
             .expect("controller produced a record that cannot be applied");
     }
 
@@ -121,8 +193,8 @@ impl Controller {
         &self,
         brokers: &[i32],
         replicas: Option<usize>,
-    ) -> Result<(), BrokerError> {
-        let reject = |message: String| Err(BrokerError::InvalidReplicaAssignment(message));
+    ) -> Result<(), MetadataError> {
+        let reject = |message: String| Err(MetadataError::InvalidReplicaAssignment(message));
         if brokers.is_empty() {
             return reject(
                 "The manual partition assignment includes an empty replica list.".to_owned(),
@@ -159,12 +231,16 @@ impl Controller {
 
     /// Checks that replacing a topic's `old` configs with `new` keeps the total config size of all topics within its
     /// limit.
-    fn check_topic_config_size(&self, old: &Overrides, new: &Overrides) -> Result<(), BrokerError> {
+    fn check_topic_config_size(
+        &self,
+        old: &Overrides,
+        new: &Overrides,
+    ) -> Result<(), MetadataError> {
         let added = config_usage(new)
             .bytes
             .saturating_sub(config_usage(old).bytes);
         if added > 0 && self.state.image().topic_config_bytes() + added > TOPIC_CONFIG_BYTES_MAX {
-            return Err(BrokerError::PolicyViolation(format!(
+            return Err(MetadataError::PolicyViolation(format!(
                 "This broker keeps at most {TOPIC_CONFIG_BYTES_MAX} bytes of topic configs."
             )));
         }
@@ -176,14 +252,14 @@ impl Controller {
         &self,
         topic_partitions: usize,
         added: usize,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), MetadataError> {
         if topic_partitions > TOPIC_PARTITIONS_MAX {
-            return Err(BrokerError::PolicyViolation(format!(
+            return Err(MetadataError::PolicyViolation(format!(
                 "A topic may have at most {TOPIC_PARTITIONS_MAX} partitions."
             )));
         }
         if self.state.image().partition_count() + added > ALL_PARTITIONS_MAX {
-            return Err(BrokerError::PolicyViolation(format!(
+            return Err(MetadataError::PolicyViolation(format!(
                 "This broker holds at most {ALL_PARTITIONS_MAX} partitions."
             )));
         }
@@ -203,8 +279,8 @@ fn split_duplicates<T, K: Ord>(parts: &[T], key: fn(&T) -> &K) -> (Vec<&T>, BTre
 fn reject_duplicates<K: Clone, T>(
     duplicates: BTreeSet<&K>,
     message: &str,
-) -> Vec<(K, Result<T, BrokerError>)> {
-    let rejection = || Err(BrokerError::InvalidRequest(message.to_owned()));
+) -> Vec<(K, Result<T, MetadataError>)> {
+    let rejection = || Err(MetadataError::InvalidRequest(message.to_owned()));
     duplicates
         .iter()
         .map(|&key| (key.clone(), rejection()))
@@ -212,9 +288,6 @@ fn reject_duplicates<K: Clone, T>(
 }
 
 /// Returns the error for a request that creates too many partitions.
-fn too_many_partitions() -> BrokerError {
-    BrokerError::PolicyViolation("Excessively large number of partitions per request.".to_owned())
+fn too_many_partitions() -> MetadataError {
+    MetadataError::PolicyViolation("Excessively large number of partitions per request.".to_owned())
 }
-
-/// A source of new topic IDs.
-pub(crate) type TopicIdSource<'a> = &'a mut dyn FnMut() -> Uuid;

@@ -8,12 +8,12 @@ use tailwater_security::{
     random_bytes,
 };
 
-use super::Controller;
+use super::{Controller, Decision};
 use crate::error_code as code;
-use crate::metadata::limits::{self, Usage, check_name};
-use crate::metadata::record::MetadataRecord;
-use crate::metadata::security::{Quotas, Security, SecurityRecord};
-use crate::{Broker, BrokerError};
+use crate::limits::{self, Usage, check_name};
+use crate::record::MetadataRecord;
+use crate::request::{AlterQuotasRequest, SetTokenExpiryRequest};
+use crate::security::{Quotas, Security, SecurityRecord};
 
 /// The maximum size of a salt and of a salted password, in bytes.
 const SALTED_BYTES_MAX: usize = 1_024;
@@ -45,7 +45,7 @@ impl std::fmt::Debug for Upsertion {
 }
 
 /// A quota entity with its changes by quota name; `None` removes a quota.
-pub(crate) type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
+pub type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
 
 /// The reason why a change to ACLs, credentials, quotas or delegation tokens was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,116 +97,18 @@ pub type AlteredCredentials = Vec<(Arc<str>, SecurityResult<()>)>;
 /// The security records that a request produces.
 type Changes = Vec<SecurityRecord>;
 
-/// Security changes. Each method returns once its change is durable and applied on every shard.
-impl Broker {
-    /// Creates the ACLs, either all or none.
-    pub async fn create_acls(&self, acls: Vec<Acl>) -> Result<(), BrokerError> {
-        Ok(self
-            .secure_batch(acls.len(), |it, changes| it.create_acls(acls, changes))
-            .await??)
-    }
-
-    /// Deletes the ACLs that match each filter and returns them per filter.
-    pub async fn delete_acls(&self, filters: Vec<AclFilter>) -> Result<Vec<Vec<Acl>>, BrokerError> {
-        // Each filter is compared with every ACL.
-        let items = filters.len() * self.image().security().acls.len();
-        let decide =
-            move |it: &Controller, changes: &mut Changes| it.delete_acls(&filters, changes);
-        Ok(self.secure_batch(items, decide).await??)
-    }
-
-    /// Deletes and upserts SCRAM credentials.
-    pub async fn alter_credentials(
-        &self,
-        deletions: Vec<(Arc<str>, i8)>,
-        upsertions: Vec<Upsertion>,
-    ) -> Result<AlteredCredentials, BrokerError> {
-        let items = deletions.len() + upsertions.len();
-        self.secure_batch(items, |it, changes| {
-            it.alter_credentials(deletions, upsertions, changes)
-        })
-        .await
-    }
-
-    /// Changes quotas. Returns one result per entity, in order.
-    pub async fn alter_quotas(
-        &self,
-        alterations: Vec<QuotaAlteration>,
-        validate_only: bool,
-    ) -> Result<Vec<SecurityResult<()>>, BrokerError> {
-        let items = alterations.iter().map(|(_, quotas)| 1 + quotas.len()).sum();
-        let decide = move |it: &Controller, changes: &mut Changes| {
-            let mut usage = it.security().quota_usage;
-            let altered = alterations.into_iter().map(|(entity, quotas)| {
-                let change = it.alter_quotas(&entity, quotas, &mut usage)?;
-                changes.extend(change.filter(|_| !validate_only));
-                Ok(())
-            });
-            altered.collect()
-        };
-        self.secure_batch(items, decide).await
-    }
-
-    /// Stores a new delegation token.
-    pub async fn create_token(&self, token: Token) -> Result<(), BrokerError> {
-        Ok(self
-            .secure(|it, changes| it.create_token(token, changes))
-            .await??)
-    }
-
-    /// Sets a token's expiry to `period_ms` after `now_ms`, if `principal` is allowed to. A negative period expires the
-    /// token immediately. Returns the new expiry as Unix time in ms.
-    pub async fn set_token_expiry(
-        &self,
-        id: Arc<str>,
-        principal: Arc<str>,
-        period_ms: i64,
-        now_ms: i64,
-    ) -> Result<i64, BrokerError> {
-        self.secure(move |it, changes| {
-            let (change, ends_ms) = it.set_token_expiry(&id, &principal, period_ms, now_ms)?;
-            changes.push(change);
-            Ok(ends_ms)
-        })
-        .await?
-    }
-
-    /// Removes the tokens that have expired at `now_ms` (Unix time).
-    pub async fn sweep_tokens(&self, now_ms: i64) -> Result<(), BrokerError> {
-        self.secure(move |it, changes| {
-            let tokens = it.security().tokens.values();
-            let over = tokens.filter(|token| token.has_expired(now_ms));
-            changes.extend(over.map(|token| SecurityRecord::RemoveToken(Arc::clone(&token.id))));
-        })
-        .await
-    }
-
-    async fn secure<T: Send + 'static>(
-        &self,
-        decide: impl FnOnce(&Controller, &mut Changes) -> T + Send + 'static,
-    ) -> Result<T, BrokerError> {
-        self.secure_batch(1, decide).await
-    }
-
-    /// Like [`Self::secure`], for a request with `items` items. A large request is processed on a worker thread.
-    async fn secure_batch<T: Send + 'static>(
-        &self,
-        items: usize,
-        decide: impl FnOnce(&Controller, &mut Changes) -> T + Send + 'static,
-    ) -> Result<T, BrokerError> {
-        let decide = |it: &mut Controller| {
-            let mut changes = Vec::new();
-            let outcomes = decide(it, &mut changes);
-            it.take_all(
-                outcomes,
-                changes.into_iter().map(MetadataRecord::Secure).collect(),
-            )
-        };
-        self.inner.control_batch(items, decide).await
-    }
-}
-
 impl Controller {
+    /// Runs `decide`, which collects security records, and applies those records.
+    pub(super) fn change_security<T>(
+        &mut self,
+        decide: impl FnOnce(&Self, &mut Changes) -> T,
+    ) -> Decision<T> {
+        let mut changes = Vec::new();
+        let response = decide(self, &mut changes);
+        let records = changes.into_iter().map(MetadataRecord::Secure).collect();
+        self.apply_all(response, records)
+    }
+
     pub(super) fn security(&self) -> &Security {
         self.state.image().security()
     }
@@ -239,8 +141,8 @@ impl Controller {
                 .ok_or_else(too_many)?;
             picked.push(matches);
         }
-        let gone: BTreeSet<&Acl> = picked.iter().flatten().collect();
-        let batches = acl_batches(gone.into_iter().cloned());
+        let removed: BTreeSet<&Acl> = picked.iter().flatten().collect();
+        let batches = acl_batches(removed.into_iter().cloned());
         changes.extend(batches.into_iter().map(SecurityRecord::RemoveAcls));
         Ok(picked)
     }
@@ -347,6 +249,20 @@ impl Controller {
         ))
     }
 
+    pub(super) fn alter_all_quotas(
+        &self,
+        request: AlterQuotasRequest,
+        changes: &mut Changes,
+    ) -> Vec<SecurityResult<()>> {
+        let mut usage = self.security().quota_usage;
+        let results = request.alterations.into_iter().map(|(entity, quotas)| {
+            let change = self.alter_quotas(&entity, quotas, &mut usage)?;
+            changes.extend(change.filter(|_| !request.validate_only));
+            Ok(())
+        });
+        results.collect()
+    }
+
     /// Validates the quota changes of one entity and returns the metadata record to write, if any. Updates `usage`, the
     /// running total of stored quotas during this request.
     pub(super) fn alter_quotas(
@@ -403,27 +319,36 @@ impl Controller {
         Ok(())
     }
 
-    fn set_token_expiry(
+    pub(super) fn set_token_expiry(
         &self,
-        id: &Arc<str>,
-        principal: &Arc<str>,
-        period_ms: i64,
-        now_ms: i64,
-    ) -> SecurityResult<(SecurityRecord, i64)> {
-        let token = self.security().tokens.get(id);
+        request: &SetTokenExpiryRequest,
+        changes: &mut Changes,
+    ) -> SecurityResult<i64> {
+        let token = self.security().tokens.get(&request.token_id);
         let mut token = Token::clone(token.ok_or(SecurityError::NoSuchToken)?);
-        if !token.is_of(principal) {
+        if !token.is_of(&request.principal) {
             return Err(SecurityError::TokenOwnerMismatch);
         }
-        if period_ms < 0 {
-            return Ok((SecurityRecord::RemoveToken(Arc::clone(id)), now_ms));
+        if request.period_ms < 0 {
+            changes.push(SecurityRecord::RemoveToken(token.id));
+            return Ok(request.now_ms);
         }
-        if token.has_expired(now_ms) {
+        if token.has_expired(request.now_ms) {
             return Err(SecurityError::TokenExpired);
         }
-        token.expires_ms = token.max_ms.min(now_ms.saturating_add(period_ms));
-        let ends = token.expires_ms;
-        Ok((SecurityRecord::SetToken(token), ends))
+        let expires_ms = request
+            .now_ms
+            .saturating_add(request.period_ms)
+            .min(token.max_ms);
+        token.expires_ms = expires_ms;
+        changes.push(SecurityRecord::SetToken(token));
+        Ok(expires_ms)
+    }
+
+    pub(super) fn remove_expired_tokens(&self, now_ms: i64, changes: &mut Changes) {
+        let tokens = self.security().tokens.values();
+        let expired = tokens.filter(|token| token.has_expired(now_ms));
+        changes.extend(expired.map(|token| SecurityRecord::RemoveToken(Arc::clone(&token.id))));
     }
 }
 

@@ -6,16 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::Controller;
-use crate::BrokerError;
-use crate::metadata::limits::check_name;
-use crate::metadata::record::MetadataRecord;
-use crate::metadata::{
-    Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name,
-};
+use crate::MetadataError;
+use crate::limits::check_name;
+use crate::record::MetadataRecord;
+use crate::{Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name};
 
 /// A topic's metadata in the source cluster.
 #[derive(Clone, Debug)]
@@ -25,22 +22,33 @@ pub struct SourceTopic {
     /// The source topic's identity, with one leader epoch per partition. The epochs of partitions that already exist
     /// locally are ignored.
     pub origin: Origin,
-    /// The topic's configuration, from [`crate::Broker::usable_overrides`].
+    /// The topic's configuration overrides, which must already be valid for this broker.
     pub overrides: BTreeMap<String, String>,
+}
+
+/// The leader epoch of a shadow partition's source.
+#[derive(Clone, Copy, Debug)]
+pub struct SourceEpoch {
+    /// The shadow topic's ID in this cluster.
+    pub topic_id: Uuid,
+    /// The partition index.
+    pub partition: i32,
+    /// The leader epoch in the source cluster.
+    pub leader_epoch: i32,
 }
 
 /// Shadow topic changes. Each method returns the metadata records to apply, or none if the topic has been deleted or
 /// has left the expected phase.
 impl Controller {
     /// Deletes a shadow topic whose source topic was deleted.
-    pub(crate) fn delete_shadow(&self, id: Uuid) -> Vec<MetadataRecord> {
+    pub(super) fn delete_shadow(&self, id: Uuid) -> Vec<MetadataRecord> {
         Vec::from_iter(
             self.followed(id)
                 .map(|_| MetadataRecord::DeleteTopic { id }),
         )
     }
 
-    pub(crate) fn begin_promotion(&self, id: Uuid) -> Vec<MetadataRecord> {
+    pub(super) fn begin_promotion(&self, id: Uuid) -> Vec<MetadataRecord> {
         let generation = self.generation;
         let promoting = |origin| in_phase(id, origin, Phase::Promoting { generation });
         Vec::from_iter(self.followed(id).map(promoting))
@@ -51,18 +59,18 @@ impl Controller {
     }
 
     /// Creates the shadow topic, or updates it to match its source.
-    pub(crate) fn follow(
+    pub(super) fn sync_shadow(
         &self,
-        wanted: SourceTopic,
-        fresh_id: fn() -> Uuid,
-    ) -> Result<Vec<MetadataRecord>, BrokerError> {
+        source: SourceTopic,
+        new_topic_id: Uuid,
+    ) -> Result<Vec<MetadataRecord>, MetadataError> {
         let SourceTopic {
             name,
             mut origin,
             overrides,
-        } = wanted;
+        } = source;
         check_topic_name(&name)?;
-        let taken = || BrokerError::TopicAlreadyExists(name.to_string());
+        let taken = || MetadataError::TopicAlreadyExists(name.to_string());
         if matches!(&*name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) {
             return Err(taken());
         }
@@ -72,44 +80,50 @@ impl Controller {
             self.check_topic_config_size(&BTreeMap::new(), &overrides)?;
             check_name("source cluster ID", &origin.cluster_id)?;
             return Ok(vec![MetadataRecord::CreateShadow {
-                id: fresh_id(),
+                id: new_topic_id,
                 name,
                 overrides,
                 origin: Arc::new(origin),
             }]);
         };
-        let is_same =
-            |had: &&Origin| had.cluster_id == origin.cluster_id && had.is_topic(origin.topic_id);
-        let had = topic.followed().filter(is_same).ok_or_else(taken)?;
-        let added = origin.epochs.get(had.epochs.len()..).unwrap_or_default();
+        let is_same = |current: &&Origin| {
+            current.cluster_id == origin.cluster_id && current.is_topic(origin.topic_id)
+        };
+        let current = topic.followed().filter(is_same).ok_or_else(taken)?;
+        let added = origin
+            .epochs
+            .get(current.epochs.len()..)
+            .unwrap_or_default();
         self.check_partition_limits(partitions, added.len())?;
         self.check_topic_config_size(&topic.overrides, &overrides)?;
-        origin.epochs = [&had.epochs, added].concat();
+        origin.epochs = [&current.epochs, added].concat();
         if origin.topic_id.is_nil() {
-            origin.topic_id = had.topic_id;
+            origin.topic_id = current.topic_id;
         }
-        let (id, mut changes) = (topic.id, Vec::new());
-        if origin != *had {
-            changes.push(MetadataRecord::SetOrigin {
+        let (id, mut records) = (topic.id, Vec::new());
+        if origin != *current {
+            records.push(MetadataRecord::SetOrigin {
                 id,
                 origin: Arc::new(origin),
             });
         }
         if overrides != topic.overrides {
-            changes.push(MetadataRecord::SetTopicOverrides { id, overrides });
+            records.push(MetadataRecord::SetTopicOverrides { id, overrides });
         }
-        Ok(changes)
+        Ok(records)
     }
 
-    pub(crate) fn raise_epochs(&self, epochs: &[(TopicPartition, i32)]) -> Vec<MetadataRecord> {
+    pub(super) fn raise_epochs(&self, epochs: &[SourceEpoch]) -> Vec<MetadataRecord> {
         let mut origins = BTreeMap::new();
-        for (tp, epoch) in epochs {
-            let Some(had) = self.followed(tp.topic) else {
+        for source in epochs {
+            let Some(current) = self.followed(source.topic_id) else {
                 continue;
             };
-            let origin = origins.entry(tp.topic).or_insert_with(|| had.clone());
-            if let Some(known) = origin.epochs.get_mut(tp.partition as usize) {
-                *known = (*known).max(*epoch);
+            let origin = origins
+                .entry(source.topic_id)
+                .or_insert_with(|| current.clone());
+            if let Some(known) = origin.epochs.get_mut(source.partition as usize) {
+                *known = (*known).max(source.leader_epoch);
             }
         }
         origins
@@ -121,7 +135,7 @@ impl Controller {
             .collect()
     }
 
-    pub(crate) fn end_promotion(
+    pub(super) fn end_promotion(
         &self,
         id: Uuid,
         handovers: Vec<Handover>,

@@ -3,8 +3,9 @@ mod replay;
 use super::*;
 use crate::config::{Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code as code;
-use crate::metadata::{CreatePartitions, CreateTopic, TopicKey};
+use crate::{CreatePartitions, CreateTopic, TopicKey};
 use std::sync::Arc;
+use uuid::Uuid;
 
 const NODE: i32 = 1;
 
@@ -34,25 +35,25 @@ impl World {
     }
 
     fn take<T>(&mut self, decision: Decision<T>) -> T {
-        self.logged.extend(decision.changes);
+        self.logged.extend(decision.records);
         self.controller.state().image().check_invariants();
-        decision.outcomes
+        decision.response
     }
 
-    fn create(&mut self, topics: &[CreateTopic]) -> Vec<(String, Result<i32, BrokerError>)> {
-        let next_id = &mut self.next_id;
-        let mut fresh = || {
-            *next_id += 1;
-            Uuid::from_u128(*next_id)
+    fn create(&mut self, topics: &[CreateTopic]) -> Vec<(String, Result<i32, MetadataError>)> {
+        let with_id = |topic: &CreateTopic| {
+            self.next_id += 1;
+            (topic.clone(), Uuid::from_u128(self.next_id))
         };
-        let decision = self.controller.create_topics(topics, false, &mut fresh);
+        let topics: Vec<_> = topics.iter().map(with_id).collect();
+        let decision = self.controller.create_topics(&topics, false);
         let outcomes = self.take(decision).into_iter();
         outcomes
             .map(|(name, outcome)| (name, outcome.map(|created| created.partitions)))
             .collect()
     }
 
-    fn create_one(&mut self, topic: CreateTopic) -> Result<i32, BrokerError> {
+    fn create_one(&mut self, topic: CreateTopic) -> Result<i32, MetadataError> {
         self.create(&[topic]).remove(0).1
     }
 
@@ -61,7 +62,7 @@ impl World {
         name: &str,
         count: i32,
         assignments: Option<Vec<Vec<i32>>>,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), MetadataError> {
         let request = CreatePartitions {
             name: name.to_owned(),
             count,
@@ -71,7 +72,7 @@ impl World {
         self.take(decision).remove(0).1
     }
 
-    fn delete(&mut self, keys: &[TopicKey]) -> Vec<(TopicKey, Result<(), BrokerError>)> {
+    fn delete(&mut self, keys: &[TopicKey]) -> Vec<(TopicKey, Result<(), MetadataError>)> {
         let decision = self.controller.delete_topics(keys);
         self.take(decision)
             .into_iter()
@@ -83,7 +84,7 @@ impl World {
         &mut self,
         resource: ConfigResource,
         operations: &[(&str, i8, Option<&str>)],
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), MetadataError> {
         let operations = operations
             .iter()
             .map(|(name, operation, value)| {
@@ -141,7 +142,7 @@ fn assigned(name: &str, assignments: Assignments<'_>) -> CreateTopic {
     }
 }
 
-fn code_and_message(outcome: Result<i32, BrokerError>) -> (i16, String) {
+fn code_and_message(outcome: Result<i32, MetadataError>) -> (i16, String) {
     let error = outcome.unwrap_err();
     (error.code(), error.to_string())
 }
@@ -336,9 +337,7 @@ fn validate_only_changes_nothing() {
     let mut world = World::new();
     let decision = world
         .controller
-        .create_topics(&[topic("t")], true, &mut || {
-            unreachable!("validation must not allocate a topic ID")
-        });
+        .create_topics(&[(topic("t"), Uuid::from_u128(1))], true);
     let outcomes = world.take(decision);
     assert_eq!(outcomes[0].1.as_ref().unwrap().id, Uuid::nil());
     assert!(world.logged.is_empty());
@@ -354,7 +353,7 @@ fn partition_count_can_only_increase() {
             ..topic("t")
         })
         .unwrap();
-    let message = |outcome: Result<(), BrokerError>| outcome.unwrap_err().to_string();
+    let message = |outcome: Result<(), MetadataError>| outcome.unwrap_err().to_string();
     assert_eq!(
         message(world.increase("t", 2, None)),
         "Topic already has 2 partition(s)."
@@ -363,7 +362,7 @@ fn partition_count_can_only_increase() {
     assert_eq!(message(world.increase("t", 1, None)), fewer);
     assert_eq!(
         world.increase("nope", 3, None),
-        Err(BrokerError::UnknownTopicOrPartition)
+        Err(MetadataError::UnknownTopicOrPartition)
     );
     let few =
         "Attempted to add 2 additional partition(s), but only 1 assignment(s) were specified.";
@@ -397,11 +396,11 @@ fn deleted_topic_name_is_reusable_with_new_id() {
     );
     assert_eq!(
         world.delete(std::slice::from_ref(&by_name)),
-        [(by_name, Err(BrokerError::UnknownTopicOrPartition))]
+        [(by_name, Err(MetadataError::UnknownTopicOrPartition))]
     );
     assert_eq!(
         world.delete(&[TopicKey::Id(id)]),
-        [(TopicKey::Id(id), Err(BrokerError::UnknownTopicId))]
+        [(TopicKey::Id(id), Err(MetadataError::UnknownTopicId))]
     );
     world.create_one(topic("t")).unwrap();
     assert_ne!(world.controller.state().image().topic("t").unwrap().id, id);
@@ -427,7 +426,7 @@ fn deletion_can_be_disabled() {
     let mut world = World::with(&[("delete.topic.enable", "false")]);
     world.create_one(topic("t")).unwrap();
     let outcome = world.delete(&[TopicKey::Name("t".into())]).remove(0).1;
-    assert_eq!(outcome, Err(BrokerError::TopicDeletionDisabled));
+    assert_eq!(outcome, Err(MetadataError::TopicDeletionDisabled));
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use tailwater_broker::{Nodes, SHARD_IDS, ShardConfigs};
+use tailwater_metadata::{Nodes, SHARD_IDS, ShardConfigs};
 use tailwater_shards::ShardId;
 use tailwater_wire::StrBytes;
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code::{
+use tailwater_broker::transaction::AddPartitions;
+use tailwater_metadata::error_code::{
     COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED, NONE,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 };
-use tailwater_broker::transaction::AddPartitions;
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};

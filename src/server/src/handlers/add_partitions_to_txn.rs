@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tailwater_broker::error_code::{
+use tailwater_broker::transaction::{AddPartitions, Partitions, TransactionError};
+use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, NONE, OPERATION_NOT_ATTEMPTED, TOPIC_AUTHORIZATION_FAILED,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use tailwater_broker::transaction::{AddPartitions, Partitions, TransactionError};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::add_partitions_to_txn_request::{

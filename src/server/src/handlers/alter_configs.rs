@@ -1,8 +1,9 @@
 //! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which changes individual
 //! ones.
 
+use tailwater_broker::ConfigOutcome;
 use tailwater_broker::code_of;
-use tailwater_broker::config::{Alteration, ConfigChange, ConfigOutcome};
+use tailwater_metadata::config::{Alteration, ConfigChange};
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;

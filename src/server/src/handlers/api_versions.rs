@@ -1,6 +1,6 @@
 //! ApiVersions: the supported API versions and features.
 
-use tailwater_broker::error_code::INVALID_REQUEST;
+use tailwater_metadata::error_code::INVALID_REQUEST;
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};

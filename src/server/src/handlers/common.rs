@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tailwater_broker::BrokerError;
-use tailwater_broker::config::{ConfigResource, ResourceKind};
-use tailwater_broker::metadata::{Topic, TopicKey};
 use tailwater_broker::offsets::Isolation;
+use tailwater_metadata::config::{ConfigResource, ResourceKind};
+use tailwater_metadata::{Topic, TopicKey};
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::{BrokerId, TopicName};
@@ -64,18 +64,17 @@ pub(super) fn broker_id(node: &Node) -> BrokerId {
     BrokerId::from(node.id)
 }
 
-/// Returns the partition's leader, which is also its only replica.
-pub(super) fn leader<'a>(shard: &'a Shard, topic: &Topic, partition: i32) -> &'a Node {
-    shard
-        .identity
-        .of_shard(shard.broker.owner(topic, partition))
+/// Converts a list of broker IDs for a response.
+pub(super) fn broker_ids(ids: &[i32]) -> Vec<BrokerId> {
+    ids.iter().copied().map(BrokerId::from).collect()
 }
 
 /// Returns the leader hint for clients that used the wrong broker or leader epoch (KIP-951).
 pub(super) fn current_leader(shard: &Shard, topic: &Topic, partition: i32) -> CurrentLeader {
+    let state = shard.broker.partition_state(topic, partition);
     CurrentLeader {
-        leader_id: leader(shard, topic, partition).id,
-        leader_epoch: shard.broker.leader_epoch(topic, partition),
+        leader_id: state.leader,
+        leader_epoch: state.leader_epoch,
     }
 }
 

@@ -1,8 +1,8 @@
 //! CreatePartitions.
 
-use tailwater_broker::error_code::THROTTLING_QUOTA_EXCEEDED;
-use tailwater_broker::metadata::CreatePartitions;
 use tailwater_broker::{BrokerError, code_of};
+use tailwater_metadata::error_code::THROTTLING_QUOTA_EXCEEDED;
+use tailwater_metadata::{CreatePartitions, MetadataError};
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
@@ -55,7 +55,10 @@ pub(crate) async fn handle(
             .with_error_code(code_of(&result))
             .with_error_message(match result {
                 // Kafka sends no error message for an unknown topic.
-                Err(BrokerError::UnknownTopicOrPartition | BrokerError::TopicDenied) => None,
+                Err(
+                    BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)
+                    | BrokerError::TopicDenied,
+                ) => None,
                 _ => message(&result),
             })
     });

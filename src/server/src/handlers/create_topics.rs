@@ -1,11 +1,11 @@
 //! CreateTopics.
 
-use tailwater_broker::config::ConfigEntry;
-use tailwater_broker::error_code::{
+use tailwater_broker::{BrokerError, ResponseBudget};
+use tailwater_metadata::config::ConfigEntry;
+use tailwater_metadata::error_code::{
     POLICY_VIOLATION, THROTTLING_QUOTA_EXCEEDED, TOPIC_AUTHORIZATION_FAILED,
 };
-use tailwater_broker::metadata::{CreateTopic, CreatedTopic};
-use tailwater_broker::{BrokerError, ResponseBudget};
+use tailwater_metadata::{CreateTopic, CreatedTopic};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::metadata::{DeletedTopic, TopicKey};
-use tailwater_broker::{BrokerError, code_of, error_code};
+use tailwater_broker::{BrokerError, code_of};
+use tailwater_metadata::{DeletedTopic, TopicKey, error_code};
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
@@ -97,7 +97,7 @@ fn validate_topics(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<Deletab
     (keys, rejected)
 }
 
-fn response(deleted: DeletedTopic) -> DeletableTopicResult {
+fn response(deleted: DeletedTopic<BrokerError>) -> DeletableTopicResult {
     DeletableTopicResult::default()
         .with_name(deleted.name.map(|name| topic_name(&name)))
         .with_topic_id(deleted.id.unwrap_or_default())

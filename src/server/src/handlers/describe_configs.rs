@@ -1,9 +1,10 @@
 //! DescribeConfigs.
 
-use tailwater_broker::config::{
+use tailwater_broker::{BrokerError, ResponseBudget};
+use tailwater_metadata::config::{
     ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, ResourceKind,
 };
-use tailwater_broker::{BrokerError, ResponseBudget, error_code};
+use tailwater_metadata::{MetadataError, error_code};
 use tailwater_security::Operation;
 use tailwater_shadow::{STATUS_CONFIG, Status};
 use tailwater_shards::YieldBudget;
@@ -133,7 +134,9 @@ fn response(
             .with_error_code(error_code::NONE)
             .with_configs(entries.into_iter().map(entry).collect()),
         // Kafka sends no error message for an unknown topic.
-        Err(error @ BrokerError::UnknownTopicOrPartition) => result.with_error_code(error.code()),
+        Err(error @ BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)) => {
+            result.with_error_code(error.code())
+        }
         Err(error) => result
             .with_error_code(error.code())
             .with_error_message(Some(text(error.to_string()))),

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code;
 use tailwater_broker::offsets::LogDir;
+use tailwater_metadata::error_code;
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_log_dirs_response::{

@@ -1,8 +1,8 @@
 //! DescribeProducers: the active producers of partitions, and the start offsets of their open transactions.
 
-use tailwater_broker::metadata::check_topic_name;
 use tailwater_broker::transaction::ActiveProducer;
 use tailwater_broker::{BrokerError, code_of};
+use tailwater_metadata::check_topic_name;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
@@ -32,10 +32,10 @@ pub(crate) async fn handle(
     let mut results = shard.broker.producers(asked, &budget).await.into_iter();
     let (mut topics, mut work) = (Vec::new(), YieldBudget::default());
     for topic in request.topics {
-        let named = check_topic_name(&topic.name);
+        let name_check = check_topic_name(&topic.name).map_err(BrokerError::from);
         let partitions = topic.partition_indexes.iter().map(|partition| {
             let producers = results.next().expect("each partition has a result");
-            reply(named.clone().and(producers)).with_partition_index(*partition)
+            reply(name_check.clone().and(producers)).with_partition_index(*partition)
         });
         let partitions = partitions.collect_weighted(|partition| partition.active_producers.len());
         let response = TopicResponse::default().with_partitions(partitions.await);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use tailwater_broker::error_code::{INVALID_REQUEST, NONE, TOPIC_AUTHORIZATION_FAILED};
-use tailwater_broker::metadata::{MetadataImage, Topic};
+use tailwater_metadata::error_code::{INVALID_REQUEST, NONE, TOPIC_AUTHORIZATION_FAILED};
+use tailwater_metadata::{MetadataImage, Topic};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::describe_topic_partitions_response::{
@@ -12,7 +12,7 @@ use tailwater_wire::messages::describe_topic_partitions_response::{
 use tailwater_wire::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
 use tailwater_wire::{Response, StrBytes};
 
-use super::common::{broker_id, leader, text, topic_name};
+use super::common::{broker_ids, text, topic_name};
 use super::metadata::unknown_code;
 use crate::request::RequestContext;
 use crate::security::Authorizer;
@@ -136,14 +136,14 @@ impl Page<'_> {
 
     fn topic(&self, topic: &Topic, first: i32, end: i32) -> DescribeTopicPartitionsResponseTopic {
         let partition = |index| {
-            let leader = broker_id(leader(self.shard, topic, index));
+            let state = self.shard.broker.partition_state(topic, index);
             DescribeTopicPartitionsResponsePartition::default()
                 .with_error_code(NONE)
                 .with_partition_index(index)
-                .with_leader_id(leader)
-                .with_leader_epoch(self.shard.broker.leader_epoch(topic, index))
-                .with_replica_nodes(vec![leader])
-                .with_isr_nodes(vec![leader])
+                .with_leader_id(state.leader.into())
+                .with_leader_epoch(state.leader_epoch)
+                .with_replica_nodes(broker_ids(&state.replicas))
+                .with_isr_nodes(broker_ids(&state.isr))
                 .with_eligible_leader_replicas(Some(Vec::new()))
                 .with_last_known_elr(Some(Vec::new()))
         };

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
 use tailwater_broker::transaction::EndRequest;
+use tailwater_metadata::error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::{EndTxnRequest, EndTxnResponse, ProducerId};

@@ -1,6 +1,6 @@
 //! FindCoordinator: the coordinator of a group or transactional ID.
 
-use tailwater_broker::error_code::{
+use tailwater_metadata::error_code::{
     COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 };

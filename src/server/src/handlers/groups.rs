@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_broker::error_code::NONE;
-use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{GroupError, Identity, Reply, Request};
+use tailwater_metadata::MetadataImage;
+use tailwater_metadata::error_code::NONE;
 use tailwater_wire::StrBytes;
 use tailwater_wire::messages::GroupId;
 use uuid::Uuid;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code::{
+use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 };
 use tailwater_security::Operation;

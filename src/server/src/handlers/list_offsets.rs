@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::offsets::{OffsetFound, OffsetQuery};
+use tailwater_metadata::TopicTarget;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
@@ -40,8 +40,7 @@ pub(crate) async fn handle(
     for (topic, partition) in wanted() {
         work.spend(1).await;
         if twice.contains(&(topic.name.as_bytes(), partition.partition_index)) {
-            let error = "A partition appears more than once in the request.".to_owned();
-            verdicts.push(Some(BrokerError::InvalidRequest(error)));
+            verdicts.push(Some(BrokerError::DuplicatePartition));
             continue;
         }
         let target = authorizer.topic_named(Operation::Describe, &topic.name);

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code::NONE;
 use tailwater_broker::transaction::{Filters, Listed, State};
+use tailwater_metadata::error_code::NONE;
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::list_transactions_response::TransactionState;

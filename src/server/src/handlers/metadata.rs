@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_broker::code_of;
-use tailwater_broker::error_code::{
+use tailwater_metadata::error_code::{
     INVALID_REQUEST, INVALID_TOPIC_EXCEPTION, NONE, TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use tailwater_broker::metadata::{Topic, check_topic_name};
+use tailwater_metadata::{Topic, check_topic_name};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::metadata_request::MetadataRequestTopic;
@@ -19,7 +19,7 @@ use tailwater_wire::messages::{MetadataRequest, MetadataResponse, TopicName};
 use tailwater_wire::{Response, StrBytes};
 use uuid::Uuid;
 
-use super::common::{broker_id, leader, topic_name};
+use super::common::{broker_id, broker_ids, topic_name};
 use crate::config::advertised_brokers::Node;
 use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
@@ -234,13 +234,13 @@ impl TopicDescriber<'_> {
 
     fn known(&self, topic: &Topic) -> MetadataResponseTopic {
         let partition = |index| {
-            let leader = broker_id(leader(self.shard, topic, index));
+            let state = self.shard.broker.partition_state(topic, index);
             MetadataResponsePartition::default()
                 .with_partition_index(index)
-                .with_leader_id(leader)
-                .with_leader_epoch(self.shard.broker.leader_epoch(topic, index))
-                .with_replica_nodes(vec![leader])
-                .with_isr_nodes(vec![leader])
+                .with_leader_id(state.leader.into())
+                .with_leader_epoch(state.leader_epoch)
+                .with_replica_nodes(broker_ids(&state.replicas))
+                .with_isr_nodes(broker_ids(&state.isr))
         };
         MetadataResponseTopic::default()
             .with_error_code(NONE)

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{CommitOffsets, GroupError, OffsetToCommit, Reply, Request, TopicRef};
+use tailwater_metadata::MetadataImage;
 use tailwater_security::Operation;
 use tailwater_shards::YieldBudget;
 use tailwater_wire::Response;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code::{UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION};
-use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{GroupError, OffsetToCommit, TopicRef};
+use tailwater_metadata::MetadataImage;
+use tailwater_metadata::error_code::{UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION};
 
 /// The offsets of one commit request. Those for existing partitions go to the coordinator, and results are returned in
 /// request order.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
-use tailwater_broker::error_code::{NONE, NOT_LEADER_OR_FOLLOWER};
-use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::produce::{PartOutcome, Produce, ProduceParams};
 use tailwater_broker::transaction::ProducerTransaction;
+use tailwater_metadata::TopicTarget;
+use tailwater_metadata::error_code::{NONE, NOT_LEADER_OR_FOLLOWER};
 use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::produce::{
     CurrentLeader, ProducePartitionResponse, ProduceRequest, ProduceResponseWriter, RecordError,

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 use smallvec::smallvec;
-use tailwater_broker::error_code::{
+use tailwater_metadata::error_code::{
     ILLEGAL_SASL_STATE, NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM,
 };
 use tailwater_shards::{Counter, count, sleep};

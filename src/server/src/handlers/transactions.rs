@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::error_code::{INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING};
 use tailwater_broker::transaction::{Partitions, TransactionError};
+use tailwater_metadata::error_code::{INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING};
 use tailwater_wire::messages::TopicName;
 
 use super::common::topic_name;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::error_code::{
-    COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
-};
 use tailwater_broker::transaction::ProducerTransaction;
 use tailwater_group::{CommitOffsets, GroupError, OffsetToCommit, TopicRef};
+use tailwater_metadata::error_code::{
+    COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::txn_offset_commit_request::{

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tailwater_broker::error_code::{
+use tailwater_broker::{BrokerError, code_of};
+use tailwater_metadata::Upsertion;
+use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, DUPLICATE_RESOURCE, RESOURCE_NOT_FOUND,
 };
-use tailwater_broker::metadata::Upsertion;
-use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
-use tailwater_broker::{BrokerMeshEnds, BrokerSettings};
+use tailwater_broker::BrokerMeshEnds;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::Buckets;
 use tailwater_shadow::Shadow;
 use tailwater_shards::{ShardId, Shutdown, UnattachedMesh};

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select};
-use tailwater_broker::metadata::MetadataImage;
 use tailwater_broker::{Broker, BrokerMesh};
+use tailwater_metadata::MetadataImage;
 use tailwater_shadow::Shadow;
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, spawn, timeout};
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use tailwater_broker::metadata::MetadataState;
-use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, BrokerSettings, RecoveredMetadata};
+use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, RecoveredMetadata, recovery_topics};
+use tailwater_metadata::MetadataState;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_storage::{
     MetadataReplay, RecoveredShard, RecoveryReport, Storage, StorageConfig,
     recover as recover_storage,
@@ -45,7 +46,7 @@ pub(crate) async fn recover(program: &ServerContext) -> Result<Recovery, StartEr
     let known_topics = |replay: &MetadataReplay| {
         let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
             .map_err(|error| error.to_string())?;
-        Ok(state.insert(replayed).recovery_topics())
+        Ok(recovery_topics(state.insert(replayed)))
     };
     let config = storage_config(&program.config, &program.settings);
     let recovered = recover_storage(

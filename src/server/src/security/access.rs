@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tailwater_broker::metadata::{MetadataImage, TopicTarget};
+use tailwater_metadata::{MetadataImage, TopicTarget};
 use tailwater_security::{CachingAuthorizer, Operation, Principal, ResourceType};
 use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;

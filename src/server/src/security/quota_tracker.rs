@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::metadata::MetadataImage;
+use tailwater_metadata::MetadataImage;
 use tailwater_security::{Bucket, QuotaKey};
 use tailwater_shards::{Counter, count, now};
 use tailwater_wire::ApiKey;

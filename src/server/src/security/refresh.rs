@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::metadata::Upsertion;
 use tailwater_broker::{Broker, BrokerError};
+use tailwater_metadata::{MetadataError, Upsertion};
 use tailwater_security::{ITERATIONS_DEFAULT, Scram, random_bytes};
 use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
 
@@ -143,7 +143,9 @@ pub(crate) async fn check(
             }
             let (trying, file) = (Arc::clone(listener_security), file.clone());
             let tried = spawn_blocking(move || trying.try_keystore(&file)).await;
-            tried.map_err(|why| BrokerError::InvalidConfig(format!("{name}: {why}")))?;
+            tried.map_err(|why| {
+                BrokerError::Metadata(MetadataError::InvalidConfig(format!("{name}: {why}")))
+            })?;
         }
     }
     Ok(())

@@ -4,9 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_broker::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
-use tailwater_broker::metadata::{CreatePartitions, CreateTopic, Topic, TopicKey, TopicTarget};
 use tailwater_broker::offsets::{DeleteRecords, Isolation, OffsetQuery};
+use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::{CreatePartitions, CreateTopic, Topic, TopicKey, TopicTarget};
 use tailwater_shards::wall_clock_ms;
 
 use super::{Client, name, tp_of};

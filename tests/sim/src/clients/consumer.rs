@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::error_code as code;
 use tailwater_broker::fetch::{
     FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ResponseReservation,
 };
-use tailwater_broker::metadata::{Topic, TopicKey};
 use tailwater_broker::offsets::Isolation;
+use tailwater_metadata::{Topic, TopicKey, error_code as code};
 use tailwater_record::{
     BatchHeader, Limits, RecordStream, TimestampType, Workspace, batches, crc_is_valid,
 };

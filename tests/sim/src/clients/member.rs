@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::metadata::Topic;
 use tailwater_group::{
     CommitOffsets, ConsumerHeartbeat, GroupError, Heartbeat, Identity, JoinGroup, Joined,
     LeaveGroup, LeavingMember, OffsetToCommit, Reply, Request, SyncGroup, TopicRef,
 };
+use tailwater_metadata::Topic;
 
 use super::{Client, name};
 use crate::event::Event;

@@ -14,7 +14,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::metadata::Topic;
+use tailwater_metadata::Topic;
 use tailwater_shards::sync::Notify;
 
 use crate::event::{Event, Tp};

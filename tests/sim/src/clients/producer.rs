@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::error_code as code;
-use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::produce::ProduceParams;
+use tailwater_metadata::{TopicTarget, error_code as code};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::{sleep, spawn, wall_clock_ms};
 

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tailwater_broker::error_code as code;
 use tailwater_broker::fetch::{FetchOutcome, FetchRequest};
-use tailwater_broker::metadata::TopicKey;
+use tailwater_metadata::{TopicKey, error_code as code};
 
 use crate::event::Tp;
 

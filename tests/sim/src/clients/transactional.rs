@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::produce::ProduceParams;
 use tailwater_broker::transaction::{
     AddPartitions, EndRequest, Partitions, ProducerTransaction, TransactionError,
 };
 use tailwater_group::{CommitOffsets, OffsetToCommit, TopicRef};
+use tailwater_metadata::TopicTarget;
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::{now, sleep, spawn, wall_clock_ms};
 

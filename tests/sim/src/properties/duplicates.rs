@@ -1,7 +1,7 @@
 //! Property: a producer's last five batches are deduplicated across all restarts. Resending an acknowledged batch
 //! returns its original offset and never a sequence error.
 
-use tailwater_broker::error_code as code;
+use tailwater_metadata::error_code as code;
 
 use super::Property;
 use crate::event::Event;

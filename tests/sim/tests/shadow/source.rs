@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tailwater_broker::error_code as code;
 use tailwater_client::kafka_protocol::messages::api_versions_response::ApiVersion;
 use tailwater_client::kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
@@ -27,6 +26,7 @@ use tailwater_client::kafka_protocol::messages::offset_for_leader_epoch_response
 };
 use tailwater_client::kafka_protocol::messages::*;
 use tailwater_client::kafka_protocol::protocol::{Decodable, Encodable};
+use tailwater_metadata::error_code as code;
 use tailwater_shards::{Listener, Stream, sleep, spawn};
 use uuid::Uuid;
 

@@ -1,6 +1,6 @@
 use super::*;
 use crate::fetch::FetchPartition;
-use crate::metadata::TopicKey;
+use tailwater_metadata::TopicKey;
 
 const SHARD: ShardId = ShardId(1);
 

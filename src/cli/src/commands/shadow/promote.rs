@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use serde_json::json;
-use tailwater_broker::metadata::SOURCE_CONFIG;
 use tailwater_client::{ConfigChange, block_on};
+use tailwater_metadata::SOURCE_CONFIG;
 use tailwater_shadow::{Status, TopicState, TopicStatus};
 
 use super::{copy_of, status, time};

@@ -5,9 +5,9 @@ use super::*;
 #[test]
 fn producer_id_blocks_do_not_overlap() {
     let mut world = World::new();
-    let decision = world.controller.grant_producer_ids();
+    let decision = world.controller.allocate_producer_ids();
     let first = world.take(decision).unwrap();
-    let decision = world.controller.grant_producer_ids();
+    let decision = world.controller.allocate_producer_ids();
     assert_eq!(world.take(decision), Ok(first + PRODUCER_ID_BLOCK));
 }
 
@@ -17,7 +17,7 @@ fn producer_ids_are_not_reused_after_lost_allocation() {
         let settings = Arc::new(BrokerSettings::default());
         let state = MetadataState::new(settings);
         let mut controller = Controller::new(state, generation, Nodes::one(NODE));
-        controller.grant_producer_ids().outcomes.unwrap()
+        controller.allocate_producer_ids().response.unwrap()
     };
     assert!(granted(1) + PRODUCER_ID_BLOCK <= granted(2));
 }
@@ -37,7 +37,7 @@ fn replay_from_log_snapshot_or_both_gives_same_state() {
     let logged_by_half = world.logged.len();
     world.increase("c", 4, None).unwrap();
     world.create_one(topic("b")).unwrap();
-    let decision = world.controller.grant_producer_ids();
+    let decision = world.controller.allocate_producer_ids();
     world.take(decision).unwrap();
     let entries: Vec<_> = world.logged.iter().map(MetadataRecord::encode).collect();
     let whole = world.controller.state().snapshot();
@@ -71,7 +71,7 @@ fn alter_configs_with_null_value_is_invalid_request() {
     let decision = world.controller.alter_configs(&[replacement], false);
     let rejected = world.take(decision).remove(0).1.unwrap_err();
     assert!(
-        matches!(rejected, BrokerError::InvalidRequest(_)),
+        matches!(rejected, MetadataError::InvalidRequest(_)),
         "{rejected}"
     );
 }

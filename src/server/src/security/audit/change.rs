@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tailwater_broker::BrokerSettings;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::{NamePattern, Operation, Permission, ResourceType};
 use tailwater_security::{Numbered as _, Principal, Scram};
 use tailwater_wire::ApiKey;

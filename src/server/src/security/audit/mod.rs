@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::error_code::{
+use tailwater_metadata::error_code::{
     KAFKA_STORAGE_ERROR, NONE, REQUEST_TIMED_OUT, UNKNOWN_SERVER_ERROR,
 };
 use tailwater_shards::sync::{Notify, Semaphore};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tailwater_broker::config::ResourceKind;
-use tailwater_broker::error_code::{NONE, UNKNOWN_SERVER_ERROR};
+use tailwater_metadata::config::ResourceKind;
+use tailwater_metadata::error_code::{NONE, UNKNOWN_SERVER_ERROR};
 use tailwater_security::ResourceType;
 use tailwater_shards::timeout;
 use tailwater_wire::markers::WriteTxnMarkersRequest;

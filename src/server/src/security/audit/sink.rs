@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tailwater_broker::metadata::{CreateTopic, TopicTarget};
 use tailwater_broker::produce::ProduceParams;
 use tailwater_broker::{Broker, BrokerError};
+use tailwater_metadata::{CreateTopic, MetadataError, TopicTarget};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::{shard, spawn_blocking_io, wall_clock_ms};
 
@@ -148,7 +148,7 @@ async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), S
         for (_, made) in made {
             match made {
                 // Another shard may have created the topic first.
-                Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
+                Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
                 Err(error) => return Err(format!("cannot create topic {topic}: {error}")),
             }
         }

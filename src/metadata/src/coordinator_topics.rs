@@ -3,7 +3,7 @@
 use tailwater_coordinator::{TopicInfo, Topics};
 use uuid::Uuid;
 
-use crate::metadata::{MetadataImage, Topic};
+use crate::{MetadataImage, Topic};
 
 impl Topics for MetadataImage {
     fn by_name(&self, name: &str) -> Option<TopicInfo> {

@@ -1,0 +1,91 @@
+//! The crate's error type and its mapping to Kafka error codes.
+
+use std::sync::Arc;
+
+use crate::SecurityError;
+use crate::error_code as code;
+
+/// The reason why a metadata lookup or change failed.
+///
+/// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MetadataError {
+    /// The topic name or partition does not exist.
+    #[error("This server does not host this topic-partition.")]
+    UnknownTopicOrPartition,
+    /// The topic ID does not exist.
+    #[error("This server does not host this topic ID.")]
+    UnknownTopicId,
+    /// The topic does not exist. Used where Kafka's message includes the name.
+    #[error("The topic '{0}' does not exist.")]
+    NoSuchTopic(String),
+    /// The topic name is invalid, or the operation is not allowed on this topic; the message says why.
+    #[error("{0}")]
+    InvalidTopic(String),
+    /// A topic with this name already exists.
+    #[error("Topic '{0}' already exists.")]
+    TopicAlreadyExists(String),
+    /// The partition count is invalid; the message says why.
+    #[error("{0}")]
+    InvalidPartitions(String),
+    /// The replication factor is invalid or needs more than one broker.
+    #[error("{0}")]
+    InvalidReplicationFactor(String),
+    /// The manual replica assignment is invalid or unsupported; the message says why.
+    #[error("{0}")]
+    InvalidReplicaAssignment(String),
+    /// A configuration key or value is invalid; the message names it.
+    #[error("{0}")]
+    InvalidConfig(String),
+    /// The request is malformed or inconsistent; the message says how.
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// The request exceeds a limit of this broker; the message names it.
+    #[error("{0}")]
+    PolicyViolation(String),
+    /// The request would modify a shadow topic, which is a read-only mirror of a topic in another cluster.
+    #[error(
+        "Topic {topic} is a shadow of the cluster at {of}: write there, or stop mirroring with `tailwater shadow promote {topic}`."
+    )]
+    Shadowed {
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The source cluster's bootstrap servers.
+        of: Arc<str>,
+    },
+    /// `delete.topic.enable` is false.
+    #[error("Topic deletion is disabled.")]
+    TopicDeletionDisabled,
+    /// A change to ACLs, credentials, quotas or delegation tokens was rejected.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
+    /// All producer IDs have been allocated.
+    #[error("The server experienced an unexpected error when processing the request.")]
+    ProducerIdsExhausted,
+    /// Stored metadata cannot be decoded. This aborts startup.
+    #[error("the stored metadata cannot be read: {0}")]
+    StoredMetadata(String),
+}
+
+impl MetadataError {
+    /// Returns the Kafka error code. The match is exhaustive so that every new variant must be mapped.
+    pub fn code(&self) -> i16 {
+        match self {
+            Self::UnknownTopicOrPartition | Self::NoSuchTopic(_) => {
+                code::UNKNOWN_TOPIC_OR_PARTITION
+            }
+            Self::UnknownTopicId => code::UNKNOWN_TOPIC_ID,
+            Self::InvalidTopic(_) => code::INVALID_TOPIC_EXCEPTION,
+            Self::TopicAlreadyExists(_) => code::TOPIC_ALREADY_EXISTS,
+            Self::InvalidPartitions(_) => code::INVALID_PARTITIONS,
+            Self::InvalidReplicationFactor(_) => code::INVALID_REPLICATION_FACTOR,
+            Self::InvalidReplicaAssignment(_) => code::INVALID_REPLICA_ASSIGNMENT,
+            Self::InvalidConfig(_) => code::INVALID_CONFIG,
+            Self::InvalidRequest(_) => code::INVALID_REQUEST,
+            Self::PolicyViolation(_) | Self::Shadowed { .. } => code::POLICY_VIOLATION,
+            Self::TopicDeletionDisabled => code::TOPIC_DELETION_DISABLED,
+            Self::Security(error) => error.code(),
+            Self::ProducerIdsExhausted | Self::StoredMetadata(_) => code::UNKNOWN_SERVER_ERROR,
+        }
+    }
+}

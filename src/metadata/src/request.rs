@@ -1,0 +1,306 @@
+//! Requests to the controller and their responses.
+//!
+//! Both are plain data, so they can be sent to whichever thread or node runs the controller. A request carries the new
+//! topic IDs and the current time that it needs.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tailwater_security::{Acl, AclFilter, Token};
+use uuid::Uuid;
+
+use crate::config::{ConfigChange, ConfigResource};
+use crate::{
+    AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
+    MetadataError, MetadataImage, QuotaAlteration, SecurityResult, SourceEpoch, SourceTopic,
+    TopicKey, Upsertion,
+};
+
+/// One kind of [`ControllerRequest`], with the type of its response.
+pub trait ControllerCall: Into<ControllerRequest> {
+    /// The contents of the matching [`ControllerResponse`] variant.
+    type Response;
+
+    /// Unwraps `response`. Returns `None` if it belongs to another kind of request.
+    fn extract_response(response: ControllerResponse) -> Option<Self::Response>;
+}
+
+/// Defines [`ControllerRequest`], [`ControllerResponse`] and the [`ControllerCall`] implementations from one table.
+macro_rules! controller_calls {
+    ($($name:ident($request:ident) -> $response:ty;)*) => {
+        /// A request for [`Controller::handle`](crate::Controller::handle).
+        #[derive(Clone)]
+        pub enum ControllerRequest {
+            $(
+                #[doc = concat!("See [`", stringify!($request), "`].")]
+                $name($request),
+            )*
+        }
+
+        /// The response to the [`ControllerRequest`] variant with the same name.
+        #[derive(Clone, Debug)]
+        pub enum ControllerResponse {
+            $(
+                #[doc = concat!("The response to [`", stringify!($request), "`].")]
+                $name($response),
+            )*
+        }
+
+        /// Prints only the kind of request, because configuration values can be passwords.
+        impl fmt::Debug for ControllerRequest {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(match self {
+                    $(Self::$name(_) => stringify!($name),)*
+                })
+            }
+        }
+
+        $(
+            impl From<$request> for ControllerRequest {
+                fn from(request: $request) -> Self {
+                    Self::$name(request)
+                }
+            }
+
+            impl ControllerCall for $request {
+                type Response = $response;
+
+                fn extract_response(response: ControllerResponse) -> Option<Self::Response> {
+                    match response {
+                        ControllerResponse::$name(response) => Some(response),
+                        _ => None,
+                    }
+                }
+            }
+        )*
+    };
+}
+
+controller_calls! {
+    CreateTopics(CreateTopicsRequest) -> ItemResults<String, CreatedTopic>;
+    DeleteTopics(DeleteTopicsRequest) -> Vec<DeletedTopic<MetadataError>>;
+    CreatePartitions(CreatePartitionsRequest) -> ItemResults<String, ()>;
+    AlterConfigs(AlterConfigsRequest) -> ItemResults<ConfigResource, ()>;
+    AllocateProducerIds(AllocateProducerIdsRequest) -> Result<i64, MetadataError>;
+    CreateAcls(CreateAclsRequest) -> SecurityResult<()>;
+    DeleteAcls(DeleteAclsRequest) -> SecurityResult<Vec<Vec<Acl>>>;
+    AlterCredentials(AlterCredentialsRequest) -> AlteredCredentials;
+    AlterQuotas(AlterQuotasRequest) -> Vec<SecurityResult<()>>;
+    CreateToken(CreateTokenRequest) -> SecurityResult<()>;
+    SetTokenExpiry(SetTokenExpiryRequest) -> SecurityResult<i64>;
+    RemoveExpiredTokens(RemoveExpiredTokensRequest) -> ();
+    SyncShadow(SyncShadowRequest) -> Result<(), MetadataError>;
+    DeleteShadow(DeleteShadowRequest) -> ();
+    RaiseEpochs(RaiseEpochsRequest) -> ();
+    BeginPromotion(BeginPromotionRequest) -> ();
+    EndPromotion(EndPromotionRequest) -> ();
+}
+
+impl ControllerRequest {
+    /// Returns whether handling the request involves more than `limit` items, such as topics, configuration entries or
+    /// ACLs. Takes time proportional to `limit` at most, however large the request is.
+    pub fn has_more_items_than(&self, limit: usize, image: &MetadataImage) -> bool {
+        match self {
+            Self::CreateTopics(request) => {
+                let topics = request.topics.iter();
+                let items =
+                    topics.map(|(topic, _)| 1 + topic.configs.len() + topic.assignments.len());
+                sum_exceeds(items, limit)
+            }
+            Self::DeleteTopics(request) => request.topics.len() > limit,
+            Self::CreatePartitions(request) => request.topics.len() > limit,
+            Self::AlterConfigs(request) => {
+                let changes = request.changes.iter();
+                sum_exceeds(changes.map(|change| 1 + change.alteration.len()), limit)
+            }
+            Self::CreateAcls(request) => request.acls.len() > limit,
+            // Each filter is compared with every ACL.
+            Self::DeleteAcls(request) => {
+                request.filters.len() * image.security().acls.len() > limit
+            }
+            Self::AlterCredentials(request) => {
+                request.deletions.len() + request.upsertions.len() > limit
+            }
+            Self::AlterQuotas(request) => {
+                let alterations = request.alterations.iter();
+                sum_exceeds(alterations.map(|(_, quotas)| 1 + quotas.len()), limit)
+            }
+            // These count as one item.
+            Self::AllocateProducerIds(_)
+            | Self::CreateToken(_)
+            | Self::SetTokenExpiry(_)
+            | Self::RemoveExpiredTokens(_)
+            | Self::SyncShadow(_)
+            | Self::DeleteShadow(_)
+            | Self::RaiseEpochs(_)
+            | Self::BeginPromotion(_)
+            | Self::EndPromotion(_) => limit == 0,
+        }
+    }
+}
+
+fn sum_exceeds(mut counts: impl Iterator<Item = usize>, limit: usize) -> bool {
+    counts.try_fold(limit, usize::checked_sub).is_none()
+}
+
+/// One result for each distinct key (topic name or resource) of a request.
+pub type ItemResults<K, T> = Vec<(K, Result<T, MetadataError>)>;
+
+/// A request to create topics.
+#[derive(Clone, Debug)]
+pub struct CreateTopicsRequest {
+    /// Each topic, with the new random ID that it gets.
+    pub topics: Vec<(CreateTopic, Uuid)>,
+    /// Whether to validate the request without changing anything.
+    pub validate_only: bool,
+}
+
+/// A request to delete topics.
+#[derive(Clone, Debug)]
+pub struct DeleteTopicsRequest {
+    /// The topics, by name or ID.
+    pub topics: Vec<TopicKey>,
+}
+
+/// A request to add partitions to topics.
+#[derive(Clone, Debug)]
+pub struct CreatePartitionsRequest {
+    /// The topics and their new partition counts.
+    pub topics: Vec<CreatePartitions>,
+    /// Whether to validate the request without changing anything.
+    pub validate_only: bool,
+}
+
+/// A request to change the configuration overrides of topics or brokers.
+#[derive(Clone, Debug)]
+pub struct AlterConfigsRequest {
+    /// The change to each resource.
+    pub changes: Vec<ConfigChange>,
+    /// Whether to validate the request without changing anything.
+    pub validate_only: bool,
+}
+
+/// A request for a block of [`PRODUCER_ID_BLOCK`](crate::PRODUCER_ID_BLOCK) producer IDs. The response is the first ID.
+#[derive(Clone, Debug)]
+pub struct AllocateProducerIdsRequest;
+
+/// A request to create ACLs, either all or none.
+#[derive(Clone, Debug)]
+pub struct CreateAclsRequest {
+    /// The ACLs. Those that already exist are ignored.
+    pub acls: Vec<Acl>,
+}
+
+/// A request to delete ACLs. The response lists the deleted ACLs for each filter.
+#[derive(Clone, Debug)]
+pub struct DeleteAclsRequest {
+    /// The filters that select the ACLs.
+    pub filters: Vec<AclFilter>,
+}
+
+/// A request to delete and upsert SCRAM credentials.
+#[derive(Clone, Debug)]
+pub struct AlterCredentialsRequest {
+    /// The user name and mechanism number of each credential to delete.
+    pub deletions: Vec<(Arc<str>, i8)>,
+    /// The credentials to create or replace.
+    pub upsertions: Vec<Upsertion>,
+}
+
+/// A request to change client quotas. The response has one result per entity, in order.
+#[derive(Clone, Debug)]
+pub struct AlterQuotasRequest {
+    /// The changes to each entity.
+    pub alterations: Vec<QuotaAlteration>,
+    /// Whether to validate the request without changing anything.
+    pub validate_only: bool,
+}
+
+/// A request to store a new delegation token.
+#[derive(Clone, Debug)]
+pub struct CreateTokenRequest {
+    /// The token.
+    pub token: Token,
+}
+
+/// A request to renew or expire a delegation token. The response is the new expiry as Unix time in ms.
+#[derive(Clone, Debug)]
+pub struct SetTokenExpiryRequest {
+    /// The token's ID.
+    pub token_id: Arc<str>,
+    /// The principal that makes the request, which must be allowed to renew the token.
+    pub principal: Arc<str>,
+    /// The token's new lifetime from `now_ms`. A negative one expires the token immediately.
+    pub period_ms: i64,
+    /// The current Unix time.
+    pub now_ms: i64,
+}
+
+/// A request to remove the delegation tokens that have expired.
+#[derive(Clone, Debug)]
+pub struct RemoveExpiredTokensRequest {
+    /// The current Unix time.
+    pub now_ms: i64,
+}
+
+/// A request to create a shadow topic, or to update its partitions and configuration to match its source.
+#[derive(Clone, Debug)]
+pub struct SyncShadowRequest {
+    /// The topic in the source cluster.
+    pub source: SourceTopic,
+    /// A new random ID, used if the topic is created.
+    pub new_topic_id: Uuid,
+}
+
+/// A request to delete a shadow topic, unless its promotion has started.
+#[derive(Clone, Debug)]
+pub struct DeleteShadowRequest {
+    /// The shadow topic's ID.
+    pub topic_id: Uuid,
+}
+
+/// A request to raise the leader epochs of shadow partitions.
+#[derive(Clone, Debug)]
+pub struct RaiseEpochsRequest {
+    /// The new epochs. An epoch is never lowered.
+    pub epochs: Vec<SourceEpoch>,
+}
+
+/// A request to stop mirroring a shadow topic, which is the first step of its promotion.
+#[derive(Clone, Debug)]
+pub struct BeginPromotionRequest {
+    /// The shadow topic's ID.
+    pub topic_id: Uuid,
+}
+
+/// A request to make a shadow topic writable, which is the last step of its promotion.
+#[derive(Clone, Debug)]
+pub struct EndPromotionRequest {
+    /// The shadow topic's ID.
+    pub topic_id: Uuid,
+    /// The point at which mirroring ended, in partition order.
+    pub handovers: Vec<Handover>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn item_count_includes_nested_entries() {
+        let image = MetadataImage::new(Arc::default());
+        let topic = CreateTopic {
+            name: "t".to_owned(),
+            num_partitions: -1,
+            replication_factor: -1,
+            assignments: vec![(0, vec![1])],
+            configs: vec![("retention.ms".to_owned(), None); 2],
+        };
+        let request = ControllerRequest::from(CreateTopicsRequest {
+            topics: vec![(topic, Uuid::nil()); 2],
+            validate_only: true,
+        });
+        assert!(request.has_more_items_than(7, &image));
+        assert!(!request.has_more_items_than(8, &image));
+    }
+}
