@@ -187,8 +187,7 @@ impl Start {
             ) else {
                 break;
             };
-            storage
-                .durable(appended.wal_seq)
+            log.wait_durable(appended.end_offset())
                 .await
                 .expect("no disk faults set");
             end = appended.last_offset + 1;

@@ -162,6 +162,8 @@ mutant! {
     EndTxnAckedEarly,
     /// Injected bug (transactions): partitions on other shards receive markers before the decision is durable.
     MarkersBeforeDecision,
+    /// Injected bug (transactions): the order of the WAL is relied on even if a partition has other replicas.
+    WalOrderTrustedWithReplicas,
     /// Injected bug (transactions): a restart does not complete transactions that were already decided.
     DecisionForgotten,
     /// Injected bug (transactions): other shards accept records before the coordinator's log has added the partition to

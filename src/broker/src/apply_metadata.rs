@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::{MetadataRecord, Topic};
+use tailwater_partition::{Partition, Role, log_config};
 use tailwater_shards::{YieldBudget, wall_clock_ms};
 use tailwater_storage::{LogConfig, TopicPartition, owner};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
 use crate::controller_service::MetadataDelta;
-use crate::partition::{Partition, log_config};
 use crate::{BrokerError, coordinator};
 
 impl BrokerShard {
@@ -49,8 +49,8 @@ impl BrokerShard {
                 MetadataRecord::GrantProducerIds { .. } | MetadataRecord::Secure(_) => {}
             }
         }
-        coordinator::apply_metadata::<GroupCoordinatorShard>(self, &delta, &before);
-        coordinator::apply_metadata::<TransactionCoordinatorShard>(self, &delta, &before);
+        coordinator::apply_metadata::<GroupCoordinatorShard>(self, &delta);
+        coordinator::apply_metadata::<TransactionCoordinatorShard>(self, &delta);
         for tp in dropped.into_iter().flatten() {
             self.storage.drop_log(tp).await;
         }
@@ -102,18 +102,24 @@ impl BrokerShard {
         if self.partitions.borrow().contains(tp) {
             return Ok(());
         }
-        // A shadow (mirrored) partition uses the source cluster's leader epoch instead of starting its own.
-        let epoch = match topic.followed() {
-            Some(_) => -1,
-            None => self.partition_state(topic, tp.partition).leader_epoch,
-        };
+        let (role, epoch) = self.role_and_epoch(topic, tp);
         let opened = self.storage.open_log(tp, Rc::clone(config), epoch);
         let log = opened.map_err(|error| BrokerError::Storage {
             detail: error.to_string(),
         })?;
-        let partition = Partition::open(log, topic.clone(), wall_clock_ms())?;
+        let partition = Partition::open(log, topic.clone(), role, wall_clock_ms())?;
         self.partitions.borrow_mut().insert(partition);
         Ok(())
+    }
+
+    /// Returns this replica's role, and the leader epoch that it starts. A shadow partition starts none (-1), because it
+    /// adopts the epochs of its source.
+    fn role_and_epoch(&self, topic: &Topic, tp: TopicPartition) -> (Role, i32) {
+        if topic.followed().is_some() {
+            return (Role::Follower, -1);
+        }
+        let state = self.partition_state(topic, tp.partition);
+        (Role::of_leader(&state), state.leader_epoch)
     }
 
     fn stop_partitions(&self, topic: &Topic) -> Vec<TopicPartition> {
@@ -134,6 +140,7 @@ impl BrokerShard {
             let partition = self.partitions.borrow().find(tp);
             if let Ok(partition) = partition {
                 partition.configure(topic.clone(), Rc::clone(&config));
+                partition.set_role(self.role_and_epoch(topic, tp).0);
             }
         }
     }

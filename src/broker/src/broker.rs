@@ -4,8 +4,6 @@ use crate::controller_service::ControllerService;
 use crate::coordinator::{self, CoordinatorKind, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches, ResponseMemory, ResponseReservation};
-use crate::partition::PartitionStats;
-use crate::partition_table::PartitionTable;
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::{ProducerIds, allocate_producer_id};
 use crate::routing::Routing;
@@ -23,6 +21,7 @@ use tailwater_metadata::{
     Controller, CreateTopic, MetadataImage, MetadataState, Nodes, PartitionState, Topic,
     TopicTarget,
 };
+use tailwater_partition::{PartitionStats, PartitionTable};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Mesh, ShardId, UnattachedMesh};

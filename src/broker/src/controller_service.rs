@@ -5,7 +5,6 @@
 //! because shard 0 always finishes a request that it has received.
 
 use crate::BrokerError;
-use crate::ack_waiter::{AckWaiter, RequiredOffset};
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 use std::cell::{Cell, RefCell};
@@ -120,9 +119,8 @@ async fn control(broker: &Rc<BrokerShard>, request: ControllerRequest) -> Contro
     }
     warn_if_clamped(service, &records);
     if !records.is_empty() {
-        let required_offset = RequiredOffset::Metadata(broker.storage.metadata_end());
         if !records.iter().any(responds_early) {
-            AckWaiter::durable(broker, required_offset).await?;
+            broker.storage.wait_metadata_durable().await?;
         }
         publish(broker, service, records).await;
     }

@@ -2,7 +2,8 @@
 
 use crate::ResponseBudget;
 use tailwater_metadata::{MetadataError, SecurityError, error_code as code};
-use tailwater_storage::{ReadError, StorageError};
+use tailwater_partition::{PartitionError, ProducerError};
+use tailwater_storage::StorageError;
 use tailwater_transaction::TransactionError;
 use uuid::Uuid;
 
@@ -95,41 +96,12 @@ pub enum BrokerError {
         /// The value given.
         acks: i16,
     },
-    /// The batch's sequence does not follow the producer's last one.
-    #[error(
-        "Out of order sequence number for producer {producer_id} at offset {offset} in partition {partition}: {got} (incoming seq. number), {last} (current end sequence number)"
-    )]
-    OutOfOrderSequence {
-        /// The producer ID.
-        producer_id: i64,
-        /// The offset that the batch would have had.
-        offset: i64,
-        /// `topic-partition`.
-        partition: String,
-        /// The batch's base sequence.
-        got: i32,
-        /// The producer's last sequence, -1 when it has none.
-        last: i32,
-    },
-    /// The producer's epoch is older than one already seen.
-    #[error(
-        "Epoch of producer {producer_id} at offset {offset} in {partition} is {got}, which is smaller than the last seen epoch {current}"
-    )]
-    InvalidProducerEpoch {
-        /// The producer ID.
-        producer_id: i64,
-        /// The offset that the batch would have had.
-        offset: i64,
-        /// `topic-partition`.
-        partition: String,
-        /// The batch's epoch.
-        got: i16,
-        /// The producer's current epoch.
-        current: i16,
-    },
-    /// The batch is not valid in the current state of the producer's transaction.
-    #[error("{0}")]
-    InvalidTxnState(String),
+    /// A batch or transaction marker does not fit its producer's state in the partition.
+    #[error(transparent)]
+    Producer(ProducerError),
+    /// The batch's partition is not in the producer's transaction.
+    #[error("Partition was not added to the transaction")]
+    NotInTransaction,
     /// An error from the transaction coordinator.
     #[error("{0}")]
     Transaction(TransactionError),
@@ -142,14 +114,6 @@ pub enum BrokerError {
         "Unable to verify the partition has been added to the transaction. Underlying error: {0}"
     )]
     NotVerified(TransactionError),
-    /// A transaction marker came from a coordinator with a stale epoch.
-    #[error("Coordinator epoch {got} is older than the current coordinator epoch {current}.")]
-    TransactionCoordinatorFenced {
-        /// The marker's coordinator epoch.
-        got: i32,
-        /// The latest known coordinator epoch.
-        current: i32,
-    },
     /// The request has a transactional batch but no transactional ID.
     #[error("Transactional Id authorization failed.")]
     NoTransactionalId,
@@ -224,13 +188,11 @@ impl BrokerError {
             Self::UnsupportedForMessageFormat(_) => code::UNSUPPORTED_FOR_MESSAGE_FORMAT,
             Self::UnsupportedCompressionType(_) => code::UNSUPPORTED_COMPRESSION_TYPE,
             Self::InvalidRequiredAcks { .. } => code::INVALID_REQUIRED_ACKS,
-            Self::OutOfOrderSequence { .. } => code::OUT_OF_ORDER_SEQUENCE_NUMBER,
-            Self::InvalidProducerEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
-            Self::InvalidTxnState(_) => code::INVALID_TXN_STATE,
+            Self::Producer(error) => producer_error_code(*error),
+            Self::NotInTransaction => code::INVALID_TXN_STATE,
             Self::Transaction(error) => error.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
             Self::NotVerified(_) => code::NOT_ENOUGH_REPLICAS,
-            Self::TransactionCoordinatorFenced { .. } => code::TRANSACTION_COORDINATOR_FENCED,
             Self::NoTransactionalId => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             Self::RequestTimedOut => code::REQUEST_TIMED_OUT,
             Self::Storage { .. } => code::KAFKA_STORAGE_ERROR,
@@ -238,6 +200,18 @@ impl BrokerError {
             Self::InvalidFetchSessionEpoch { .. } => code::INVALID_FETCH_SESSION_EPOCH,
             Self::FetchSessionTopicId => code::FETCH_SESSION_TOPIC_ID_ERROR,
         }
+    }
+}
+
+fn producer_error_code(error: ProducerError) -> i16 {
+    match error {
+        ProducerError::OutOfOrderSequence { .. } => code::OUT_OF_ORDER_SEQUENCE_NUMBER,
+        ProducerError::InvalidEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
+        ProducerError::NotTransactional { .. } | ProducerError::TransactionEnded => {
+            code::INVALID_TXN_STATE
+        }
+        ProducerError::VerificationExpired => code::NOT_ENOUGH_REPLICAS,
+        ProducerError::CoordinatorFenced { .. } => code::TRANSACTION_COORDINATOR_FENCED,
     }
 }
 
@@ -255,15 +229,21 @@ impl From<SecurityError> for BrokerError {
     }
 }
 
-/// Maps a storage error to the error that clients see.
-impl From<StorageError> for BrokerError {
-    fn from(error: StorageError) -> Self {
+/// Maps a partition's error to the error that clients see.
+impl From<PartitionError> for BrokerError {
+    fn from(error: PartitionError) -> Self {
         match error {
-            StorageError::Dropped => MetadataError::UnknownTopicOrPartition.into(),
-            StorageError::ShuttingDown => Self::ShuttingDown,
-            StorageError::Truncating => Self::NotLeaderOrFollower,
-            StorageError::OutOfOrderAppend { .. } => Self::CorruptMessage(error.to_string()),
-            StorageError::OffsetOutOfRange {
+            PartitionError::NotFound => MetadataError::UnknownTopicOrPartition.into(),
+            PartitionError::WrongRole => Self::NotLeaderOrFollower,
+            PartitionError::ShuttingDown => Self::ShuttingDown,
+            PartitionError::TimedOut => Self::RequestTimedOut,
+            PartitionError::FencedLeaderEpoch { got, current } => {
+                Self::FencedLeaderEpoch { got, current }
+            }
+            PartitionError::UnknownLeaderEpoch { got, current } => {
+                Self::UnknownLeaderEpoch { got, current }
+            }
+            PartitionError::OffsetOutOfRange {
                 offset,
                 log_start,
                 end,
@@ -272,39 +252,19 @@ impl From<StorageError> for BrokerError {
                 log_start,
                 end,
             },
-            StorageError::BatchTooLarge { .. } => Self::BatchTooLarge(error.to_string()),
-            StorageError::Io { .. }
-            | StorageError::Locked { .. }
-            | StorageError::Foreign { .. }
-            | StorageError::UnknownFeature { .. }
-            | StorageError::Corrupt(_)
-            | StorageError::MetadataUnreadable(_)
-            | StorageError::DiskFull
-            | StorageError::Offline(_) => Self::Storage {
-                detail: error.to_string(),
-            },
+            PartitionError::Producer(error) => Self::Producer(error),
+            PartitionError::BatchTooLarge(message) => Self::BatchTooLarge(message),
+            PartitionError::OutOfOrderAppend(message) => Self::CorruptMessage(message),
+            PartitionError::Storage(detail) => Self::Storage { detail },
+            PartitionError::CorruptProducerState(detail) => {
+                MetadataError::StoredMetadata(detail).into()
+            }
         }
     }
 }
 
-/// Maps a log read error to the error that clients see.
-impl From<ReadError> for BrokerError {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::OffsetOutOfRange {
-                offset,
-                log_start,
-                end,
-            } => Self::OffsetOutOfRange {
-                offset,
-                log_start,
-                end,
-            },
-            ReadError::Dropped => MetadataError::UnknownTopicOrPartition.into(),
-            ReadError::Truncated => Self::NotLeaderOrFollower,
-            ReadError::Corrupt(_) | ReadError::Io { .. } => Self::Storage {
-                detail: error.to_string(),
-            },
-        }
+impl From<StorageError> for BrokerError {
+    fn from(error: StorageError) -> Self {
+        PartitionError::from(error).into()
     }
 }

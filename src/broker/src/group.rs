@@ -8,6 +8,7 @@ use tailwater_group::{
     GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply, Request,
 };
 use tailwater_metadata::OFFSETS_TOPIC;
+use tailwater_partition::Partition;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::ResponseBudget;
@@ -15,7 +16,6 @@ use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
     CoordinatorKind, Coordinators, InternalTopic, call_all, call_each, call_one, call_parked,
 };
-use crate::partition::Partition;
 
 /// A group coordinator's reply or error.
 pub(crate) type GroupResult = Result<Reply, GroupError>;
@@ -42,7 +42,7 @@ impl CoordinatorKind for GroupCoordinatorShard {
             return None;
         };
         let of = commit.transaction?;
-        let is_open = partition.may_extend(of.producer_id, of.epoch, of.txn_guard);
+        let is_open = partition.accepts_transaction(of.producer_id, of.epoch, of.txn_guard);
         let rejected = |_| Err(GroupError::TransactionEnded);
         (!is_open).then(|| Reply::Committed(commit.offsets.iter().map(rejected).collect()))
     }

@@ -1,6 +1,6 @@
-//! The broker: partitions, producer state, fetches, and the tasks that run the controller and the coordinators.
+//! The broker: produce, fetch and offset requests, and the tasks that run the controller and the coordinators.
 //!
-//! Implements Kafka's semantics for produce, fetch, offsets and metadata on top of the `storage` logs and the
+//! Implements Kafka's semantics for produce, fetch, offsets and metadata on top of the `partition` crate and the
 //! cross-shard mesh. It is independent of the wire protocol, so gateways for other protocols can use it too: requests
 //! and results are plain data, results are in request order, and every failure is a [`BrokerError`] with a Kafka error
 //! code and message.
@@ -9,7 +9,6 @@
 //! forwarded in one message per request and shard. With shard-direct routing, clients see each shard as a separate
 //! broker, and [`Broker::direct`] serves that shard only.
 
-mod ack_waiter;
 mod admin;
 mod apply_metadata;
 mod broker;
@@ -20,11 +19,8 @@ mod error;
 pub mod fetch;
 mod group;
 pub mod offsets;
-mod partition;
-mod partition_table;
 pub mod produce;
 mod producer_ids;
-mod producer_state;
 mod response_budget;
 mod routing;
 mod security;
@@ -41,7 +37,6 @@ pub use broker::{
 };
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, code_of};
-pub use partition::{HighWatermark, LastStableOffset, PartitionStats, Truncation};
 pub use response_budget::ResponseBudget;
 pub use shadow::ShadowPartition;
 

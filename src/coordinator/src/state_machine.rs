@@ -21,6 +21,8 @@ pub struct StepContext {
     pub wall_ms: i64,
     /// The log end offset of the coordinator's partition.
     pub log_end: i64,
+    /// The leader epoch of the coordinator's partition, which Kafka calls the coordinator epoch.
+    pub leader_epoch: i32,
     /// A previously unused ID, used as the suffix of a new member ID.
     pub new_id: Uuid,
     /// The memory that the state machine may still allocate.

@@ -57,6 +57,7 @@ pub(crate) fn resolve(
 pub(crate) fn inputs_at(now: Duration, new_id: impl Into<u128>) -> StepContext {
     StepContext {
         log_end: 0,
+        leader_epoch: 0,
         now,
         wall_ms: 0,
         new_id: Uuid::from_u128(new_id.into()),
@@ -137,6 +138,7 @@ impl Harness {
         self.steps += 1;
         StepContext {
             log_end: 0,
+            leader_epoch: 0,
             now: self.now,
             wall_ms: self.wall_ms(),
             new_id: Uuid::from_u128(self.steps),

@@ -47,7 +47,7 @@ pub use header::{
     set_leader_epoch, set_max_timestamp_and_attributes,
 };
 pub use headers::{Header, Headers};
-pub use marker::EndTxnMarker;
+pub use marker::{EndTxnMarker, TxnMarker};
 pub use record::{Record, RecordIter};
 pub use retain::{BatchFilter, FilteredBatch, emptied};
 pub use rewrite::{Rewritten, rewrite};

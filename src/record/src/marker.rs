@@ -12,7 +12,48 @@ use crate::workspace::Workspace;
 const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
 
-/// A commit or abort marker.
+/// A marker that commits or aborts a producer's transaction, on its way from the coordinator to a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TxnMarker {
+    /// The producer ID.
+    pub producer_id: i64,
+    /// The producer epoch.
+    pub producer_epoch: i16,
+    /// Whether the transaction commits; otherwise it aborts.
+    pub commits: bool,
+    /// The transaction coordinator's epoch, used to fence zombie coordinators.
+    pub coordinator_epoch: i32,
+    /// The client's `transaction.version` (KIP-1228), or 0 if unknown. It is not stored in the log.
+    pub transaction_version: i8,
+    /// The number that this broker's coordinator gave the transaction, with which partitions reject late batches, or 0
+    /// for a marker from elsewhere. It is not stored in the log.
+    pub txn_guard: u64,
+}
+
+impl TxnMarker {
+    /// Creates a marker with only the fields that are stored in the log.
+    pub fn new(producer_id: i64, producer_epoch: i16, record: EndTxnMarker) -> Self {
+        Self {
+            producer_id,
+            producer_epoch,
+            commits: record.commits,
+            coordinator_epoch: record.coordinator_epoch,
+            transaction_version: 0,
+            txn_guard: 0,
+        }
+    }
+
+    /// Builds the marker's control batch. `timestamp` is in Unix ms.
+    pub fn to_batch(&self, timestamp: i64) -> Bytes {
+        let record = EndTxnMarker {
+            commits: self.commits,
+            coordinator_epoch: self.coordinator_epoch,
+        };
+        record.batch(self.producer_id, self.producer_epoch, timestamp)
+    }
+}
+
+/// The control record in a marker's batch. The producer is in the batch header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndTxnMarker {
     /// Whether the transaction commits; otherwise it aborts.

@@ -56,6 +56,6 @@ pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
 pub use observability::request_stages::Stages;
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
-pub use tailwater_broker::PartitionStats;
+pub use tailwater_partition::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};
 pub use tailwater_shards::{Engine, PollMode};

@@ -9,8 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::{ShadowPartition, Truncation};
+use tailwater_broker::ShadowPartition;
 use tailwater_client::Topic;
+use tailwater_partition::Truncation;
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use uuid::Uuid;
 

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::offsets::{Isolation, OffsetQuery};
+use tailwater_broker::offsets::OffsetQuery;
 use tailwater_client::{Client, Commit, OnShard};
 use tailwater_group::{
     CommitOffsets, FetchOffsets, GroupError, OffsetSelection, OffsetToCommit, Reply, Request,
     TopicRef,
 };
 use tailwater_metadata::{Phase, Topic, TopicTarget};
+use tailwater_partition::Isolation;
 use tailwater_shards::{now, sleep};
 use uuid::Uuid;
 

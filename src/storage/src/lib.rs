@@ -5,7 +5,8 @@
 //!
 //! Startup has two phases. [`recover`] runs on shard 0, reads the data directory and makes the new generation durable.
 //! [`Storage::start`] then runs on each shard with that shard's recovered state. An append assigns offsets
-//! synchronously and returns a [`WalSeq`], with which the caller waits separately until the data is written or durable.
+//! synchronously. The caller waits separately, by offset, until the data is [written](Log::wait_written) or
+//! [durable](Log::wait_durable).
 //!
 //! # Terms
 //!
@@ -64,4 +65,4 @@ pub use recovery::{
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
 pub use verify::{VerifyReport, verify, verify_known};
-pub use wal::{WalBatchTimes, WalSeq, WalWait};
+pub use wal::{WalBatchTimes, WalWait};

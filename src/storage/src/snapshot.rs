@@ -312,9 +312,8 @@ impl SnapshotWriter {
             if mutant::is(Mutant::SnapshotSkipsRecords) {
                 self.from = upto;
             }
-            let wal_seq = self.log.wal_seq_of(upto - 1);
-            if let Some(wal_seq) = mutant::mutate(Mutant::SnapshotAheadOfLog, wal_seq, |_| None) {
-                self.shared.wal.durable(wal_seq).await?;
+            if !mutant::is(Mutant::SnapshotAheadOfLog) {
+                self.log.wait_durable(upto).await?;
             }
             let tp = self.log.topic_partition();
             let mut body = Writer::default();

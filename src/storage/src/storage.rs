@@ -26,7 +26,7 @@ use crate::segment::cache::ReadCache;
 use crate::segment_flush::{PreviousGenerations, WRITERS};
 use crate::wal::file::WalFile;
 use crate::wal::ring::URGENT_FROM_PERCENT;
-use crate::wal::{Wal, WalBatchTimes, WalSeq, WalWait};
+use crate::wal::{Wal, WalSeq, WalWait};
 
 /// Timeout for each step of a clean shutdown. Unfinished work is recovered from the WAL.
 const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
@@ -291,24 +291,21 @@ impl Storage {
     }
 
     /// Appends a cluster metadata entry. Must be called on shard 0.
-    pub fn append_metadata(&self, entry: Bytes) -> WalSeq {
+    pub fn append_metadata(&self, entry: Bytes) {
         assert_eq!(
             self.shared.wal.shard, 0,
             "metadata must be appended on shard 0"
         );
-        self.shared.wal.push_metadata(entry)
+        self.shared.wal.push_metadata(entry);
     }
 
-    /// Returns the number of the next metadata entry.
-    #[must_use]
-    pub fn metadata_end(&self) -> u64 {
-        self.shared.wal.metadata_next()
-    }
-
-    /// Returns a WAL sequence number that covers the metadata entries below `end`, or `None` if they are durable.
-    #[must_use]
-    pub fn wal_seq_of_metadata(&self, end: u64) -> Option<WalSeq> {
-        self.shared.wal.wal_seq_of_metadata(end)
+    /// Waits until the metadata entries appended so far are durable. A full disk does not block this wait.
+    ///
+    /// # Errors
+    /// The wait fails only if the shard shuts down.
+    pub fn wait_metadata_durable(&self) -> WalWait {
+        let wal = &self.shared.wal;
+        wal.durable(wal.wal_seq_of_metadata().unwrap_or(WalSeq::NONE))
     }
 
     /// Sets the callback that checkpoints use to snapshot the metadata, including all appended entries. Until it is
@@ -316,29 +313,6 @@ impl Storage {
     pub fn set_metadata_snapshot(&self, snapshot: Rc<dyn Fn() -> Bytes>) {
         self.shared.checkpoints.metadata.borrow_mut().snapshot = Some(snapshot);
         self.shared.wal.signals.needs_segment_flush.notify_one();
-    }
-
-    /// Waits until this WAL batch and all earlier ones survive a process crash, as `acks=1` requires.
-    ///
-    /// # Errors
-    /// Fails only if the shard shuts down.
-    pub fn written(&self, wal_seq: WalSeq) -> WalWait {
-        self.shared.wal.written(wal_seq)
-    }
-
-    /// Waits until this WAL batch and all earlier ones are durable, forcing an fsync of write-cached data.
-    ///
-    /// # Errors
-    /// Fails only if the shard shuts down.
-    pub fn durable(&self, wal_seq: WalSeq) -> WalWait {
-        self.shared.wal.durable(wal_seq)
-    }
-
-    /// Returns when the WAL batch was built, written and made durable. The times are zero if the batch is no longer in
-    /// the recent history.
-    #[must_use]
-    pub fn wal_batch_times(&self, wal_seq: WalSeq) -> WalBatchTimes {
-        self.shared.wal.times_of(wal_seq)
     }
 
     /// Waits until the queue of appends not yet in a WAL batch is below its limit. Await this before appending; it

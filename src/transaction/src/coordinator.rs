@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{ReplyTo, StepContext, TimerId, Timers};
+use tailwater_record::TxnMarker;
 
 use crate::error::TransactionError;
 use crate::metadata::{State, TransactionMetadata};
@@ -358,21 +359,24 @@ impl TransactionCoordinatorShard {
             }
         });
         if !has_no_partitions {
-            outcome.work.extend(self.pending_markers(id));
+            outcome.work.extend(self.pending_markers(inputs, id));
         }
     }
 
     /// Returns the markers to write, if the transaction is in a prepare state.
-    fn pending_markers(&self, id: &Arc<str>) -> Option<TxnMarkerRequest> {
+    fn pending_markers(&self, inputs: &StepContext, id: &Arc<str>) -> Option<TxnMarkerRequest> {
         let entry = self.ids.get(id)?;
         let metadata = &entry.metadata;
         metadata.state.is_ending().then(|| TxnMarkerRequest {
             id: id.clone(),
-            txn_guard: entry.txn_guard,
-            producer_id: metadata.producer_id,
-            epoch: metadata.epoch,
-            version: metadata.version,
-            commits: metadata.state == State::PrepareCommit,
+            marker: TxnMarker {
+                producer_id: metadata.producer_id,
+                producer_epoch: metadata.epoch,
+                commits: metadata.state == State::PrepareCommit,
+                coordinator_epoch: inputs.leader_epoch,
+                transaction_version: i8::try_from(metadata.version).unwrap_or(i8::MAX),
+                txn_guard: entry.txn_guard,
+            },
             partitions: metadata.partitions.clone(),
         })
     }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tailwater_record::TxnMarker;
+
 use crate::error::TransactionError;
 use crate::metadata::State;
 
@@ -158,16 +160,8 @@ pub struct Listed {
 pub struct TxnMarkerRequest {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The number that identifies the transaction, with which partitions reject writes that arrive after the marker.
-    pub txn_guard: u64,
-    /// The producer ID.
-    pub producer_id: i64,
-    /// The producer epoch to write in the markers.
-    pub epoch: i16,
-    /// The client's `transaction.version`.
-    pub version: i16,
-    /// `true` to commit, `false` to abort.
-    pub commits: bool,
+    /// The marker to write.
+    pub marker: TxnMarker,
     /// The partitions, by topic.
     pub partitions: Partitions,
 }

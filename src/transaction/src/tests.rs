@@ -82,6 +82,7 @@ impl Harness {
     fn inputs(&self) -> StepContext {
         StepContext {
             log_end: i64::try_from(self.log.len()).unwrap(),
+            leader_epoch: 0,
             now: self.now,
             wall_ms: 1_700_000_000_000 + i64::try_from(self.now.as_millis()).unwrap()
                 - self.behind_ms,
@@ -193,7 +194,9 @@ impl Harness {
     fn write_markers(&mut self) -> TxnMarkerRequest {
         let work = self.work.pop().expect("expected markers to write");
         let inputs = self.inputs();
-        let outcome = self.coordinator.ended(&inputs, &work.id, work.txn_guard);
+        let outcome = self
+            .coordinator
+            .ended(&inputs, &work.id, work.marker.txn_guard);
         self.take(outcome);
         work
     }
@@ -240,7 +243,11 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
     );
     let work = harness.write_markers();
     assert_eq!(
-        (work.commits, work.epoch, work.partitions),
+        (
+            work.marker.commits,
+            work.marker.producer_epoch,
+            work.partitions
+        ),
         (true, 1, partitions(&[0, 1]))
     );
     let Some(Reply::Added(Ok(added))) = harness.replies.remove(&next) else {
@@ -252,7 +259,7 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
         Err(TransactionError::ProducerFenced)
     );
     assert_eq!(harness.end((101, 1), false, 2), Ok((101, 2)));
-    assert!(!harness.write_markers().commits);
+    assert!(!harness.write_markers().marker.commits);
     assert_eq!(
         harness.end((101, 1), false, 2),
         Ok((101, 2)),
@@ -287,7 +294,7 @@ fn older_clients_keep_their_epoch() {
     };
     assert_eq!(harness.call(verify), Reply::Added(Ok(expected)));
     assert_eq!(harness.end(producer, true, 0), Ok((-1, -1)));
-    assert_eq!(harness.write_markers().epoch, 0);
+    assert_eq!(harness.write_markers().marker.producer_epoch, 0);
     assert_eq!(
         harness.end(producer, true, 0),
         Ok((-1, -1)),
@@ -317,7 +324,10 @@ fn new_producer_aborts_open_transaction_and_fences_previous() {
     let second = harness.send(request);
     assert!(!harness.replies.contains_key(&second));
     let work = harness.write_markers();
-    assert_eq!((work.commits, work.epoch), (false, 1));
+    assert_eq!(
+        (work.marker.commits, work.marker.producer_epoch),
+        (false, 1)
+    );
     assert_eq!(
         harness.replies.remove(&second),
         Some(Reply::Initialised(Ok((101, 2))))
@@ -359,7 +369,7 @@ fn aborts_transaction_on_timeout() {
     assert!(harness.work.is_empty());
     harness.restart();
     harness.advance(Duration::from_secs(1));
-    assert!(!harness.write_markers().commits);
+    assert!(!harness.write_markers().marker.commits);
     assert_eq!(
         harness.end(producer, true, 2),
         Err(TransactionError::InvalidTxnState)
@@ -378,7 +388,7 @@ fn clock_rollback_does_not_extend_transaction_timeout() {
     harness.behind_ms = 3_600_000;
     harness.restart();
     harness.advance(Duration::from_secs(60));
-    assert!(!harness.write_markers().commits);
+    assert!(!harness.write_markers().marker.commits);
 }
 
 #[test]
@@ -392,7 +402,7 @@ fn timeout_during_prepare_commit_is_ignored() {
         (harness.state(), harness.work.len()),
         (State::PrepareCommit, 1)
     );
-    assert!(harness.write_markers().commits);
+    assert!(harness.write_markers().marker.commits);
 }
 
 #[test]
@@ -404,20 +414,13 @@ fn rewrites_markers_after_restart() {
     let before = harness.work[0].clone();
     harness.restart();
     let rewritten = harness.write_markers();
-    assert!(rewritten.txn_guard != before.txn_guard);
-    assert_eq!(
-        TxnMarkerRequest {
-            txn_guard: 0,
-            ..rewritten
-        },
-        TxnMarkerRequest {
-            txn_guard: 0,
-            ..before.clone()
-        }
-    );
+    assert!(rewritten.marker.txn_guard != before.marker.txn_guard);
+    let mut expected = before.clone();
+    expected.marker.txn_guard = rewritten.marker.txn_guard;
+    assert_eq!(rewritten, expected);
     let outcome = harness
         .coordinator
-        .ended(&harness.inputs(), &before.id, before.txn_guard);
+        .ended(&harness.inputs(), &before.id, before.marker.txn_guard);
     assert!(
         outcome.records.is_empty(),
         "a completion from before the restart must be ignored"
@@ -441,7 +444,7 @@ fn epoch_exhaustion_assigns_new_producer_id() {
     let next = harness.end((producer.0, last), true, 2).unwrap();
     assert!(next.0 > producer.0 && next.1 == 0);
     let early = harness.send(Request::Add(add_request(next, &[1])));
-    assert_eq!(harness.write_markers().epoch, i16::MAX);
+    assert_eq!(harness.write_markers().marker.producer_epoch, i16::MAX);
     assert!(matches!(harness.replies[&early], Reply::Added(Ok(_))));
     harness.end(next, false, 2).unwrap();
     harness.write_markers();
@@ -455,7 +458,7 @@ fn epoch_exhaustion_assigns_new_producer_id() {
         .epoch = last;
     harness.add((next.0, last), &[0]).unwrap();
     harness.advance(Duration::from_secs(60));
-    assert_eq!(harness.write_markers().epoch, i16::MAX);
+    assert_eq!(harness.write_markers().marker.producer_epoch, i16::MAX);
     let recovered = harness.init(Some((next.0, last))).unwrap();
     assert!(recovered.0 > next.0 && recovered.1 == 0);
 }

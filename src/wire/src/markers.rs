@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tailwater_codec::kafka::{LengthEncoding, Reader};
+use tailwater_record::TxnMarker;
 
 use crate::error::WireError;
 use crate::fields::read_str;
@@ -18,24 +19,16 @@ const TRANSACTION_VERSION_FROM: i16 = 2;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WriteTxnMarkersRequest {
     /// The markers to write, in request order.
-    pub markers: Vec<TxnMarker>,
+    pub markers: Vec<WritableTxnMarker>,
 }
 
-/// The commit or abort marker for one producer's transaction.
+/// One marker of a WriteTxnMarkers request, with its partitions.
 #[derive(Debug, Clone, PartialEq)]
-pub struct TxnMarker {
-    /// The producer ID.
-    pub producer_id: i64,
-    /// The producer epoch.
-    pub producer_epoch: i16,
-    /// True for a commit marker, false for an abort marker.
-    pub commits: bool,
+pub struct WritableTxnMarker {
+    /// The marker. Its transaction version is 0 in a version 1 request.
+    pub marker: TxnMarker,
     /// The topic names and partition indexes to write the marker to.
     pub topics: Vec<(StrBytes, Vec<i32>)>,
-    /// The transaction coordinator's epoch.
-    pub coordinator_epoch: i32,
-    /// The client's `transaction.version`, or 0 in a version 1 request.
-    pub transaction_version: i8,
 }
 
 /// Prevalidates and decodes a WriteTxnMarkers request body.
@@ -68,14 +61,15 @@ pub(crate) fn write_txn_markers(
             false => 0,
         };
         reader.skip_tagged(lengths)?;
-        markers.push(TxnMarker {
+        let marker = TxnMarker {
             producer_id,
             producer_epoch,
             commits,
-            topics,
             coordinator_epoch,
             transaction_version,
-        });
+            txn_guard: 0,
+        };
+        markers.push(WritableTxnMarker { marker, topics });
     }
     Ok(WriteTxnMarkersRequest { markers })
 }
@@ -115,9 +109,9 @@ mod tests {
             body.extend([0, 0]);
             let header = header(ApiKey::WriteTxnMarkers, version);
             let read = write_txn_markers(&header, body.into()).unwrap();
-            let marker = &read.markers[0];
+            let WritableTxnMarker { marker, topics } = &read.markers[0];
             assert_eq!((marker.producer_id, marker.producer_epoch), (7, 3));
-            assert_eq!(marker.topics, [(StrBytes::from_static_str("t"), vec![5])]);
+            assert_eq!(*topics, [(StrBytes::from_static_str("t"), vec![5])]);
             assert_eq!((marker.commits, marker.coordinator_epoch), (true, 9));
             assert_eq!(marker.transaction_version, if version == 2 { 2 } else { 0 });
         }

@@ -4,8 +4,9 @@
 use std::rc::Rc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::offsets::{EpochQuery, Isolation, OffsetQuery};
+use tailwater_broker::offsets::{EpochQuery, OffsetQuery};
 use tailwater_metadata::{Topic, TopicTarget};
+use tailwater_partition::Isolation;
 use tailwater_shards::wall_clock_ms;
 
 use crate::clients::{name, parse, scan};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_broker::offsets::Isolation;
 use tailwater_group::{FetchOffsets, GroupError, OffsetSelection, Reply, Request, TopicRef};
+use tailwater_partition::Isolation;
 use tailwater_record::{BatchHeader, Limits, RecordStream, Workspace, batches};
 use tailwater_shards::sleep;
 

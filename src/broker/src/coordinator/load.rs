@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_coordinator::Record;
+use tailwater_partition::{Acks, Partition};
 use tailwater_record::{EndTxnMarker, Limits, RecordStream, Workspace, batches};
 use tailwater_shards::{now, sleep, yield_now};
-use tailwater_storage::ReadError;
 
 use super::runtime::CoordinatorRuntime;
 use super::{CoordinatorKind, Coordinators};
-use crate::ack_waiter::AckWaiter;
+use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::{BrokerError, partition::Partition};
 
 /// Bytes per log read.
 const READ_BYTES: usize = 256 * 1024;
@@ -45,6 +44,7 @@ pub(crate) async fn load<M: CoordinatorKind>(
                 Coordinators::after_step(&broker, &runtime, true);
                 return;
             }
+            Err(_) if !runtime.is_loading() => return,
             Err(error) => {
                 let partition = runtime.partition().name();
                 let error = error.log_message();
@@ -68,13 +68,13 @@ async fn read<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
 ) -> Result<(M, (u64, u64)), BrokerError> {
     let partition = runtime.partition();
-    // Wait for the previous state machine's appends so that they are replayed too. An error here is ignored, because
-    // the log read below reports it.
-    let appended = partition.log().log_end_offset().0;
-    let _ = AckWaiter::durable(broker, partition.required_offset(appended)).await;
-    // Check the log's health explicitly: if corruption removed all data, no read would report the corruption.
-    let health = partition.log().health();
-    health.map_err(ReadError::Corrupt)?;
+    // Wait until the whole log is committed, including the appends of the previous state machine or leader, so that
+    // the new state machine acts on nothing that could still be lost.
+    partition
+        .wait_committed(partition.log_end(), Acks::Durable)
+        .await?;
+    // If corruption removed all data, no read would report it.
+    partition.check_online()?;
     let mut workspace = Workspace::new();
     let begun = from_snapshot(broker, runtime, &mut workspace).await;
     let snapshot_bytes = begun.as_ref().map_or(0, |begun| begun.bytes);
@@ -82,10 +82,10 @@ async fn read<M: CoordinatorKind>(
         Some(begun) => (begun.machine, begun.from),
         None => (M::new(M::config(broker)), partition.log_start()),
     };
-    let upto = partition.log().log_end_offset().0;
+    let upto = partition.log_end();
     let (mut records, mut bytes) = (0_u64, 0_u64);
     while at < upto {
-        let found = partition.log().read(at, upto, READ_BYTES, true).await?;
+        let found = partition.replay(at, upto, READ_BYTES).await?;
         if found.next == at {
             return Err(BrokerError::Storage {
                 detail: format!("no batch found at offset {at}, below the log end offset {upto}"),
@@ -131,10 +131,10 @@ async fn from_snapshot<M: CoordinatorKind>(
 ) -> Option<RestoredSnapshot<M>> {
     let partition = runtime.partition();
     // Skip the I/O for an empty log, so that a new coordinator is available immediately.
-    if partition.log().log_end_offset().0 == 0 {
+    if partition.log_end() == 0 {
         return None;
     }
-    let mut snapshot = partition.log().open_snapshot().await?;
+    let mut snapshot = partition.open_snapshot().await?;
     let mut machine = M::new(M::config(broker));
     loop {
         let taken = match snapshot.next().await {

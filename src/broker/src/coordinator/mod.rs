@@ -1,4 +1,4 @@
-//! Hosts the group and transaction coordinators: one per partition of their internal topic, on the shard that owns it.
+//! Hosts the group and transaction coordinators: one per partition of their internal topic, on the shard that leads it.
 //!
 //! This module manages a shard's coordinators and their timers, and routes requests by group or transactional ID. The
 //! protocol logic is in the state machines ([`CoordinatorShard`]), which get their clock, log and requests from here. [`CoordinatorKind`]
@@ -21,14 +21,14 @@ use std::time::Duration;
 
 use tailwater_coordinator::CoordinatorShard;
 use tailwater_group::GroupCoordinatorShard;
-use tailwater_metadata::{MetadataImage, MetadataRecord, Topic};
+use tailwater_metadata::MetadataRecord;
+use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
 use crate::controller_service::MetadataDelta;
-use crate::partition::Partition;
 use pending::PendingRequests;
 use runtime::since_start;
 
@@ -77,16 +77,16 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     }
 
     /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
-    /// external effect until the coordinator's log is durable up to offset `durable`.
+    /// external effect until the coordinator's partition has committed the records below `end_offset`.
     fn work(
         _broker: &Rc<BrokerShard>,
         _runtime: &Rc<CoordinatorRuntime<Self>>,
         _work: Self::Work,
-        _durable: i64,
+        _end_offset: i64,
     ) {
     }
 
-    /// Returns the offset up to which the coordinator's log must be durable before this reply is sent. Defaults to the
+    /// Returns the offset up to which the coordinator's partition must have committed its records before this reply is sent. Defaults to the
     /// log end offset, `end`.
     fn recorded(_reply: &Self::Reply, end: i64) -> i64 {
         end
@@ -134,8 +134,8 @@ impl<M: CoordinatorKind> Coordinators<M> {
         runtime: &Rc<CoordinatorRuntime<M>>,
         step_ok: bool,
     ) {
-        for (work, durable) in runtime.take_work() {
-            M::work(broker, runtime, work, durable);
+        for (work, end_offset) in runtime.take_work() {
+            M::work(broker, runtime, work, end_offset);
         }
         if !step_ok {
             spawn(
@@ -178,9 +178,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
 
 /// Starts the coordinators of a broker that has just opened its partitions.
 pub(crate) fn start<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
-    if let Some(topic) = broker.image().topic(M::TOPIC.name) {
-        open::<M>(broker, topic);
-    }
+    follow_leadership::<M>(broker);
     let weak = Rc::downgrade(broker);
     spawn("coordinator timers", async move {
         while let Some(broker) = weak.upgrade() {
@@ -198,22 +196,8 @@ pub(crate) fn start<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
 }
 
 /// Applies a metadata update: opens and closes coordinators, and notifies them of deleted topics.
-pub(crate) fn apply_metadata<M: CoordinatorKind>(
-    broker: &Rc<BrokerShard>,
-    delta: &MetadataDelta,
-    before: &MetadataImage,
-) {
-    let now = delta.image.topic(M::TOPIC.name);
-    if let Some(before) = before.topic(M::TOPIC.name)
-        && now.is_none_or(|now| now.id != before.id)
-    {
-        for runtime in M::coordinators(broker).runtimes.take().into_values() {
-            runtime.close();
-        }
-    }
-    if let Some(topic) = now {
-        open::<M>(broker, topic);
-    }
+pub(crate) fn apply_metadata<M: CoordinatorKind>(broker: &Rc<BrokerShard>, delta: &MetadataDelta) {
+    follow_leadership::<M>(broker);
     let mut changes = delta.changes.iter();
     if changes.any(|change| matches!(change, MetadataRecord::DeleteTopic { .. })) {
         for runtime in M::coordinators(broker).all() {
@@ -232,18 +216,37 @@ pub(crate) fn stop<M: CoordinatorKind>(broker: &BrokerShard) {
     own.earlier.notify_one();
 }
 
-/// Opens the coordinators of the partitions that this shard owns.
-fn open<M: CoordinatorKind>(broker: &Rc<BrokerShard>, topic: &Topic) {
-    let own = M::coordinators(broker);
-    for tp in broker.own_partitions(topic) {
-        if own.find(tp.partition).is_some() {
-            continue;
+/// Makes the coordinators match the partitions of the internal topic that this shard leads: closes those whose partition
+/// is deleted or no longer led here, and loads one for each newly led partition.
+pub(crate) fn follow_leadership<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
+    let coordinators = M::coordinators(broker);
+    let led = |tp| {
+        broker
+            .partitions
+            .borrow()
+            .find(tp)
+            .ok()
+            .filter(|partition| partition.is_leader())
+    };
+    for runtime in coordinators.all() {
+        let tp = runtime.partition().tp();
+        if led(tp).is_none() {
+            coordinators.runtimes.borrow_mut().remove(&tp.partition);
+            runtime.close();
         }
-        let partition = broker.partitions.borrow().find(tp);
-        if let Ok(partition) = partition {
+    }
+    let image = broker.image();
+    let Some(topic) = image.topic(M::TOPIC.name) else {
+        return;
+    };
+    for partition in broker.own_partitions(topic).filter_map(led) {
+        let index = partition.tp().partition;
+        if coordinators.find(index).is_none() {
             let runtime = CoordinatorRuntime::new(partition, broker.coordinator_memory.clone());
-            let mut runtimes = own.runtimes.borrow_mut();
-            runtimes.insert(tp.partition, runtime.clone());
+            coordinators
+                .runtimes
+                .borrow_mut()
+                .insert(index, runtime.clone());
             spawn("coordinator load", load::load(broker.clone(), runtime)).detach();
         }
     }

@@ -11,11 +11,11 @@ use tailwater_shards::sync::Notify;
 /// A coordinator's reply, or the reason why it could not handle the request.
 pub(crate) type ReplyResult<R> = Result<R, CoordinatorError>;
 
-/// A reply, with the offset up to which the coordinator's log must be durable before it is sent.
+/// A reply, with the offset up to which the coordinator's log must be committed before it is sent.
 #[derive(Debug)]
 pub(crate) struct CompletedReply<R> {
     pub(crate) result: ReplyResult<R>,
-    pub(crate) durable: Option<i64>,
+    pub(crate) end_offset: Option<i64>,
 }
 
 /// A one-shot slot for a reply.
@@ -104,7 +104,7 @@ impl<R> PendingRequests<R> {
         for slot in self.slots.take().into_values() {
             slot.complete(CompletedReply {
                 result: Err(error),
-                durable: None,
+                end_offset: None,
             });
         }
     }
@@ -123,7 +123,7 @@ mod tests {
     fn rejection() -> CompletedReply<()> {
         CompletedReply {
             result: Err(CoordinatorError::NotCoordinator),
-            durable: None,
+            end_offset: None,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Routes a request to the coordinator of its group or transactional ID, on whichever shard that coordinator runs.
 //!
-//! A request that completes as soon as it is durable is sent as one message per owning shard, and holds a mesh credit
+//! A request that completes as soon as it is committed is sent as one message per owning shard, and holds a mesh credit
 //! (a slot for one cross-shard request) until the response arrives. A request that can wait for other clients for
 //! minutes (JoinGroup, SyncGroup) is parked instead and holds no credit: the owner acknowledges it at once and later
 //! sends the response as a separate message, under an ID that the requesting shard chose. A requester that gives up
@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, join_all, select};
 use tailwater_coordinator::{CoordinatorError, CoordinatorShard};
+use tailwater_partition::Acks;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, YieldBudget, spawn, yield_now};
 use tailwater_storage::TopicPartition;
@@ -22,7 +23,6 @@ use super::pending::{CompletedReply, ReplyResult, Slot};
 use super::runtime::{CoordinatorRuntime, Submission};
 use super::{CoordinatorKind, Coordinators};
 use crate::ResponseBudget;
-use crate::ack_waiter::AckWaiter;
 use crate::broker::BrokerShard;
 use crate::cross_shard::{CallKind, scatter_gather};
 use crate::routing::Routing;
@@ -45,7 +45,7 @@ pub(crate) async fn call_one<M: CoordinatorKind>(
 ) -> ReplyResult<M::Reply> {
     let (partition, owner) = route_to_coordinator::<M>(broker, routing, id)?;
     let request = AddressedRequest::<M> { partition, request };
-    let handle = async move |broker: &Rc<BrokerShard>| finish(broker, begin(broker, request)).await;
+    let handle = async move |broker: &Rc<BrokerShard>| finish(begin(broker, request)).await;
     broker.invoke_on(owner, CallKind::Client, handle).await?
 }
 
@@ -112,7 +112,7 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     if owner == broker.shard {
         let wait = begin(broker, request);
         taken();
-        return finish(broker, wait).await;
+        return finish(wait).await;
     }
     let parked = &M::coordinators(broker).parked;
     let (number, slot) = parked.begin().ok_or(CoordinatorError::NotAvailable)?;
@@ -131,8 +131,8 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     slot.completed().await.result
 }
 
-/// Sends a request to a local coordinator and returns the reply without waiting for durability. The reply is durable
-/// once the coordinator's log is durable up to the returned offset.
+/// Sends a request to a local coordinator and returns the reply without waiting for the commit. The reply is committed
+/// once the coordinator's log is committed up to the returned offset.
 pub(crate) async fn call_local<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     partition: i32,
@@ -140,7 +140,7 @@ pub(crate) async fn call_local<M: CoordinatorKind>(
 ) -> Result<(M::Reply, Option<i64>), CoordinatorError> {
     let wait = begin::<M>(broker, AddressedRequest { partition, request })?;
     let completed = wait.slot.completed().await;
-    Ok((completed.result?, completed.durable))
+    Ok((completed.result?, completed.end_offset))
 }
 
 /// Guard that cancels a request parked on another shard when dropped.
@@ -218,11 +218,11 @@ async fn handle_each<M: CoordinatorKind>(
         handled.push(outcome.await);
         work.spend(1 + bytes / BYTES_PER_UNIT).await;
     }
-    // Wait for durability only after all requests are handled, so that their records can share WAL writes.
+    // Wait for the commit only after all requests are handled, so that their records can share WAL writes.
     let mut responses = Vec::with_capacity(handled.len());
     for outcome in handled {
         responses.push(match outcome {
-            Ok((runtime, completed)) => when_durable(broker, &runtime, completed).await,
+            Ok((runtime, completed)) => when_committed(&runtime, completed).await,
             Err(error) => Err(error),
         });
         work.spend(1).await;
@@ -247,7 +247,7 @@ where
         waits.push(begin::<M>(broker, AddressedRequest { partition, request }));
         yield_now().await;
     }
-    let responses = waits.into_iter().map(|wait| finish(broker, wait));
+    let responses = waits.into_iter().map(|wait| finish(wait));
     let mut all = Vec::new();
     for result in join_all(responses).await {
         match result {
@@ -277,7 +277,7 @@ fn handle_parked<M: CoordinatorKind>(
     let broker = broker.clone();
     spawn("coordinator reply", async move {
         let result = {
-            let finished = pin!(finish(&broker, wait));
+            let finished = pin!(finish(wait));
             match select(finished, pin!(cancelled.notified())).await {
                 Either::Left((result, _)) => Some(result),
                 Either::Right(_) => None,
@@ -309,10 +309,10 @@ fn complete_parked<M: CoordinatorKind>(
     number: u64,
     result: ReplyResult<M::Reply>,
 ) {
-    // The owning shard has already waited for durability.
+    // The owning shard has already waited for the commit.
     let completed = CompletedReply {
         result,
-        durable: None,
+        end_offset: None,
     };
     M::coordinators(broker).parked.complete(number, completed);
 }
@@ -353,25 +353,26 @@ fn begin<M: CoordinatorKind>(
     }
 }
 
-/// Waits for the reply and for the records that it depends on to be durable.
+/// Waits for the reply and for the records that it depends on to be committed.
 async fn finish<M: CoordinatorKind>(
-    broker: &Rc<BrokerShard>,
     wait: Result<LocalWaitGuard<M>, CoordinatorError>,
 ) -> ReplyResult<M::Reply> {
     let wait = wait?;
     let completed = wait.slot.completed().await;
-    when_durable(broker, &wait.runtime, completed).await
+    when_committed(&wait.runtime, completed).await
 }
 
-/// Returns a reply once the coordinator's records that it depends on are durable.
-async fn when_durable<M: CoordinatorKind>(
-    broker: &Rc<BrokerShard>,
+/// Returns a reply once the coordinator's records that it depends on are committed.
+async fn when_committed<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
     completed: CompletedReply<M::Reply>,
 ) -> ReplyResult<M::Reply> {
-    if let Some(offset) = completed.durable {
-        let durable = AckWaiter::durable(broker, runtime.partition().required_offset(offset)).await;
-        durable.map_err(|_| CoordinatorError::NotAvailable)?;
+    if let Some(offset) = completed.end_offset {
+        let committed = runtime
+            .partition()
+            .wait_committed(offset, Acks::Durable)
+            .await;
+        committed.map_err(|_| CoordinatorError::NotAvailable)?;
     }
     completed.result
 }

@@ -3,8 +3,8 @@
 //! Owns the state machine, its load state and its pending requests. It must not depend on connections or other shards.
 //!
 //! A step is synchronous: the state machine handles an event, and the resulting records are appended as one batch.
-//! Replies are sent once everything appended so far is durable. That includes replies without records of their own,
-//! because they may reveal state that is not durable yet.
+//! Replies are sent once everything appended so far is committed. That includes replies without records of their own,
+//! because they may reveal state that is not committed yet.
 //!
 //! Records are appended without waiting for WAL space, because the step has fixed their order. The excess over the
 //! WAL's limit is bounded by the request frames that caused it, which stay charged until the response is sent, and by
@@ -24,16 +24,15 @@ use tailwater_coordinator::{
     CoordinatorError, CoordinatorResult, Record, ReplyTo, StepContext, Topics,
 };
 use tailwater_metadata::OFFSETS_TOPIC;
+use tailwater_partition::{Partition, PartitionError};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
-use tailwater_storage::{Durability, StorageError};
 use uuid::Uuid;
 
 use super::CoordinatorKind;
 use super::memory::{CoordinatorMemory, MemoryReservation};
 use super::pending::{CompletedReply, PendingRequests, Slot};
-use crate::partition::Partition;
 
 /// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.
 const PENDING_MAX: usize = 65_536;
@@ -56,7 +55,7 @@ pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     partition: Rc<Partition>,
     state: RefCell<Phase<M>>,
     waiting: PendingRequests<M::Reply>,
-    /// Follow-up work from the state machine, each item with the offset up to which the log must be durable first.
+    /// Follow-up work from the state machine, each item with the offset up to which the log must be committed first.
     work: RefCell<Vec<(M::Work, i64)>>,
     /// The number of loads so far. It identifies the state machine instance that a snapshot belongs to.
     load_count: Cell<u64>,
@@ -191,9 +190,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         };
         if let Some(reply) = M::rejection(&self.partition, &request) {
             let result = Ok(reply);
-            let durable = None;
+            let end_offset = None;
             self.waiting
-                .complete(number, CompletedReply { result, durable });
+                .complete(number, CompletedReply { result, end_offset });
             return (Submission::Accepted(number, slot), true);
         }
         let begun = PendingGuard(&self.waiting, number);
@@ -254,7 +253,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     fn moment(&self) -> StepContext {
         let memory = self.reservation.memory();
         StepContext {
-            log_end: self.partition.log().log_end_offset().0,
+            log_end: self.partition.log_end(),
+            leader_epoch: self.partition.leader_epoch(),
             memory_budget: memory.room(M::MEMORY_DIVISOR),
             is_disk_full: memory.is_disk_full(),
             now: since_start(now()),
@@ -294,17 +294,17 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             return false;
         }
         let early = mutant::is(Mutant::GroupAckedEarly);
-        let end = self.partition.log().log_end_offset().0;
+        let end = self.partition.log_end();
         let work = outcome.work.into_iter().map(|work| (work, end));
         self.work.borrow_mut().extend(work);
         for (to, reply) in outcome.replies {
             if M::is_at_limit(&reply) {
                 self.reservation.memory().record_rejection();
             }
-            let durable = (!early).then(|| M::recorded(&reply, end));
+            let end_offset = (!early).then(|| M::recorded(&reply, end));
             let result = Ok(reply);
             self.waiting
-                .complete(to.0, CompletedReply { result, durable });
+                .complete(to.0, CompletedReply { result, end_offset });
         }
         true
     }
@@ -316,7 +316,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self,
         records: Vec<Record>,
         transaction: Option<(i64, i16)>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<(), PartitionError> {
         let max = match &*self.state.borrow() {
             Phase::Serving(machine) => machine.batch_and_snapshot_bytes().0.saturating_mul(2),
             Phase::Loading { .. } | Phase::Closed => u64::MAX,
@@ -334,41 +334,33 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self,
         records: &[Record],
         transaction: Option<(i64, i16)>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<(), PartitionError> {
         let batch = batch_of(records, transaction);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let bytes = batch.len();
-        if let Err(error) = self.partition.check_available() {
-            tracing::debug!(partition = %self.partition.name(), %error, "coordinator partition is unavailable");
-            return Err(StorageError::ShuttingDown);
-        }
-        let log = self.partition.log();
-        let appended = log.append(batch, &header, Durability::Durable, wall_clock_ms())?;
-        if transaction.is_some() {
-            self.partition.note_producer(&header, appended.base_offset);
-        }
-        self.partition.appended(appended.last_offset + 1, bytes);
+        self.partition
+            .append_internal(batch, &header, wall_clock_ms())?;
         let since = self.snapshots.since.get() + bytes as u64;
         self.snapshots.since.set(since);
         Ok(())
     }
 
     /// Discards a state machine that is ahead of its log after a failed append.
-    fn discard_state(&self, error: &StorageError, replies: Vec<(ReplyTo, M::Reply)>) {
+    fn discard_state(&self, error: &PartitionError, replies: Vec<(ReplyTo, M::Reply)>) {
         let partition = self.partition.name();
         tracing::warn!(partition, %error, coordinator = M::NAME, "failed to append coordinator records; reloading state");
         *self.state.borrow_mut() = Phase::Loading { failed: false };
         self.reservation.set(0);
         // A request that can never be written gets a non-retriable error.
         let rejection = match error {
-            StorageError::BatchTooLarge { .. } => CoordinatorError::TooLarge,
+            PartitionError::BatchTooLarge(_) => CoordinatorError::TooLarge,
             _ => CoordinatorError::NotAvailable,
         };
         for (to, _) in replies {
             let result = Err(rejection);
             let completed = CompletedReply {
                 result,
-                durable: None,
+                end_offset: None,
             };
             self.waiting.complete(to.0, completed);
         }

@@ -6,8 +6,8 @@
 
 use std::rc::Rc;
 
+use tailwater_partition::PartitionError;
 use tailwater_shards::{spawn, yield_now};
-use tailwater_storage::StorageError;
 
 use super::CoordinatorKind;
 use super::runtime::{CoordinatorRuntime, batch_of};
@@ -36,11 +36,9 @@ async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
 /// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in the meantime.
 async fn write<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
-) -> Result<Option<u64>, StorageError> {
+) -> Result<Option<u64>, PartitionError> {
     let machine = runtime.machine();
-    let log = runtime.partition().log().clone();
-    // Records of open transactions are not in the snapshot, so a load must replay the log from the first of them.
-    let mut writer = log.begin_snapshot(runtime.partition().first_open()).await?;
+    let mut writer = runtime.partition().begin_snapshot().await?;
     let mut after = None;
     loop {
         let taken = runtime.snapshot_after(machine, after.as_ref(), PIECE_BYTES);
@@ -56,5 +54,5 @@ async fn write<M: CoordinatorKind>(
         after = next;
         yield_now().await;
     }
-    writer.finish().await.map(Some)
+    Ok(Some(writer.finish().await?))
 }

@@ -14,13 +14,13 @@ use super::read_results::ReadResults;
 use super::{FetchRequest, FetchedPartition};
 use crate::Parts;
 use crate::broker::BrokerShard;
-use crate::offsets::Isolation;
 use crate::routing::Routing;
 use bytes::Bytes;
 use futures_util::future::select;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
+use tailwater_partition::Isolation;
 use tailwater_shards::{Instant, now, timeout};
 
 /// The parameters of a fetch, apart from its partitions.

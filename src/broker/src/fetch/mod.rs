@@ -9,13 +9,12 @@ mod read_partitions;
 mod read_results;
 mod scope;
 mod session;
-mod tail_snapshot;
 
-use crate::offsets::Isolation;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use std::time::Duration;
 use tailwater_metadata::TopicKey;
+use tailwater_partition::Isolation;
 use tailwater_storage::AbortedTransaction;
 
 /// A Fetch request of a consumer.
@@ -133,7 +132,6 @@ impl From<BrokerError> for FetchOutcome {
 pub(crate) use fetches::FORWARDED_FETCHES_MAX;
 pub(crate) use fetches::{Fetches, fetch};
 pub use memory::{FETCH_BYTES_FREE, Queued, ResponseMemory, ResponseReservation};
-pub(crate) use read::{ReadOutcome, ReadRequest, read, visible_end};
+pub(crate) use read::{ReadOutcome, ReadRequest, read};
 #[cfg(test)]
 pub(crate) use session::SessionCache;
-pub(crate) use tail_snapshot::TailSnapshotCell;

@@ -4,13 +4,14 @@
 //! data. Invariant: for a partition that is not ready, a watch (a request for that signal) was registered on the owning
 //! shard before the last read, so any later append marks the partition ready.
 
-use super::{FetchPartition, TailSnapshotCell};
+use super::FetchPartition;
 use crate::Parts;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use tailwater_metadata::TopicKey;
+use tailwater_partition::TailSnapshotCell;
 use tailwater_shards::{ReadyMarker, ReadySet};
 use tailwater_storage::TopicPartition;
 

@@ -12,6 +12,7 @@ use futures_util::future::FutureExt;
 use std::cell::RefCell;
 use std::rc::Rc;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicKey};
+use tailwater_partition::FetchPosition;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
@@ -170,7 +171,12 @@ fn read_tail_snapshot(
         .slot(slot_index)?
         .tail_snapshot
         .as_ref()?
-        .read(part, params.isolation, bytes_max)
+        .read(
+            part.position,
+            params.isolation,
+            bytes_max.min(part.bytes_max),
+        )
+        .map(ReadOutcome::from)
 }
 
 /// Returns the first partition with data if not even one of its batches fit in its shard's byte limit. That partition
@@ -269,9 +275,11 @@ fn part_of(
     }
     let part = ReadPart {
         tp,
-        current_leader_epoch: slot.wanted.current_leader_epoch,
-        fetch_offset: slot.wanted.fetch_offset,
-        last_fetched_epoch: slot.wanted.last_fetched_epoch,
+        position: FetchPosition {
+            offset: slot.wanted.fetch_offset,
+            current_leader_epoch: slot.wanted.current_leader_epoch,
+            last_fetched_epoch: slot.wanted.last_fetched_epoch,
+        },
         bytes_max: usize::try_from(slot.wanted.max_bytes).unwrap_or(0),
         watch: None,
         wants_tail_snapshot: watch

@@ -21,17 +21,6 @@ pub struct OffsetQuery {
     pub timestamp: i64,
 }
 
-/// The result of an [`OffsetQuery`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OffsetFound {
-    /// The record's timestamp, or -1 if there is none.
-    pub timestamp: i64,
-    /// The offset, -1 for none.
-    pub offset: i64,
-    /// The leader epoch of that offset, -1 for none.
-    pub leader_epoch: i32,
-}
-
 /// One partition of an OffsetForLeaderEpoch request.
 #[derive(Clone, Copy, Debug)]
 pub struct EpochQuery {
@@ -43,15 +32,6 @@ pub struct EpochQuery {
     pub current_leader_epoch: i32,
     /// The epoch whose end offset is requested.
     pub leader_epoch: i32,
-}
-
-/// The result of an [`EpochQuery`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EpochEnd {
-    /// The highest epoch that is not above the requested one, or -1 for none.
-    pub leader_epoch: i32,
-    /// The end offset of that epoch, or -1 for none.
-    pub end_offset: i64,
 }
 
 /// One partition of a DeleteRecords request.
@@ -86,12 +66,3 @@ pub struct LogDir {
 
 /// The DeleteRecords result of one partition: the new low watermark.
 pub type LowWatermark = Result<i64, BrokerError>;
-
-/// A consumer's isolation level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Isolation {
-    /// Reads up to the high watermark.
-    ReadUncommitted,
-    /// Reads up to the last stable offset.
-    ReadCommitted,
-}

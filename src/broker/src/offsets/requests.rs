@@ -5,12 +5,10 @@ use super::handlers::{
     handle_log_sizes,
 };
 use super::{
-    DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
-    OffsetQuery, TopicSizes,
+    DeleteRecords, EpochQuery, LogDir, LogDirQuery, LowWatermark, OffsetQuery, TopicSizes,
 };
 use crate::broker::{Broker, BrokerShard};
 use crate::cross_shard::{CallKind, scatter_gather};
-use crate::producer_state::ActiveProducer;
 use crate::routing::topic_with_partition;
 use crate::{BrokerError, ResponseBudget};
 use std::collections::BTreeMap;
@@ -18,6 +16,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicTarget};
+use tailwater_partition::{ActiveProducer, EpochEnd, Isolation, OffsetFound};
 use tailwater_shards::sync::Permit;
 use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;

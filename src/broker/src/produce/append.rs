@@ -1,21 +1,16 @@
-//! The owning shard's side of a produce: idempotence checks, the append, and the wait for `acks`.
+//! The owning shard's side of a produce: queueing for WAL space, the append, and the wait for `acks`.
 
-use super::check::ValidatedBatch;
+use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
 use super::{ProduceRejection, ProduceTimes, Produced};
-use crate::ack_waiter::{AckWaiter, RequiredOffset};
 use crate::broker::BrokerShard;
-use crate::partition::{Acks, Partition};
-use crate::producer_state::SequenceCheck;
 use crate::{BrokerError, Parts};
-use futures_util::future::FutureExt;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tailwater_partition::{Acks, AppendParams, AppendedBatch, Partition, PartitionError};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, Instant, ShardId, count, now, poll_began, timeout, wall_clock_ms};
-use tailwater_storage::{Durability, StorageError};
+use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
 
 /// Partitions of a Produce request. The same value carries the batches to their owning shard and the results back.
 #[derive(Debug)]
@@ -57,29 +52,30 @@ impl ShardAppend {
 
     /// Moves the pending partitions of shard `owner` into a separate `ShardAppend`.
     pub(super) fn split_off(&mut self, owner: ShardId) -> Box<ShardAppend> {
-        let mut share = Box::new(ShardAppend::new(self.acks, self.timeout));
+        let mut split = Box::new(ShardAppend::new(self.acks, self.timeout));
         for part in &mut self.parts {
             if part.open().is_some_and(|open| open.owner == owner) {
-                share
+                split
                     .parts
                     .push(std::mem::replace(part, ProducePartition::Remote(owner)));
             }
         }
-        share
+        split
     }
 
     /// Merges in the results from `owner`; `None` means that the shard has stopped. Keeps the timings of the shard that
     /// finished last.
-    pub(super) fn merge(&mut self, owner: ShardId, mut back: Option<Box<ShardAppend>>) {
+    pub(super) fn merge(&mut self, owner: ShardId, mut results: Option<Box<ShardAppend>>) {
         let is_remote = |part: &&mut ProducePartition| matches!(part, ProducePartition::Remote(at) if *at == owner);
         for (index, part) in self.parts.iter_mut().filter(is_remote).enumerate() {
-            match &mut back {
-                Some(back) => std::mem::swap(part, &mut back.parts[index]),
+            match &mut results {
+                Some(results) => std::mem::swap(part, &mut results.parts[index]),
                 None => *part = ProducePartition::Done(Err(BrokerError::ShuttingDown.into())),
             }
         }
-        if let Some(back) = back.filter(|back| back.times.done_ns >= self.times.done_ns) {
-            self.times = back.times;
+        if let Some(results) = results.filter(|results| results.times.done_ns >= self.times.done_ns)
+        {
+            self.times = results.times;
         }
     }
 
@@ -101,10 +97,10 @@ impl ShardAppend {
                 return self;
             }
         }
-        let mut ack_waiter = AckWaiter::new(&broker);
-        append_now(&mut self, &mut ack_waiter, wall_clock_ms());
+        let mut delayed = DelayedProduce::default();
+        self.append_now(&broker, &mut delayed, wall_clock_ms());
         drop(turn);
-        poll_fn(|cx| self.poll_acknowledged(&mut ack_waiter, cx)).await;
+        poll_fn(|cx| delayed.poll(&mut self.parts, &mut self.times, cx)).await;
         self
     }
 
@@ -114,182 +110,100 @@ impl ShardAppend {
         self.reject(|part| {
             let partition = broker.partitions.borrow().find(part.tp);
             if let (Ok(partition), Ok(batch)) = (partition, &part.batch) {
-                partition.producers().rejected(&batch.header);
+                partition.expect_retry(&batch.header);
             }
             Some(BrokerError::RequestTimedOut)
         });
     }
 
-    /// Completes when the batches from [`append_now`] satisfy `acks`. If the wait fails, their results become errors.
-    pub(super) fn poll_acknowledged(
+    /// Appends the pending partitions that this shard owns, and adds their waits for `acks` to `delayed`.
+    ///
+    /// Never inlined, because profiles count requests by the calls of this function.
+    #[inline(never)]
+    pub(super) fn append_now(
         &mut self,
-        ack_waiter: &mut AckWaiter,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
-        if ack_waiter.positions.is_empty() {
-            return Poll::Ready(());
-        }
-        if let Err(error) = ready!(ack_waiter.poll_unpin(cx)) {
-            for part in &mut self.parts {
-                if let ProducePartition::Done(outcome @ Ok(_)) = part {
-                    *outcome = Err(error.clone().into());
+        broker: &BrokerShard,
+        delayed: &mut DelayedProduce,
+        now_ms: i64,
+    ) {
+        let acks = self.effective_acks();
+        let deadline = Instant::from_nanos(self.times.taken_ns) + self.timeout;
+        // A new batch that must be durable triggers a WAL fsync by itself. In all other cases, start the wait now: the
+        // first poll may come late, after the connection's earlier responses have been sent.
+        let mut start_now = acks == Acks::Leader;
+        for (index, part) in self.parts.iter_mut().enumerate() {
+            let pending = match part {
+                ProducePartition::Open(pending) if pending.owner == broker.shard => pending,
+                _ => continue,
+            };
+            let partition = broker.partitions.borrow().find(pending.tp);
+            let outcome = partition.map_err(Into::into).and_then(|partition| {
+                let (appended, produced) = append_batch(broker, &partition, pending, now_ms)?;
+                start_now |= appended.is_duplicate || partition.write_caching();
+                // A duplicate is acknowledged only once the original batch satisfies `acks`.
+                let skips_wait = appended.is_duplicate && mutant::is(Mutant::DuplicateAckedEarly);
+                if acks != Acks::None && !skips_wait {
+                    let wait = partition.wait_committed(appended.end_offset, acks);
+                    delayed.push(index, wait.with_deadline(deadline));
                 }
-            }
+                Ok(produced)
+            });
+            *part = ProducePartition::Done(outcome);
         }
-        ack_waiter.positions.clear();
-        self.times.done_ns = self.times.done_ns.max(poll_began().as_nanos());
-        self.times.commit = ack_waiter.wal_batch_times();
-        Poll::Ready(())
+        if start_now {
+            delayed.start();
+        }
+        self.times.appended_ns = now().as_nanos();
+        self.times.done_ns = self.times.appended_ns;
+    }
+
+    /// Returns the level to wait for. A committed transaction must be durable, so its batches are fsynced regardless of
+    /// `acks` and of the topic's configuration.
+    fn effective_acks(&self) -> Acks {
+        let is_transactional = self.open().any(|part| part.transaction.is_some());
+        match self.acks {
+            acks if mutant::is(Mutant::CachedNotFlushedBeforeCommit) => acks,
+            Acks::Leader | Acks::All if is_transactional => Acks::Durable,
+            acks => acks,
+        }
     }
 }
 
-/// Appends the pending partitions that this shard owns, and registers their end offsets with `ack_waiter`.
-///
-/// Never inlined, because profiles count requests by the calls of this function.
-#[inline(never)]
-pub(super) fn append_now(share: &mut ShardAppend, ack_waiter: &mut AckWaiter, now_ms: i64) {
-    // A committed transaction must be durable, so its batches are fsynced regardless of the topic's configuration.
-    let is_transactional = share.open().any(|part| part.transaction.is_some());
-    let is_transactional = mutant::mutate(
-        Mutant::CachedNotFlushedBeforeCommit,
-        is_transactional,
-        |_| false,
-    );
-    ack_waiter.acks = match share.acks {
-        Acks::Leader | Acks::All if is_transactional => Acks::Durable,
-        acks => acks,
-    };
-    ack_waiter.due = Some(Instant::from_nanos(share.times.taken_ns) + share.timeout);
-    // A new batch that must be durable triggers a WAL fsync by itself. In all other cases, register the wait with the
-    // WAL now: the first poll may come late, after the connection's earlier responses have been sent.
-    let mut notify_now = ack_waiter.acks == Acks::Leader;
-    for part in &mut share.parts {
-        let open = match part {
-            ProducePartition::Open(open) if open.owner == ack_waiter.broker.shard => open,
-            _ => continue,
-        };
-        let outcome = append_part(&ack_waiter.broker, open, now_ms).map(|done| {
-            notify_now |= done.repeated || done.partition.write_caching();
-            let early = done.repeated && mutant::is(Mutant::DuplicateAckedEarly);
-            if ack_waiter.acks != Acks::None && !early {
-                ack_waiter
-                    .positions
-                    .push(RequiredOffset::Records(done.partition, done.end));
-            }
-            done.produced
-        });
-        *part = ProducePartition::Done(outcome);
-    }
-    if notify_now {
-        ack_waiter.notify_log();
-    }
-    share.times.appended_ns = now().as_nanos();
-    share.times.done_ns = share.times.appended_ns;
-}
-
-/// A batch that is in the log.
-struct AppendedBatch {
-    produced: Produced,
-    partition: Rc<Partition>,
-    /// The offset after the batch.
-    end: i64,
-    /// Whether the batch is a duplicate of an earlier append.
-    repeated: bool,
-}
-
-fn append_part(
+/// Appends one batch. Returns its position and the result for the response.
+#[inline]
+fn append_batch(
     broker: &BrokerShard,
-    part: &mut PendingBatch,
+    partition: &Partition,
+    pending: &mut PendingBatch,
     now_ms: i64,
-) -> Result<AppendedBatch, Box<ProduceRejection>> {
-    let partition = broker.partitions.borrow().find(part.tp)?;
-    partition.check_available()?;
+) -> Result<(AppendedBatch, Produced), Box<ProduceRejection>> {
+    // As in Kafka, errors that concern the batch itself come with the log start offset.
     let with_log_start = |mut rejection: Box<ProduceRejection>| {
         rejection.log_start_offset = partition.log_start();
         rejection
     };
-    let checked = part
-        .batch
-        .as_mut()
-        .map_err(|rejection| with_log_start(rejection.clone()))?;
-    let verdict = if checked.header.has_producer_id() {
-        let expiration_ms = broker.image().settings().producer_id_expiration_ms;
-        let offset = partition.log().log_end_offset().0;
-        let mut producers = partition.producers();
-        let name = || partition.name();
-        let verdict = producers.check(&checked.header, offset, &name, now_ms, expiration_ms);
-        let verdict = match (verdict, part.transaction) {
-            (Ok(SequenceCheck::New), Some(place)) => producers
-                .check_transaction(&checked.header, place, offset, &name)
-                .map(|()| SequenceCheck::New),
-            (verdict, _) => verdict,
-        };
-        drop(producers);
-        verdict.map_err(|error| with_log_start(error.into()))?
-    } else {
-        SequenceCheck::New
-    };
-    // A duplicate is acknowledged only once the original batch satisfies `acks`.
-    let (base_offset, last_offset, repeated) = match verdict {
-        SequenceCheck::New => {
-            let (base, last) = append_new(broker, &partition, checked, now_ms)?;
-            (base, last, false)
+    let validated = match &mut pending.batch {
+        Ok(validated) => validated,
+        Err(rejection) => {
+            partition.check_available()?;
+            return Err(with_log_start(rejection.clone()));
         }
-        SequenceCheck::Duplicate {
-            base_offset,
-            last_offset,
-        } => (base_offset, last_offset, true),
+    };
+    let params = AppendParams {
+        now_ms,
+        producer_expiration_ms: broker.image.borrow().settings().producer_id_expiration_ms,
+        transaction: pending.transaction,
+    };
+    let batch = std::mem::take(&mut validated.batch);
+    let appended = match partition.append_as_leader(batch, &validated.header, params) {
+        Ok(appended) => appended,
+        Err(error @ PartitionError::Producer(_)) => return Err(with_log_start(error.into())),
+        Err(error) => return Err(error.into()),
     };
     let produced = Produced {
-        base_offset,
-        log_append_time_ms: checked.log_append_time_ms,
+        base_offset: appended.base_offset,
+        log_append_time_ms: validated.log_append_time_ms,
         log_start_offset: partition.log_start(),
     };
-
-    Ok(AppendedBatch {
-        produced,
-        partition,
-        end: last_offset + 1,
-        repeated,
-    })
-}
-
-/// Appends a batch and returns its first and last offset.
-fn append_new(
-    broker: &BrokerShard,
-    partition: &Partition,
-    checked: &mut ValidatedBatch,
-    now_ms: i64,
-) -> Result<(i64, i64), Box<ProduceRejection>> {
-    let sync = match partition.write_caching() {
-        true => Durability::Cached,
-        false => Durability::Durable,
-    };
-    let bytes = checked.batch.len();
-    let appended = partition
-        .log()
-        .append(
-            std::mem::take(&mut checked.batch),
-            &checked.header,
-            sync,
-            now_ms,
-        )
-        .map_err(|error| {
-            if matches!(error, StorageError::DiskFull) {
-                partition.producers().rejected(&checked.header);
-            }
-            Box::<ProduceRejection>::from(BrokerError::from(error))
-        })?;
-    assert!(
-        appended.last_offset >= appended.base_offset,
-        "a batch has records"
-    );
-    if checked.header.has_producer_id() {
-        let expiration_ms = broker.image().settings().producer_id_expiration_ms;
-        partition
-            .producers()
-            .append(&checked.header, appended.base_offset, now_ms, expiration_ms);
-    }
-    partition.appended(appended.last_offset + 1, bytes);
-    Ok((appended.base_offset, appended.last_offset))
+    Ok((appended, produced))
 }

@@ -3,15 +3,16 @@
 mod append;
 mod check;
 mod check_budget;
+mod delayed_produce;
 mod part;
 mod submit;
-
 mod transactional;
 
 use crate::BrokerError;
 use crate::transaction::ProducerTransaction;
 use std::time::Duration;
 use tailwater_metadata::MetadataError;
+use tailwater_partition::PartitionError;
 use tailwater_storage::WalBatchTimes;
 
 /// The request-level parameters of a Produce request.
@@ -52,7 +53,7 @@ pub struct ProduceTimes {
     /// When the batches were appended in memory.
     pub appended_ns: u64,
     /// The timings of the WAL batch that the produce waited for; zeros if it did not wait.
-    pub commit: WalBatchTimes,
+    pub wal_batch: WalBatchTimes,
     /// When `acks` was satisfied on the owning shard.
     pub done_ns: u64,
 }
@@ -95,9 +96,14 @@ impl From<BrokerError> for Box<ProduceRejection> {
     }
 }
 
+impl From<PartitionError> for Box<ProduceRejection> {
+    fn from(error: PartitionError) -> Self {
+        BrokerError::from(error).into()
+    }
+}
+
 /// The produce result of one partition.
 pub type PartOutcome = Result<Produced, Box<ProduceRejection>>;
 
 pub(crate) use append::ShardAppend;
-pub(crate) use part::TxnVerification;
 pub use submit::Produce;

@@ -2,6 +2,7 @@
 
 use super::check::ValidatedBatch;
 use super::{PartOutcome, ProduceRejection};
+use tailwater_partition::TxnVerification;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
@@ -25,18 +26,6 @@ pub(super) struct PendingBatch {
     pub(super) transaction: Option<TxnVerification>,
     /// The validated batch, or its rejection, to which the owning shard adds the log start offset.
     pub(super) batch: Result<ValidatedBatch, Box<ProduceRejection>>,
-}
-
-/// The coordinator's verification of a transactional batch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TxnVerification {
-    /// The coordinator's number for the transaction, used to reject batches that arrive after the transaction has
-    /// ended.
-    pub(crate) txn_guard: u64,
-    /// When verification was requested, in Unix ms. The transaction was still open then.
-    pub(crate) requested_ms: i64,
-    /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its sequences start at 0.
-    pub(crate) begins_at_zero: bool,
 }
 
 impl ProducePartition {

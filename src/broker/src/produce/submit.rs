@@ -1,14 +1,13 @@
 //! The connection shard's side of a produce: validates batches, sends them to their owners and collects the results.
 
-use super::append::{ShardAppend, append_now, has_room};
+use super::append::{ShardAppend, has_room};
 use super::check::{CheckFailure, ValidatedBatch, check, rejection_before_acks};
 use super::check_budget::{Attempt, CheckBudget};
+use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
 use super::{PartOutcome, ProduceParams, ProduceRejection, ProduceTimes, transactional};
-use crate::ack_waiter::AckWaiter;
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::partition::Acks;
 use crate::routing::{Routing, topic_with_partition};
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
@@ -17,6 +16,7 @@ use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
+use tailwater_partition::Acks;
 use tailwater_record::{Limits, Workspace};
 use tailwater_shards::{PendingReply, ShardId, now, offload, spawn, wall_clock_ms, yield_now};
 use tailwater_storage::TopicPartition;
@@ -27,6 +27,7 @@ use tailwater_storage::TopicPartition;
 ///
 /// A request for one partition on this shard does not allocate.
 pub struct Produce {
+    broker: Rc<BrokerShard>,
     params: ProduceParams,
     routing: Routing,
     /// When the request arrived, in Unix ms.
@@ -34,7 +35,7 @@ pub struct Produce {
     /// All partitions, in request order.
     all: ShardAppend,
     /// The wait for `acks` of the batches that were appended directly on this shard.
-    ack_waiter: AckWaiter,
+    delayed: DelayedProduce,
     /// The appends that are pending on other shards or queued for WAL space.
     pending: Parts<(ShardId, PendingAppend)>,
     budget: CheckBudget,
@@ -62,10 +63,10 @@ impl PendingAppend {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<ShardAppend>>> {
         match self {
             Self::Sent(reply) => reply.poll_unpin(cx).map(|reply| match reply {
-                Ok(ShardReply::Appended(share)) => Some(share),
+                Ok(ShardReply::Appended(append)) => Some(append),
                 _ => None,
             }),
-            Self::Queued(share) => share.poll_unpin(cx),
+            Self::Queued(append) => append.poll_unpin(cx),
         }
     }
 }
@@ -78,7 +79,8 @@ impl Produce {
         Self {
             now_ms: wall_clock_ms(),
             all: ShardAppend::new(acks, params.timeout),
-            ack_waiter: AckWaiter::new(broker),
+            broker: Rc::clone(broker),
+            delayed: DelayedProduce::default(),
             pending: Parts::new(),
             budget: CheckBudget::default(),
             deferred: Vec::new(),
@@ -103,7 +105,7 @@ impl Produce {
     /// Fast path of [`Self::submit`] for requests that need no wait and no other shard. Returns false if it did
     /// nothing.
     pub fn try_submit(&mut self) -> bool {
-        let broker = &self.ack_waiter.broker;
+        let broker = &self.broker;
         let is_plain = |part: &PendingBatch| {
             part.owner == broker.shard && part.transactional_producer().is_none()
         };
@@ -118,7 +120,7 @@ impl Produce {
     /// for the transaction coordinator and for capacity in the cross-shard channels. Sends one message to each other
     /// owning shard.
     pub async fn submit(&mut self) {
-        let broker = Rc::clone(&self.ack_waiter.broker);
+        let broker = Rc::clone(&self.broker);
         if !self.deferred.is_empty() {
             Box::pin(self.check_deferred()).await;
         }
@@ -143,9 +145,9 @@ impl Produce {
         }
         let next_owner = |all: &ShardAppend| all.open().next().map(|part| part.owner);
         while let Some(owner) = next_owner(&self.all) {
-            let mut share = self.all.split_off(owner);
-            share.times.sent_ns = now().as_nanos();
-            let reply = broker.send(owner, ShardRequest::Append(share)).await;
+            let mut append = self.all.split_off(owner);
+            append.times.sent_ns = now().as_nanos();
+            let reply = broker.send(owner, ShardRequest::Append(append)).await;
             self.pending.push((owner, PendingAppend::Sent(reply)));
         }
     }
@@ -153,10 +155,12 @@ impl Produce {
     /// Completes when `acks` is satisfied; with acks=0, when every owning shard has appended or rejected its batches.
     #[inline]
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Wait for local appends before merging remote results, so that a local failure does not overwrite them.
-        ready!(self.all.poll_acknowledged(&mut self.ack_waiter, cx));
-        while let Some((owner, back)) = self.pending.last_mut() {
-            self.all.merge(*owner, ready!(back.poll(cx)));
+        ready!(
+            self.delayed
+                .poll(&mut self.all.parts, &mut self.all.times, cx)
+        );
+        while let Some((owner, result)) = self.pending.last_mut() {
+            self.all.merge(*owner, ready!(result.poll(cx)));
             self.pending.pop();
         }
         Poll::Ready(())
@@ -168,7 +172,7 @@ impl Produce {
     /// If [`Self::poll`] has not completed.
     pub fn outcomes(&self) -> impl Iterator<Item = &PartOutcome> {
         assert!(
-            self.ack_waiter.positions.is_empty(),
+            self.delayed.is_complete(),
             "produce results read before completion"
         );
         self.all.parts.iter().map(|part| match part {
@@ -192,20 +196,20 @@ impl Produce {
 
     fn append_here(&mut self, now_ms: i64) {
         self.all.times.taken_ns = now().as_nanos();
-        append_now(&mut self.all, &mut self.ack_waiter, now_ms);
+        self.all.append_now(&self.broker, &mut self.delayed, now_ms);
     }
 
     /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
     /// poll for a long time and would then block all later appends.
     fn queue_here(&mut self, broker: &Rc<BrokerShard>) {
-        let share = self.all.split_off(broker.shard);
-        let mut queued = Box::pin(share.append(Rc::clone(broker)));
-        let back = match (&mut queued).now_or_never() {
-            Some(share) => ready(Some(share)).boxed_local(),
+        let append = self.all.split_off(broker.shard);
+        let mut queued = Box::pin(append.append(Rc::clone(broker)));
+        let result = match (&mut queued).now_or_never() {
+            Some(append) => ready(Some(append)).boxed_local(),
             None => spawn("queued append", queued).map(Result::ok).boxed_local(),
         };
         self.pending
-            .push((broker.shard, PendingAppend::Queued(back)));
+            .push((broker.shard, PendingAppend::Queued(result)));
     }
 
     /// Validates the deferred batches in order, yielding between slices.
@@ -230,7 +234,7 @@ impl Produce {
     /// more work than `attempt` allows before the next yield.
     #[inline]
     fn try_check(&mut self, batch: &UncheckedBatch, attempt: Attempt) -> bool {
-        let broker = Rc::clone(&self.ack_waiter.broker);
+        let broker = Rc::clone(&self.broker);
         let image = broker.image.borrow();
         let topic = match self.writable_topic(&image, batch) {
             Ok(topic) => topic,
@@ -264,7 +268,7 @@ impl Produce {
 
     /// Validates `batch` on a worker thread with the full decompression limits, and adds its partition to the produce.
     async fn check_on_worker_thread(&mut self, batch: UncheckedBatch) {
-        let image = self.ack_waiter.broker.image();
+        let image = self.broker.image();
         let topic = match self.writable_topic(&image, &batch) {
             Ok(topic) => topic.clone(),
             Err(rejection) => return self.all.parts.push(ProducePartition::Done(Err(rejection))),
@@ -295,7 +299,7 @@ impl Produce {
         image: &'a MetadataImage,
         batch: &UncheckedBatch,
     ) -> Result<&'a Topic, Box<ProduceRejection>> {
-        let broker = &self.ack_waiter.broker;
+        let broker = &self.broker;
         let (acks, zstd_allowed) = (self.params.acks, self.params.zstd_allowed);
         let topic = topic_with_partition(image, batch.topic, batch.partition)?;
         if acks_of(acks).is_none() {
@@ -342,7 +346,7 @@ impl Produce {
                 ProducePartition::Done(Err(rejected.rejection))
             }
             checked => ProducePartition::Open(PendingBatch {
-                owner: self.ack_waiter.broker.owner(tp),
+                owner: self.broker.owner(tp),
                 tp,
                 transaction: None,
                 batch: checked.map_err(|rejected| rejected.rejection),

@@ -5,11 +5,12 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use tailwater_partition::TxnVerification;
 use tailwater_shards::wall_clock_ms;
 use tailwater_transaction::{Partitions, TransactionError};
 
 use super::append::ShardAppend;
-use super::part::{PendingBatch, ProducePartition, TxnVerification};
+use super::part::{PendingBatch, ProducePartition};
 use crate::broker::BrokerShard;
 use crate::transaction::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
 use crate::{BrokerError, Parts};
@@ -32,37 +33,33 @@ pub(super) async fn add_or_verify_first(
         return all.reject(|_| Some(error.clone()));
     };
     let image = broker.image();
-    let (mut partitions, mut owners) = (Partitions::new(), Parts::new());
+    let (mut partitions, mut tps) = (Partitions::new(), Parts::new());
     for part in all.open().filter(|part| producer_of(part).is_some()) {
         if let Some(topic) = image.topic_by_id(part.tp.topic) {
-            let own = partitions.entry(topic.name.clone()).or_default();
-            own.insert(part.tp.partition);
+            let indexes = partitions.entry(topic.name.clone()).or_default();
+            indexes.insert(part.tp.partition);
         }
-        if !owners.contains(&part.owner) {
-            owners.push(part.owner);
-        }
+        tps.push(part.tp);
     }
     let requested_ms = wall_clock_ms();
-    let joined =
-        match add_or_verify_partitions(broker, transaction, producer, partitions, &owners).await {
-            Ok(joined) => joined,
+    let added =
+        match add_or_verify_partitions(broker, transaction, producer, partitions, &tps).await {
+            Ok(added) => added,
             Err(error) => return all.reject(|part| producer_of(part).map(|_| error.clone())),
         };
     all.reject(|part| {
-        let missing = joined
-            .missing
-            .get(&image.topic_by_id(part.tp.topic)?.name)?;
+        let missing = added.missing.get(&image.topic_by_id(part.tp.topic)?.name)?;
         let is_missing = producer_of(part).is_some() && missing.contains(&part.tp.partition);
         is_missing.then(|| not_in_transaction(transaction))
     });
-    let within = TxnVerification {
-        txn_guard: joined.txn_guard,
+    let verification = TxnVerification {
+        txn_guard: added.txn_guard,
         requested_ms,
         begins_at_zero: transaction.adds,
     };
     for part in &mut all.parts {
         if let ProducePartition::Open(part) = part {
-            part.transaction = producer_of(part).map(|_| within);
+            part.transaction = producer_of(part).map(|_| verification);
         }
     }
 }

@@ -3,11 +3,10 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use tailwater_partition::{Acks, Partition, Truncation};
 use tailwater_record::BatchHeader;
 use tailwater_storage::TopicPartition;
 
-use crate::ack_waiter::AckWaiter;
-use crate::partition::{Partition, Truncation};
 use crate::{Broker, BrokerError};
 
 /// A partition that mirrors another cluster, on its owning shard. Only one task at a time may modify it. All changes
@@ -37,7 +36,7 @@ impl ShadowPartition {
 
     /// Returns whether the topic is still mirroring its source.
     pub fn follows(&self) -> bool {
-        self.partition.topic().followed().is_some()
+        !self.partition.is_leader()
     }
 
     /// Returns whether the topic is compacted.
@@ -52,7 +51,7 @@ impl ShadowPartition {
 
     /// Returns a lower bound on the time of the last append, in Unix ms.
     pub fn appended_ms(&self) -> Option<i64> {
-        self.partition.log().appended_ms()
+        self.partition.last_append_ms()
     }
 
     /// Returns the log start offset.
@@ -62,7 +61,7 @@ impl ShadowPartition {
 
     /// Returns the log end offset.
     pub fn end(&self) -> i64 {
-        self.partition.ends().appended.0
+        self.partition.log_end()
     }
 
     /// Returns whether the partition has no records.
@@ -82,31 +81,18 @@ impl ShadowPartition {
 
     /// Returns the leader epoch that is reported to clients.
     pub fn leader_epoch(&self) -> i32 {
-        self.partition.log().leader_epoch()
+        self.partition.leader_epoch()
     }
 
     /// Returns the leader epoch of the last batch, or -1 if there has been none.
     pub fn last_epoch(&self) -> i32 {
-        self.partition.log().last_epoch().unwrap_or(-1)
+        self.partition.last_epoch().unwrap_or(-1)
     }
 
     /// Returns the truncation needed to match the source cluster, in which leader epoch `epoch` ends at offset `end`
     /// (KIP-279).
     pub fn truncation_for(&self, epoch: i32, end: i64, source_compacts: bool) -> Truncation {
-        let log = self.partition.log();
-        let (own_epoch, own_end) = log
-            .epoch_end(epoch, self.end())
-            .unwrap_or((epoch, self.end()));
-        let offset = own_end.min(end);
-        // The records being truncated may have superseded older records, which compaction (local or in the source
-        // cluster) may then have removed. The whole log must therefore be fetched again.
-        if offset < log.cleaned_end() || (offset < self.end() && source_compacts) {
-            Truncation::RestartAt(offset.min(self.log_start()))
-        } else if own_epoch < epoch {
-            Truncation::StepTo(offset)
-        } else {
-            Truncation::TruncateTo(offset)
-        }
+        self.partition.truncation_for(epoch, end, source_compacts)
     }
 
     /// Appends a batch unchanged, after queueing for WAL space behind earlier appends.
@@ -118,7 +104,9 @@ impl ShadowPartition {
         let _turn = broker.append_gate.acquire(1).await;
         broker.storage.wait_for_capacity().await;
         let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
-        self.partition.append_copy(batch, header, expiration_ms)
+        Ok(self
+            .partition
+            .append_as_follower(batch, header, expiration_ms)?)
     }
 
     /// Waits until all appended batches are durable.
@@ -126,11 +114,10 @@ impl ShadowPartition {
     /// # Errors
     /// Fails if the broker is shutting down.
     pub async fn durable(&self) -> Result<(), BrokerError> {
-        AckWaiter::durable(
-            &self.broker.inner,
-            self.partition.required_offset(self.end()),
-        )
-        .await
+        Ok(self
+            .partition
+            .wait_committed(self.end(), Acks::Durable)
+            .await?)
     }
 
     /// Advances the log start offset to `offset`, but not beyond the log end offset.
@@ -138,11 +125,7 @@ impl ShadowPartition {
     /// # Errors
     /// Fails if the partition is offline.
     pub fn advance_log_start(&self, offset: i64) -> Result<(), BrokerError> {
-        self.partition.check_following()?;
-        self.partition
-            .log()
-            .advance_log_start(offset.clamp(0, self.end()))?;
-        Ok(())
+        Ok(self.partition.follow_log_start(offset)?)
     }
 
     /// Durably truncates the log, as directed by the source's leader in `epoch`. Reads get a retriable error meanwhile.
@@ -150,13 +133,13 @@ impl ShadowPartition {
     ///
     /// # Errors
     /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
-    pub async fn truncate(&self, back: Truncation, epoch: i32) -> Result<(), BrokerError> {
+    pub async fn truncate(&self, truncation: Truncation, epoch: i32) -> Result<(), BrokerError> {
         self.durable().await?;
         // Consumers validate their position once per leader epoch, so raise the leader epoch only with the last
         // truncation step.
-        let is_due = epoch > self.leader_epoch() && !matches!(back, Truncation::StepTo(_));
+        let is_due = epoch > self.leader_epoch() && !matches!(truncation, Truncation::StepTo(_));
         let raised = is_due.then_some((self.topic_partition(), epoch));
         let announce = self.broker.raise_epochs(Vec::from_iter(raised));
-        Box::pin(self.partition.truncate(back, announce)).await
+        Box::pin(self.partition.truncate(truncation, announce)).await
     }
 }

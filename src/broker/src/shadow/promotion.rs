@@ -8,15 +8,12 @@ use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
 };
 use tailwater_metadata::request::{BeginPromotionRequest, EndPromotionRequest};
-use tailwater_metadata::{
-    Handover, MetadataImage, PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG, Topic,
-};
-use tailwater_shards::{now, sleep, wall_clock_ms};
+use tailwater_metadata::{Handover, MetadataImage, SOURCE_CONFIG, Topic};
+use tailwater_shards::{now, sleep};
 use uuid::Uuid;
 
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::partition::Partition;
 
 /// The timeout for a shard's wait for truncations and WAL space during a promotion.
 const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -103,45 +100,14 @@ async fn hand_over(broker: &BrokerShard, id: Uuid) -> Result<Vec<(i32, Handover)
             return Ok(Vec::new());
         };
         let epoch = broker.partition_state(&topic, tp.partition).leader_epoch;
-        handovers.push((tp.partition, lead(&partition, source_epoch, epoch)?));
+        handovers.push((
+            tp.partition,
+            partition.take_over_from_source(source_epoch, epoch)?,
+        ));
     }
     // Only a checkpoint persists the removal of producer IDs.
     while !broker.storage.checkpoint_now().await? {
         wait().await?;
     }
     Ok(handovers)
-}
-
-/// Makes this broker the leader of a mirrored partition in leader epoch `epoch`. `source_epoch` is the last leader
-/// epoch mirrored from the source cluster.
-fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover, BrokerError> {
-    let log = partition.log();
-    let end = log.log_end_offset().0;
-    if log.health().is_err() {
-        // An offline partition serves no requests anyway, and must not block the promotion of the others.
-        return Ok(Handover {
-            offset: end,
-            aborted: 0,
-        });
-    }
-    log.begin_epoch(epoch)?;
-    partition.invalidate_tail_snapshot();
-    let offset = log
-        .epoch_end(source_epoch, end)
-        .map_or(end, |(_, offset)| offset);
-    // Abort open transactions: their coordinator is in the source cluster and will never write markers here.
-    let aborts = partition.producers().aborts();
-    for abort in &aborts {
-        partition.end_transaction(abort, 0, wall_clock_ms())?;
-    }
-    // If the source cluster is also Tailwater, it allocates the same producer IDs as this broker. Drop those producers'
-    // state, or a new producer's batch could be mistaken for a duplicate.
-    partition
-        .producers()
-        .forget_ids_from(PRODUCER_IDS_PER_GENERATION);
-    Ok(Handover {
-        offset,
-        // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
-        aborted: i32::try_from(log.log_end_offset().0 - offset).unwrap_or(i32::MAX),
-    })
 }

@@ -101,7 +101,7 @@ fn snapshot_bounds_load_after_many_commits() {
     });
     let written = machine.on(0, |broker| async move {
         let runtime = broker.inner.groups.find(0).unwrap();
-        runtime.partition().log().bytes()
+        runtime.partition().size_bytes()
     });
     machine.restart_after_kill(1);
     let (snapshot, log) = loaded(&mut machine, 1);

@@ -2,7 +2,7 @@
 
 use crate::broker::BrokerShard;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
-use crate::offsets::{Isolation, OffsetFound, OffsetQuery};
+use crate::offsets::OffsetQuery;
 use crate::produce::{PartOutcome, Produce, ProduceParams, Produced};
 use crate::routing::Routing;
 use crate::{Broker, BrokerConfig, BrokerError, BrokerMeshEnds, RecoveredMetadata, broker_mesh};
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{CreateTopic, MetadataState, Nodes, TopicKey, TopicTarget};
+use tailwater_partition::{Isolation, OffsetFound};
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::{ReadyMarker, ReadySet, ShardId, sleep, spawn};

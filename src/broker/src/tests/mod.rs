@@ -9,6 +9,7 @@ mod group_snapshots;
 mod groups;
 mod groups_full_disk;
 mod harness;
+mod high_watermark;
 mod metadata;
 mod producing;
 mod recovery;

@@ -3,11 +3,12 @@
 use super::groups::{ask, commit};
 use super::harness::*;
 use crate::fetch::{FetchOutcome, FetchRequest};
-use crate::offsets::{DeleteRecords, EpochQuery, Isolation, OffsetQuery};
+use crate::offsets::{DeleteRecords, EpochQuery, OffsetQuery};
 use crate::{Broker, BrokerError};
 use std::sync::Arc;
 use tailwater_group::{GroupError, ListGroups, Request};
 use tailwater_metadata::{CreatePartitions, CreateTopic, Nodes, error_code as code};
+use tailwater_partition::Isolation;
 use tailwater_shards::{Counter, counters};
 
 const SHARDS: u16 = 3;

@@ -2,8 +2,8 @@ use super::harness::*;
 use super::transactions::{self, Producer};
 use crate::fetch::FORWARDED_FETCHES_MAX;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest, SessionCache};
-use crate::offsets::Isolation;
 use tailwater_metadata::{TopicKey, error_code as code};
+use tailwater_partition::Isolation;
 
 /// A consumer with a fetch session.
 struct Consumer {

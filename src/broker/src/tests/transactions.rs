@@ -4,18 +4,17 @@ use super::compacting::set;
 use super::groups::{ask, commit, fetch};
 use super::harness::*;
 use crate::BrokerError;
-use crate::offsets::{DeleteRecords, Isolation, OffsetQuery};
+use crate::offsets::{DeleteRecords, OffsetQuery};
 use crate::produce::{ProduceRejection, Produced};
-use crate::transaction::{
-    EndRequest, ProducerTransaction, State, TransactionError, TxnMarkerEntry,
-};
+use crate::transaction::{EndRequest, ProducerTransaction, State, TransactionError};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::{GroupError, OffsetSelection, Reply, Request, TopicRef};
 use tailwater_metadata::{MetadataError, error_code as code};
-use tailwater_record::{BatchBuilder, NewRecord};
+use tailwater_partition::Isolation;
+use tailwater_record::{BatchBuilder, NewRecord, TxnMarker};
 use tailwater_shards::sleep;
 
 const SETTINGS: &[(&str, &str)] = &[
@@ -75,7 +74,7 @@ impl Producer {
         }
     }
 
-    fn begin_produce(
+    pub(super) fn begin_produce(
         &mut self,
         machine: &mut SimMachine,
         partition: i32,
@@ -235,18 +234,20 @@ fn markers_repeated_after_a_restart_change_nothing() {
     let known = producers.unwrap().remove(0);
     assert_eq!((known.producer_id, known.epoch), (producer_id, epoch + 1));
     assert_eq!(known.open_from, -1);
-    let end = |commits| TxnMarkerEntry {
+    let end = |commits| TxnMarker {
         producer_id,
-        epoch: epoch + 1,
+        producer_epoch: epoch + 1,
         commits,
         coordinator_epoch: known.coordinator_epoch,
-        version: 2,
-        partitions: vec![("t".into(), 0), ("nowhere".into(), 0)],
+        transaction_version: 2,
+        txn_guard: 0,
     };
     for commits in [true, false, true] {
         let end = end(commits);
         let written = machine.on(1, move |broker| async move {
-            broker.write_txn_marker(end).await
+            broker
+                .write_txn_marker(end, &[("t".into(), 0), ("nowhere".into(), 0)])
+                .await
         });
         assert_eq!(
             written,

@@ -8,7 +8,7 @@ use super::harness::*;
 use super::transactions::{Producer, committed, machine};
 use crate::BrokerError;
 use crate::offsets::DeleteRecords;
-use crate::transaction::TxnMarkerEntry;
+use tailwater_record::TxnMarker;
 
 #[test]
 fn coordinator_state_cannot_be_deleted() {
@@ -45,16 +45,16 @@ fn external_marker_does_not_block_later_commits() {
     producer.produce(&mut machine, 0, "x");
     producer.end(&mut machine, true);
     machine.sim.run_for(Duration::from_millis(100));
-    let stranger = TxnMarkerEntry {
+    let stranger = TxnMarker {
         producer_id: producer.given.0,
-        epoch: producer.given.1,
+        producer_epoch: producer.given.1,
         commits: true,
         coordinator_epoch: i32::MAX,
-        version: 2,
-        partitions: vec![("t".into(), 0)],
+        transaction_version: 2,
+        txn_guard: 0,
     };
     let written = machine.on(1, move |broker| async move {
-        broker.write_txn_marker(stranger).await
+        broker.write_txn_marker(stranger, &[("t".into(), 0)]).await
     });
     assert_eq!(written, [Ok(())]);
     producer.produce(&mut machine, 0, "y");

@@ -8,15 +8,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_coordinator::CoordinatorError;
-use tailwater_shards::ShardId;
+use tailwater_partition::Acks;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
     AddPartitions, Added, Partitions, Request, TransactionCoordinatorShard, TransactionError,
 };
 
-use super::added;
+use super::{added, commits_after};
 use crate::BrokerError;
-use crate::ack_waiter::AckWaiter;
 use crate::broker::BrokerShard;
 use crate::coordinator::{call_local, call_parked, coordinator_of};
 use crate::routing::Routing;
@@ -32,14 +32,14 @@ pub struct ProducerTransaction {
     pub can_abort: bool,
 }
 
-/// Adds `partitions` to the transaction or verifies them; `owners` are the shards that own them. The batches may be
+/// Adds `partitions` to the transaction or verifies them; `tps` are the same partitions by topic ID. The batches may be
 /// appended once this returns.
 pub(crate) async fn add_or_verify_partitions(
     broker: &Rc<BrokerShard>,
     transaction: &ProducerTransaction,
     producer: (i64, i16),
     partitions: Partitions,
-    owners: &[ShardId],
+    tps: &[TopicPartition],
 ) -> Result<Added, BrokerError> {
     let add = AddPartitions {
         id: transaction.id.clone(),
@@ -52,14 +52,14 @@ pub(crate) async fn add_or_verify_partitions(
         true => Request::Add(add),
         false => Request::Verify(add),
     };
-    let requested = ask(broker, &transaction.id, owners, request).await;
-    requested.map_err(|error| to_produce_error(error, transaction))
+    let result = call_coordinator(broker, &transaction.id, tps, request).await;
+    result.map_err(|error| to_produce_error(error, transaction))
 }
 
-async fn ask(
+async fn call_coordinator(
     broker: &Rc<BrokerShard>,
     id: &str,
-    owners: &[ShardId],
+    tps: &[TopicPartition],
     request: Request,
 ) -> Result<Added, TransactionError> {
     let (partition, owner) = coordinator_of::<TransactionCoordinatorShard>(broker, id)?;
@@ -77,19 +77,21 @@ async fn ask(
             .await?,
         );
     }
-    let (reply, durable) =
+    let (reply, record_end) =
         call_local::<TransactionCoordinatorShard>(broker, partition, request).await?;
-    let durable = mutant::mutate(Mutant::AppendedBeforeAddPartitions, durable, |_| None);
-    // There is no need to wait for durability if all partitions are on the coordinator's shard, because the batches
-    // then follow the coordinator's record in the same WAL.
-    if let Some(durable) = durable
-        && owners.iter().any(|other| *other != owner)
-    {
+    let record_end = mutant::mutate(Mutant::AppendedBeforeAddPartitions, record_end, |_| None);
+    if let Some(record_end) = record_end {
         let runtime = broker.transactions.find(partition);
         let runtime = runtime.ok_or(CoordinatorError::NotCoordinator)?;
-        let durable =
-            AckWaiter::durable(broker, runtime.partition().required_offset(durable)).await;
-        durable.map_err(|_| TransactionError::CoordinatorNotAvailable)?;
+        let coordinator = runtime.partition();
+        // Skip the wait only if no batch can be committed without the coordinator's record.
+        if !tps
+            .iter()
+            .all(|tp| commits_after(&broker.partitions.borrow(), coordinator, *tp))
+        {
+            let committed = coordinator.wait_committed(record_end, Acks::Durable).await;
+            committed.map_err(|_| TransactionError::CoordinatorNotAvailable)?;
+        }
     }
     added(reply)
 }
@@ -113,6 +115,5 @@ pub(crate) fn not_in_transaction(transaction: &ProducerTransaction) -> BrokerErr
     if transaction.can_abort {
         return BrokerError::Transaction(TransactionError::TransactionAbortable);
     }
-    let message = "Partition was not added to the transaction".to_owned();
-    BrokerError::InvalidTxnState(message)
+    BrokerError::NotInTransaction
 }

@@ -1,219 +1,193 @@
 //! Completes a decided transaction by writing a marker to each of its partitions.
 //!
-//! The coordinator's shard retries until every partition has a durable marker, and then notifies the coordinator.
-//! Markers for partitions on that shard are appended immediately, because they follow the commit or abort decision in
-//! the same WAL. Markers for other shards are sent once the decision is durable.
+//! The coordinator's shard retries until every partition has committed its marker, and then notifies the coordinator.
+//!
+//! Invariant: no marker is committed unless the decision is. Markers are therefore written once the decision is
+//! committed, except in partitions that [cannot commit first](commits_after).
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
-
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_group::GroupCoordinatorShard;
-use tailwater_metadata::MetadataError;
-use tailwater_record::EndTxnMarker;
+use tailwater_metadata::{MetadataError, MetadataImage};
+use tailwater_partition::{Acks, CommitWait, Partition, ProducerError};
+use tailwater_record::TxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{ShardId, sleep, spawn, wall_clock_ms};
+use tailwater_shards::{sleep, spawn, wall_clock_ms};
 use tailwater_storage::TopicPartition;
-use tailwater_transaction::{TransactionCoordinatorShard, TxnMarkerRequest};
+use tailwater_transaction::{Partitions, TransactionCoordinatorShard, TxnMarkerRequest};
 
+use super::commits_after;
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::coordinator::{CoordinatorKind, CoordinatorRuntime, Coordinators};
 use crate::cross_shard::{CallKind, scatter_gather};
-use crate::producer_state::TxnMarker;
-
-use crate::ack_waiter::{AckWaiter, RequiredOffset};
 
 /// The initial backoff after a failed marker write. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 /// The maximum backoff after a failed marker write.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// A transaction marker with the partitions to write it to.
-#[derive(Clone, Debug)]
-pub(crate) struct TxnMarkerBatch {
-    pub(crate) end: TxnMarker,
-    /// The client's `transaction.version`.
-    pub(crate) version: i8,
-    pub(crate) tps: Vec<TopicPartition>,
-}
-
 /// The result for each partition.
-type Ended = Vec<Result<(), BrokerError>>;
+type MarkerResults = Vec<Result<(), BrokerError>>;
 
-/// Writes the markers of a decided transaction. The decision is in the coordinator's log below offset `durable`.
+/// Writes the markers of a decided transaction. The decision is in the coordinator's log below `decision_end`.
 pub(super) fn write_markers(
     broker: &Rc<BrokerShard>,
     runtime: &Rc<CoordinatorRuntime<TransactionCoordinatorShard>>,
-    work: TxnMarkerRequest,
-    durable: i64,
+    request: TxnMarkerRequest,
+    decision_end: i64,
 ) {
-    let ending = TxnMarkerBatch {
-        end: TxnMarker {
-            producer_id: work.producer_id,
-            epoch: work.epoch,
-            marker: EndTxnMarker {
-                commits: work.commits,
-                coordinator_epoch: runtime.partition().log().leader_epoch(),
-            },
-            txn_guard: work.txn_guard,
-        },
-        version: i8::try_from(work.version).unwrap_or(i8::MAX),
-        tps: tps_of(broker, &work),
-    };
-    let mut by_shard = by_shard(broker, ending.tps.iter().copied());
-    let mut own = by_shard.remove(&broker.shard).map(|tps| {
-        let own = TxnMarkerBatch { tps, ..ending };
-        (own.tps.clone(), append_markers_local(broker, own))
-    });
+    let (marker, coordinator) = (request.marker, runtime.partition());
+    let (early_tps, mut remaining): (Vec<_>, Vec<_>) =
+        resolve(&broker.image(), &request.partitions)
+            .partition(|tp| commits_after(&broker.partitions.borrow(), coordinator, *tp));
+    let early_results = append_ahead_of_decision(broker, coordinator, marker, &early_tps);
+    let decision = coordinator.wait_committed(decision_end, Acks::Durable);
     let (broker, runtime) = (broker.clone(), runtime.clone());
-    let machine = runtime.machine();
-    // A reloaded coordinator has already restarted all pending marker writes.
-    let is_over =
-        move |broker: &BrokerShard, runtime: &CoordinatorRuntime<TransactionCoordinatorShard>| {
-            runtime.machine() != machine || runtime.is_closed() || broker.is_stopping()
-        };
-    spawn("transaction end", async move {
-        let decided = AckWaiter::durable(&broker, runtime.partition().required_offset(durable));
-        if !mutant::is(Mutant::MarkersBeforeDecision) && decided.await.is_err() {
+    let load_count = runtime.machine();
+    spawn("transaction markers", async move {
+        // A reloaded coordinator has already restarted all pending marker writes.
+        let is_obsolete =
+            || runtime.machine() != load_count || runtime.is_closed() || broker.is_stopping();
+        if !mutant::is(Mutant::MarkersBeforeDecision) && decision.await.is_err() {
             return;
         }
-        let mut left: Vec<TopicPartition> = by_shard.into_values().flatten().collect();
-        let mut wait = RETRY_MIN;
-        loop {
-            let tps = std::mem::take(&mut left);
-            let others = TxnMarkerBatch {
-                tps: tps.clone(),
-                ..ending
-            };
-            left = failed(&tps, &append_markers(&broker, others).await);
-            if let Some((tps, ended)) = own.take() {
-                left.extend(failed(&tps, &ended.await));
-            }
-            if left.is_empty() {
-                break;
-            }
-            sleep(wait).await;
-            wait = (wait * 2).min(RETRY_MAX);
-            if is_over(&broker, &runtime) {
+        remaining = to_retry(
+            &remaining,
+            append_markers(&broker, marker, &remaining).await,
+        );
+        remaining.extend(to_retry(&early_tps, early_results.await));
+        let mut backoff = RETRY_MIN;
+        while !remaining.is_empty() {
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(RETRY_MAX);
+            if is_obsolete() {
                 return;
             }
+            remaining = to_retry(
+                &remaining,
+                append_markers(&broker, marker, &remaining).await,
+            );
         }
         while runtime.is_disk_full() {
             sleep(RETRY_MAX).await;
         }
-        if is_over(&broker, &runtime) {
+        if is_obsolete() {
             return;
         }
         let step_ok =
-            runtime.step(|machine, moment| machine.ended(moment, &work.id, work.txn_guard));
+            runtime.step(|machine, context| machine.ended(context, &request.id, marker.txn_guard));
         Coordinators::after_step(&broker, &runtime, step_ok);
     })
     .detach();
 }
 
-/// Returns the partitions that need a marker. Deleted partitions need none, nor do shadow topics, which accept no
-/// produces.
-fn tps_of(broker: &BrokerShard, work: &TxnMarkerRequest) -> Vec<TopicPartition> {
-    let image = broker.image();
-    let topics = work.partitions.iter();
-    let tps = topics.filter_map(|(name, partitions)| {
-        let topic = image.topic(name).filter(|topic| topic.shadow().is_none())?;
-        let own = partitions.iter().filter(|own| **own < topic.partitions);
-        Some(own.map(|own| TopicPartition::new(topic.id, *own)))
-    });
-    tps.flatten().collect()
+/// Appends markers while the decision in `coordinator`'s log may be uncommitted, so that one fsync covers both.
+fn append_ahead_of_decision(
+    broker: &BrokerShard,
+    coordinator: &Partition,
+    marker: TxnMarker,
+    tps: &[TopicPartition],
+) -> impl Future<Output = MarkerResults> + use<> {
+    assert!(
+        tps.iter()
+            .all(|tp| commits_after(&broker.partitions.borrow(), coordinator, *tp)),
+        "a marker may precede the commit of its decision only in the same WAL, and with one replica of each partition"
+    );
+    append_markers_local(broker, marker, tps)
 }
 
-fn by_shard(
-    broker: &BrokerShard,
-    tps: impl Iterator<Item = TopicPartition>,
-) -> BTreeMap<ShardId, Vec<TopicPartition>> {
-    let mut by_shard: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
-    for tp in tps {
-        by_shard.entry(broker.owner(tp)).or_default().push(tp);
-    }
-    by_shard
+/// Returns the partitions that need a marker. Deleted partitions need none, nor do shadow topics, which accept no
+/// produces.
+fn resolve(image: &MetadataImage, partitions: &Partitions) -> impl Iterator<Item = TopicPartition> {
+    let by_topic = partitions.iter().filter_map(|(name, indexes)| {
+        let topic = image.topic(name).filter(|topic| topic.shadow().is_none())?;
+        let existing = indexes.iter().filter(|index| **index < topic.partitions);
+        Some(existing.map(|index| TopicPartition::new(topic.id, *index)))
+    });
+    by_topic.flatten()
 }
 
 /// Returns the partitions to retry: all that failed, except those that were deleted or have seen a newer producer or
 /// coordinator epoch.
-fn failed(tps: &[TopicPartition], ended: &Ended) -> Vec<TopicPartition> {
-    let is_over = |result: &Result<(), BrokerError>| match result {
-        Ok(()) => true,
-        Err(error) => matches!(
-            error,
-            BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)
-                | BrokerError::InvalidProducerEpoch { .. }
-                | BrokerError::TransactionCoordinatorFenced { .. }
-        ),
+fn to_retry(tps: &[TopicPartition], results: MarkerResults) -> Vec<TopicPartition> {
+    let is_final = |result: &Result<(), BrokerError>| {
+        matches!(
+            result,
+            Ok(())
+                | Err(
+                    BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)
+                        | BrokerError::Producer(
+                            ProducerError::InvalidEpoch { .. }
+                                | ProducerError::CoordinatorFenced { .. }
+                        )
+                )
+        )
     };
-    let all = tps.iter().zip(ended);
-    let failed = all.filter(|(_, result)| !is_over(result));
+    let failed = tps
+        .iter()
+        .zip(results)
+        .filter(|(_, result)| !is_final(result));
     failed.map(|(tp, _)| *tp).collect()
 }
 
 /// Writes a marker to partitions on any shards. Returns one result per partition, in order.
-pub(crate) async fn append_markers(broker: &Rc<BrokerShard>, ending: TxnMarkerBatch) -> Ended {
-    let routed = ending.tps.iter().map(|tp| Ok((broker.owner(*tp), *tp)));
+pub(super) async fn append_markers(
+    broker: &Rc<BrokerShard>,
+    marker: TxnMarker,
+    tps: &[TopicPartition],
+) -> MarkerResults {
+    let routed = tps.iter().map(|tp| Ok((broker.owner(*tp), *tp)));
     scatter_gather(routed, async |owner, tps| {
-        let batch = TxnMarkerBatch { tps, ..ending };
         let append =
-            async move |broker: &Rc<BrokerShard>| append_markers_local(broker, batch).await;
+            async move |broker: &Rc<BrokerShard>| append_markers_local(broker, marker, &tps).await;
         Ok(broker.invoke_on(owner, CallKind::Internal, append).await?)
     })
     .await
 }
 
-/// Appends a marker to partitions of this shard, in call order. The future completes when the markers are durable.
+/// Appends a marker to partitions of this shard before returning. The future completes when each partition has
+/// committed its marker or failed.
 fn append_markers_local(
-    broker: &Rc<BrokerShard>,
-    ending: TxnMarkerBatch,
-) -> LocalBoxFuture<'static, Ended> {
-    let mut ack_waiter = AckWaiter::new(broker);
-    let mut ended = Vec::with_capacity(ending.tps.len());
-    for tp in &ending.tps {
-        ended.push(
-            append_marker(broker, *tp, &ending)
-                .map(|required_offset| ack_waiter.positions.push(required_offset)),
-        );
-    }
+    broker: &BrokerShard,
+    marker: TxnMarker,
+    tps: &[TopicPartition],
+) -> impl Future<Output = MarkerResults> + use<> {
+    let waits: Vec<_> = tps
+        .iter()
+        .map(|tp| append_marker(broker, &marker, *tp))
+        .collect();
     async move {
-        if !ack_waiter.positions.is_empty()
-            && let Err(error) = ack_waiter.await
-        {
-            let reject = |outcome: Result<(), _>| outcome.and(Err(error.clone()));
-            ended = ended.into_iter().map(reject).collect();
+        let mut results = Vec::with_capacity(waits.len());
+        for wait in waits {
+            results.push(match wait {
+                Ok(wait) => wait.await.map_err(BrokerError::from),
+                Err(error) => Err(error),
+            });
         }
-        ended
+        results
     }
-    .boxed_local()
 }
 
 fn append_marker(
-    broker: &Rc<BrokerShard>,
+    broker: &BrokerShard,
+    marker: &TxnMarker,
     tp: TopicPartition,
-    ending: &TxnMarkerBatch,
-) -> Result<RequiredOffset, BrokerError> {
+) -> Result<CommitWait, BrokerError> {
     let partition = broker.partitions.borrow().find(tp)?;
     partition.topic().check_writable()?;
-    let image = broker.image();
-    let is_of_groups = image
-        .topic(GroupCoordinatorShard::TOPIC.name)
-        .is_some_and(|topic| topic.id == tp.topic);
-    let groups = match is_of_groups {
-        true => broker.groups.find(tp.partition),
-        false => None,
-    };
+    let has_groups = &*partition.topic().name == GroupCoordinatorShard::TOPIC.name;
+    let groups = has_groups
+        .then(|| broker.groups.find(tp.partition))
+        .flatten();
     // A group coordinator that is still loading would miss the marker.
     if groups.as_ref().is_some_and(|groups| groups.is_loading()) {
         return Err(BrokerError::NotLeaderOrFollower);
     }
-    let offset = partition.end_transaction(&ending.end, ending.version, wall_clock_ms())?;
+    let appended = partition.append_marker(marker, wall_clock_ms())?;
     if let Some(groups) = groups {
-        groups.transaction_ended(ending.end.producer_id, ending.end.marker.commits);
+        groups.transaction_ended(marker.producer_id, marker.commits);
     }
-    Ok(RequiredOffset::Records(partition, offset))
+    Ok(partition.wait_committed(appended.end_offset, Acks::Durable))
 }

@@ -1,7 +1,8 @@
 //! Transaction requests: routing to the coordinator, and writing markers to partitions.
 //!
 //! Invariant: the coordinator's log records that a partition is in a transaction before the partition has any of its
-//! batches. The first batch is appended once that record is durable, or after it in the same WAL. Every started
+//! batches. The first batch is appended once that record is committed, or [is certain to be
+//! committed first](commits_after). Every started
 //! transaction therefore ends, despite any failure: the coordinator decides on EndTxn or on timeout, and retries the
 //! markers until all are written, also across restarts.
 
@@ -14,7 +15,8 @@ use std::sync::Arc;
 
 use tailwater_coordinator::CoordinatorError;
 use tailwater_metadata::{MetadataError, TRANSACTIONS_TOPIC};
-use tailwater_record::EndTxnMarker;
+use tailwater_partition::{Partition, PartitionTable};
+use tailwater_record::TxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{ShardId, YieldBudget};
 use tailwater_storage::TopicPartition;
@@ -28,11 +30,9 @@ use crate::coordinator::{
     call_one, call_parked, coordinator_of,
 };
 use crate::producer_ids::allocate_producer_id;
-use crate::producer_state::TxnMarker;
 use crate::{BrokerError, ResponseBudget};
-use markers::{TxnMarkerBatch, append_markers};
+use markers::append_markers;
 
-pub use crate::producer_state::ActiveProducer;
 pub use add_partitions::ProducerTransaction;
 pub(crate) use add_partitions::{add_or_verify_partitions, not_in_transaction};
 pub use tailwater_transaction::{
@@ -66,9 +66,9 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         broker: &Rc<BrokerShard>,
         runtime: &Rc<CoordinatorRuntime<Self>>,
         work: TxnMarkerRequest,
-        durable: i64,
+        decision_end: i64,
     ) {
-        markers::write_markers(broker, runtime, work, durable);
+        markers::write_markers(broker, runtime, work, decision_end);
     }
 
     fn recorded(reply: &Reply, end: i64) -> i64 {
@@ -109,21 +109,11 @@ async fn fresh(broker: &Rc<BrokerShard>) -> TxnResult<i64> {
     fresh.map_err(|_| TransactionError::CoordinatorNotAvailable)
 }
 
-/// One marker of a WriteTxnMarkers request from another broker or an administrator.
-#[derive(Debug, Clone)]
-pub struct TxnMarkerEntry {
-    /// The producer ID.
-    pub producer_id: i64,
-    /// The producer epoch.
-    pub epoch: i16,
-    /// True for a commit marker, false for an abort marker.
-    pub commits: bool,
-    /// The coordinator's epoch.
-    pub coordinator_epoch: i32,
-    /// The client's `transaction.version`.
-    pub version: i8,
-    /// The partitions, by topic name.
-    pub partitions: Vec<(Arc<str>, i32)>,
+/// Returns whether a record appended to `tp` now can be committed only after everything in `coordinator`'s log. If so,
+/// the append need not wait for the coordinator's records, which saves an fsync. See [`Partition::commits_before`].
+fn commits_after(partitions: &PartitionTable, coordinator: &Partition, tp: TopicPartition) -> bool {
+    let partition = partitions.find(tp);
+    partition.is_ok_and(|partition| coordinator.commits_before(&partition))
 }
 
 /// Transaction requests.
@@ -181,7 +171,7 @@ impl Broker {
         Ok(added(self.call_txn_coordinator(&id, Request::Verify(add)).await?)?.missing)
     }
 
-    /// Handles EndTxn. Once the decision is durable, returns the producer ID and epoch to continue with, or -1 for
+    /// Handles EndTxn. Once the decision is committed, returns the producer ID and epoch to continue with, or -1 for
     /// clients below `transaction.version` 2, which keep their current ones.
     pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
         let id = end.id.clone();
@@ -240,42 +230,31 @@ impl Broker {
         Ok(listed.flatten().collect())
     }
 
-    /// Writes a transaction marker to partitions. Returns one result per partition, in order, once the markers are
-    /// durable.
-    pub async fn write_txn_marker(&self, end: TxnMarkerEntry) -> Vec<Result<(), BrokerError>> {
+    /// Writes a transaction marker of another broker or an administrator to partitions, given by topic name. Returns
+    /// one result per partition, in order, once the markers are committed.
+    pub async fn write_txn_marker(
+        &self,
+        marker: TxnMarker,
+        partitions: &[(Arc<str>, i32)],
+    ) -> Vec<Result<(), BrokerError>> {
         let image = self.inner.image();
-        let tp_of = |(name, partition): &(Arc<str>, i32)| {
+        let resolve = |(name, partition): &(Arc<str>, i32)| {
             let topic = image.topic(name)?;
-            let has = (0..topic.partitions).contains(partition);
-            has.then(|| TopicPartition::new(topic.id, *partition))
+            let exists = (0..topic.partitions).contains(partition);
+            exists.then(|| TopicPartition::new(topic.id, *partition))
         };
-        let tps: Vec<_> = end.partitions.iter().map(tp_of).collect();
-        let ending = |tps: &[TopicPartition]| TxnMarkerBatch {
-            end: TxnMarker {
-                producer_id: end.producer_id,
-                epoch: end.epoch,
-                marker: EndTxnMarker {
-                    commits: end.commits,
-                    coordinator_epoch: end.coordinator_epoch,
-                },
-                txn_guard: 0,
-            },
-            version: end.version,
-            tps: tps.to_vec(),
-        };
+        let tps: Vec<_> = partitions.iter().map(resolve).collect();
         let known: Vec<_> = tps.iter().flatten().copied().collect();
-        let (mut ended, mut work) = (Vec::new(), YieldBudget::default());
-        for some in known.chunks(MARKERS_PER_STEP) {
-            ended.extend(append_markers(&self.inner, ending(some)).await);
-            work.spend(some.len()).await;
+        let (mut results, mut work) = (Vec::new(), YieldBudget::default());
+        for chunk in known.chunks(MARKERS_PER_STEP) {
+            results.extend(append_markers(&self.inner, marker, chunk).await);
+            work.spend(chunk.len()).await;
         }
-        let mut ended = ended.into_iter();
-        let outcome = |tp: &Option<TopicPartition>| match tp {
-            Some(_) => ended.next().expect("each partition has an outcome"),
-            None => Err(BrokerError::Metadata(
-                MetadataError::UnknownTopicOrPartition,
-            )),
+        let mut results = results.into_iter();
+        let result_of = |tp: &Option<TopicPartition>| match tp {
+            Some(_) => results.next().expect("each partition has a result"),
+            None => Err(MetadataError::UnknownTopicOrPartition.into()),
         };
-        tps.iter().map(outcome).collect()
+        tps.iter().map(result_of).collect()
     }
 }

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tailwater_coordinator::CoordinatorError;
 use tailwater_group::{
     CommitOffsets, CommitTransaction, GroupCoordinatorShard, GroupError, Reply, Request,
 };
+use tailwater_storage::TopicPartition;
 use tailwater_transaction::Partitions;
 
 use super::add_partitions::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
@@ -31,20 +33,28 @@ impl Broker {
     ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
         let (broker, count) = (&self.inner, commit.offsets.len());
         let rejected = |error: GroupError| Ok(vec![Err(error); count]);
-        let (partitions, owner) =
-            match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
-                Ok((partition, owner)) => (of_groups(partition), owner),
-                Err(backoff) => return rejected(backoff.into()),
-            };
-        let joined =
-            add_or_verify_partitions(broker, transaction, producer, partitions, &[owner]).await?;
-        if !joined.missing.is_empty() {
+        let partition = match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
+            Ok((partition, _)) => partition,
+            Err(error) => return rejected(error.into()),
+        };
+        let Some(topic_id) = broker
+            .image()
+            .topic(GroupCoordinatorShard::TOPIC.name)
+            .map(|topic| topic.id)
+        else {
+            return rejected(CoordinatorError::NotAvailable.into());
+        };
+        let tps = [TopicPartition::new(topic_id, partition)];
+        let added =
+            add_or_verify_partitions(broker, transaction, producer, of_groups(partition), &tps)
+                .await?;
+        if !added.missing.is_empty() {
             return Err(not_in_transaction(transaction));
         }
         commit.transaction = Some(CommitTransaction {
             producer_id: producer.0,
             epoch: producer.1,
-            txn_guard: joined.txn_guard,
+            txn_guard: added.txn_guard,
         });
         let group = commit.group.clone();
         match self

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tailwater_broker::BrokerError;
-use tailwater_broker::offsets::Isolation;
 use tailwater_metadata::config::{ConfigResource, ResourceKind};
 use tailwater_metadata::{Topic, TopicKey};
+use tailwater_partition::Isolation;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::{BrokerId, TopicName};

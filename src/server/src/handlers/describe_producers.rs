@@ -1,8 +1,8 @@
 //! DescribeProducers: the active producers of partitions, and the start offsets of their open transactions.
 
-use tailwater_broker::transaction::ActiveProducer;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_metadata::check_topic_name;
+use tailwater_partition::ActiveProducer;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;

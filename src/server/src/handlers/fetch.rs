@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::fetch::{FetchOutcome, FetchPartition, FetchRequest, FetchedPartition};
-use tailwater_broker::offsets::Isolation;
 use tailwater_broker::{BrokerError, Parts};
 use tailwater_metadata::TopicKey;
 use tailwater_metadata::error_code::{
     FENCED_LEADER_EPOCH, NONE, NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION,
 };
+use tailwater_partition::Isolation;
 use tailwater_security::{Operation, QuotaKey};
 use tailwater_shards::YieldBudget;
 use tailwater_storage::AbortedTransaction as Aborted;

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::offsets::{OffsetFound, OffsetQuery};
+use tailwater_broker::offsets::OffsetQuery;
 use tailwater_metadata::TopicTarget;
+use tailwater_partition::OffsetFound;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::transaction::TxnMarkerEntry;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
-use tailwater_wire::markers::{TxnMarker, WriteTxnMarkersRequest};
+use tailwater_wire::markers::{WritableTxnMarker, WriteTxnMarkersRequest};
 use tailwater_wire::messages::write_txn_markers_response::{
     WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
 };
@@ -32,27 +31,19 @@ pub(crate) async fn handle(
     Response::WriteTxnMarkers(response)
 }
 
-async fn one(shard: &Shard, may: bool, marker: TxnMarker) -> WritableTxnMarkerResult {
-    let topics = marker.topics.iter();
-    let partitions = topics.flat_map(|(name, partitions)| {
+async fn one(shard: &Shard, may: bool, writable: WritableTxnMarker) -> WritableTxnMarkerResult {
+    let WritableTxnMarker { marker, topics } = writable;
+    let partitions = topics.iter().flat_map(|(name, partitions)| {
         let name: Arc<str> = Arc::from(&**name);
         partitions.iter().map(move |own| (name.clone(), *own))
     });
-    let end = TxnMarkerEntry {
-        producer_id: marker.producer_id,
-        epoch: marker.producer_epoch,
-        commits: marker.commits,
-        coordinator_epoch: marker.coordinator_epoch,
-        version: marker.transaction_version,
-        partitions: partitions.collect(),
-    };
-    let count = end.partitions.len();
+    let partitions: Vec<_> = partitions.collect();
     let written = match may {
-        true => shard.broker.write_txn_marker(end).await,
-        false => vec![Err(BrokerError::ClusterDenied); count],
+        true => shard.broker.write_txn_marker(marker, &partitions).await,
+        false => vec![Err(BrokerError::ClusterDenied); partitions.len()],
     };
     let mut written = written.into_iter();
-    let topics = marker.topics.into_iter().map(|(name, partitions)| {
+    let topics = topics.into_iter().map(|(name, partitions)| {
         let results = partitions.iter().map(|partition| {
             let outcome = written.next().expect("each partition has an outcome");
             WritableTxnMarkerPartitionResult::default()

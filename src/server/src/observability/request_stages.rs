@@ -150,9 +150,9 @@ impl StageWalker {
         };
         self.until(taken, produce.taken_ns);
         self.until(Stage::Append, produce.appended_ns);
-        self.until(Stage::WalQueue, produce.commit.built_ns);
-        self.until(Stage::WalWrite, produce.commit.written_ns);
-        self.until(Stage::WalFsync, produce.commit.durable_ns);
+        self.until(Stage::WalQueue, produce.wal_batch.built_ns);
+        self.until(Stage::WalWrite, produce.wal_batch.written_ns);
+        self.until(Stage::WalFsync, produce.wal_batch.durable_ns);
         self.until(Stage::Wakeup, produce.done_ns);
     }
 }
@@ -169,9 +169,9 @@ mod tests {
             done_ns: 1_000,
             ..ProduceTimes::default()
         };
-        times.commit.built_ns = 200;
-        times.commit.written_ns = 500;
-        times.commit.durable_ns = 900;
+        times.wal_batch.built_ns = 200;
+        times.wal_batch.written_ns = 500;
+        times.wal_batch.durable_ns = 900;
         times
     }
 
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn wal_stages_are_absent_without_wal_wait() {
         let mut unsynced = produce(0);
-        unsynced.commit.durable_ns = 0;
+        unsynced.wal_batch.durable_ns = 0;
         let times = stages(unsynced).times();
         assert_eq!(times.of(Stage::WalFsync), None);
         assert_eq!(times.of(Stage::Wakeup), Some(500));
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn out_of_order_timestamp_yields_zero_duration() {
         let mut early = produce(0);
-        early.commit.built_ns = 120;
+        early.wal_batch.built_ns = 120;
         let times = stages(early).times();
         assert_eq!(times.of(Stage::WalQueue), Some(0));
         assert_eq!(times.of(Stage::WalWrite), Some(340));

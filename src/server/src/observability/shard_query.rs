@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use tailwater_broker::PartitionStats;
+use tailwater_partition::PartitionStats;
 
 /// The maximum time that a query waits for all shards.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

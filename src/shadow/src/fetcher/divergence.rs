@@ -2,7 +2,6 @@
 //! election or deleted records before they were fetched. Follows Kafka's `AbstractFetcherThread`, except for sources
 //! without topic IDs.
 
-use tailwater_broker::Truncation;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::list_offsets_request::{
     ListOffsetsPartition, ListOffsetsTopic,
@@ -15,6 +14,7 @@ use tailwater_client::kafka_protocol::messages::{
 };
 use tailwater_client::{Connection, Error, topic_name};
 use tailwater_metadata::error_code;
+use tailwater_partition::Truncation;
 use tailwater_shards::Stream;
 
 use crate::error::ShadowError;

@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_broker::Truncation;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::{FetchRequest, FetchResponse};
 use tailwater_client::{Connection, OnShard, Runtime};
 use tailwater_metadata::error_code;
+use tailwater_partition::Truncation;
 use tailwater_record::BatchRange;
 use tailwater_shards::{Instant, Stream, now, sleep, yield_now};
 use tailwater_storage::TopicPartition;

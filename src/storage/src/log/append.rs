@@ -101,7 +101,6 @@ impl Log {
         Ok(Appended {
             base_offset: stamp.base_offset,
             last_offset: span.end - 1,
-            wal_seq,
         })
     }
 

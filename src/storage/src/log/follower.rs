@@ -5,7 +5,7 @@ use tailwater_record::BatchHeader;
 
 use super::{Appended, Durability, Log};
 use crate::error::StorageError;
-use crate::wal::WalSeq;
+use crate::wal::WalWait;
 use crate::wal::write_queue::{BatchStamp, Mark, PendingEntry};
 
 impl Log {
@@ -43,12 +43,12 @@ impl Log {
         Ok(appended)
     }
 
-    /// Starts a leader epoch at the log end offset. Once the returned WAL sequence number is durable, recovery restores
-    /// the epoch's start offset even if the epoch has no records.
+    /// Starts a leader epoch at the log end offset. Once the returned wait has completed, recovery restores the
+    /// epoch's start offset even if the epoch has no records.
     ///
     /// # Errors
     /// Fails if the epoch is older than the last one, or if the log is dropped, offline or being truncated.
-    pub fn begin_epoch(&self, epoch: i32) -> Result<WalSeq, StorageError> {
+    pub fn begin_epoch(&self, epoch: i32) -> Result<WalWait, StorageError> {
         let shared = self.shared()?;
         let offset = self.inner.appended.get();
         self.check_changeable()?;
@@ -60,9 +60,8 @@ impl Log {
         self.inner.state.borrow_mut().epochs.begin(epoch, offset);
         self.mark_changed();
         let (log, mark) = (self.wal_listener(), Mark::EpochStart(epoch));
-        Ok(shared
-            .wal
-            .push(PendingEntry::Mark { log, mark, offset }, None))
+        let entry = PendingEntry::Mark { log, mark, offset };
+        Ok(shared.wal.durable(shared.wal.push(entry, None)))
     }
 
     /// Records that the remote leader has reached this epoch. The epoch's first batch will determine its start offset.

@@ -27,6 +27,7 @@ mod truncate;
 mod txn_index;
 mod types;
 mod unflushed;
+mod wait;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -245,8 +246,7 @@ impl Log {
 
     /// Returns the WAL sequence number of the append that contains `offset`, or `None` if the offset is already durable
     /// or not yet appended.
-    #[must_use]
-    pub fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
+    fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
         let state = self.inner.state.borrow();
         // Fast path: callers usually ask for the most recently appended record.
         if let Some((end, wal_seq)) = state.wal_seqs.back()
@@ -269,8 +269,7 @@ impl Log {
     ///
     /// # Panics
     /// Panics if the log's [`Storage`](crate::Storage) has been dropped.
-    #[must_use]
-    pub fn wal_seq_of_log_start(&self, offset: i64) -> Option<WalSeq> {
+    fn wal_seq_of_log_start(&self, offset: i64) -> Option<WalSeq> {
         let shared = self.shared().expect("storage outlives its logs");
         let is_pending = self.inner.durable_log_start.get() < offset;
         shared.wal.wal_seq_of_marks().filter(|_| is_pending)
@@ -382,13 +381,13 @@ impl Log {
         self.inner.changed.set(false);
     }
 
-    /// Advances the log start offset. Reads see the change immediately, but the caller must wait until the returned WAL
-    /// sequence number is durable before acknowledging it. An offset at or below the current log start offset has no
-    /// effect.
+    /// Advances the log start offset. Reads see the change immediately, but the caller must await
+    /// [`Log::wait_log_start_durable`] before acknowledging it. An offset at or below the current log start offset has
+    /// no effect.
     ///
     /// # Errors
     /// Fails if `offset` is negative or above the log end offset, or if the log is dropped, offline or being truncated.
-    pub fn advance_log_start(&self, offset: i64) -> Result<WalSeq, StorageError> {
+    pub fn advance_log_start(&self, offset: i64) -> Result<(), StorageError> {
         let shared = self.shared()?;
         let log_start = self.inner.log_start.get();
         let end = self.inner.appended.get();
@@ -401,9 +400,9 @@ impl Log {
             });
         }
         if offset <= log_start {
-            return Ok(shared.wal.last_wal_seq());
+            return Ok(());
         }
-        let wal_seq = shared.wal.push(
+        shared.wal.push(
             PendingEntry::Mark {
                 log: self.wal_listener(),
                 mark: Mark::LogStart,
@@ -415,7 +414,7 @@ impl Log {
         self.inner.state.borrow_mut().epochs.trim_start(offset);
         self.mark_changed();
         self.observe();
-        Ok(wal_seq)
+        Ok(())
     }
 
     /// Asserts the log's invariants.

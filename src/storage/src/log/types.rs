@@ -4,8 +4,6 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tailwater_record::{BatchHeader, EndTxnMarker};
 
-use crate::wal::WalSeq;
-
 /// Durability requirement of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
@@ -23,8 +21,15 @@ pub struct Appended {
     pub base_offset: i64,
     /// The offset of the batch's last record.
     pub last_offset: i64,
-    /// The WAL batch to wait for with [`crate::Storage::written`] or [`crate::Storage::durable`].
-    pub wal_seq: WalSeq,
+}
+
+impl Appended {
+    /// Returns the offset after the batch, to pass to [`Log::wait_written`](crate::Log::wait_written) or
+    /// [`Log::wait_durable`](crate::Log::wait_durable).
+    #[must_use]
+    pub fn end_offset(&self) -> i64 {
+        self.last_offset + 1
+    }
 }
 
 /// Result of a read: slices that concatenate to whole record batches.

@@ -54,7 +54,12 @@ use crate::ids::Generation;
 
 /// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers follow append order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct WalSeq(pub(crate) u64);
+pub(crate) struct WalSeq(pub(crate) u64);
+
+impl WalSeq {
+    /// The sequence number before the first batch, which is always durable.
+    pub(crate) const NONE: Self = Self(0);
+}
 
 /// The position of a WAL stream before this process writes its first batch.
 #[derive(Debug, Clone, Copy, Default)]
@@ -268,10 +273,10 @@ impl Wal {
         WalSeq(seq)
     }
 
-    pub(crate) fn push_metadata(&self, body: Bytes) -> WalSeq {
+    pub(crate) fn push_metadata(&self, body: Bytes) {
         let number = self.metadata_next.get();
         self.metadata_next.set(number + 1);
-        self.push(PendingEntry::Metadata { number, body }, None)
+        self.push(PendingEntry::Metadata { number, body }, None);
     }
 
     /// Returns the number of the next metadata entry.
@@ -286,9 +291,9 @@ impl Wal {
         (last > self.progress.borrow().durable_seq).then_some(WalSeq(last))
     }
 
-    /// Like [`Self::wal_seq_of_marks`], but returns `None` once the metadata entries below `end` are durable.
-    pub(crate) fn wal_seq_of_metadata(&self, end: u64) -> Option<WalSeq> {
-        let is_pending = self.progress.borrow().durable_metadata_end < end;
+    /// Like [`Self::wal_seq_of_marks`], but returns `None` once all metadata entries are durable.
+    pub(crate) fn wal_seq_of_metadata(&self) -> Option<WalSeq> {
+        let is_pending = self.progress.borrow().durable_metadata_end < self.metadata_next();
         self.wal_seq_of_marks().filter(|_| is_pending)
     }
 
@@ -332,11 +337,6 @@ impl Wal {
     pub(crate) fn durable(self: &Rc<Self>, wal_seq: WalSeq) -> WalWait {
         self.want_durable(wal_seq);
         WalWait::new(self, wal_seq, true)
-    }
-
-    /// Returns when the batch was built, written and made durable.
-    pub(crate) fn times_of(&self, wal_seq: WalSeq) -> WalBatchTimes {
-        self.times.of(wal_seq.0)
     }
 
     /// Waits until the write queue is below its limit, or `rejected` reports that appends are rejected anyway. Counts

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use tailwater_shards::timeout;
 
-use super::{Wal, WalSeq};
+use super::{Wal, WalBatchTimes, WalSeq};
 use crate::error::StorageError;
 
-/// A future that resolves when a WAL batch and all earlier ones are written or durable. See
-/// [`Storage::written`](crate::Storage::written) and [`Storage::durable`](crate::Storage::durable).
+/// A future that resolves when appended data, and everything before it in the WAL, is written or durable. See
+/// [`Log::wait_written`](crate::Log::wait_written) and [`Log::wait_durable`](crate::Log::wait_durable).
 #[must_use = "futures do nothing unless awaited"]
 pub struct WalWait {
-    wal: Rc<Wal>,
+    /// `None` if the storage was already dropped.
+    wal: Option<Rc<Wal>>,
     wal_seq: u64,
     durable: bool,
     /// ID in the waiter list, once registered.
@@ -28,10 +29,30 @@ impl WalWait {
 
     pub(super) fn new(wal: &Rc<Wal>, wal_seq: WalSeq, durable: bool) -> Self {
         Self {
-            wal: Rc::clone(wal),
+            wal: Some(Rc::clone(wal)),
             wal_seq: wal_seq.0,
             durable,
             id: None,
+        }
+    }
+
+    /// Creates a wait that fails with [`StorageError::ShuttingDown`].
+    pub(crate) fn stopped() -> Self {
+        Self {
+            wal: None,
+            wal_seq: 0,
+            durable: false,
+            id: None,
+        }
+    }
+
+    /// Returns when the awaited WAL batch was built, written and made durable. The times are zero if there was nothing
+    /// to wait for, or if the batch is no longer in the recent history.
+    #[must_use]
+    pub fn batch_times(&self) -> WalBatchTimes {
+        match &self.wal {
+            Some(wal) if self.wal_seq != WalSeq::NONE.0 => wal.times.of(self.wal_seq),
+            _ => WalBatchTimes::default(),
         }
     }
 }
@@ -39,33 +60,34 @@ impl WalWait {
 impl Future for WalWait {
     type Output = Result<(), StorageError>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let id = {
-            let mut progress = self.wal.progress.borrow_mut();
-            let (reached, waiters) = match self.durable {
-                true => (progress.durable_seq, &mut progress.durable_waiters),
-                false => (progress.written_seq, &mut progress.written_waiters),
-            };
-            if reached >= self.wal_seq {
-                return Poll::Ready(Ok(()));
-            }
-            if self.wal.stopped.get() {
-                return Poll::Ready(Err(StorageError::ShuttingDown));
-            }
-            if waiters.is_empty() {
-                self.wal.signals.waiting.notify_one();
-            }
-            waiters.register(self.wal_seq, self.id, cx.waker())
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        let Some(wal) = &this.wal else {
+            return Poll::Ready(Err(StorageError::ShuttingDown));
         };
-        self.id = Some(id);
+        let mut progress = wal.progress.borrow_mut();
+        let (reached, waiters) = match this.durable {
+            true => (progress.durable_seq, &mut progress.durable_waiters),
+            false => (progress.written_seq, &mut progress.written_waiters),
+        };
+        if reached >= this.wal_seq {
+            return Poll::Ready(Ok(()));
+        }
+        if wal.stopped.get() {
+            return Poll::Ready(Err(StorageError::ShuttingDown));
+        }
+        if waiters.is_empty() {
+            wal.signals.waiting.notify_one();
+        }
+        this.id = Some(waiters.register(this.wal_seq, this.id, cx.waker()));
         Poll::Pending
     }
 }
 
 impl Drop for WalWait {
     fn drop(&mut self) {
-        if let Some(id) = self.id {
-            let mut progress = self.wal.progress.borrow_mut();
+        if let (Some(wal), Some(id)) = (&self.wal, self.id) {
+            let mut progress = wal.progress.borrow_mut();
             match self.durable {
                 true => progress.durable_waiters.forget(self.wal_seq, id),
                 false => progress.written_waiters.forget(self.wal_seq, id),

@@ -187,9 +187,9 @@ impl Boot {
             step += 1;
             storage.wait_for_capacity().await;
             let log = &logs[below(logs.len() as u64) as usize];
-            append(&self.model, storage, log);
+            append(&self.model, log);
             match below(400) {
-                0 => move_log_start(&self.model, storage, log),
+                0 => move_log_start(&self.model, log),
                 1..40 => {
                     let from = log.log_start();
                     let at = from + below((log.durable_offset().0 - from).max(1) as u64) as i64;
@@ -229,7 +229,7 @@ impl LogObserver for LastBatches {
     }
 }
 
-fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
+fn append(model: &Rc<RefCell<Model>>, log: &Log) {
     let partition = log.topic_partition().partition;
     // Some producers append rarely, so that their last batches have time to be superseded.
     let producer = match below(40) {
@@ -288,9 +288,9 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     };
     known.batches.insert(base, batch);
     drop(model_ref);
-    let (model, storage) = (Rc::clone(model), storage.clone());
+    let (model, log) = (Rc::clone(model), log.clone());
     spawn("ack", async move {
-        if storage.durable(appended.wal_seq).await.is_ok() {
+        if log.wait_durable(appended.end_offset()).await.is_ok() {
             let mut model = model.borrow_mut();
             let known = model.partitions.get_mut(&partition).unwrap();
             known.batches.get_mut(&base).unwrap().durable = true;
@@ -299,18 +299,18 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     .detach();
 }
 
-fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
+fn move_log_start(model: &Rc<RefCell<Model>>, log: &Log) {
     let partition = log.topic_partition().partition;
     let from = log.log_start();
     let to = from + below((log.durable_offset().0 - from).max(1) as u64 / 4 + 1) as i64;
-    let wal_seq = log.advance_log_start(to).unwrap();
+    log.advance_log_start(to).unwrap();
     let mut model_ref = model.borrow_mut();
     let known = model_ref.partitions.entry(partition).or_default();
     known.log_start_requested = known.log_start_requested.max(to);
     drop(model_ref);
-    let (model, storage) = (Rc::clone(model), storage.clone());
+    let (model, durable) = (Rc::clone(model), log.wait_log_start_durable(to));
     spawn("log-start", async move {
-        if storage.durable(wal_seq).await.is_ok() {
+        if durable.await.is_ok() {
             let mut model = model.borrow_mut();
             let known = model.partitions.get_mut(&partition).unwrap();
             known.log_start_durable = known.log_start_durable.max(to);

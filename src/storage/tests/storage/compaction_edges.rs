@@ -51,7 +51,7 @@ async fn fill(started: &Started, log: &Log, batches: usize, key: impl Fn(usize) 
         let key = key(number).map(|key| [key]);
         let batch = keyed(key.as_ref().map(|key| &key[..]), false);
         let appended = append(log, batch, Durability::Durable).unwrap();
-        started.storage.durable(appended.wal_seq).await.unwrap();
+        log.wait_durable(appended.end_offset()).await.unwrap();
     }
 }
 

@@ -271,8 +271,8 @@ fn reports_corrupt_record_before_unsynced_files() {
             let cached = started.log_with(2, config);
             for _ in 0..3 {
                 let batch = one(900_000, tailwater_shards::wall_clock_ms());
-                let wal_seq = append(&cached, batch, Durability::Cached).unwrap().wal_seq;
-                started.storage.written(wal_seq).await.unwrap();
+                let appended = append(&cached, batch, Durability::Cached).unwrap();
+                cached.wait_written(appended.end_offset()).await.unwrap();
             }
         });
         sim.power_cut();

@@ -81,8 +81,8 @@ fn lost_final_metadata_fails_startup() {
     let mut sim = Simulation::new(3);
     solo(&mut sim, &large_wal(), |started| async move {
         for entry in 0..3 {
-            let wal_seq = started.storage.append_metadata(Bytes::from(vec![entry; 8]));
-            started.storage.durable(wal_seq).await.unwrap();
+            started.storage.append_metadata(Bytes::from(vec![entry; 8]));
+            started.storage.wait_metadata_durable().await.unwrap();
         }
         sleep(Duration::from_secs(1)).await;
     });
@@ -108,8 +108,8 @@ fn recovers_log_start_from_end_marker() {
     solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 3, 100).await;
-        let wal_seq = log.advance_log_start(2).unwrap();
-        started.storage.durable(wal_seq).await.unwrap();
+        log.advance_log_start(2).unwrap();
+        log.wait_log_start_durable(2).await.unwrap();
         sleep(Duration::from_secs(1)).await;
     });
     sim.run_until_idle();

@@ -32,7 +32,7 @@ fn data_served_after_failed_fsync_is_durable() {
             sleep(Duration::from_secs(1)).await;
             faults.fail(Matching::kind(IoKind::Sync).on("/wal/"), 0, EIO);
             let last = append(&log, one(100, 0), Durability::Durable).unwrap();
-            drop(started.storage.durable(last.wal_seq).await);
+            drop(log.wait_durable(last.end_offset()).await);
         });
         let ending = sim.run_until_ended(process);
         assert!(matches!(ending, ProcessExit::Fatal(_)), "{ending:?}");

@@ -36,7 +36,7 @@ fn rejects_appends_at_disk_reserve_and_recovers() {
             started.storage.wait_for_capacity().await;
             match append(&log, one(3000, wall_clock_ms()), Durability::Durable) {
                 Ok(done) => {
-                    started.storage.durable(done.wal_seq).await.unwrap();
+                    log.wait_durable(done.end_offset()).await.unwrap();
                     appended += 1;
                 }
                 Err(StorageError::DiskFull) => break,
@@ -50,8 +50,9 @@ fn rejects_appends_at_disk_reserve_and_recovers() {
             appended,
             "reads must work on a full disk"
         );
-        let wal_seq = log.advance_log_start(log.durable_offset().0).unwrap();
-        started.storage.durable(wal_seq).await.unwrap();
+        let end = log.durable_offset().0;
+        log.advance_log_start(end).unwrap();
+        log.wait_log_start_durable(end).await.unwrap();
         sleep(Duration::from_secs(3)).await;
         assert!(
             !started.storage.is_full(),
@@ -77,7 +78,7 @@ fn fast_appends_do_not_overrun_disk_reserve() {
         loop {
             started.storage.wait_for_capacity().await;
             match append(&log, one(30_000, wall_clock_ms()), Durability::Durable) {
-                Ok(done) => started.storage.durable(done.wal_seq).await.unwrap(),
+                Ok(done) => log.wait_durable(done.end_offset()).await.unwrap(),
                 Err(StorageError::DiskFull) => break,
                 Err(error) => panic!("{error}"),
             }
@@ -97,7 +98,7 @@ async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> 
         started.storage.wait_for_capacity().await;
         match append(&log, one(bytes, wall_clock_ms()), Durability::Durable) {
             Ok(done) => {
-                let durable = started.storage.durable(done.wal_seq);
+                let durable = log.wait_durable(done.end_offset());
                 let waited = timeout(Duration::from_secs(30), durable).await;
                 waited.expect("append timed out").unwrap();
                 acknowledged[usize::try_from(partition).unwrap()] += 1;
@@ -143,15 +144,16 @@ fn fill_disk_externally(seed: u64, before: usize) {
         }
         // Deletions, both metadata entries and log start changes, must be logged even with no free space.
         for partition in 10..20 {
-            let entry = started.storage.append_metadata(Bytes::from_static(b"gone"));
-            let durable = timeout(Duration::from_secs(5), started.storage.durable(entry));
-            durable.await.expect("deletion timed out").unwrap();
-            started.storage.drop_log(tp(partition)).await;
-            let wal_seq = started.log(partition - 10).advance_log_start(1);
+            started.storage.append_metadata(Bytes::from_static(b"gone"));
             let durable = timeout(
                 Duration::from_secs(5),
-                started.storage.durable(wal_seq.unwrap()),
+                started.storage.wait_metadata_durable(),
             );
+            durable.await.expect("deletion timed out").unwrap();
+            started.storage.drop_log(tp(partition)).await;
+            let log = started.log(partition - 10);
+            log.advance_log_start(1).unwrap();
+            let durable = timeout(Duration::from_secs(5), log.wait_log_start_durable(1));
             durable.await.expect("log start change timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
@@ -200,8 +202,11 @@ fn accepts_deletions_when_wal_cannot_grow() {
         let acknowledged = append_until_full(&started, 3, 10).await;
         assert!(acknowledged.iter().sum::<usize>() > 10, "{acknowledged:?}");
         for _ in 0..20 {
-            let entry = started.storage.append_metadata(Bytes::from_static(b"gone"));
-            let durable = timeout(Duration::from_secs(5), started.storage.durable(entry));
+            started.storage.append_metadata(Bytes::from_static(b"gone"));
+            let durable = timeout(
+                Duration::from_secs(5),
+                started.storage.wait_metadata_durable(),
+            );
             durable.await.expect("deletion timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
@@ -270,8 +275,9 @@ fn startup_on_full_disk_allows_reads_and_deletions_only() {
         );
         assert!(matches!(rejected, Err(StorageError::DiskFull)));
         for partition in 0..10 {
-            let wal_seq = started.log(partition).advance_log_start(1).unwrap();
-            let durable = timeout(Duration::from_secs(5), started.storage.durable(wal_seq));
+            let log = started.log(partition);
+            log.advance_log_start(1).unwrap();
+            let durable = timeout(Duration::from_secs(5), log.wait_log_start_durable(1));
             durable.await.expect("log start change timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
@@ -323,7 +329,7 @@ fn fail_nth_write_with_enospc(nth: u64, seed: u64) {
             started.storage.wait_for_capacity().await;
             match append(&log, one(9000, wall_clock_ms()), Durability::Durable) {
                 Ok(done) => {
-                    started.storage.durable(done.wal_seq).await.unwrap();
+                    log.wait_durable(done.end_offset()).await.unwrap();
                     count.set(count.get() + 1);
                 }
                 Err(StorageError::DiskFull) => sleep(Duration::from_millis(100)).await,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tailwater_shards::sim::Simulation;
 use tailwater_shards::{IoClass, io_stats, sleep};
 use tailwater_storage::{Durability, LogConfig};
@@ -16,16 +17,11 @@ fn hundred_partitions_share_one_write_and_fsync() {
         let logs: Vec<_> = (0..100).map(|partition| started.log(partition)).collect();
         sleep(Duration::from_millis(100)).await;
         let before = io_stats().class(IoClass::Wal);
-        let mut tickets = Vec::new();
         for log in &logs {
-            tickets.push(
-                append(log, one(50, 0), Durability::Durable)
-                    .unwrap()
-                    .wal_seq,
-            );
+            append(log, one(50, 0), Durability::Durable).unwrap();
         }
-        for wal_seq in tickets {
-            started.storage.durable(wal_seq).await.unwrap();
+        for log in &logs {
+            log.wait_durable(1).await.unwrap();
         }
         let after = io_stats().class(IoClass::Wal);
         assert_eq!(
@@ -50,16 +46,18 @@ fn issues_at_most_one_fsync_per_wal_write() {
                 } else {
                     Durability::Durable
                 };
-                last = Some(append(log, one(100, 0), sync).unwrap().wal_seq);
+                last = Some((log, append(log, one(100, 0), sync).unwrap().end_offset()));
             }
             // Some rounds wait only for the write, as `acks=1` does.
             if round % 5 == 0 {
-                started.storage.written(last.unwrap()).await.unwrap();
+                let (log, end) = last.unwrap();
+                log.wait_written(end).await.unwrap();
             }
             started.storage.wait_for_capacity().await;
             sleep(Duration::from_micros(round % 7 * 20)).await;
         }
-        started.storage.durable(last.unwrap()).await.unwrap();
+        let (log, end) = last.unwrap();
+        log.wait_durable(end).await.unwrap();
         let after = io_stats().class(IoClass::Wal);
         let (writes, syncs) = (after.writes - before.writes, after.syncs - before.syncs);
         assert!(syncs <= writes, "{syncs} fsyncs for {writes} WAL writes");
@@ -75,7 +73,7 @@ fn idle_flusher_writes_one_noop_batch() {
         sleep(Duration::from_millis(100)).await;
         let before = io_stats().class(IoClass::Wal).writes;
         let appended = append(&log, one(50, 0), Durability::Durable).unwrap();
-        started.storage.durable(appended.wal_seq).await.unwrap();
+        log.wait_durable(appended.end_offset()).await.unwrap();
         sleep(Duration::from_secs(10)).await;
         assert_eq!(
             io_stats().class(IoClass::Wal).writes - before,
@@ -100,7 +98,7 @@ fn write_cached_data_is_fsynced_only_when_due() {
         let syncs = move || io_stats().class(IoClass::Wal).syncs - before;
 
         let appended = append(&log, one(50, 0), Durability::Cached).unwrap();
-        started.storage.written(appended.wal_seq).await.unwrap();
+        log.wait_written(appended.end_offset()).await.unwrap();
         assert_eq!((log.written_offset().0, log.durable_offset().0), (1, 0));
         sleep(Duration::from_millis(90)).await;
         assert_eq!(
@@ -121,8 +119,8 @@ fn write_cached_data_is_fsynced_only_when_due() {
         assert_eq!(log.durable_offset().0, 3, "must fsync at flush.bytes");
 
         let appended = append(&log, one(50, 0), Durability::Cached).unwrap();
-        started.storage.written(appended.wal_seq).await.unwrap();
-        started.storage.durable(appended.wal_seq).await.unwrap();
+        log.wait_written(appended.end_offset()).await.unwrap();
+        log.wait_durable(appended.end_offset()).await.unwrap();
         assert_eq!(
             log.durable_offset().0,
             4,
@@ -132,15 +130,15 @@ fn write_cached_data_is_fsynced_only_when_due() {
 }
 
 #[test]
-fn offset_has_wal_seq_until_durable() {
+fn wait_is_pending_until_offset_is_durable() {
     let mut sim = Simulation::new(5);
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
-        assert_eq!(log.wal_seq_of(0), None);
+        let is_ready = |end| log.wait_durable(end).now_or_never().is_some();
+        assert!(is_ready(0));
         let first = append(&log, one(50, 0), Durability::Durable).unwrap();
-        assert_eq!(log.wal_seq_of(0), Some(first.wal_seq));
-        assert_eq!(log.wal_seq_of(1), None, "not appended yet");
-        started.storage.durable(first.wal_seq).await.unwrap();
-        assert_eq!(log.wal_seq_of(0), None);
+        assert!(is_ready(0) && !is_ready(1));
+        log.wait_durable(first.end_offset()).await.unwrap();
+        assert!(is_ready(1));
     });
 }

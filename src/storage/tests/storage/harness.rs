@@ -366,9 +366,9 @@ impl Boot {
             if !logs.is_empty() {
                 storage.wait_for_capacity().await;
                 let log = &logs[below(logs.len() as u64) as usize];
-                append(&self.model, storage, log, self.load.value_bytes_max);
+                append(&self.model, log, self.load.value_bytes_max);
                 if below(1000) < self.load.log_starts {
-                    move_log_start(&self.model, storage, log);
+                    move_log_start(&self.model, log);
                 }
                 if below(20) == 0 {
                     let from = log.log_start();
@@ -420,7 +420,7 @@ pub fn batch(value_bytes: u64, producer: i64, sequence: i32, timestamp: i64) -> 
     builder.build()
 }
 
-pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_bytes_max: u64) {
+pub fn append(model: &Rc<RefCell<Model>>, log: &Log, value_bytes_max: u64) {
     let tp = log.topic_partition();
     let cached = model.borrow().topics[&tp.topic].1;
     let size = if below(40) == 0 {
@@ -458,9 +458,9 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
             durable: false,
         });
     }
-    let (model, storage, log) = (Rc::clone(model), storage.clone(), log.clone());
+    let (model, log) = (Rc::clone(model), log.clone());
     spawn("ack", async move {
-        if storage.written(appended.wal_seq).await.is_err() {
+        if log.wait_written(appended.end_offset()).await.is_err() {
             return;
         }
         assert!(log.written_offset().0 > appended.last_offset);
@@ -474,7 +474,7 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
                 assert!(now() < due, "data was not fsynced within flush.ms");
                 sleep(Duration::from_millis(1)).await;
             }
-        } else if storage.durable(appended.wal_seq).await.is_err() {
+        } else if log.wait_durable(appended.end_offset()).await.is_err() {
             return;
         }
         assert!(log.durable_offset().0 > appended.last_offset);
@@ -498,19 +498,19 @@ fn mark(
     change(&mut batches[index]);
 }
 
-fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
+fn move_log_start(model: &Rc<RefCell<Model>>, log: &Log) {
     let tp = log.topic_partition();
     let from = log.log_start();
     let to = from + below((log.durable_offset().0 - from).max(1) as u64) as i64;
-    let wal_seq = log.advance_log_start(to).unwrap();
+    log.advance_log_start(to).unwrap();
     {
         let mut model = model.borrow_mut();
         let requested = &mut model.partitions.entry(tp).or_default().log_start_requested;
         *requested = to.max(*requested);
     }
-    let (model, storage) = (Rc::clone(model), storage.clone());
+    let (model, durable) = (Rc::clone(model), log.wait_log_start_durable(to));
     spawn("log-start", async move {
-        if storage.durable(wal_seq).await.is_ok() {
+        if durable.await.is_ok() {
             let mut model = model.borrow_mut();
             let durable = &mut model.partitions.get_mut(&tp).unwrap().log_start_durable;
             *durable = to.max(*durable);
@@ -523,10 +523,10 @@ fn append_metadata(model: &Rc<RefCell<Model>>, storage: &Storage) {
     let entry = Bytes::copy_from_slice(&random_u64().to_le_bytes());
     model.borrow_mut().metadata.push(entry.clone());
     let count = model.borrow().metadata.len();
-    let wal_seq = storage.append_metadata(entry);
-    let (model, storage) = (Rc::clone(model), storage.clone());
+    storage.append_metadata(entry);
+    let (model, durable) = (Rc::clone(model), storage.wait_metadata_durable());
     spawn("metadata", async move {
-        if storage.durable(wal_seq).await.is_ok() {
+        if durable.await.is_ok() {
             let durable = &mut model.borrow_mut().metadata_durable;
             *durable = count.max(*durable);
         }

@@ -67,8 +67,7 @@ fn slow_disk_applies_backpressure_to_appends() {
             started.storage.wait_for_capacity().await;
             append(&log, one(4000, 0), Durability::Durable).unwrap();
         }
-        let wal_seq = log.wal_seq_of(1499).unwrap();
-        started.storage.durable(wal_seq).await.unwrap();
+        log.wait_durable(1500).await.unwrap();
         assert!(
             started.storage.backpressure_waits() > 0,
             "appending 6 MB to a 1 MiB WAL must cause backpressure"
@@ -128,8 +127,7 @@ fn extents_relocated_from_disk_share_wal_batches() {
                 started.storage.wait_for_capacity().await;
             }
         }
-        let last = started.log(399).wal_seq_of(29).unwrap();
-        started.storage.durable(last).await.unwrap();
+        started.log(399).wait_durable(30).await.unwrap();
     });
 }
 
@@ -366,7 +364,7 @@ fn segment_without_timestamps_ages_from_last_append_across_restarts() {
             append(&log, one(100, -1), Durability::Durable).unwrap();
             sleep(Duration::from_secs(30)).await;
             let last = append(&log, one(100, -1), Durability::Durable).unwrap();
-            started.storage.durable(last.wal_seq).await.unwrap();
+            log.wait_durable(last.end_offset()).await.unwrap();
             if is_clean {
                 started.storage.shutdown().await;
             }
@@ -477,8 +475,7 @@ fn startup_with_many_idle_partitions_needs_few_reads() {
             append(&started.log(partition), one(20, 0), Durability::Durable).unwrap();
             started.storage.wait_for_capacity().await;
         }
-        let last = started.log(9_999).wal_seq_of(0).unwrap();
-        started.storage.durable(last).await.unwrap();
+        started.log(9_999).wait_durable(1).await.unwrap();
         started.storage.shutdown().await;
     });
     sim.run_until_idle();

@@ -68,8 +68,7 @@ fn memory_stays_bounded_behind_slow_write() {
         let time = Duration::from_secs(2);
         append_for(&started, kept(), Durability::Durable, time).await;
         let log = started.log(0);
-        let last = log.wal_seq_of(log.log_end_offset().0 - 1);
-        started.storage.durable(last.unwrap()).await.unwrap();
+        log.wait_durable(log.log_end_offset().0).await.unwrap();
         let count = usize::try_from(log.durable_offset().0).unwrap();
         assert_eq!(read_all(&log).await.len(), count);
     });
@@ -88,10 +87,7 @@ fn unsynced_write_cached_batches_can_be_evicted() {
         let count = append_for(&started, never, Durability::Cached, time).await;
         assert!(count > 500, "{count} batches of 1 KB in 64 KiB of memory");
         let log = started.log(0);
-        let last = log.wal_seq_of(log.log_end_offset().0 - 1);
-        if let Some(last) = last {
-            started.storage.durable(last).await.unwrap();
-        }
+        log.wait_durable(log.log_end_offset().0).await.unwrap();
         assert_eq!(read_all(&log).await.len(), count);
     });
 }
@@ -100,7 +96,7 @@ fn unsynced_write_cached_batches_can_be_evicted() {
 async fn durably(started: &Started, log: &Log, bytes: usize) {
     started.storage.wait_for_capacity().await;
     let appended = append(log, one(bytes, 0), Durability::Durable).unwrap();
-    started.storage.durable(appended.wal_seq).await.unwrap();
+    log.wait_durable(appended.end_offset()).await.unwrap();
 }
 
 #[test]

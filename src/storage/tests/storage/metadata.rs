@@ -27,10 +27,10 @@ const BODY: u64 = 2 * 96;
 const METADATA: u8 = 5;
 
 async fn write_entry(started: &Started, entry: u8) {
-    let wal_seq = started
+    started
         .storage
         .append_metadata(Bytes::from(vec![entry; 40]));
-    started.storage.durable(wal_seq).await.unwrap();
+    started.storage.wait_metadata_durable().await.unwrap();
 }
 
 /// Writes metadata entries, each followed by a record, all in separate WAL batches. No metadata snapshot callback is

@@ -109,11 +109,7 @@ fn consecutive_batches_are_read_as_one_slice() {
             append(&a, one(100, 0), Durability::Durable).unwrap();
             last = Some(append(&b, one(100, 0), Durability::Durable).unwrap());
         }
-        started
-            .storage
-            .durable(last.unwrap().wal_seq)
-            .await
-            .unwrap();
+        b.wait_durable(last.unwrap().end_offset()).await.unwrap();
         let read = a.try_read(0, 10, 1 << 20, true).unwrap().unwrap();
         assert_eq!(
             read.slices.len(),
@@ -152,8 +148,7 @@ fn finds_offsets_by_timestamp() {
             started.storage.wait_for_capacity().await;
             append(&log, one(1500, 10_000 + i * 2), Durability::Durable).unwrap();
         }
-        let wal_seq = log.wal_seq_of(699).unwrap();
-        started.storage.durable(wal_seq).await.unwrap();
+        log.wait_durable(700).await.unwrap();
         check(started.clone()).await;
         started.storage.shutdown().await;
     });
@@ -316,8 +311,8 @@ fn read_of_concurrently_deleted_records_is_out_of_range() {
         let slow = Matching::kind(IoKind::Read).on(".wal");
         faults.slow(slow, 1, Duration::from_secs(2));
         let (read, ()) = join!(log.read(0, 4, 1 << 20, true), async {
-            let deleted = log.advance_log_start(4).unwrap();
-            started.storage.durable(deleted).await.unwrap();
+            log.advance_log_start(4).unwrap();
+            log.wait_log_start_durable(4).await.unwrap();
         });
         let read = read.map(|read| read.bytes);
         assert!(

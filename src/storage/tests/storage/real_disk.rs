@@ -72,7 +72,11 @@ async fn start(shard: ShardId, config: StorageConfig, seeds: Seeds, before: i64,
             last = Some(append(log, one(2000, now), Durability::Durable).unwrap());
         }
     }
-    storage.durable(last.unwrap().wal_seq).await.unwrap();
+    let last_log = logs.last().unwrap();
+    last_log
+        .wait_durable(last.unwrap().end_offset())
+        .await
+        .unwrap();
     storage.check_invariants();
     if clean {
         storage.shutdown().await;

@@ -207,6 +207,6 @@ pub async fn fill(started: &Started, log: &Log, batches: usize, bytes: usize) {
         last = Some(append(log, batch, Durability::Durable).unwrap());
     }
     if let Some(last) = last {
-        started.storage.durable(last.wal_seq).await.unwrap();
+        log.wait_durable(last.end_offset()).await.unwrap();
     }
 }

@@ -47,8 +47,8 @@ fn acknowledge_and_exit(seed: u64, config: &StorageConfig) -> Simulation {
                 0 => Durability::Durable,
                 _ => Durability::Cached,
             };
-            let wal_seq = append(&log, one(700, 0), sync).unwrap().wal_seq;
-            started.storage.written(wal_seq).await.unwrap();
+            let appended = append(&log, one(700, 0), sync).unwrap();
+            log.wait_written(appended.end_offset()).await.unwrap();
         }
         assert_eq!(begun, now(), "acknowledgement must not wait for the disk");
         assert_eq!(log.written_offset().0, RECORDS);
@@ -133,7 +133,7 @@ fn lingering_batches_are_coalesced_into_one_write() {
         let begun = now();
         for _ in 0..200 {
             let appended = append(&log, one(700, 0), Durability::Cached).unwrap();
-            started.storage.written(appended.wal_seq).await.unwrap();
+            log.wait_written(appended.end_offset()).await.unwrap();
             sleep(Duration::from_micros(50)).await;
         }
         let lasted = (now() - begun).as_millis() as u64;
@@ -153,14 +153,14 @@ fn batch_that_does_not_fit_staging_ring_waits_for_write() {
         let log = started.log(0);
         let begun = now();
         let large = append(&log, one(20_000, 0), Durability::Cached).unwrap();
-        started.storage.written(large.wal_seq).await.unwrap();
+        log.wait_written(large.end_offset()).await.unwrap();
         assert!(
             now() > begun,
             "a batch larger than the ring must wait for its write"
         );
         for _ in 0..100 {
             let small = append(&log, one(3000, 0), Durability::Cached).unwrap();
-            started.storage.written(small.wal_seq).await.unwrap();
+            log.wait_written(small.end_offset()).await.unwrap();
             started.storage.check_invariants();
         }
         read_all(&log).await
@@ -187,7 +187,7 @@ fn restored_older_wal_ignores_staging_ring() {
         }
         fill(&started, &log, 10, 900).await;
         let last = append(&log, one(900, 0), Durability::Cached).unwrap();
-        started.storage.written(last.wal_seq).await.unwrap();
+        log.wait_written(last.end_offset()).await.unwrap();
     });
     sim.run_until(|| is_saved.get());
     let before = logged(&mut sim);

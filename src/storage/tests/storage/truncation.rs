@@ -208,7 +208,7 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             continue;
         }
         started.storage.wait_for_capacity().await;
-        let wal_seq = {
+        let appended = {
             let mut model = model.borrow_mut();
             model.epoch += i32::from(below(10) == 0);
             let gap = if below(6) == 0 { below(5) } else { 0 };
@@ -218,10 +218,10 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();
             model.appended.batches.push((header, bytes.clone()));
-            log.append_as_follower(bytes, &header).unwrap().wal_seq
+            log.append_as_follower(bytes, &header).unwrap()
         };
         if below(3) == 0 {
-            started.storage.durable(wal_seq).await.unwrap();
+            log.wait_durable(appended.end_offset()).await.unwrap();
             model.borrow_mut().durable = log.log_end_offset().0;
         }
         started.storage.check_invariants();
@@ -305,11 +305,11 @@ fn truncation_survives_crash_at_every_io() {
 }
 
 /// Appends a one-record batch at each offset.
-async fn copy(started: &Started, log: &Log, offsets: std::ops::Range<i64>, epoch: i32) {
+async fn copy(log: &Log, offsets: std::ops::Range<i64>, epoch: i32) {
     for offset in offsets {
         let (header, bytes) = batch(offset, epoch, 1, 3_000);
         let appended = log.append_as_follower(bytes, &header).unwrap();
-        started.storage.durable(appended.wal_seq).await.unwrap();
+        log.wait_durable(appended.end_offset()).await.unwrap();
     }
 }
 
@@ -318,12 +318,8 @@ fn empty_epoch_survives_power_loss_and_is_truncated() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &small(), |started| async move {
         let log = open(&started, 0);
-        copy(&started, &log, 0..3, 2).await;
-        started
-            .storage
-            .durable(log.begin_epoch(7).unwrap())
-            .await
-            .unwrap();
+        copy(&log, 0..3, 2).await;
+        log.begin_epoch(7).unwrap().await.unwrap();
     });
     sim.power_cut();
     solo(&mut sim, &small(), |started| async move {
@@ -344,7 +340,7 @@ fn empty_epoch_survives_power_loss_and_is_truncated() {
     solo(&mut sim, &small(), |started| async move {
         let log = open(&started, 0);
         assert_eq!(log.last_epoch(), Some(2));
-        copy(&started, &log, 3..4, 5).await;
+        copy(&log, 3..4, 5).await;
     });
 }
 
@@ -359,7 +355,7 @@ fn truncation_updates_aborted_txns_timestamps_and_snapshots() {
     solo(&mut sim, &small(), move |started| async move {
         let log = open(&started, 0);
         for end in (5..=40).step_by(5) {
-            copy(&started, &log, end - 5..end, 1).await;
+            copy(&log, end - 5..end, 1).await;
             log.record_aborted(aborted(end - 1));
         }
         log.begin_snapshot(40)
@@ -371,7 +367,7 @@ fn truncation_updates_aborted_txns_timestamps_and_snapshots() {
         assert!(log.open_snapshot().await.is_some());
         log.truncate_to(22, drop).await.unwrap();
         assert_eq!(log.max_timestamp(22).await.unwrap().unwrap().offset, 21);
-        copy(&started, &log, 22..45, 2).await;
+        copy(&log, 22..45, 2).await;
     });
     sim.power_cut();
     solo(&mut sim, &small(), move |started| async move {
@@ -389,7 +385,7 @@ fn truncation_on_full_disk_changes_nothing_and_is_retryable() {
     let faults = sim.faults();
     solo(&mut sim, &small(), |started| async move {
         let log = open(&started, 0);
-        copy(&started, &log, 0..30, 1).await;
+        copy(&log, 0..30, 1).await;
         let before = content(&log).await.unwrap();
         faults.disk_bytes(1);
         assert!(matches!(
@@ -409,7 +405,7 @@ fn corrupt_checkpoint_does_not_resurrect_truncated_records() {
     let mut sim = Simulation::new(4);
     solo(&mut sim, &small(), |started| async move {
         let log = open(&started, 0);
-        copy(&started, &log, 0..3, 1).await;
+        copy(&log, 0..3, 1).await;
         log.truncate_to(1, drop).await.unwrap();
     });
     for (path, _) in logged(&mut sim) {

@@ -119,7 +119,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         while self.prepare(inputs, topics) {}
         let mut outcome = CoordinatorResult::default();
         for id in std::mem::take(&mut self.unwritten_markers) {
-            outcome.work.extend(self.pending_markers(&id));
+            outcome.work.extend(self.pending_markers(inputs, &id));
         }
         self.set_expiry(inputs, self.config.expiration_check_ms.max(1));
         outcome

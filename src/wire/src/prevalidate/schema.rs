@@ -7,7 +7,7 @@ use tailwater_codec::kafka::LengthEncoding;
 
 use crate::api::ApiKey;
 use crate::fetch::{FetchPartition, FetchTopic, ForgottenTopic};
-use crate::markers::TxnMarker;
+use crate::markers::WritableTxnMarker;
 use crate::messages as m;
 use crate::produce::{PartitionCost, ProduceTopic};
 
@@ -163,7 +163,7 @@ elements! {
     DescribeTopicPartitions "topics" => m::describe_topic_partitions_request::TopicRequest;
     AddPartitionsToTxn "transactions" => m::add_partitions_to_txn_request::AddPartitionsToTxnTransaction;
     AddPartitionsToTxn "transactions.topics" | "v3_and_below_topics" => m::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
-    WriteTxnMarkers "markers" => TxnMarker;
+    WriteTxnMarkers "markers" => WritableTxnMarker;
     WriteTxnMarkers "markers.topics" => (StrBytes, Vec<i32>);
     TxnOffsetCommit "topics" => m::txn_offset_commit_request::TxnOffsetCommitRequestTopic;
     TxnOffsetCommit "topics.partitions" => m::txn_offset_commit_request::TxnOffsetCommitRequestPartition;

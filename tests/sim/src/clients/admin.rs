@@ -4,9 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_broker::offsets::{DeleteRecords, Isolation, OffsetQuery};
+use tailwater_broker::offsets::{DeleteRecords, OffsetQuery};
 use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use tailwater_metadata::{CreatePartitions, CreateTopic, Topic, TopicKey, TopicTarget};
+use tailwater_partition::Isolation;
 use tailwater_shards::wall_clock_ms;
 
 use super::{Client, name, tp_of};

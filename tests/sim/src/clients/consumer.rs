@@ -9,8 +9,8 @@ use tailwater_broker::Broker;
 use tailwater_broker::fetch::{
     FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ResponseReservation,
 };
-use tailwater_broker::offsets::Isolation;
 use tailwater_metadata::{Topic, TopicKey, error_code as code};
+use tailwater_partition::Isolation;
 use tailwater_record::{
     BatchHeader, Limits, RecordStream, TimestampType, Workspace, batches, crc_is_valid,
 };

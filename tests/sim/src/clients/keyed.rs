@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::offsets::Isolation;
 use tailwater_broker::produce::ProduceParams;
 use tailwater_metadata::TopicTarget;
+use tailwater_partition::Isolation;
 use tailwater_record::{
     BatchBuilder, Header, Limits, NewRecord, RecordStream, Workspace, batches, crc_is_valid,
 };

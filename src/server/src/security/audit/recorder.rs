@@ -325,7 +325,8 @@ impl<'a> Recorder<'a> {
         request: &WriteTxnMarkersRequest,
         response: &m::WriteTxnMarkersResponse,
     ) {
-        for (marker, results) in request.markers.iter().zip(&response.markers) {
+        let markers = request.markers.iter().map(|writable| &writable.marker);
+        for (marker, results) in markers.zip(&response.markers) {
             for topic in &results.topics {
                 let name = Text::new(&topic.name);
                 for result in &topic.partitions {

@@ -1,10 +1,10 @@
 //! Rebuilds producer state from batches that were already validated, by an earlier run or by a shadow topic's source.
 
-use tailwater_record::EndTxnMarker;
+use tailwater_record::{EndTxnMarker, TxnMarker};
 use tailwater_storage::{AbortedTransaction, BatchSummary};
 
-use super::{Appended, ProducerStates, TxnMarker};
-use crate::BrokerError;
+use super::{Appended, ProducerStates};
+use crate::PartitionError;
 
 impl ProducerStates {
     /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions aborted in those
@@ -15,7 +15,7 @@ impl ProducerStates {
         batches: &[BatchSummary],
         end: i64,
         now_ms: i64,
-    ) -> Result<(Self, Vec<AbortedTransaction>), BrokerError> {
+    ) -> Result<(Self, Vec<AbortedTransaction>), PartitionError> {
         let mut states = match snapshot {
             // A partition that never had a producer may have an empty snapshot.
             Some(bytes) if !bytes.is_empty() => Self::decode(bytes)?,
@@ -42,14 +42,9 @@ impl ProducerStates {
     }
 
     fn replay(&mut self, batch: &BatchSummary, now_ms: i64) -> Option<AbortedTransaction> {
-        if let Some(marker) = batch.marker {
-            let end = TxnMarker {
-                producer_id: batch.producer_id,
-                epoch: batch.producer_epoch,
-                marker,
-                txn_guard: 0,
-            };
-            return self.end(end, batch.base_offset, now_ms);
+        if let Some(record) = batch.marker {
+            let marker = TxnMarker::new(batch.producer_id, batch.producer_epoch, record);
+            return self.end(&marker, batch.base_offset, now_ms);
         }
         let appended = Appended {
             base_sequence: batch.base_sequence,
@@ -99,16 +94,11 @@ impl ProducerStates {
     pub(crate) fn aborts(&self) -> Vec<TxnMarker> {
         let abort = |id: &i64| {
             let producer = &self.producers[id];
-            let marker = EndTxnMarker {
+            let record = EndTxnMarker {
                 commits: false,
                 coordinator_epoch: producer.last_marker.coordinator_epoch.max(0),
             };
-            TxnMarker {
-                producer_id: *id,
-                epoch: producer.epoch.saturating_add(1),
-                marker,
-                txn_guard: 0,
-            }
+            TxnMarker::new(*id, producer.epoch.saturating_add(1), record)
         };
         self.transactions.open.values().map(abort).collect()
     }

@@ -10,14 +10,12 @@
 
 use std::collections::BTreeMap;
 
-use tailwater_record::{BatchHeader, EndTxnMarker};
+use tailwater_record::{BatchHeader, TxnMarker};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::AbortedTransaction;
-use tailwater_transaction::TransactionError;
 
 use super::{Producer, ProducerStates};
-use crate::BrokerError;
-use crate::produce::TxnVerification;
+use crate::ProducerError;
 
 /// The transaction version from which every commit or abort bumps the producer epoch (KIP-890).
 const EPOCH_BUMP_VERSION: i8 = 2;
@@ -68,14 +66,16 @@ impl Default for LastMarker {
     }
 }
 
-/// A commit or abort marker for a producer's transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TxnMarker {
-    pub(crate) producer_id: i64,
-    pub(crate) epoch: i16,
-    pub(crate) marker: EndTxnMarker,
-    /// The coordinator's number for the transaction, or 0 if it gave none.
-    pub(crate) txn_guard: u64,
+/// The coordinator's confirmation that a batch's partition is in its producer's transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnVerification {
+    /// The coordinator's number for the transaction, used to reject batches that arrive after the transaction has
+    /// ended.
+    pub txn_guard: u64,
+    /// When verification was requested, in Unix ms. The transaction was still open then.
+    pub requested_ms: i64,
+    /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its sequences start at 0.
+    pub begins_at_zero: bool,
 }
 
 /// A producer's state, as DescribeProducers reports it.
@@ -111,23 +111,17 @@ impl ProducerStates {
     pub(crate) fn check_transaction(
         &self,
         header: &BatchHeader,
-        place: TxnVerification,
-        offset: i64,
-        partition: &dyn Fn() -> String,
-    ) -> Result<(), BrokerError> {
+        verification: TxnVerification,
+    ) -> Result<(), ProducerError> {
         let Some(producer) = self.producers.get(&header.producer_id) else {
-            if self.transactions.forgotten_ms >= Some(place.requested_ms) {
+            if self.transactions.forgotten_ms >= Some(verification.requested_ms) {
                 // The producer is unknown, but it may have been evicted after its transaction ended in this partition.
                 // Make the client retry, so that the batch is verified again.
-                return Err(BrokerError::NotVerified(
-                    TransactionError::ConcurrentTransactions,
-                ));
+                return Err(ProducerError::VerificationExpired);
             }
-            return match place.begins_at_zero && header.base_sequence != 0 {
-                true => Err(BrokerError::OutOfOrderSequence {
+            return match verification.begins_at_zero && header.base_sequence != 0 {
+                true => Err(ProducerError::OutOfOrderSequence {
                     producer_id: header.producer_id,
-                    offset,
-                    partition: partition(),
                     got: header.base_sequence,
                     last: -1,
                 }),
@@ -137,9 +131,8 @@ impl ProducerStates {
         if mutant::is(Mutant::LateRecordAccepted) {
             return Ok(());
         }
-        if producer.last_marker.txn_guard >= place.txn_guard {
-            let message = "Record was not part of an ongoing transaction".to_owned();
-            return Err(BrokerError::InvalidTxnState(message));
+        if producer.last_marker.txn_guard >= verification.txn_guard {
+            return Err(ProducerError::TransactionEnded);
         }
         Ok(())
     }
@@ -151,34 +144,33 @@ impl ProducerStates {
     }
 
     /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo`: a stale producer or coordinator epoch is
-    /// fenced. `version` is the client's transaction version.
-    pub(crate) fn check_marker(&self, end: &TxnMarker, version: i8) -> Result<(), BrokerError> {
-        let Some(producer) = self.producers.get(&end.producer_id) else {
+    /// fenced.
+    pub(crate) fn check_marker(&self, marker: &TxnMarker) -> Result<(), ProducerError> {
+        let Some(producer) = self.producers.get(&marker.producer_id) else {
             return Ok(());
         };
         // A reloaded coordinator may resend an old marker, which must not end a transaction that started later.
-        let is_past = end.txn_guard != 0 && end.txn_guard < producer.last_marker.txn_guard;
-        let is_again =
-            end.epoch == producer.epoch && (producer.open_from.is_none() || end.epoch == i16::MAX);
-        let rises = version >= EPOCH_BUMP_VERSION;
-        if is_past
-            || end.epoch < producer.epoch
-            || (rises && end.epoch == producer.epoch && !is_again)
+        let is_outdated =
+            marker.txn_guard != 0 && marker.txn_guard < producer.last_marker.txn_guard;
+        let is_retry = marker.producer_epoch == producer.epoch
+            && (producer.open_from.is_none() || marker.producer_epoch == i16::MAX);
+        let bumps_epoch = marker.transaction_version >= EPOCH_BUMP_VERSION;
+        if is_outdated
+            || marker.producer_epoch < producer.epoch
+            || (bumps_epoch && marker.producer_epoch == producer.epoch && !is_retry)
         {
-            return Err(BrokerError::InvalidProducerEpoch {
-                producer_id: end.producer_id,
-                offset: -1,
-                partition: String::new(),
-                got: end.epoch,
+            return Err(ProducerError::InvalidEpoch {
+                producer_id: marker.producer_id,
+                got: marker.producer_epoch,
                 current: producer.epoch,
             });
         }
         // Markers from this broker's coordinator carry a transaction number and need no coordinator epoch check.
-        if end.txn_guard == 0
-            && end.marker.coordinator_epoch < producer.last_marker.coordinator_epoch
+        if marker.txn_guard == 0
+            && marker.coordinator_epoch < producer.last_marker.coordinator_epoch
         {
-            return Err(BrokerError::TransactionCoordinatorFenced {
-                got: end.marker.coordinator_epoch,
+            return Err(ProducerError::CoordinatorFenced {
+                got: marker.coordinator_epoch,
                 current: producer.last_marker.coordinator_epoch,
             });
         }
@@ -188,27 +180,27 @@ impl ProducerStates {
     /// Records a marker appended at `offset`. Returns the transaction if it was aborted.
     pub(crate) fn end(
         &mut self,
-        end: TxnMarker,
+        marker: &TxnMarker,
         offset: i64,
         now_ms: i64,
     ) -> Option<AbortedTransaction> {
-        self.make_room(end.producer_id, now_ms, i64::MAX);
-        let producer = self.known(end.producer_id, end.epoch, now_ms);
-        if producer.epoch != end.epoch {
-            producer.epoch = end.epoch;
+        self.make_room(marker.producer_id, now_ms, i64::MAX);
+        let producer = self.known(marker.producer_id, marker.producer_epoch, now_ms);
+        if producer.epoch != marker.producer_epoch {
+            producer.epoch = marker.producer_epoch;
             producer.batches.clear();
         }
         producer.last_used_ms = now_ms;
         producer.last_marker = LastMarker {
             offset,
-            coordinator_epoch: end.marker.coordinator_epoch,
-            txn_guard: end.txn_guard.max(producer.last_marker.txn_guard),
+            coordinator_epoch: marker.coordinator_epoch,
+            txn_guard: marker.txn_guard.max(producer.last_marker.txn_guard),
         };
         let first_offset = producer.open_from.take()?;
         self.transactions.open.remove(&first_offset);
         self.transactions.ending.insert(first_offset, offset);
-        (!end.marker.commits).then_some(AbortedTransaction {
-            producer_id: end.producer_id,
+        (!marker.commits).then_some(AbortedTransaction {
+            producer_id: marker.producer_id,
             first_offset,
             last_offset: offset,
         })

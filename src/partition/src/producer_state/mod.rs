@@ -20,20 +20,18 @@
 mod replay;
 mod transactions;
 
-use crate::BrokerError;
+use crate::{PartitionError, ProducerError};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, VecDeque};
-use tailwater_metadata::MetadataError;
-use tailwater_metadata::codec::{Decoder, Encoder};
+use tailwater_codec::disk::{Reader, Writer};
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
 
 use transactions::{LastMarker, PartitionTransactions};
 
-pub use transactions::ActiveProducer;
-pub(crate) use transactions::TxnMarker;
+pub use transactions::{ActiveProducer, TxnVerification};
 
 /// The most producers that one partition tracks.
 pub(crate) const PRODUCERS_MAX: usize = 8192;
@@ -109,16 +107,13 @@ pub(crate) struct ProducerStates {
 }
 
 impl ProducerStates {
-    /// Checks the epoch and sequence of an idempotent batch. `partition` and `offset` (the log end offset) are only
-    /// used in error messages.
+    /// Checks the epoch and sequence of an idempotent batch.
     pub(crate) fn check(
         &mut self,
         header: &BatchHeader,
-        offset: i64,
-        partition: &dyn Fn() -> String,
         now_ms: i64,
         expiration_ms: i64,
-    ) -> Result<SequenceCheck, BrokerError> {
+    ) -> Result<SequenceCheck, ProducerError> {
         let id = header.producer_id;
         let expired = |producer: &Producer| {
             producer.open_from.is_none()
@@ -128,7 +123,7 @@ impl ProducerStates {
             self.forget(id);
         }
         let Some(producer) = self.producers.get(&id) else {
-            return self.check_unknown(header, offset, partition);
+            return self.check_unknown(header);
         };
         let (first, last) = (header.base_sequence, header.last_sequence());
         if header.producer_epoch == producer.epoch
@@ -140,17 +135,14 @@ impl ProducerStates {
             });
         }
         if header.producer_epoch < producer.epoch {
-            return Err(BrokerError::InvalidProducerEpoch {
+            return Err(ProducerError::InvalidEpoch {
                 producer_id: id,
-                offset,
-                partition: partition(),
                 got: header.producer_epoch,
                 current: producer.epoch,
             });
         }
         if producer.open_from.is_some() && !header.attributes.is_transactional() {
-            let message = format!("Expected transactional write from producer {id}");
-            return Err(BrokerError::InvalidTxnState(message));
+            return Err(ProducerError::NotTransactional { producer_id: id });
         }
         let last_sequence = if header.producer_epoch == producer.epoch {
             producer.last_sequence()
@@ -163,29 +155,19 @@ impl ProducerStates {
         if follows(last_sequence, first) {
             return Ok(SequenceCheck::New);
         }
-        let partition = partition();
-        Err(BrokerError::OutOfOrderSequence {
+        Err(ProducerError::OutOfOrderSequence {
             producer_id: id,
-            offset,
-            partition,
             got: first,
             last: last_sequence,
         })
     }
 
-    fn check_unknown(
-        &self,
-        header: &BatchHeader,
-        offset: i64,
-        partition: &dyn Fn() -> String,
-    ) -> Result<SequenceCheck, BrokerError> {
+    fn check_unknown(&self, header: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let rejected = self.rejected.iter().find(|rejected| rejected.is_of(header));
         match rejected {
             Some(rejected) if header.base_sequence > rejected.base_sequence => {
-                Err(BrokerError::OutOfOrderSequence {
+                Err(ProducerError::OutOfOrderSequence {
                     producer_id: header.producer_id,
-                    offset,
-                    partition: partition(),
                     got: header.base_sequence,
                     last: rejected.base_sequence - 1,
                 })
@@ -322,7 +304,7 @@ impl ProducerStates {
         }
         let mut ids: Vec<i64> = self.producers.keys().copied().collect();
         ids.sort_unstable();
-        let mut out = Encoder::default();
+        let mut out = Writer::default();
         out.u8(VERSION);
         out.count(ids.len());
         for id in ids {
@@ -341,15 +323,15 @@ impl ProducerStates {
                 out.i64(batch.last_offset);
             }
         }
-        out.finish()
+        out.into_vec().into()
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, BrokerError> {
-        let mut from = Decoder::new(bytes);
+    fn decode(bytes: &[u8]) -> Result<Self, PartitionError> {
+        let mut from = Reader::new(bytes);
         let version = from.u8()?;
         if version != VERSION && version != VERSION_PLAIN {
-            return Err(BrokerError::Metadata(MetadataError::StoredMetadata(
-                format!("unknown producer snapshot version {version}"),
+            return Err(PartitionError::CorruptProducerState(format!(
+                "unknown producer snapshot version {version}"
             )));
         }
         let mut states = Self::default();

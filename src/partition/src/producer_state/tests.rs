@@ -1,6 +1,5 @@
 use super::*;
-use crate::produce::TxnVerification;
-use tailwater_record::{BatchBuilder, EndTxnMarker, NewRecord};
+use tailwater_record::{BatchBuilder, NewRecord, TxnMarker};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::BatchSummary;
 
@@ -18,6 +17,17 @@ fn header(id: i64, epoch: i16, base_sequence: i32, records: i32) -> BatchHeader 
     header
 }
 
+fn commit_marker(producer_id: i64, producer_epoch: i16, txn_guard: u64) -> TxnMarker {
+    TxnMarker {
+        producer_id,
+        producer_epoch,
+        commits: true,
+        coordinator_epoch: 0,
+        transaction_version: 0,
+        txn_guard,
+    }
+}
+
 /// A partition's producer state with its log end offset.
 #[derive(Default)]
 struct Log {
@@ -27,9 +37,8 @@ struct Log {
 }
 
 impl Log {
-    fn check(&mut self, header: &BatchHeader) -> Result<SequenceCheck, BrokerError> {
-        self.states
-            .check(header, self.end, &|| "t-0".to_owned(), self.now_ms, DAY_MS)
+    fn check(&mut self, header: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
+        self.states.check(header, self.now_ms, DAY_MS)
     }
 
     fn produce(
@@ -38,15 +47,15 @@ impl Log {
         epoch: i16,
         base_sequence: i32,
         records: i32,
-    ) -> Result<SequenceCheck, BrokerError> {
+    ) -> Result<SequenceCheck, ProducerError> {
         let header = header(id, epoch, base_sequence, records);
-        let verdict = self.check(&header)?;
-        if verdict == SequenceCheck::New {
+        let sequence = self.check(&header)?;
+        if sequence == SequenceCheck::New {
             self.states.append(&header, self.end, self.now_ms, DAY_MS);
             self.end += i64::from(records);
         }
         self.states.check_invariants(self.end);
-        Ok(verdict)
+        Ok(sequence)
     }
 }
 
@@ -64,7 +73,7 @@ fn unknown_producer_must_start_with_its_rejected_batch() {
     log.states.rejected(&header(1, 0, 7, 2));
     assert!(matches!(
         log.produce(1, 0, 7, 2),
-        Err(BrokerError::OutOfOrderSequence {
+        Err(ProducerError::OutOfOrderSequence {
             got: 7,
             last: 3,
             ..
@@ -106,9 +115,9 @@ fn deduplicates_last_five_batches_only() {
     }
     for batch in 1..6 {
         let base_offset = i64::from(batch) * 2;
-        let verdict = log.produce(1, 0, batch * 2, 2);
+        let sequence = log.produce(1, 0, batch * 2, 2);
         assert_eq!(
-            verdict,
+            sequence,
             Ok(SequenceCheck::Duplicate {
                 base_offset,
                 last_offset: base_offset + 1
@@ -117,12 +126,12 @@ fn deduplicates_last_five_batches_only() {
     }
     let error = log.produce(1, 0, 0, 2).unwrap_err();
     assert_eq!(
-        error.code(),
-        tailwater_metadata::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
-    );
-    assert_eq!(
-        error.to_string(),
-        "Out of order sequence number for producer 1 at offset 12 in partition t-0: 0 (incoming seq. number), 11 (current end sequence number)"
+        error,
+        ProducerError::OutOfOrderSequence {
+            producer_id: 1,
+            got: 0,
+            last: 11
+        }
     );
 }
 
@@ -132,10 +141,7 @@ fn sequence_gap_or_overlap_is_out_of_order() {
     log.produce(1, 0, 0, 4).unwrap();
     for (base_sequence, records) in [(5, 1), (3, 2), (0, 3), (0, 5)] {
         let error = log.produce(1, 0, base_sequence, records).unwrap_err();
-        assert_eq!(
-            error.code(),
-            tailwater_metadata::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
-        );
+        assert!(matches!(error, ProducerError::OutOfOrderSequence { .. }));
     }
     assert_eq!(log.produce(1, 0, 4, 1), Ok(SequenceCheck::New));
 }
@@ -145,16 +151,10 @@ fn higher_epoch_starts_at_zero_and_fences_lower() {
     let mut log = Log::default();
     log.produce(1, 3, 0, 4).unwrap();
     let error = log.produce(1, 4, 4, 1).unwrap_err();
-    assert_eq!(
-        error.code(),
-        tailwater_metadata::error_code::OUT_OF_ORDER_SEQUENCE_NUMBER
-    );
+    assert!(matches!(error, ProducerError::OutOfOrderSequence { .. }));
     assert_eq!(log.produce(1, 4, 0, 4), Ok(SequenceCheck::New));
     let error = log.produce(1, 3, 4, 1).unwrap_err();
-    assert_eq!(
-        error.code(),
-        tailwater_metadata::error_code::INVALID_PRODUCER_EPOCH
-    );
+    assert!(matches!(error, ProducerError::InvalidEpoch { .. }));
     // A retry of the same sequences in the new producer epoch is a duplicate of the batch written in that epoch.
     assert_eq!(
         log.produce(1, 4, 0, 4),
@@ -292,29 +292,20 @@ fn rejects_batch_of_ended_transaction() {
     let mut first = header(1, 0, 0, 1);
     first.attributes = first.attributes.with_transactional(true);
     log.states.append(&first, 0, 0, DAY_MS);
-    let end = TxnMarker {
-        producer_id: 1,
-        epoch: 0,
-        marker: EndTxnMarker {
-            commits: true,
-            coordinator_epoch: 0,
-        },
-        txn_guard: 5,
-    };
-    log.states.end(end, 1, 0);
-    let joins = |txn_guard| {
-        let place = TxnVerification {
+    log.states.end(&commit_marker(1, 0, 5), 1, 0);
+    let check = |txn_guard| {
+        let verification = TxnVerification {
             txn_guard,
             requested_ms: 0,
             begins_at_zero: false,
         };
         let late = header(1, 0, 1, 1);
-        log.states.check_transaction(&late, place, 2, &String::new)
+        log.states.check_transaction(&late, verification)
     };
-    assert!(matches!(joins(5), Err(BrokerError::InvalidTxnState(_))));
-    assert_eq!(joins(6), Ok(()));
+    assert!(matches!(check(5), Err(ProducerError::TransactionEnded)));
+    assert_eq!(check(6), Ok(()));
     mutant::set(Some(Mutant::LateRecordAccepted));
-    assert_eq!(joins(5), Ok(()), "the mutant accepts the late batch");
+    assert_eq!(check(5), Ok(()), "the mutant accepts the late batch");
     mutant::set(None);
 }
 
@@ -324,52 +315,31 @@ fn rejects_late_batch_after_producer_expired() {
         now_ms: 100 + DAY_MS,
         ..Log::default()
     };
-    let marker = EndTxnMarker {
-        commits: false,
-        coordinator_epoch: 0,
-    };
-    log.states.end(
-        TxnMarker {
-            producer_id: 1,
-            epoch: 1,
-            marker,
-            txn_guard: 5,
-        },
-        0,
-        100,
-    );
+    log.states.end(&commit_marker(1, 1, 5), 0, 100);
     let late = header(1, 0, 0, 1);
     assert_eq!(
         log.check(&late),
         Ok(SequenceCheck::New),
         "the producer has expired"
     );
-    let joins = |requested_ms| {
-        let place = TxnVerification {
+    let check = |requested_ms| {
+        let verification = TxnVerification {
             txn_guard: 5,
             requested_ms,
             begins_at_zero: true,
         };
-        log.states.check_transaction(&late, place, 1, &String::new)
+        log.states.check_transaction(&late, verification)
     };
-    assert!(matches!(joins(99), Err(BrokerError::NotVerified(_))));
-    assert_eq!(joins(101), Ok(()));
+    assert!(matches!(check(99), Err(ProducerError::VerificationExpired)));
+    assert_eq!(check(101), Ok(()));
 }
 
 #[test]
 fn markers_of_unknown_producers_respect_producer_limit() {
     let mut log = Log::default();
     for producer_id in 0..i64::try_from(PRODUCERS_MAX).unwrap() + 100 {
-        let end = TxnMarker {
-            producer_id,
-            epoch: 0,
-            marker: EndTxnMarker {
-                commits: true,
-                coordinator_epoch: 0,
-            },
-            txn_guard: 0,
-        };
-        log.states.end(end, producer_id, producer_id);
+        log.states
+            .end(&commit_marker(producer_id, 0, 0), producer_id, producer_id);
     }
     assert!(log.states.producers.len() <= PRODUCERS_MAX);
 }

@@ -1,0 +1,62 @@
+//! The wait for `acks` of the batches that one request appended on one shard.
+
+use std::task::{Context, Poll, ready};
+
+use futures_util::FutureExt;
+use tailwater_partition::CommitWait;
+use tailwater_shards::poll_began;
+
+use super::ProduceTimes;
+use super::part::ProducePartition;
+use crate::Parts;
+
+/// The partitions of a produce that have yet to commit their batch. Each succeeds, fails or times out separately.
+#[derive(Default)]
+pub(super) struct DelayedProduce {
+    /// Each wait with the index of its partition in the request, in append order.
+    waits: Parts<(usize, CommitWait)>,
+    /// Whether the timings of a WAL batch have been recorded.
+    has_times: bool,
+}
+
+impl DelayedProduce {
+    #[inline]
+    pub(super) fn push(&mut self, index: usize, wait: CommitWait) {
+        self.waits.push((index, wait));
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.waits.is_empty()
+    }
+
+    /// [Starts](CommitWait::start) the wait of the last append, which in the log covers the earlier ones.
+    pub(super) fn start(&mut self) {
+        if let Some((_, wait)) = self.waits.last_mut() {
+            wait.start();
+        }
+    }
+
+    /// Completes when every wait has ended. The result in `parts` of each partition that failed becomes its error.
+    pub(super) fn poll(
+        &mut self,
+        parts: &mut [ProducePartition],
+        times: &mut ProduceTimes,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        // Begin with the last append: it usually commits last, so the task is woken only once.
+        while let Some((index, wait)) = self.waits.last_mut() {
+            if let Err(error) = ready!(wait.poll_unpin(cx)) {
+                parts[*index] = ProducePartition::Done(Err(error.into()));
+            }
+            if !self.has_times
+                && let Some(wal_batch) = wait.wal_batch_times()
+            {
+                times.wal_batch = wal_batch;
+                self.has_times = true;
+            }
+            times.done_ns = times.done_ns.max(poll_began().as_nanos());
+            self.waits.truncate(self.waits.len() - 1);
+        }
+        Poll::Ready(())
+    }
+}

@@ -1,0 +1,175 @@
+//! The leader's appends: client batches, the broker's own batches, and transaction markers.
+//!
+//! An append is synchronous: it assigns offsets and fixes the order. The caller then
+//! [waits](Partition::wait_committed) for the end offset before it acknowledges anything.
+
+use bytes::Bytes;
+use tailwater_record::{BatchHeader, TxnMarker};
+use tailwater_storage::{Durability, StorageError};
+
+use crate::producer_state::SequenceCheck;
+use crate::{ActiveProducer, Partition, PartitionError, TxnVerification};
+
+/// The context of a client's append.
+#[derive(Clone, Copy, Debug)]
+pub struct AppendParams {
+    /// The current time, in Unix ms.
+    pub now_ms: i64,
+    /// The broker's `producer.id.expiration.ms`.
+    pub producer_expiration_ms: i64,
+    /// The coordinator's confirmation, for a transactional batch.
+    pub transaction: Option<TxnVerification>,
+}
+
+/// The position of a batch in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppendedBatch {
+    /// The offset of the batch's first record.
+    pub base_offset: i64,
+    /// The offset after the batch's last record.
+    pub end_offset: i64,
+    /// Whether the batch is a retry that was not appended again. The offsets are then those of the original, which
+    /// may not be committed yet.
+    pub is_duplicate: bool,
+}
+
+impl Partition {
+    /// Appends a client's validated batch, unless it is a duplicate (KIP-98).
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not led here, if the batch does not fit its producer's state, or if
+    /// storage rejects it.
+    #[inline]
+    pub fn append_as_leader(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        params: AppendParams,
+    ) -> Result<AppendedBatch, PartitionError> {
+        self.check_leader()?;
+        let AppendParams {
+            now_ms,
+            producer_expiration_ms,
+            transaction,
+        } = params;
+        if header.has_producer_id() {
+            let mut producers = self.producers();
+            let sequence = producers.check(header, now_ms, producer_expiration_ms)?;
+            if let SequenceCheck::Duplicate {
+                base_offset,
+                last_offset,
+            } = sequence
+            {
+                return Ok(AppendedBatch {
+                    base_offset,
+                    end_offset: last_offset + 1,
+                    is_duplicate: true,
+                });
+            }
+            if let Some(verification) = transaction {
+                producers.check_transaction(header, verification)?;
+            }
+        }
+        let durability = match self.write_caching() {
+            true => Durability::Cached,
+            false => Durability::Durable,
+        };
+        let appended = self
+            .append_to_log(batch, header, durability, now_ms)
+            .inspect_err(|error| {
+                if matches!(error, StorageError::DiskFull) {
+                    self.expect_retry(header);
+                }
+            })?;
+        if header.has_producer_id() {
+            self.producers()
+                .append(header, appended.base_offset, now_ms, producer_expiration_ms);
+        }
+        Ok(appended)
+    }
+
+    /// Records that a batch was rejected with a transient error. If it was its producer's first, no later batch is
+    /// accepted before the retry.
+    pub fn expect_retry(&self, header: &BatchHeader) {
+        self.producers().rejected(header);
+    }
+
+    /// Appends a batch that a coordinator built, without checking sequences. `now_ms` is in Unix ms.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not led here, or if storage rejects the batch.
+    pub fn append_internal(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        now_ms: i64,
+    ) -> Result<AppendedBatch, PartitionError> {
+        self.check_leader()?;
+        let appended = self.append_to_log(batch, header, Durability::Durable, now_ms)?;
+        if header.attributes.is_transactional() {
+            let never_expires = i64::MAX;
+            self.producers()
+                .append(header, appended.base_offset, now_ms, never_expires);
+        }
+        Ok(appended)
+    }
+
+    /// Appends a marker that commits or aborts a producer's transaction. `now_ms` is in Unix ms.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not led here, if the marker's producer or coordinator epoch is stale,
+    /// or if storage rejects it.
+    pub fn append_marker(
+        &self,
+        marker: &TxnMarker,
+        now_ms: i64,
+    ) -> Result<AppendedBatch, PartitionError> {
+        self.check_leader()?;
+        self.producers().check_marker(marker)?;
+        let batch = marker.to_batch(now_ms);
+        let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
+        let appended = self.append_to_log(batch, &header, Durability::Durable, now_ms)?;
+        let aborted = self.producers().end(marker, appended.base_offset, now_ms);
+        if let Some(aborted) = aborted {
+            self.log().record_aborted(aborted);
+        }
+        Ok(appended)
+    }
+
+    /// Returns whether the transaction numbered `txn_guard` may still append here: it has not ended, and its producer
+    /// is not fenced.
+    pub fn accepts_transaction(&self, producer_id: i64, epoch: i16, txn_guard: u64) -> bool {
+        self.producers().may_extend(producer_id, epoch, txn_guard)
+    }
+
+    /// Returns the tracked producers, sorted by ID.
+    pub fn active_producers(&self) -> Vec<ActiveProducer> {
+        self.producers().active()
+    }
+
+    #[inline]
+    fn check_leader(&self) -> Result<(), PartitionError> {
+        self.check_available()?;
+        self.is_leader()
+            .then_some(())
+            .ok_or(PartitionError::WrongRole)
+    }
+
+    #[inline]
+    fn append_to_log(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        durability: Durability,
+        now_ms: i64,
+    ) -> Result<AppendedBatch, StorageError> {
+        let bytes = batch.len();
+        let appended = self.log().append(batch, header, durability, now_ms)?;
+        self.record_append(appended.end_offset(), bytes);
+        Ok(AppendedBatch {
+            base_offset: appended.base_offset,
+            end_offset: appended.end_offset(),
+            is_duplicate: false,
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! Waiting until a partition has committed an offset: the only way to obtain an acknowledgement.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
+use tailwater_storage::{WalBatchTimes, WalWait};
+
+use crate::acks::{Acks, DurabilityLevel};
+use crate::followers::WaiterId;
+use crate::{Partition, PartitionError};
+
+impl Partition {
+    /// Waits until the records below `end_offset` satisfy `acks`: first in the local log, then on the in-sync
+    /// followers. Each partition commits independently of the others.
+    ///
+    /// # Errors
+    /// The wait fails if the broker shuts down or its [deadline](CommitWait::with_deadline) passes. While it waits for
+    /// followers, it also fails if the partition is deleted or this replica stops leading. After any failure the
+    /// records may still be committed.
+    #[inline]
+    pub fn wait_committed(self: &Rc<Self>, end_offset: i64, acks: Acks) -> CommitWait {
+        let acks = mutant::mutate(Mutant::AckOneBeforeWrite, acks, |acks| match acks {
+            Acks::Leader => Acks::None,
+            other => other,
+        });
+        CommitWait {
+            partition: Rc::clone(self),
+            end_offset,
+            acks,
+            resignations: self.resignations(),
+            log_wait: None,
+            follower_wait: None,
+            deadline: None,
+            timer: None,
+        }
+    }
+}
+
+/// The future of [`Partition::wait_committed`].
+#[must_use = "futures do nothing unless awaited"]
+pub struct CommitWait {
+    partition: Rc<Partition>,
+    end_offset: i64,
+    acks: Acks,
+    /// The partition's resignation count when the wait began. Once it changes, `end_offset` may be reused for another
+    /// leader's records.
+    resignations: u32,
+    /// The latest wait for the local log.
+    log_wait: Option<(DurabilityLevel, WalWait)>,
+    /// Set once this wait has registered with the partition's followers.
+    follower_wait: Option<WaiterId>,
+    deadline: Option<Instant>,
+    /// Boxed, because most waits end before they need a timer.
+    timer: Option<Box<Sleep>>,
+}
+
+impl CommitWait {
+    /// Makes the wait fail with [`PartitionError::TimedOut`] at `deadline`.
+    #[inline]
+    pub fn with_deadline(mut self, deadline: Instant) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// Tells the log now what this wait needs, for a caller whose first poll may come late. Otherwise the log does not
+    /// know until then that it should stage a write, or fsync write-cached data.
+    #[inline]
+    pub fn start(&mut self) {
+        // The next poll finds the result again.
+        let _ = self.poll_log(&mut Context::from_waker(Waker::noop()));
+    }
+
+    /// Returns the timings of the WAL batch that was awaited, or `None` if the log already had the records.
+    #[inline]
+    pub fn wal_batch_times(&self) -> Option<WalBatchTimes> {
+        self.log_wait.as_ref().map(|(_, wait)| wait.batch_times())
+    }
+
+    /// Polls the local log. The required level is computed on every poll, because `write.caching` can change.
+    fn poll_log(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PartitionError>> {
+        let log = self.partition.log();
+        let level = self.acks.local_level(self.partition.write_caching());
+        let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) else {
+            return Poll::Ready(Ok(()));
+        };
+        let wait = match &mut self.log_wait {
+            Some((awaited, wait)) if *awaited == level => wait,
+            other => &mut other.insert((level, level.wait(log, self.end_offset))).1,
+        };
+        Pin::new(wait).poll(cx).map_err(PartitionError::from)
+    }
+
+    fn poll_followers(&mut self, cx: &Context<'_>) -> Poll<Result<(), PartitionError>> {
+        if !self.acks.needs_followers() || self.partition.is_replicated(self.end_offset) {
+            return Poll::Ready(Ok(()));
+        }
+        self.partition.check_available()?;
+        let id =
+            self.partition
+                .register_commit_waiter(self.end_offset, self.follower_wait, cx.waker());
+        self.follower_wait = Some(id);
+        Poll::Pending
+    }
+
+    /// Polls the deadline. A timer is only started if the deadline is within `horizon` of now, or if there is no
+    /// horizon.
+    fn poll_deadline(
+        &mut self,
+        cx: &mut Context<'_>,
+        horizon: Option<Duration>,
+    ) -> Poll<PartitionError> {
+        let is_near =
+            |deadline: &Instant| horizon.is_none_or(|horizon| *deadline <= poll_began() + horizon);
+        let Some(deadline) = self.deadline.filter(is_near) else {
+            return Poll::Pending;
+        };
+        let timer = self
+            .timer
+            .get_or_insert_with(|| Box::new(sleep_until(deadline)));
+        Pin::new(&mut **timer)
+            .poll(cx)
+            .map(|()| PartitionError::TimedOut)
+    }
+}
+
+impl Future for CommitWait {
+    type Output = Result<(), PartitionError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if self.resignations != self.partition.resignations() {
+            return Poll::Ready(Err(PartitionError::WrongRole));
+        }
+        if self.poll_log(cx)?.is_pending() {
+            // The WAL wakes its waiters periodically, which saves a timer per request.
+            return self
+                .poll_deadline(cx, Some(2 * WalWait::WAKE_INTERVAL))
+                .map(Err);
+        }
+        if self.poll_followers(cx)?.is_pending() {
+            return self.poll_deadline(cx, None).map(Err);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for CommitWait {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(id) = self.follower_wait {
+            self.partition.unregister_commit_waiter(self.end_offset, id);
+        }
+    }
+}

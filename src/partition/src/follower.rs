@@ -1,0 +1,215 @@
+//! A follower's operations: appending the leader's batches unchanged, truncating on divergence, and taking over. The
+//! leader is the source cluster of a shadow topic.
+
+use bytes::Bytes;
+use tailwater_metadata::{Handover, PRODUCER_IDS_PER_GENERATION};
+use tailwater_record::{BatchHeader, batches};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{wall_clock_ms, yield_now};
+use tailwater_storage::BatchSummary;
+
+use crate::producer_state::ProducerStates;
+use crate::{Partition, PartitionError};
+
+/// Bytes read between yields when rebuilding producer state.
+const REPLAY_STEP_BYTES: usize = 256 << 10;
+
+/// The truncation that a follower needs to match its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Truncation {
+    /// Keeps the batches that lie entirely below this offset.
+    TruncateTo(i64),
+    /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of the leader epoch
+    /// that the leader returned.
+    StepTo(i64),
+    /// Deletes all records and restarts the log at this offset.
+    RestartAt(i64),
+}
+
+impl Partition {
+    /// Returns the leader epoch of the last batch, or `None` if there has been none.
+    pub fn last_epoch(&self) -> Option<i32> {
+        self.log().last_epoch()
+    }
+
+    /// Returns a lower bound on the time of the last append, in Unix ms.
+    pub fn last_append_ms(&self) -> Option<i64> {
+        self.log().appended_ms()
+    }
+
+    /// Appends a batch of the leader unchanged. `producer_expiration_ms` is `producer.id.expiration.ms`.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not a follower, if the batch's leader epoch is not in the local metadata
+    /// yet, or if storage rejects the batch.
+    pub fn append_as_follower(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        producer_expiration_ms: i64,
+    ) -> Result<(), PartitionError> {
+        self.check_follower()?;
+        let (got, current) = (header.partition_leader_epoch, self.leader_epoch());
+        if got > current {
+            return Err(PartitionError::UnknownLeaderEpoch { got, current });
+        }
+        let summary = BatchSummary::of(header, &batch);
+        self.log().append_as_follower(batch, header)?;
+        let aborted = summary.and_then(|batch| {
+            self.producers()
+                .copy(&batch, wall_clock_ms(), producer_expiration_ms)
+        });
+        if let Some(aborted) = aborted {
+            self.log().record_aborted(aborted);
+        }
+        self.record_append(header.next_offset(), header.total_bytes());
+        Ok(())
+    }
+
+    /// Advances the log start offset to the leader's, but not beyond the log end offset.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not a follower.
+    pub fn follow_log_start(&self, leader_log_start: i64) -> Result<(), PartitionError> {
+        self.check_follower()?;
+        let offset = leader_log_start.clamp(0, self.log_end());
+        Ok(self.log().advance_log_start(offset)?)
+    }
+
+    /// Returns the truncation needed to match the leader, in whose log leader epoch `epoch` ends at offset `end`
+    /// (KIP-279).
+    pub fn truncation_for(&self, epoch: i32, end: i64, leader_compacts: bool) -> Truncation {
+        let (log, log_end) = (self.log(), self.log_end());
+        let (local_epoch, local_end) = log.epoch_end(epoch, log_end).unwrap_or((epoch, log_end));
+        let offset = local_end.min(end);
+        // The records being truncated may have superseded older records, which compaction (here or on the leader) may
+        // then have removed. The whole log must therefore be fetched again.
+        if offset < log.cleaned_end() || (offset < log_end && leader_compacts) {
+            Truncation::RestartAt(offset.min(self.log_start()))
+        } else if local_epoch < epoch {
+            Truncation::StepTo(offset)
+        } else {
+            Truncation::TruncateTo(offset)
+        }
+    }
+
+    /// Durably truncates the log, and awaits `announce` before serving reads again, so that consumers see the new
+    /// leader epoch and validate their position (KIP-320). Not cancellation safe.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not a follower. If the disk is full or the log is corrupt, the records
+    /// stay unchanged.
+    pub async fn truncate<E: From<PartitionError>>(
+        &self,
+        truncation: Truncation,
+        announce: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        self.check_follower()?;
+        self.begin_truncation();
+        let result = match self.truncate_log(truncation).await {
+            Ok(()) => announce.await,
+            Err(error) => Err(error.into()),
+        };
+        self.end_truncation();
+        result
+    }
+
+    /// Takes over a former shadow partition in leader epoch `epoch`. `source_epoch` is the last epoch that was mirrored.
+    /// The caller makes the changes durable with a checkpoint. Repeating an interrupted call completes it.
+    ///
+    /// # Errors
+    /// Fails if the partition is not led here, or if storage rejects the new epoch or an abort marker.
+    pub fn take_over_from_source(
+        &self,
+        source_epoch: i32,
+        epoch: i32,
+    ) -> Result<Handover, PartitionError> {
+        let (log, end) = (self.log(), self.log_end());
+        if log.health().is_err() {
+            // An offline partition serves no requests anyway, and must not block the promotion of the others.
+            return Ok(Handover {
+                offset: end,
+                aborted: 0,
+            });
+        }
+        // The caller's checkpoint covers this wait.
+        drop(log.begin_epoch(epoch)?);
+        self.invalidate_tail_snapshot();
+        let offset = log
+            .epoch_end(source_epoch, end)
+            .map_or(end, |(_, offset)| offset);
+        // Abort open transactions: their coordinator is in the source cluster and will never write markers here.
+        let aborts = self.producers().aborts();
+        for abort in &aborts {
+            self.append_marker(abort, wall_clock_ms())?;
+        }
+        // If the source cluster is also Tailwater, it allocates the same producer IDs as this broker. Drop those
+        // producers' state, or a new producer's batch could be mistaken for a duplicate.
+        self.producers()
+            .forget_ids_from(PRODUCER_IDS_PER_GENERATION);
+        Ok(Handover {
+            offset,
+            // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
+            aborted: i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX),
+        })
+    }
+
+    fn check_follower(&self) -> Result<(), PartitionError> {
+        self.check_available()?;
+        match self.is_leader() {
+            true => Err(PartitionError::WrongRole),
+            false => Ok(()),
+        }
+    }
+
+    async fn truncate_log(&self, truncation: Truncation) -> Result<(), PartitionError> {
+        match truncation {
+            Truncation::TruncateTo(offset) | Truncation::StepTo(offset) => {
+                let producers = self.producers_below(offset).await?;
+                self.log()
+                    .truncate_to(offset, |end| self.on_truncated(producers, end))
+                    .await?
+            }
+            Truncation::RestartAt(offset) => {
+                self.log()
+                    .restart_at(offset, |end| {
+                        self.on_truncated(ProducerStates::default(), end)
+                    })
+                    .await?
+            }
+        };
+        Ok(())
+    }
+
+    /// Rebuilds producer state from the last batches below `offset`, including every transaction open at that offset.
+    async fn producers_below(&self, offset: i64) -> Result<ProducerStates, PartitionError> {
+        let mut producers = ProducerStates::default();
+        if mutant::is(Mutant::ProducerStateNotTruncated) {
+            return Ok(producers);
+        }
+        let mut at = self.log().replay_from(offset);
+        while at < offset {
+            let read = self.log().read(at, offset, REPLAY_STEP_BYTES, true).await?;
+            if read.next == at {
+                break;
+            }
+            let bytes = read.slices.concat();
+            for batch in batches(&bytes).flatten() {
+                if let Some(batch) = BatchSummary::of(&batch.header, &bytes[batch.range]) {
+                    producers.copy(&batch, wall_clock_ms(), i64::MAX);
+                }
+            }
+            at = read.next;
+            yield_now().await;
+        }
+        Ok(producers)
+    }
+
+    fn on_truncated(&self, mut producers: ProducerStates, end: i64) {
+        let before = std::mem::take(&mut *self.producers());
+        if end > self.log_start() {
+            producers.take_idle(before, end, wall_clock_ms());
+        }
+        self.reset_to(end, producers);
+    }
+}

@@ -1,0 +1,63 @@
+//! A partition replica on the shard that owns it: its log, role, high watermark and producer state.
+//!
+//! The [`Partition`] decides what is committed. Its log is private, so produce requests, coordinators and the shadow
+//! all append through it, and then [wait](Partition::wait_committed) for an offset. Nothing here knows about requests,
+//! connections, other partitions or other shards.
+//!
+//! | To | Call |
+//! |---|---|
+//! | append as the leader | [`Partition::append_as_leader`], [`Partition::append_internal`], [`Partition::append_marker`] |
+//! | wait for an acknowledgement | [`Partition::wait_committed`] |
+//! | read | [`Partition::validate_fetch`], then [`Partition::try_read`] or [`Partition::read`] |
+//! | look up or delete by offset | [`Partition::list_offset`], [`Partition::epoch_end`], [`Partition::delete_records`] |
+//! | copy another log | [`Partition::append_as_follower`], [`Partition::truncate`] |
+//!
+//! ```
+//! use std::rc::Rc;
+//!
+//! use bytes::Bytes;
+//! use tailwater_partition::{Acks, Partition, PartitionError};
+//! use tailwater_record::BatchHeader;
+//!
+//! /// Appends a batch, and returns its first offset once it is committed.
+//! async fn write(partition: &Rc<Partition>, batch: Bytes) -> Result<i64, PartitionError> {
+//!     let header = BatchHeader::parse(&batch).expect("a valid batch");
+//!     let appended = partition.append_internal(batch, &header, header.max_timestamp)?;
+//!     partition.wait_committed(appended.end_offset, Acks::Durable).await?;
+//!     Ok(appended.base_offset)
+//! }
+//! ```
+//!
+//! # Invariants
+//!
+//! - Log start offset <= last stable offset <= high watermark <= log end offset. Only truncation lowers the high
+//!   watermark.
+//! - Consumers never see a record that acks=all would not acknowledge.
+
+mod acks;
+mod append;
+mod commit_wait;
+mod error;
+mod follower;
+mod followers;
+mod log_config;
+mod offsets;
+mod partition;
+mod producer_state;
+mod read;
+mod table;
+mod tail_snapshot;
+mod watchers;
+
+pub use acks::Acks;
+pub use append::{AppendParams, AppendedBatch};
+pub use commit_wait::CommitWait;
+pub use error::{PartitionError, ProducerError};
+pub use follower::Truncation;
+pub use log_config::log_config;
+pub use offsets::{EpochEnd, OffsetFound, OffsetSpec};
+pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats, Role};
+pub use producer_state::{ActiveProducer, TxnVerification};
+pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
+pub use table::PartitionTable;
+pub use tail_snapshot::{TailRead, TailSnapshotCell};

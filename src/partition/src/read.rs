@@ -1,0 +1,230 @@
+//! Reads: consumers' fetches, and the snapshot and log replay with which a coordinator loads its state.
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_storage::{
+    AbortedTransaction, Read, ReadError, SnapshotReader, SnapshotWriter, Timeline,
+};
+
+use crate::{EpochEnd, Partition, PartitionError};
+
+/// A consumer's isolation level (KIP-98).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolation {
+    /// Reads up to the high watermark.
+    ReadUncommitted,
+    /// Reads up to the last stable offset.
+    ReadCommitted,
+}
+
+/// Where a fetch wants to read, and what it believes about the log.
+#[derive(Clone, Copy, Debug)]
+pub struct FetchPosition {
+    /// The first offset to read.
+    pub offset: i64,
+    /// The leader epoch that the caller knows, or -1 for none (KIP-320).
+    pub current_leader_epoch: i32,
+    /// The epoch of the caller's last fetched record, which enables the divergence check, or -1 for none (KIP-595).
+    pub last_fetched_epoch: i32,
+}
+
+/// What a valid fetch finds at its position.
+#[derive(Debug)]
+pub enum FetchStart {
+    /// Records that the caller may see.
+    Records(ReadRange),
+    /// Nothing yet.
+    CaughtUp,
+    /// The caller's log diverges from this one after the given epoch and offset.
+    Diverging(EpochEnd),
+}
+
+/// A non-empty range of offsets that a fetch may read. Only [`Partition::validate_fetch`] creates one.
+#[derive(Debug)]
+pub struct ReadRange {
+    from: i64,
+    upto: i64,
+    isolation: Isolation,
+    /// The log's truncation count when the range was validated, to detect a later truncation.
+    timeline: Timeline,
+}
+
+/// The result of reading a [`ReadRange`].
+#[derive(Debug)]
+pub struct Records {
+    /// Whole batches. It is empty if not even one fit.
+    pub read: Read,
+    /// The aborted transactions in those batches; empty unless the isolation level is `read_committed`.
+    pub aborted: Vec<AbortedTransaction>,
+    /// Whether the range has more records.
+    pub has_more: bool,
+}
+
+/// The offsets that a fetch response reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartitionOffsets {
+    /// The log start offset.
+    pub log_start: i64,
+    /// The last stable offset.
+    pub last_stable_offset: i64,
+    /// The high watermark.
+    pub high_watermark: i64,
+}
+
+impl Partition {
+    /// Returns the offsets that a fetch response reports.
+    #[inline]
+    pub fn offsets(&self) -> PartitionOffsets {
+        PartitionOffsets {
+            log_start: self.log_start(),
+            last_stable_offset: self.last_stable_offset().0,
+            high_watermark: self.high_watermark().0,
+        }
+    }
+
+    /// Checks a fetch's epochs and offset, and determines what it may read.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable, the leader epoch differs, or the offset is outside the log.
+    pub fn validate_fetch(
+        &self,
+        position: FetchPosition,
+        isolation: Isolation,
+    ) -> Result<FetchStart, PartitionError> {
+        self.check_available()?;
+        self.check_epoch(position.current_leader_epoch)?;
+        let (offset, log_start, end) = (position.offset, self.log_start(), self.log_end());
+        let out_of_range = || PartitionError::OffsetOutOfRange {
+            offset,
+            log_start,
+            end,
+        };
+        if position.last_fetched_epoch >= 0 {
+            let epoch_end = self.log().epoch_end(position.last_fetched_epoch, end);
+            let (leader_epoch, end_offset) = epoch_end.ok_or_else(out_of_range)?;
+            if leader_epoch < position.last_fetched_epoch || end_offset < offset {
+                return Ok(FetchStart::Diverging(EpochEnd {
+                    leader_epoch,
+                    end_offset,
+                }));
+            }
+        }
+        if !(log_start..=end).contains(&offset) {
+            return Err(out_of_range());
+        }
+        let upto = self.visible_end(isolation);
+        if offset >= upto {
+            return Ok(FetchStart::CaughtUp);
+        }
+        Ok(FetchStart::Records(ReadRange {
+            from: offset,
+            upto,
+            isolation,
+            timeline: self.log().timeline(),
+        }))
+    }
+
+    /// Like [`Self::read`], but returns `None` if the read needs the disk.
+    #[inline]
+    pub fn try_read(
+        &self,
+        range: &ReadRange,
+        bytes_max: usize,
+        at_least_one_batch: bool,
+    ) -> Option<Result<Records, PartitionError>> {
+        let log = self.log();
+        let read = match log.try_read(range.from, range.upto, bytes_max, at_least_one_batch) {
+            Some(read) => read,
+            None if bytes_max == 0 && !at_least_one_batch => Ok(Read::default()),
+            None => return None,
+        };
+        let aborted = match &read {
+            Ok(read) if range.isolation == Isolation::ReadCommitted => {
+                log.try_aborted(range.from, read.next)?
+            }
+            _ => Vec::new(),
+        };
+        Some(self.finish_read(range, read.map(|read| (read, aborted))))
+    }
+
+    /// Reads whole batches from the start of `range`, at most `bytes_max` bytes. With `at_least_one_batch`, the first
+    /// batch is returned regardless of its size (KIP-74).
+    ///
+    /// # Errors
+    /// Fails if the records were deleted or truncated since the range was validated, or if they are corrupt.
+    pub async fn read(
+        &self,
+        range: &ReadRange,
+        bytes_max: usize,
+        at_least_one_batch: bool,
+    ) -> Result<Records, PartitionError> {
+        let (log, from, upto) = (self.log(), range.from, range.upto);
+        let result = match range.isolation {
+            Isolation::ReadCommitted => {
+                log.read_committed(from, upto, bytes_max, at_least_one_batch)
+                    .await
+            }
+            Isolation::ReadUncommitted => {
+                let read = log.read(from, upto, bytes_max, at_least_one_batch).await;
+                read.map(|read| (read, Vec::new()))
+            }
+        };
+        self.finish_read(range, result)
+    }
+
+    #[inline]
+    fn finish_read(
+        &self,
+        range: &ReadRange,
+        result: Result<(Read, Vec<AbortedTransaction>), ReadError>,
+    ) -> Result<Records, PartitionError> {
+        self.log().check_timeline(range.timeline)?;
+        let (read, aborted) = result?;
+        self.record_read(read.bytes);
+        Ok(Records {
+            has_more: read.next.max(range.from) < range.upto,
+            read,
+            aborted,
+        })
+    }
+
+    /// Returns the end offset that is visible at an isolation level.
+    pub(crate) fn visible_end(&self, isolation: Isolation) -> i64 {
+        match isolation {
+            Isolation::ReadUncommitted if mutant::is(Mutant::FetchPassesHighWatermark) => {
+                self.log_end()
+            }
+            Isolation::ReadUncommitted => self.high_watermark().0,
+            Isolation::ReadCommitted => self.last_stable_offset().0,
+        }
+    }
+
+    /// Reads the batches from `from` up to `upto` for a coordinator's replay: about `bytes_max` bytes, but at least one
+    /// batch. The caller must have [waited](Self::wait_committed) for `upto`.
+    ///
+    /// # Errors
+    /// Fails if the records were deleted or are corrupt.
+    pub async fn replay(
+        &self,
+        from: i64,
+        upto: i64,
+        bytes_max: usize,
+    ) -> Result<Read, PartitionError> {
+        Ok(self.log().read(from, upto, bytes_max, true).await?)
+    }
+
+    /// Opens the coordinator snapshot, or returns `None` if there is none that matches the log.
+    pub async fn open_snapshot(&self) -> Option<SnapshotReader> {
+        self.log().open_snapshot().await
+    }
+
+    /// Starts a new coordinator snapshot. Records of open transactions are not part of a snapshot, so a load replays
+    /// the log from the first of them.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, on an I/O error, or during shutdown.
+    pub async fn begin_snapshot(&self) -> Result<SnapshotWriter, PartitionError> {
+        let first_open = self.producers().first_open();
+        let replay_from = first_open.unwrap_or_else(|| self.log_end());
+        Ok(self.log().begin_snapshot(replay_from).await?)
+    }
+}

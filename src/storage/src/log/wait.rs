@@ -1,0 +1,59 @@
+//! Waiting for a log's appends to be written or durable. Callers name offsets; only this crate knows WAL batches.
+
+use super::Log;
+use crate::wal::{WalSeq, WalWait};
+
+impl Log {
+    /// Waits until the records below `end_offset` survive a process crash, as acks=1 requires.
+    ///
+    /// # Errors
+    /// The wait fails only if the shard shuts down.
+    ///
+    /// # Panics
+    /// Panics if `end_offset` is above the log end offset.
+    pub fn wait_written(&self, end_offset: i64) -> WalWait {
+        match self.shared() {
+            Ok(shared) => shared.wal.written(self.wal_seq_below(end_offset)),
+            Err(_) => WalWait::stopped(),
+        }
+    }
+
+    /// Waits until the records below `end_offset` survive a power loss. This call, not the first poll, requests the
+    /// fsync of write-cached data.
+    ///
+    /// # Errors
+    /// The wait fails only if the shard shuts down.
+    ///
+    /// # Panics
+    /// Panics if `end_offset` is above the log end offset.
+    pub fn wait_durable(&self, end_offset: i64) -> WalWait {
+        match self.shared() {
+            Ok(shared) => shared.wal.durable(self.wal_seq_below(end_offset)),
+            Err(_) => WalWait::stopped(),
+        }
+    }
+
+    /// Waits until the log start offset is durably at least `offset`, after [`Log::advance_log_start`]. A full disk
+    /// does not block this wait.
+    ///
+    /// # Errors
+    /// The wait fails only if the shard shuts down.
+    pub fn wait_log_start_durable(&self, offset: i64) -> WalWait {
+        match self.shared() {
+            Ok(shared) => {
+                let wal_seq = self.wal_seq_of_log_start(offset);
+                shared.wal.durable(wal_seq.unwrap_or(WalSeq::NONE))
+            }
+            Err(_) => WalWait::stopped(),
+        }
+    }
+
+    /// Returns the WAL batch that completes the records below `end_offset`.
+    fn wal_seq_below(&self, end_offset: i64) -> WalSeq {
+        assert!(
+            end_offset <= self.log_end_offset().0,
+            "cannot wait for records that were not appended"
+        );
+        self.wal_seq_of(end_offset - 1).unwrap_or(WalSeq::NONE)
+    }
+}
