@@ -203,7 +203,8 @@ impl Broker {
     }
 
     /// Returns the shard that owns a partition of `topic`.
-    pub fn owner(&self, topic: &Topic, partition: i32) -> ShardId {
+    #[cfg(test)]
+    pub(crate) fn owner(&self, topic: &Topic, partition: i32) -> ShardId {
         self.inner.owner(TopicPartition::new(topic.id, partition))
     }
 

@@ -71,14 +71,14 @@ impl Origin {
     /// Returns a partition's leader epoch in generation (process run) `now`: the source cluster's leader epoch, plus
     /// one for a promotion and one for each restart after it.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {
-        let own = match self.phase {
+        let local_epochs = match self.phase {
             Phase::Following => 0,
             Phase::Promoting { generation } | Phase::Promoted { generation, .. } => {
                 now.saturating_sub(generation) + 1
             }
         };
         self.epoch(partition)
-            .saturating_add(i32::try_from(own).unwrap_or(i32::MAX))
+            .saturating_add(i32::try_from(local_epochs).unwrap_or(i32::MAX))
     }
 
     pub(super) fn encode(&self, out: &mut Encoder) {

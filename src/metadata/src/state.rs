@@ -168,9 +168,9 @@ impl MetadataState {
 
     fn set_origin(&mut self, id: Uuid, origin: Arc<Origin>) {
         if let Some(topic) = self.image.topic_by_id(id) {
-            let copied = i32::try_from(origin.epochs.len()).expect("partition count fits in i32");
+            let mirrored = i32::try_from(origin.epochs.len()).expect("partition count fits in i32");
             self.image.insert(Topic {
-                partitions: topic.partitions.max(copied),
+                partitions: topic.partitions.max(mirrored),
                 origin: Some(origin),
                 ..Topic::clone(topic)
             });

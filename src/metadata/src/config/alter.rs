@@ -253,8 +253,8 @@ fn merged_list(
         let mut present: BTreeSet<&str> = words.iter().copied().collect();
         words.extend(changes.filter(|word| present.insert(word)));
     } else {
-        let gone: BTreeSet<&str> = changes.collect();
-        words.retain(|word| !gone.contains(word));
+        let removed: BTreeSet<&str> = changes.collect();
+        words.retain(|word| !removed.contains(word));
     }
     Ok(words.join(","))
 }

@@ -26,7 +26,7 @@ impl Controller {
         let mut records = Vec::new();
         let partitions: usize = unique
             .iter()
-            .map(|(topic, _)| self.wanted_partitions(topic))
+            .map(|(topic, _)| self.requested_partitions(topic))
             .sum();
         if partitions > REQUEST_PARTITIONS_MAX {
             let names = unique.iter().map(|(topic, _)| topic.name.clone());
@@ -36,9 +36,9 @@ impl Controller {
                 records,
             };
         }
-        let taken = self.collision_keys(&unique);
+        let existing = self.collision_keys(&unique);
         for (topic, id) in unique {
-            let outcome = self.create_topic(topic, *id, &taken, validate_only);
+            let outcome = self.create_topic(topic, *id, &existing, validate_only);
             let outcome = outcome.map(|(created, record)| {
                 records.extend(record);
                 created
@@ -55,10 +55,10 @@ impl Controller {
         &mut self,
         topic: &CreateTopic,
         mut id: Uuid,
-        taken: &BTreeMap<String, String>,
+        existing: &BTreeMap<String, String>,
         validate_only: bool,
     ) -> Result<(CreatedTopic, Option<MetadataRecord>), MetadataError> {
-        self.check_name(&topic.name, taken)?;
+        self.check_name(&topic.name, existing)?;
         let overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         let partitions = self.check_layout(topic)?;
         self.check_partition_limits(partitions, partitions)?;
@@ -92,7 +92,7 @@ impl Controller {
     fn check_name(
         &self,
         name: &str,
-        taken: &BTreeMap<String, String>,
+        existing: &BTreeMap<String, String>,
     ) -> Result<(), MetadataError> {
         if self.state.image().topic(name).is_some() {
             return Err(MetadataError::TopicAlreadyExists(name.to_owned()));
@@ -103,7 +103,7 @@ impl Controller {
                 "Creation of internal topic __cluster_metadata is prohibited.".to_owned(),
             ));
         }
-        match taken.get(&collision_key(name)) {
+        match existing.get(&collision_key(name)) {
             Some(other) if can_collide(name) => Err(MetadataError::InvalidTopic(format!(
                 "Topic '{name}' collides with existing topic: {other}"
             ))),
@@ -136,11 +136,11 @@ impl Controller {
             }
         }
         match topic.num_partitions {
-            -1 => Ok(self.wanted_partitions(topic)),
+            -1 => Ok(self.requested_partitions(topic)),
             count if count < 1 => Err(MetadataError::InvalidPartitions(
                 "Number of partitions was set to an invalid non-positive value.".to_owned(),
             )),
-            _ => Ok(self.wanted_partitions(topic)),
+            _ => Ok(self.requested_partitions(topic)),
         }
     }
 
@@ -178,7 +178,7 @@ impl Controller {
         Ok(seen.len())
     }
 
-    fn wanted_partitions(&self, topic: &CreateTopic) -> usize {
+    fn requested_partitions(&self, topic: &CreateTopic) -> usize {
         if !topic.assignments.is_empty() {
             return topic.assignments.len();
         }

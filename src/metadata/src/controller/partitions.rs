@@ -19,9 +19,9 @@ impl Controller {
         let (unique, duplicates) = split_duplicates(topics, |topic| &topic.name);
         let mut outcomes = reject_duplicates(duplicates, "Duplicate topic name.");
         let mut records = Vec::new();
-        let mut added_in_all = 0;
+        let mut total_added = 0;
         for topic in unique {
-            let outcome = self.check_increase(topic, &mut added_in_all).map(|record| {
+            let outcome = self.check_increase(topic, &mut total_added).map(|record| {
                 if !validate_only {
                     self.apply(&record);
                     records.push(record);
@@ -37,10 +37,10 @@ impl Controller {
 
     fn check_increase(
         &self,
-        wanted: &CreatePartitions,
-        added_in_all: &mut usize,
+        request: &CreatePartitions,
+        total_added: &mut usize,
     ) -> Result<MetadataRecord, MetadataError> {
-        let Some(topic) = self.state.image().topic(&wanted.name) else {
+        let Some(topic) = self.state.image().topic(&request.name) else {
             return Err(MetadataError::UnknownTopicOrPartition);
         };
         if topic.is_internal() {
@@ -48,24 +48,25 @@ impl Controller {
             // groups and offsets unreachable.
             return Err(MetadataError::InvalidPartitions(format!(
                 "The number of partitions of {} cannot change.",
-                wanted.name
+                request.name
             )));
         }
         topic.check_writable()?;
-        let has = topic.partitions;
-        if wanted.count == has {
+        let current = topic.partitions;
+        if request.count == current {
             return Err(MetadataError::InvalidPartitions(format!(
-                "Topic already has {has} partition(s)."
+                "Topic already has {current} partition(s)."
             )));
         }
-        if wanted.count < has {
+        if request.count < current {
             return Err(MetadataError::InvalidPartitions(format!(
-                "The topic {} currently has {has} partition(s); {} would not be an increase.",
-                wanted.name, wanted.count
+                "The topic {} currently has {current} partition(s); {} would not be an increase.",
+                request.name, request.count
             )));
         }
-        let added = usize::try_from(wanted.count - has).expect("new partition count is larger");
-        if let Some(assignments) = &wanted.assignments {
+        let added =
+            usize::try_from(request.count - current).expect("new partition count is larger");
+        if let Some(assignments) = &request.assignments {
             if assignments.len() != added {
                 return Err(MetadataError::InvalidReplicaAssignment(format!(
                     "Attempted to add {added} additional partition(s), but only {} assignment(s) were specified.",
@@ -76,14 +77,14 @@ impl Controller {
                 self.check_assignment(brokers, Some(1))?;
             }
         }
-        if *added_in_all + added > REQUEST_PARTITIONS_MAX {
+        if *total_added + added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
-        self.check_partition_limits(usize::try_from(wanted.count).expect("positive"), added)?;
-        *added_in_all += added;
+        self.check_partition_limits(usize::try_from(request.count).expect("positive"), added)?;
+        *total_added += added;
         Ok(MetadataRecord::SetPartitions {
             id: topic.id,
-            partitions: wanted.count,
+            partitions: request.count,
         })
     }
 }

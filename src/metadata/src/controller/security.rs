@@ -133,18 +133,18 @@ impl Controller {
             return Err(too_many());
         }
         let mut matches_left = acls.len() + REPEATED_MATCHES_MAX;
-        let mut picked = Vec::with_capacity(filters.len());
+        let mut matches_by_filter = Vec::with_capacity(filters.len());
         for filter in filters {
             let matches = acls.matching(filter);
             matches_left = matches_left
                 .checked_sub(matches.len())
                 .ok_or_else(too_many)?;
-            picked.push(matches);
+            matches_by_filter.push(matches);
         }
-        let removed: BTreeSet<&Acl> = picked.iter().flatten().collect();
+        let removed: BTreeSet<&Acl> = matches_by_filter.iter().flatten().collect();
         let batches = acl_batches(removed.into_iter().cloned());
         changes.extend(batches.into_iter().map(SecurityRecord::RemoveAcls));
-        Ok(picked)
+        Ok(matches_by_filter)
     }
 
     pub(super) fn create_acls(
@@ -219,20 +219,20 @@ impl Controller {
         decided.into_iter().map(outcome).collect()
     }
 
-    fn upsertion(&self, wanted: &Upsertion) -> SecurityResult<SecurityRecord> {
-        let mechanism = check_user(&wanted.user, wanted.mechanism)?;
+    fn upsertion(&self, upsertion: &Upsertion) -> SecurityResult<SecurityRecord> {
+        let mechanism = check_user(&upsertion.user, upsertion.mechanism)?;
         let reject = |message| Err(SecurityError::UnacceptableCredential(message));
-        match wanted.iterations {
+        match upsertion.iterations {
             ..ITERATIONS_MIN => return reject("Too few iterations"),
             ITERATIONS_MIN..=ITERATIONS_MAX => {}
             _ => return reject("Too many iterations"),
         }
-        if wanted.salt.len().max(wanted.salted.len()) > SALTED_BYTES_MAX {
+        if upsertion.salt.len().max(upsertion.salted.len()) > SALTED_BYTES_MAX {
             return reject("Salt or salted password is too long");
         }
-        let key = (Arc::clone(&wanted.user), mechanism);
+        let key = (Arc::clone(&upsertion.user), mechanism);
         let is_new = !self.security().credentials.contains_key(&key);
-        if is_new && wanted.user.len() > limits::NAME_BYTES_MAX {
+        if is_new && upsertion.user.len() > limits::NAME_BYTES_MAX {
             return reject("Username is too long");
         }
         let Upsertion {
@@ -240,7 +240,7 @@ impl Controller {
             salted,
             iterations,
             ..
-        } = wanted;
+        } = upsertion;
         let credential = Credential::from_salted(mechanism, salt, salted, *iterations);
         Ok(SecurityRecord::SetCredential(
             key.0,

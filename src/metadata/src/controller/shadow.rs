@@ -70,9 +70,9 @@ impl Controller {
             overrides,
         } = source;
         check_topic_name(&name)?;
-        let taken = || MetadataError::TopicAlreadyExists(name.to_string());
+        let already_exists = || MetadataError::TopicAlreadyExists(name.to_string());
         if matches!(&*name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) {
-            return Err(taken());
+            return Err(already_exists());
         }
         let partitions = origin.epochs.len();
         let Some(topic) = self.state.image().topic(&name) else {
@@ -89,7 +89,10 @@ impl Controller {
         let is_same = |current: &&Origin| {
             current.cluster_id == origin.cluster_id && current.is_topic(origin.topic_id)
         };
-        let current = topic.followed().filter(is_same).ok_or_else(taken)?;
+        let current = topic
+            .followed()
+            .filter(is_same)
+            .ok_or_else(already_exists)?;
         let added = origin
             .epochs
             .get(current.epochs.len()..)
