@@ -196,7 +196,7 @@ pub(crate) const AUDIT_CHANGES_MAX: usize = 1_000;
 /// log.
 pub(crate) const AUDIT_WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The shortest interval between a shard's warnings about failed authentications.
+/// The shortest interval between a shard's warnings about failed authentications and TLS handshakes.
 pub(crate) const AUTH_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum size of a SCRAM or PLAIN message, in bytes. Names and nonces are short.

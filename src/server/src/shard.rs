@@ -183,7 +183,12 @@ impl Shard {
                 CloseReason::ByPeer | CloseReason::Drained => {
                     tracing::trace!(peer = shown, reason = %ending, "connection closed");
                 }
-                CloseReason::Frame(FrameError::SpeaksTls) | CloseReason::Authentication(_) => {
+                CloseReason::Frame(FrameError::SpeaksTls) => {
+                    shard
+                        .guard
+                        .log_handshake_failure(peer, &shard.listener_security.name, &ending);
+                }
+                CloseReason::Authentication(_) => {
                     shard
                         .guard
                         .log_auth_failure(peer, &shard.listener_security.name, &ending);
@@ -202,7 +207,7 @@ impl Shard {
         error: &HandshakeError,
     ) {
         self.guard
-            .log_auth_failure(peer, &self.listener_security.name, error);
+            .log_handshake_failure(peer, &self.listener_security.name, error);
         if let Some(audit) = &self.guard.audit {
             audit.record(&Event {
                 user: "",

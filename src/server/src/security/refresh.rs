@@ -90,7 +90,7 @@ pub(crate) async fn renew_certificates(
         let name = &*listener_security.name;
         match spawn_blocking_io(move || renewing.renew(file.as_deref())).await {
             Ok(false) => {}
-            Ok(true) => tracing::warn!(listener = name, "TLS certificate reloaded"),
+            Ok(true) => tracing::info!(listener = name, "TLS certificate reloaded"),
             Err(why) => {
                 tracing::error!(listener = name, error = %why, "failed to reload the TLS certificate; keeping the previous one");
             }

@@ -1,6 +1,7 @@
 //! The security state of one shard.
 
 use std::cell::Cell;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(crate) struct ShardSecurity {
     /// The handshake permits and buffers of the shard's TLS connections.
     pub(crate) handshakes: Rc<TlsShared>,
     logins: Semaphore,
-    /// When a failed authentication was last logged as a warning.
+    /// When a failed authentication or TLS handshake was last logged as a warning.
     warned_at: Cell<Option<Instant>>,
 }
 
@@ -64,20 +65,41 @@ impl ShardSecurity {
         spawn_blocking(work).await
     }
 
-    /// Logs a failed authentication: as a warning at most once per [`AUTH_WARNING_INTERVAL`], otherwise at debug level.
+    /// Logs a failed authentication.
     pub(crate) fn log_auth_failure(
         &self,
         peer: Option<SocketAddr>,
         listener: &str,
-        why: &dyn std::fmt::Display,
+        error: &dyn Display,
+    ) {
+        self.log_failure("authentication failed", peer, listener, error);
+    }
+
+    /// Logs a failed TLS handshake.
+    pub(crate) fn log_handshake_failure(
+        &self,
+        peer: Option<SocketAddr>,
+        listener: &str,
+        error: &dyn Display,
+    ) {
+        self.log_failure("TLS handshake failed", peer, listener, error);
+    }
+
+    /// Logs a warning at most once per [`AUTH_WARNING_INTERVAL`], and otherwise at debug level.
+    fn log_failure(
+        &self,
+        message: &str,
+        peer: Option<SocketAddr>,
+        listener: &str,
+        error: &dyn Display,
     ) {
         let is_due = |last: Instant| now() - last >= AUTH_WARNING_INTERVAL;
         let peer = peer.map(tracing::field::display);
         if self.warned_at.get().is_none_or(is_due) {
             self.warned_at.set(Some(now()));
-            tracing::warn!(peer, listener, error = %why, "authentication failed");
+            tracing::warn!(peer, listener, %error, "{message}");
         } else {
-            tracing::debug!(peer, listener, error = %why, "authentication failed");
+            tracing::debug!(peer, listener, %error, "{message}");
         }
     }
 }
