@@ -18,6 +18,9 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// The maximum number of a delegation token's renewers that an audit record lists. The total count is always recorded.
 pub(super) const RENEWERS_MAX: usize = 16;
 
+/// The wire code of the filter pattern type MATCH: all ACLs that apply to the named resource.
+const PATTERN_MATCH: i8 = 2;
+
 /// Text from a request, bounded in size. It is a copy, so that it does not keep the request's memory.
 #[derive(Debug, Clone)]
 pub(crate) struct Text(Arc<str>);
@@ -57,6 +60,18 @@ pub(crate) struct AclBinding {
     pub(super) permission: i8,
 }
 
+/// A DeleteAcls filter whose enumerated fields are kept as wire codes. `None` matches any value.
+#[derive(Debug)]
+pub(crate) struct AclFilter {
+    pub(super) resource_type: i8,
+    pub(super) pattern_type: i8,
+    pub(super) name: Option<Text>,
+    pub(super) principal: Option<Text>,
+    pub(super) host: Option<Text>,
+    pub(super) operation: i8,
+    pub(super) permission: i8,
+}
+
 /// One effect of a request.
 #[derive(Debug)]
 pub(crate) enum Change {
@@ -81,6 +96,8 @@ pub(crate) enum Change {
     },
     CreateAcl(AclBinding),
     DeleteAcl(AclBinding),
+    /// The filter of a deletion that failed without reporting which ACLs it matched.
+    DeleteMatchingAcls(AclFilter),
     /// A SCRAM credential was set or deleted. `iterations` is `None` for a deletion.
     AlterCredential {
         user: Text,
@@ -143,6 +160,7 @@ impl Change {
             Self::DeleteTopic(_)
             | Self::DeleteRecords { .. }
             | Self::DeleteAcl(_)
+            | Self::DeleteMatchingAcls(_)
             | Self::DeleteGroup(_)
             | Self::DeleteOffset { .. }
             | Self::AlterCredential {
@@ -170,6 +188,11 @@ impl Change {
             Self::CreateAcl(acl) | Self::DeleteAcl(acl) => {
                 let kind = ResourceType::from_code(acl.resource_type);
                 return (kind.map(ResourceType::name), acl.name.json());
+            }
+            Self::DeleteMatchingAcls(filter) => {
+                let kind = ResourceType::from_code(filter.resource_type);
+                let name = filter.name.as_ref().map(Text::json);
+                return (kind.map(ResourceType::name), name.into());
             }
             Self::AlterCredential { user, .. } => (ResourceType::User, user.json()),
             Self::AlterQuota { entity, .. } => return (Some("QUOTA"), entity.json()),
@@ -216,6 +239,16 @@ impl Change {
                 "operation": Operation::from_code(acl.operation).map(Operation::name),
                 "permission": Permission::from_code(acl.permission).map(Permission::name),
             }),
+            Self::DeleteMatchingAcls(filter) => json!({"filter": {
+                "pattern_type": match filter.pattern_type {
+                    PATTERN_MATCH => Some("MATCH"),
+                    code => NamePattern::from_code(code).map(NamePattern::name),
+                },
+                "principal": filter.principal.as_ref().map(Text::json),
+                "host": filter.host.as_ref().map(Text::json),
+                "operation": Operation::from_code(filter.operation).map(Operation::name),
+                "permission": Permission::from_code(filter.permission).map(Permission::name),
+            }}),
             Self::AlterCredential {
                 mechanism,
                 iterations,

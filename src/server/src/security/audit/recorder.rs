@@ -10,7 +10,7 @@ use tailwater_wire::markers::WriteTxnMarkersRequest;
 use tailwater_wire::{Request, Response, messages as m};
 
 use super::Audit;
-use super::change::{AclBinding, Change, RENEWERS_MAX, Text};
+use super::change::{AclBinding, AclFilter, Change, RENEWERS_MAX, Text};
 use crate::config::advertised_brokers::kafka_uuid;
 use crate::constants::AUDIT_WRITE_WAIT_MAX;
 use crate::handlers;
@@ -82,7 +82,7 @@ impl<'a> Recorder<'a> {
                 self.alter_configs(q, r)
             }
             (Q::CreateAcls(q), R::CreateAcls(r)) => self.create_acls(q, r),
-            (_, R::DeleteAcls(r)) => self.delete_acls(r),
+            (Q::DeleteAcls(q), R::DeleteAcls(r)) => self.delete_acls(q, r),
             (Q::AlterUserScramCredentials(q), R::AlterUserScramCredentials(r)) => {
                 self.alter_credentials(q, r)
             }
@@ -212,23 +212,9 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    fn delete_acls(&self, response: &m::DeleteAclsResponse) {
-        for acl in response
-            .filter_results
-            .iter()
-            .flat_map(|result| &result.matching_acls)
-        {
-            self.record(acl.error_code, || {
-                Change::DeleteAcl(AclBinding {
-                    resource_type: acl.resource_type,
-                    pattern_type: acl.pattern_type,
-                    name: Text::new(&acl.resource_name),
-                    principal: Text::new(&acl.principal),
-                    host: Text::new(&acl.host),
-                    operation: acl.operation,
-                    permission: acl.permission_type,
-                })
-            });
+    fn delete_acls(&self, request: &m::DeleteAclsRequest, response: &m::DeleteAclsResponse) {
+        for (error_code, change) in acl_deletions(request, response) {
+            self.record(error_code, || change);
         }
     }
 
@@ -404,6 +390,42 @@ impl<K: Ord> Outcomes<K> {
             Some((item, code))
         })
     }
+}
+
+/// Returns the changes of a DeleteAcls request with their error codes. A filter that failed, for example by timing out,
+/// lists no ACLs but may have deleted some, so the filter itself is returned.
+pub(super) fn acl_deletions(
+    request: &m::DeleteAclsRequest,
+    response: &m::DeleteAclsResponse,
+) -> impl Iterator<Item = (i16, Change)> {
+    let results = request.filters.iter().zip(&response.filter_results);
+    results.flat_map(|(filter, result)| {
+        let failed = (result.error_code != NONE).then(|| {
+            let filter = AclFilter {
+                resource_type: filter.resource_type_filter,
+                pattern_type: filter.pattern_type_filter,
+                name: filter.resource_name_filter.as_deref().map(Text::new),
+                principal: filter.principal_filter.as_deref().map(Text::new),
+                host: filter.host_filter.as_deref().map(Text::new),
+                operation: filter.operation,
+                permission: filter.permission_type,
+            };
+            (result.error_code, Change::DeleteMatchingAcls(filter))
+        });
+        let deleted = result.matching_acls.iter().map(|acl| {
+            let binding = AclBinding {
+                resource_type: acl.resource_type,
+                pattern_type: acl.pattern_type,
+                name: Text::new(&acl.resource_name),
+                principal: Text::new(&acl.principal),
+                host: Text::new(&acl.host),
+                operation: acl.operation,
+                permission: acl.permission_type,
+            };
+            (acl.error_code, Change::DeleteAcl(binding))
+        });
+        failed.into_iter().chain(deleted)
+    })
 }
 
 fn config_resource(kind: i8, name: &str) -> (ResourceType, Text) {

@@ -1,4 +1,4 @@
-//! The limits of the audit log. `tests/clients/security audit` checks its contents.
+//! The limits and failure cases of the audit log. `tests/clients/security audit` checks its ordinary contents.
 
 use std::net::Ipv4Addr;
 
@@ -7,6 +7,9 @@ use serde_json::Value;
 use tailwater_security::{Operation, Principal, ResourceType};
 use tailwater_shards::sim::Simulation;
 use tailwater_wire::ApiKey;
+use tailwater_wire::messages::delete_acls_request::DeleteAclsFilter;
+use tailwater_wire::messages::delete_acls_response::DeleteAclsFilterResult;
+use tailwater_wire::messages::{DeleteAclsRequest, DeleteAclsResponse};
 
 use super::change::Text;
 use super::*;
@@ -140,4 +143,19 @@ fn secret_config_values_are_hidden() {
         assert_eq!(Text::config_value(key, "hunter2").as_str(), "[hidden]");
     }
     assert_eq!(Text::config_value("retention.ms", "1").as_str(), "1");
+}
+
+#[test]
+fn timed_out_delete_acls_records_its_filter() {
+    let filter = DeleteAclsFilter::default().with_principal_filter(Some("User:alice".into()));
+    let request = DeleteAclsRequest::default().with_filters(vec![filter]);
+    let timed_out = DeleteAclsFilterResult::default().with_error_code(REQUEST_TIMED_OUT);
+    let response = DeleteAclsResponse::default().with_filter_results(vec![timed_out]);
+    let changes: Vec<_> = recorder::acl_deletions(&request, &response).collect();
+    let [(error_code, change)] = &changes[..] else {
+        panic!("{changes:?}");
+    };
+    assert!(may_have_changed(*error_code));
+    assert_eq!(change.operation(), Operation::Delete);
+    assert_eq!(change.details()["filter"]["principal"], "User:alice");
 }
