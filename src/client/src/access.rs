@@ -110,11 +110,14 @@ impl<R: Runtime> Client<R> {
         let filters: Vec<_> = acls.iter().map(filter).collect();
         let request = |_| DeleteAclsRequest::default().with_filters(filters.clone());
         let response = self.request_controller(3, request).await?;
-        response.filter_results.iter().try_for_each(|gone| {
-            Error::check(gone.error_code, gone.error_message.as_deref(), || {
-                "changing ACLs".to_owned()
-            })
-        })
+        let what = || "changing ACLs".to_owned();
+        for filter in &response.filter_results {
+            Error::check(filter.error_code, filter.error_message.as_deref(), what)?;
+            for acl in &filter.matching_acls {
+                Error::check(acl.error_code, acl.error_message.as_deref(), what)?;
+            }
+        }
+        Ok(())
     }
 
     /// Lists each entity's quotas as names and per-second values.

@@ -1,4 +1,5 @@
-//! A broker that forges counts and sizes causes an error, never an abort.
+//! A broker that forges counts and sizes causes an error, never an abort. Errors that only other brokers return are
+//! reported.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ const METADATA: i16 = 3;
 const FIND_COORDINATOR: i16 = 10;
 const DESCRIBE_GROUPS: i16 = 15;
 const API_VERSIONS: i16 = 18;
+const DELETE_ACLS: i16 = 31;
 
 /// A fake broker with one fixed response body for each API. The same type also serves as a connection to that broker.
 #[derive(Debug, Clone, Default)]
@@ -70,6 +72,7 @@ fn connect(api: i16, body: Frame) -> Result<Client<ScriptedBroker>, Error> {
         (METADATA, 1),
         (FIND_COORDINATOR, 0),
         (DESCRIBE_GROUPS, 0),
+        (DELETE_ACLS, 1),
     ];
     let advertised = Frame::bare().i16(0).count(versions.len());
     let advertised = versions.iter().fold(advertised, |frame, (api, version)| {
@@ -153,4 +156,20 @@ fn offsets_near_the_maximum_do_not_overflow() {
     let batch = batch.record(NewRecord::default());
     let mut consumer = consumer(&batch.record(NewRecord::default()).build());
     let _ = block_on(consumer.poll(Duration::ZERO));
+}
+
+#[test]
+fn error_of_one_matching_acl_fails_the_removal() {
+    const UNKNOWN_SERVER_ERROR: i16 = -1;
+    // DeleteAcls v1: one filter without an error, which matches one ACL with an error.
+    let filter = Frame::bare().i32(0).count(1).i16(0).i16(-1);
+    let error = filter
+        .count(1)
+        .i16(UNKNOWN_SERVER_ERROR)
+        .text("not deleted");
+    let resource = error.i8(2).text("t").i8(3);
+    let body = resource.text("User:a").text("*").i8(3).i8(3);
+    let mut client = connect(DELETE_ACLS, body).unwrap();
+    let error = block_on(client.remove_acls(&[])).unwrap_err();
+    assert_eq!(error.code(), Some(UNKNOWN_SERVER_ERROR), "{error}");
 }
