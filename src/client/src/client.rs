@@ -215,10 +215,30 @@ impl<R: Runtime> Client<R> {
         let response = async {
             let connection = self.any().await?;
             let version = connection.version::<Q>(highest)?;
-            connection.call(version, &request(version)).await
+            let response = connection.call(version, &request(version)).await;
+            if let Err(Error::Broken { addr, .. }) = &response
+                && connection.is_at_first_request()
+            {
+                // Boxed because it is rare, and would enlarge the future of every request.
+                Box::pin(self.check_sasl_not_required(addr)).await?;
+            }
+            response
         };
         let response = response.await;
         self.invalidate_on_error(response)
+    }
+
+    /// Fails if the listener at `addr` requires SASL and there are no credentials. Such a listener closes the
+    /// connection at the first request without an error code, which would otherwise be retried like a broker restart.
+    async fn check_sasl_not_required(&mut self, addr: &Address) -> Result<(), Error> {
+        if self.config.login.is_none()
+            && let Ok(mut probe) = Connection::open(&self.runtime, addr, &self.config).await
+            && let Some(mechanisms) = probe.probe_sasl_mechanisms().await
+        {
+            let addr = addr.clone();
+            return Err(Error::SaslRequired { addr, mechanisms });
+        }
+        Ok(())
     }
 
     /// Drops the connections if `response` is an error, because a late response would be mistaken for the response to a

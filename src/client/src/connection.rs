@@ -173,6 +173,11 @@ impl<S: Stream> Connection<S> {
         }
     }
 
+    /// Returns whether exactly one request has followed the initial ApiVersions request.
+    pub(crate) fn is_at_first_request(&self) -> bool {
+        self.correlation == 2
+    }
+
     /// Returns the broker's address.
     pub fn addr(&self) -> &Address {
         &self.addr

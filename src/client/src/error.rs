@@ -48,6 +48,14 @@ pub enum Error {
         /// A description of what the peer did instead.
         why: String,
     },
+    /// The listener requires SASL authentication, and no credentials are configured.
+    #[error("{addr} requires SASL authentication ({})", mechanisms.join(", "))]
+    SaslRequired {
+        /// The broker's address.
+        addr: Address,
+        /// The mechanisms that the listener offers.
+        mechanisms: Vec<String>,
+    },
     /// The connection was lost.
     #[error("connection to {addr} was lost: {reason}")]
     Broken {
@@ -180,6 +188,7 @@ impl Error {
             }
             Error::Unreachable { .. }
             | Error::NotKafka { .. }
+            | Error::SaslRequired { .. }
             | Error::TlsHandshake { .. }
             | Error::Unsupported { .. }
             | Error::Malformed { .. }

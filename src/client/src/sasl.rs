@@ -9,6 +9,8 @@ use tailwater_security::{ClientExchange, Scram, client_first_bearer};
 use crate::client::text;
 use crate::{Connection, Error, Stream};
 
+const UNSUPPORTED_SASL_MECHANISM: i16 = 33;
+
 /// A SASL mechanism with its credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SaslCredentials {
@@ -45,6 +47,19 @@ impl SaslCredentials {
 }
 
 impl<S: Stream> Connection<S> {
+    /// Returns the listener's SASL mechanisms, or `None` if it does not use SASL. Must be called before any
+    /// authentication, and the connection must not be used again.
+    pub(crate) async fn probe_sasl_mechanisms(&mut self) -> Option<Vec<String>> {
+        let version = self.version::<SaslHandshakeRequest>(1).ok()?;
+        // No listener offers the empty mechanism. One without SASL responds with ILLEGAL_SASL_STATE instead.
+        let response = self
+            .call(version, &SaslHandshakeRequest::default())
+            .await
+            .ok()?;
+        let mechanisms = response.mechanisms.iter().map(|name| name.to_string());
+        (response.error_code == UNSUPPORTED_SASL_MECHANISM).then(|| mechanisms.collect())
+    }
+
     /// Authenticates. Returns the session lifetime, or `None` if it is unlimited.
     pub(crate) async fn authenticate(
         &mut self,

@@ -213,6 +213,10 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
         Error::NotKafka { .. } => {
             "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client properties file (-F FILE)"
         }
+        Error::SaslRequired { .. } => {
+            "set security.protocol=SASL_SSL (SASL_PLAINTEXT without TLS), sasl.mechanism, sasl.username and \
+             sasl.password, with -X KEY=VALUE or in a client properties file (-F FILE)"
+        }
         Error::TlsHandshake { .. } => {
             "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's certificate has \
              this host name, and the client certificate (ssl.keystore.location) if one is required"

@@ -554,3 +554,14 @@ fn an_empty_secret_disables_delegation_tokens() {
         assert_eq!(rejected.code(), Some(TOKENS_DISABLED), "{rejected}");
     });
 }
+
+#[test]
+fn client_without_credentials_reports_that_sasl_is_required() {
+    Cluster::start(74, secured_config(&[])).client(|_| async {
+        let mut client = Client::connect(OnShard, of(None)).await.unwrap();
+        let error = client.describe(None).await.unwrap_err();
+        let expected = "requires SASL authentication (SCRAM-SHA-256, PLAIN)";
+        assert!(error.to_string().ends_with(expected), "{error}");
+        assert!(!error.is_retriable());
+    });
+}
