@@ -169,12 +169,6 @@ pub enum RecordError {
         /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// The rewritten batch is too large for the batch length field.
-    #[error("the rewritten batch is too large: {bytes} bytes")]
-    RewrittenTooLarge {
-        /// The size of the rewritten batch.
-        bytes: usize,
-    },
     /// Individual records violate the topic's key or timestamp rules.
     #[error("{0}")]
     Records(RecordProblems),
@@ -187,9 +181,7 @@ impl RecordError {
             RecordError::InvalidLength { .. }
             | RecordError::UnknownMagic { .. }
             | RecordError::ChecksumMismatch { .. } => ErrorKind::CorruptMessage,
-            RecordError::TooLarge { .. } | RecordError::RewrittenTooLarge { .. } => {
-                ErrorKind::MessageTooLarge
-            }
+            RecordError::TooLarge { .. } => ErrorKind::MessageTooLarge,
             RecordError::UnknownCodec { .. } | RecordError::CodecNotAllowed { .. } => {
                 ErrorKind::UnsupportedCompressionType
             }

@@ -189,7 +189,7 @@ fn rejection(
 
 fn too_large_bytes(error: &RecordError) -> usize {
     match error {
-        RecordError::TooLarge { bytes, .. } | RecordError::RewrittenTooLarge { bytes } => *bytes,
+        RecordError::TooLarge { bytes, .. } => *bytes,
         _ => 0,
     }
 }
