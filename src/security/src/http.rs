@@ -1,11 +1,15 @@
 //! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517) and for a broker's admin API.
 
+mod connector;
+
 use std::time::Duration;
 
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{Connector as _, TcpConnector};
 
+use self::connector::TlsConnector;
 use crate::keystore::{Keystore, Secret};
-use crate::tls::{ClientTls, ring_provider};
+use crate::tls::ClientTls;
 
 /// The timeout for a request to an identity provider.
 const PROVIDER_MAX: Duration = Duration::from_secs(10);
@@ -15,7 +19,7 @@ const KEYS_BYTES_MAX: u64 = 1024 * 1024;
 const RESPONSE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten seconds. HTTPS trusts the
-/// CAs in `trust`, or else the system's, and is never redirected to plain HTTP.
+/// certificates in `trust`, or else the system's CAs, and is never redirected to plain HTTP.
 ///
 /// # Errors
 /// A message that says why the keys could not be read or fetched.
@@ -82,23 +86,20 @@ fn agent(
     has_to_succeed: bool,
     trust: Option<&Keystore>,
 ) -> Result<ureq::Agent, String> {
-    let roots = match trust {
-        Some(store) => store.https_anchors()?,
-        None => ClientTls::system_certificates(),
+    let tls = ClientTls {
+        trust: trust.cloned(),
+        ..ClientTls::default()
     };
-    let roots: Vec<_> = roots
-        .iter()
-        .map(|der| Certificate::from_der(der).to_owned())
-        .collect();
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(ring_provider(&[])?)
-        .root_certs(RootCerts::new_with_certs(&roots));
+    let connector = TcpConnector::default().chain(TlsConnector(tls.load()?));
     let config = ureq::Agent::config_builder()
-        .tls_config(tls.build())
         .http_status_as_error(has_to_succeed)
         .proxy(None)
         .timeout_global(Some(at_most));
-    Ok(config.build().new_agent())
+    Ok(ureq::Agent::with_parts(
+        config.build(),
+        connector,
+        DefaultResolver::default(),
+    ))
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ fn java_name(suite: &rustls::SupportedCipherSuite) -> String {
 }
 
 /// Builds the crypto provider, restricted to the cipher suites with these Java names. An empty list allows all suites.
-pub(crate) fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
+fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
     #[expect(
         deprecated,
         reason = "see docs/decisions/security.md for why it is ring"
@@ -257,27 +257,14 @@ impl ClientTls {
     /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is not set. If the file
     /// is unreadable, returns no anchors instead of falling back, because the variable may have been set to exclude the
     /// public CAs.
-    pub(crate) fn system_certificates() -> Vec<CertificateDer<'static>> {
+    fn system_certificates() -> Vec<CertificateDer<'static>> {
         let paths = match std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()) {
             Some(path) => vec![PathBuf::from(path)],
             None => SYSTEM_ROOTS.map(PathBuf::from).to_vec(),
         };
         let found = paths
             .into_iter()
-            .find_map(|path| Keystore::file(path).https_anchors().ok());
+            .find_map(|path| Keystore::file(path).trusted_certificates().ok());
         found.unwrap_or_default()
-    }
-}
-
-impl Keystore {
-    /// Returns the trust anchors for the HTTP client, which cannot trust a single end-entity certificate unless it
-    /// is self-signed.
-    pub(crate) fn https_anchors(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let is_anchor = |certificate: X509Certificate<'_>| {
-            trust::may_issue(&certificate) || certificate.subject() == certificate.issuer()
-        };
-        let mut certificates = self.trusted_certificates()?;
-        certificates.retain(|der| parse_certificate(der).is_some_and(is_anchor));
-        Ok(certificates)
     }
 }

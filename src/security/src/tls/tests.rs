@@ -1,4 +1,4 @@
-//! Handshakes in memory. Files written by `openssl` and `keytool` are tested in `tests/clients/security`.
+//! Handshakes in memory, and over loopback for HTTPS. Files written by `openssl` and `keytool` are tested in `tests/clients/security`.
 
 use p12_keystore::{KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use rcgen::{
@@ -386,4 +386,47 @@ fn names_the_setting_that_cannot_be_honoured() {
     );
     assert!(error(&|tls| tls.key = pem(&[&own])).contains("no private key"));
     assert_eq!(error(&|tls| tls.chain = pem(&[&ca("first"), &own])), "");
+}
+
+/// Checks whether a JWKS can be fetched from an HTTPS endpoint on loopback that presents the certificate `endpoint`.
+#[expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the HTTP client blocks on real sockets"
+)]
+fn fetches_jwks(endpoint: &Party, trust: &Keystore) -> bool {
+    use std::io::{BufRead as _, BufReader, Write as _};
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}/keys", listener.local_addr().unwrap());
+    let session = ServerConnection::new(server(endpoint, None).load().unwrap()).unwrap();
+    let serving = std::thread::spawn(move || -> std::io::Result<()> {
+        let mut stream = rustls::StreamOwned::new(session, listener.accept()?.0);
+        for line in BufReader::new(&mut stream).lines() {
+            if line?.is_empty() {
+                break;
+            }
+        }
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+    });
+    let keys = crate::http::keys(&url, Some(trust));
+    let served = serving.join().unwrap();
+    served.is_ok() && keys.is_ok_and(|keys| keys == b"{}")
+}
+
+#[test]
+fn trusted_jwks_endpoint_certificate_cannot_issue_others() {
+    let on_loopback = |params: &mut CertificateParams| {
+        params.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 1].into())];
+    };
+    let pinned = party("pinned", None, on_loopback);
+    assert!(fetches_jwks(&pinned, &pem(&[&pinned])));
+    let forged = party("forged", Some(&pinned), on_loopback);
+    assert!(!fetches_jwks(&forged, &pem(&[&pinned])));
+    let root = ca("root");
+    assert!(fetches_jwks(
+        &party("issued", Some(&root), on_loopback),
+        &pem(&[&root])
+    ));
+    assert!(!fetches_jwks(&leaf("other.example", &root), &pem(&[&root])));
 }

@@ -120,7 +120,7 @@ impl Trust {
 /// Checks whether a certificate may sign others. Without this check, whoever has the key of a trusted end-entity
 /// certificate could issue any identity. As in Java, an X.509 v1 certificate may sign, since it has no extensions that
 /// could mark it as a CA.
-pub(super) fn may_issue(certificate: &X509Certificate<'_>) -> bool {
+fn may_issue(certificate: &X509Certificate<'_>) -> bool {
     let key_usage = certificate.key_usage();
     let may_sign =
         key_usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
