@@ -7,6 +7,7 @@ use tailwater_server::{Engine, ListenerInfo, PollMode, RunningServer, ShardInfo}
 use tailwater_shadow::{Shadow, TopicStatus};
 use tailwater_shards::BootError;
 
+use crate::plural::counted;
 use crate::version::version;
 
 /// Maximum time that the startup banner waits for the source cluster of shadow (mirrored) topics. Clients are served in
@@ -79,7 +80,11 @@ fn shadow(shadow: &Shadow) -> String {
         let how = match (&of.problem, of.lag_records.zip(of.lag_ms)) {
             (Some(problem), _) => format!("not being copied: {problem}"),
             (None, Some((records, ms))) => {
-                format!("lag {records} records, {:.1} s", ms as f64 / 1e3)
+                format!(
+                    "lag {}, {:.1} s",
+                    counted(records, "record"),
+                    ms as f64 / 1e3
+                )
             }
             (None, None) if of.promoted_at.is_empty() => "waiting for the source".to_owned(),
             (None, None) => "promoted".to_owned(),

@@ -18,6 +18,7 @@ mod machine;
 mod panic_hook;
 #[cfg(feature = "tools")]
 mod playground;
+mod plural;
 mod secure;
 mod settings;
 mod verify;

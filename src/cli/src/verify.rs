@@ -10,6 +10,7 @@ use tailwater_shards as shards;
 use tailwater_storage::{MetadataReplay, VerifyReport, verify_known};
 
 use crate::machine;
+use crate::plural::counted;
 
 /// Verifies a data directory without modifying it. Returns an error if problems are found, so that scripts can detect
 /// them.
@@ -22,15 +23,15 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
     }
     let report = run(dir, wal_dir)?;
     println!(
-        "{} WAL files with {} WAL batches, {} segments with {} record batches, {} indexes, {} snapshots, {} checkpoints of {} partitions",
-        report.wal_files,
-        report.wal_batches,
-        report.segments,
-        report.batches,
-        report.indexes,
-        report.snapshots,
-        report.checkpoints,
-        report.partitions,
+        "{} with {}, {} with {}, {}, {}, {} of {}",
+        counted(report.wal_files, "WAL file"),
+        counted(report.wal_batches, "WAL batch"),
+        counted(report.segments, "segment"),
+        counted(report.batches, "record batch"),
+        counted(report.indexes, "index"),
+        counted(report.snapshots, "snapshot"),
+        counted(report.checkpoints, "checkpoint"),
+        counted(report.partitions, "partition"),
     );
     for problem in &report.problems {
         println!("{}", crate::escape::one_line(&problem.to_string()));
@@ -40,8 +41,7 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
             println!("no problems found");
             Ok(())
         }
-        1 => Err("1 problem found".to_owned()),
-        many => Err(format!("{many} problems found")),
+        count => Err(format!("{} found", counted(count, "problem"))),
     }
 }
 

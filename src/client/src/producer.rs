@@ -174,7 +174,7 @@ impl<R: Runtime> Producer<R> {
             return match (0..partitions).contains(&partition) {
                 true => Ok(partition),
                 false => Err(Error::Usage(format!(
-                    "partition {partition} does not exist: {topic} has {partitions} partitions"
+                    "partition {partition} does not exist: the partition count of {topic} is {partitions}"
                 ))),
             };
         }

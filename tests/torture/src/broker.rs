@@ -349,7 +349,12 @@ fn recovered(summary: &str) -> Result<Recovery, Failure> {
             recovery.replayed_kib = kib.unwrap_or_default();
         } else if let Some(torn) = part.strip_suffix(" torn tails truncated") {
             recovery.torn_tails = number(torn).unwrap_or_default();
-        } else if !part.ends_with(" partitions") && !part.starts_with("waited ") {
+        } else if part == "1 torn tail truncated" {
+            recovery.torn_tails = 1;
+        } else if part != "1 partition"
+            && !part.ends_with(" partitions")
+            && !part.starts_with("waited ")
+        {
             return fail(format!("recovery reported data loss: {part}"));
         }
     }

@@ -10,6 +10,7 @@ use super::admin_api::{AdminApiClient, duration};
 use super::latency::seconds;
 use super::output::{Column, Output};
 use super::target::Target;
+use crate::plural::counted;
 
 /// The `check` subcommands.
 #[derive(Debug, Subcommand)]
@@ -126,7 +127,10 @@ impl Check {
                 let lag: i64 = lag.values().map(|lag| lag.offsets()).sum();
                 Ok((
                     bounds.exit_code(lag as f64),
-                    format!("group {group} has a lag of {lag} records | lag={lag}"),
+                    format!(
+                        "group {group} has a lag of {} | lag={lag}",
+                        counted(lag, "record")
+                    ),
                 ))
             }
             Check::Latency {

@@ -11,6 +11,7 @@ use super::admin_api::{AdminApiClient, duration, longest};
 use super::output::{Column, Output};
 use super::target::Target;
 use crate::escape::notice;
+use crate::plural::counted;
 
 /// Arguments of `latency`.
 #[derive(Debug, Args)]
@@ -160,8 +161,8 @@ impl Latency {
         };
         let edge = |name: &str| duration(at[name].as_u64().unwrap_or(0));
         notice!(
-            "{} requests {since}; p{percentile} is between {} and {}",
-            requests,
+            "{} {since}; p{percentile} is between {} and {}",
+            counted(requests, "request"),
             edge("lower_bound_ns"),
             edge("upper_bound_ns")
         );

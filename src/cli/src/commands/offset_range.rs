@@ -9,6 +9,7 @@ use tailwater_client::{Consumer, Fetched, OffsetQuery, Thread, block_on};
 use super::Usage;
 use super::offsets::{OffsetSpec, Range};
 use super::target::BlockingClient;
+use crate::plural::counted;
 
 /// Maximum wait of one fetch.
 pub(super) const WAIT: Duration = Duration::from_millis(500);
@@ -43,9 +44,9 @@ impl RangeReader {
             .iter()
             .find(|index| known.partition(**index).is_none())
         {
-            let count = known.partitions.len();
+            let partitions = counted(known.partitions.len(), "partition");
             let text =
-                format!("partition {missing} does not exist: topic {topic} has {count} partitions");
+                format!("partition {missing} does not exist: topic {topic} has {partitions}");
             return Err(Usage(text).into());
         }
         let topic = Arc::clone(&known.name);

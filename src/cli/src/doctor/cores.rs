@@ -7,6 +7,7 @@ use tailwater_server::PollMode;
 use super::finding::Finding;
 use super::system::{System, cores, list};
 use super::{CheckInputs, disk};
+use crate::plural::counted;
 
 const CORES: &str = "CPUs";
 const SIBLINGS: &str = "hyperthreads";
@@ -31,7 +32,8 @@ fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
     };
     let (shards, own) = (inputs.cpus.len(), inputs.cores());
     let observed = format!(
-        "{shards} shards on CPUs {}; available to this process: {}",
+        "{} on CPUs {}; available to this process: {}",
+        counted(shards, "shard"),
         list(&own),
         list(&allowed)
     );

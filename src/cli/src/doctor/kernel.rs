@@ -7,6 +7,7 @@ use super::finding::Finding;
 use super::system::{System, size};
 use super::{CheckInputs, Probes};
 use crate::machine;
+use crate::plural::counted;
 
 const KERNEL: &str = "kernel";
 const IO_URING: &str = "io_uring";
@@ -113,10 +114,11 @@ fn locked(system: &System, inputs: &CheckInputs) -> Finding {
     let shards = inputs.cpus.len();
     let needed = shards::locked_bytes_needed(shards);
     let observed = format!(
-        "{} (hard limit {}), {} needed for {shards} shards",
+        "{} (hard limit {}), {} needed for {}",
         size(soft),
         size(hard),
-        size(needed)
+        size(needed),
+        counted(shards, "shard")
     );
     let raises = system.has_capability(CAP_SYS_RESOURCE);
     if soft.max(hard) >= needed {

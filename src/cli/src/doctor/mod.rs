@@ -24,6 +24,7 @@ use tailwater_server::{Engine, PollMode, ServerConfig};
 use tailwater_shards as shards;
 
 use crate::boot;
+use crate::plural::counted;
 use crate::settings::{CommandLine, Settings};
 
 use finding::{CheckStatus, Finding};
@@ -115,8 +116,7 @@ pub(crate) fn doctor(
     let is_problem = |finding: &&Finding| finding.status == CheckStatus::Problem;
     match findings.iter().filter(is_problem).count() {
         0 => Ok(()),
-        1 => Err("1 problem found".to_owned()),
-        many => Err(format!("{many} problems found")),
+        count => Err(format!("{} found", counted(count, "problem"))),
     }
 }
 

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::CheckInputs;
 use super::finding::{CheckStatus, Finding};
 use super::system::list;
+use crate::plural::counted;
 
 const VERDICT_WIDTH: usize = 13;
 const CHECK_WIDTH: usize = 19;
@@ -14,8 +15,8 @@ const CHECK_WIDTH: usize = 19;
 /// Formats one line per check, followed by its fix and reason, and a summary line.
 pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
     let mut text = format!(
-        "{} shards on CPUs {}, data at {}\n",
-        inputs.cpus.len(),
+        "{} on CPUs {}, data at {}\n",
+        counted(inputs.cpus.len(), "shard"),
         list(&inputs.cpus),
         inputs.data_dir.display()
     );

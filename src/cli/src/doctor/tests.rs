@@ -472,7 +472,7 @@ fn advice_includes_fix_and_reason() {
     let findings = host.findings_of();
     let text = report::text(&host.inputs, &findings);
     for line in [
-        "1 shards on CPUs 1, data at /data/tailwater",
+        "1 shard on CPUs 1, data at /data/tailwater",
         "advice       disk interrupts    vda on CPUs 0; shards on 1",
         "               fix              try --cpus 0 for the shard with the most writes",
         "18 ok, 2 advice, 0 problem, 0 not readable",

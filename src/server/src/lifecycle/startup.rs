@@ -104,17 +104,21 @@ fn describe_recovery(report: &RecoveryReport) -> String {
         return "none (new data directory)".to_owned();
     }
     let mut summary = format!(
-        "{} partitions; {} WAL batches, {} KiB replayed",
+        "{} partition{}; {} WAL batch{}, {} KiB replayed",
         report.partitions,
+        if report.partitions == 1 { "" } else { "s" },
         report.wal_batches,
+        if report.wal_batches == 1 { "" } else { "es" },
         report.replayed_bytes.div_ceil(1024),
     );
     if report.waited_ms >= REPORTED_WAIT_MS_MIN {
         let waited = Duration::from_millis(report.waited_ms);
         summary += &format!("; waited {waited:?} for the previous process's writes to complete");
     }
-    if report.torn_tails > 0 {
-        summary += &format!("; {} torn tails truncated", report.torn_tails);
+    match report.torn_tails {
+        0 => {}
+        1 => summary += "; 1 torn tail truncated",
+        count => summary += &format!("; {count} torn tails truncated"),
     }
     for damage in &report.corruption {
         summary += &format!("; {damage}");

@@ -20,6 +20,7 @@ use super::target::Target;
 use super::terminal::TerminalSafe;
 use super::{INTERRUPTED, Usage, completions, json, times};
 use crate::escape::notice;
+use crate::plural::counted;
 use filter::{Filter, Filters};
 use format::Template;
 
@@ -196,13 +197,13 @@ impl Consume {
         let is_end = printer.left != Some(0) && !self.follow;
         if is_end {
             notice!(
-                "reached the end after {} records; use --follow to wait for more",
-                printer.printed
+                "reached the end after {}; use --follow to wait for more",
+                counted(printer.printed, "record")
             );
         }
         match printer.failed {
             0 => Ok(()),
-            failed => anyhow::bail!("the jq expression failed on {failed} records"),
+            failed => anyhow::bail!("the jq expression failed on {}", counted(failed, "record")),
         }
     }
 

@@ -20,6 +20,7 @@ use super::output::Output;
 use super::target::Target;
 use super::{Usage, completions};
 use crate::escape::notice;
+use crate::plural::counted;
 use input::{Input, Lines};
 pub(super) use template::ValueTemplate;
 
@@ -278,7 +279,10 @@ impl DeliverySummary {
 
     /// Returns error context that tells the user where to resume.
     fn error_context(&self) -> String {
-        format!("input error after {} records were produced", self.records)
+        format!(
+            "input error after producing {}",
+            counted(self.records, "record")
+        )
     }
 
     fn print(&self, topic: &str) {
@@ -293,7 +297,7 @@ impl DeliverySummary {
                     last.base_offset
                 );
             }
-            _ => notice!("{} records written to {topic}", self.records),
+            _ => notice!("{} written to {topic}", counted(self.records, "record")),
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::commands::NoResponse;
 use crate::commands::output::{ClusterArgs, Column, Row};
 use crate::commands::target::BlockingClient;
 use crate::escape::notice;
+use crate::plural::counted;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -156,7 +157,7 @@ fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
         (None, None) => "has had no response from its source".to_owned(),
         (None, Some(0)) if of.in_transaction => "has an open transaction".to_owned(),
         (None, Some(0)) => return None,
-        (None, Some(records)) => format!("is {records} records behind"),
+        (None, Some(records)) => format!("is {} behind", counted(records, "record")),
     };
     Some(format!("{} {why}", of.topic))
 }

@@ -20,6 +20,7 @@ use tailwater_record::{BatchHeader, batches, computed_crc};
 use super::{copy_of, status};
 use crate::commands::output::{ClusterArgs, Column, Row};
 use crate::commands::target::{BlockingClient, Target};
+use crate::plural::counted;
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
@@ -105,7 +106,8 @@ impl Verify {
         };
         ensure!(
             copied == at_source,
-            "the source has {at_source} partitions, but the shadow has {copied}"
+            "the source has {}, but the shadow has {copied}",
+            counted(at_source, "partition")
         );
         let mut rows = Vec::new();
         for index in 0..copied {
