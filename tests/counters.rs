@@ -44,7 +44,7 @@ fn logs_counters_on_sigusr1_and_at_shutdown() {
     // Exceed `max.connections`.
     let many: Vec<_> = (0..50).map(|_| broker.connect()).collect();
     let of_stop = || counted(&read(), "connections_rejected_max_connections");
-    eventually("refusals", || {
+    eventually("rejected connections", || {
         kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
         of_stop().filter(|rejected| *rejected >= 10)
     });
