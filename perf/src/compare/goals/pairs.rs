@@ -264,7 +264,8 @@ fn rates() -> Vec<Comparison> {
     ]
 }
 
-/// Returns the throughput and CPU goals for third-party producers.
+/// Returns the goals for producing with librdkafka and with the Java client: at least 90% of the throughput that the
+/// same client reaches against the discarding broker, and at most a quarter of Kafka's CPU time per record.
 fn clients() -> Vec<Comparison> {
     let reaches = |what, side, over| facts(what, side, over, "records/s", Goal::AtLeast(0.9));
     let costs =

@@ -174,7 +174,9 @@ impl<'a> Parser<'a> {
         };
         let element_bytes_min = element.bytes_min();
         if element_bytes_min == 0 {
-            return Err("array of zero-size elements");
+            return Err(
+                "array elements must take at least one byte, so that the frame size limits their count",
+            );
         }
         let nullable = self.eat("?");
         Ok(Schema::Array(Box::new(Array {

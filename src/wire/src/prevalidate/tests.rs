@@ -65,7 +65,7 @@ fn schema_parse_errors_report_the_line() {
         ),
         (
             "## 3 Metadata\n0-1 (topics:[()])",
-            "array of zero-size elements",
+            "array elements must take at least one byte, so that the frame size limits their count",
         ),
         (
             "## 3 Metadata\n0-1 (a:i8:i8)",

@@ -31,7 +31,7 @@ enum Type {
     },
 }
 
-/// The pattern of the inflated array's elements.
+/// The values with which an array in a request is filled to make the request large.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fill {
     /// Every element names the same large topic, group or other resource.

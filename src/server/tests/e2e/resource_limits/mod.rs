@@ -114,7 +114,8 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
     let records = batch(&[b"value"]);
     let mut found = Vec::new();
     let served = api.row().served;
-    // All versions share a handler, so the other element patterns are tested only with the oldest and newest version.
+    // All versions share a handler, so only `Fill::Repeated` runs against every version. The other ways to fill an
+    // array run against the oldest and the newest.
     let is_tested =
         |version: &i16| fill == Fill::Repeated || [served.min, served.max].contains(version);
     for version in served.iter().filter(is_tested) {
