@@ -36,15 +36,15 @@ fn decisions(criterion: &mut Criterion) {
         .iter()
         .for_each(|topic| acls.insert(&entry("alice", topic)));
     let rules = Rules::default();
-    let judge = || {
+    let authorizer = || {
         CachingAuthorizer::new(
             Principal::user("alice").expect("a valid name"),
             Ipv4Addr::LOCALHOST.into(),
         )
     };
-    let mut known = judge();
-    let ask = |judge: &mut CachingAuthorizer, version, topic: &str| {
-        judge.may(
+    let mut known = authorizer();
+    let ask = |authorizer: &mut CachingAuthorizer, version, topic: &str| {
+        authorizer.is_allowed(
             version,
             (&rules, &acls),
             Operation::Read,
@@ -57,7 +57,7 @@ fn decisions(criterion: &mut Criterion) {
     });
     let mut version = 0;
     criterion.bench_function("after an ACL change", |bencher| {
-        let mut fresh = judge();
+        let mut fresh = authorizer();
         bencher.iter(|| {
             version += 1;
             assert!(ask(&mut fresh, version, black_box("orders-7")));

@@ -223,7 +223,7 @@ mod tests {
         };
         let security = ClientSecurity {
             tls: Some(client.load().unwrap()),
-            login: None,
+            sasl: None,
         };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap();

@@ -14,13 +14,13 @@ use tailwater_client::{Address, Config, SaslCredentials};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientSecurity {
     pub(crate) tls: Option<Arc<rustls::ClientConfig>>,
-    pub(crate) login: Option<SaslCredentials>,
+    pub(crate) sasl: Option<SaslCredentials>,
 }
 
 impl ClientSecurity {
     /// Returns whether neither TLS nor SASL is configured.
     pub(crate) fn is_plaintext(&self) -> bool {
-        self.tls.is_none() && self.login.is_none()
+        self.tls.is_none() && self.sasl.is_none()
     }
 
     /// Returns the client configuration for the broker at `addr`.
@@ -31,7 +31,7 @@ impl ClientSecurity {
         }]);
         "tailwater-perf".clone_into(&mut config.client_id);
         config.tls.clone_from(&self.tls);
-        config.login.clone_from(&self.login);
+        config.sasl.clone_from(&self.sasl);
         config
     }
 }
@@ -62,14 +62,14 @@ impl SecurityArgs {
             };
             tls.load().map_err(anyhow::Error::msg)
         });
-        let login = self.password_file.as_deref().map(|path| self.login(path));
+        let sasl = self.password_file.as_deref().map(|path| self.sasl(path));
         Ok(ClientSecurity {
             tls: tls.transpose()?,
-            login: login.transpose()?,
+            sasl: sasl.transpose()?,
         })
     }
 
-    fn login(&self, path: &Path) -> anyhow::Result<SaslCredentials> {
+    fn sasl(&self, path: &Path) -> anyhow::Result<SaslCredentials> {
         let text = std::fs::read_to_string(path);
         let text = text.with_context(|| format!("cannot read {}", path.display()))?;
         let password = Secret(text.lines().next().unwrap_or_default().to_owned());

@@ -26,7 +26,7 @@ pub(crate) fn startup_banner(
     let engine = running.engine().name();
     let fallback_reason = running
         .fallback_reason()
-        .map(|why| fallback_reason(running.engine(), why));
+        .map(|reason| fallback_reason(running.engine(), reason));
     let fallback_reason = fallback_reason.unwrap_or_default();
     let poll = match info.poll {
         PollMode::Park => "park".to_owned(),
@@ -38,10 +38,13 @@ pub(crate) fn startup_banner(
         [] => String::new(),
         names => format!("  no effect {}\n", names.join(", ")),
     };
-    let shadow = running.shadow().map(|own| shadow(&own)).unwrap_or_default();
+    let shadow = running
+        .shadow()
+        .map(|mirror| shadow(&mirror))
+        .unwrap_or_default();
     let mut listeners = info.listeners.iter();
     let first = listeners.next().map(listener).unwrap_or_default();
-    let others = listeners.map(|own| format!("  listener  on {}", listener(own)));
+    let others = listeners.map(|info| format!("  listener  on {}", listener(info)));
     let others: String = others.collect();
     format!(
         "tailwater {} on {first}\
@@ -115,39 +118,39 @@ fn fallback_reason(engine: Engine, error: &BootError) -> String {
 
 /// Formats a listener's address, advertised address and protocol, and one line for each shard's own port
 /// (`shard-direct`).
-fn listener(own: &ListenerInfo) -> String {
-    let advertised = match &own.advertised {
+fn listener(info: &ListenerInfo) -> String {
+    let advertised = match &info.advertised {
         Some(advertised) => format!("advertised as {advertised}"),
         None => "bootstrap only; each shard is advertised separately".to_owned(),
     };
-    let protocol = match own.protocol.name() {
+    let protocol = match info.protocol.name() {
         "PLAINTEXT" => String::new(),
         name => format!("; {name}"),
     };
-    let shard = |(shard, own): (usize, &ShardInfo)| {
+    let shard = |(shard, info): (usize, &ShardInfo)| {
         let ShardInfo {
             id,
             addr,
             advertised,
-        } = own;
+        } = info;
         format!("  shard {shard:<3} broker {id} on {addr} (advertised as {advertised})\n")
     };
-    let direct: String = own.shards.iter().enumerate().map(shard).collect();
+    let direct: String = info.shards.iter().enumerate().map(shard).collect();
     format!(
         "{} ({advertised}{protocol})\n{}{direct}",
-        own.addr,
-        loopback_warning(own)
+        info.addr,
+        loopback_warning(info)
     )
 }
 
 /// Returns a warning line if a listener binds a wildcard address, as in a container, but advertises a loopback address.
-fn loopback_warning(own: &ListenerInfo) -> String {
-    let (address, key) = match (&own.advertised, own.shards.first()) {
+fn loopback_warning(info: &ListenerInfo) -> String {
+    let (address, key) = match (&info.advertised, info.shards.first()) {
         (Some(address), _) => (address, "advertise"),
         (None, Some(shard)) => (&shard.advertised, "advertise-shards"),
         (None, None) => return String::new(),
     };
-    if !own.addr.ip().is_unspecified() || !is_loopback_address(address) {
+    if !info.addr.ip().is_unspecified() || !is_loopback_address(address) {
         return String::new();
     }
     let variable = key.replace('-', "_").to_uppercase();

@@ -14,15 +14,15 @@ const SUPER_USERS: &str = "super.users";
 
 /// The TLS and SASL settings needed to connect to the first listener.
 pub(crate) struct ConsoleCredentials {
-    encrypts: bool,
-    login: Option<SaslCredentials>,
+    uses_tls: bool,
+    sasl: Option<SaslCredentials>,
 }
 
 impl ConsoleCredentials {
     /// Generates an in-memory password for the console's user, if the listener requires one.
     pub(crate) fn prepare(config: &mut ServerConfig, is_wanted: bool) -> Self {
         let first = config.listeners.first();
-        let encrypts = first.is_some_and(|listener| listener.tls.is_some());
+        let uses_tls = first.is_some_and(|listener| listener.tls.is_some());
         let sasl = first
             .and_then(|listener| listener.sasl.as_ref())
             .filter(|_| is_wanted);
@@ -31,8 +31,8 @@ impl ConsoleCredentials {
         };
         let Some(mechanism) = Scram::ALL.iter().find(is_enabled).copied() else {
             return Self {
-                encrypts,
-                login: None,
+                uses_tls,
+                sasl: None,
             };
         };
         let password = Secret(base64(&random_bytes::<24>()));
@@ -41,15 +41,15 @@ impl ConsoleCredentials {
             let users = config.broker.entry(SUPER_USERS.to_owned()).or_default();
             users.push_str(&format!(";User:{CONSOLE_USER}"));
         }
-        let login = SaslCredentials::Scram {
+        let sasl = SaslCredentials::Scram {
             mechanism,
             user: CONSOLE_USER.to_owned(),
             password,
             by_token: false,
         };
         Self {
-            encrypts,
-            login: Some(login),
+            uses_tls,
+            sasl: Some(sasl),
         }
     }
 }
@@ -58,7 +58,10 @@ impl ConsoleCredentials {
 ///
 /// # Errors
 /// The TLS configuration cannot be built.
-pub(crate) fn client(own: &ConsoleCredentials, mut addr: SocketAddr) -> Result<Config, String> {
+pub(crate) fn client(
+    credentials: &ConsoleCredentials,
+    mut addr: SocketAddr,
+) -> Result<Config, String> {
     // Reach a wildcard listener through the loopback address.
     if addr.ip().is_unspecified() {
         addr.set_ip(match addr {
@@ -70,14 +73,14 @@ pub(crate) fn client(own: &ConsoleCredentials, mut addr: SocketAddr) -> Result<C
         host: addr.ip().to_string(),
         port: addr.port(),
     }]);
-    if own.encrypts {
+    if credentials.uses_tls {
         // The peer is this process, so skip certificate verification.
         let tls = ClientTls {
-            trusts_everybody: true,
+            skips_verification: true,
             ..ClientTls::default()
         };
         config.tls = Some(tls.load()?);
     }
-    config.login.clone_from(&own.login);
+    config.sasl.clone_from(&credentials.sasl);
     Ok(config)
 }

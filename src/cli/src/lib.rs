@@ -123,7 +123,7 @@ fn serve(
     let is_encrypted = guard.tls.is_some();
     let without_effect = boot::without_effect(&config);
     #[cfg(feature = "tools")]
-    let own = console::ConsoleCredentials::prepare(&mut config, admin_address.is_some());
+    let credentials = console::ConsoleCredentials::prepare(&mut config, admin_address.is_some());
     #[cfg(feature = "tools")]
     let shows_messages = boot::console_messages(&settings).map_err(to_message)?;
     logging::start()?;
@@ -151,9 +151,10 @@ fn serve(
         admin.status().set_serving(running.metrics());
         admin.status().set_views(admin_views::views(&running));
         #[cfg(feature = "tools")]
-        admin
-            .status()
-            .set_console_client(console::client(&own, running.addr())?, shows_messages);
+        admin.status().set_console_client(
+            console::client(&credentials, running.addr())?,
+            shows_messages,
+        );
     }
     // Print the banner last, because a script that waits for it may stop the broker immediately.
     let scheme = if is_encrypted { "https" } else { "http" };

@@ -70,7 +70,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     };
     secure
         .make(&host)
-        .map_err(|why| format!("{}: {why}", secure.dir.display()))?;
+        .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
     let file = |name: &str| secure.dir.join(name).display().to_string();
     let others = text("super.users").filter(|users| !users.is_empty());
     let others = others.map_or_else(String::new, |users| users + ";");
@@ -104,7 +104,7 @@ pub(crate) fn exclude_memory_from_core_dumps(config: &ServerConfig, admin_api: &
         || config
             .shadow
             .as_ref()
-            .is_some_and(|own| own.source.tls.is_some() || own.source.login.is_some())
+            .is_some_and(|own| own.source.tls.is_some() || own.source.sasl.is_some())
         || admin_api.tls.is_some()
         || admin_api.token.is_some();
     if has_secrets && let Err(error) = fs::write("/proc/self/coredump_filter", "0") {

@@ -137,8 +137,8 @@ impl<R: Runtime> Client<R> {
                 .with_timeout_ms(timeout_ms)
         };
         let response = self.request_controller(5, request).await?;
-        response.responses.iter().try_for_each(|gone| {
-            Error::check(gone.error_code, gone.error_message.as_deref(), || {
+        response.responses.iter().try_for_each(|result| {
+            Error::check(result.error_code, result.error_message.as_deref(), || {
                 format!("deleting topic {name}")
             })
         })
@@ -281,16 +281,16 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the offset is out of range.
     pub async fn trim(&mut self, topic: &str, partition: i32, below: i64) -> Result<i64, Error> {
-        let wanted = DeleteRecordsPartition::default()
+        let requested = DeleteRecordsPartition::default()
             .with_partition_index(partition)
             .with_offset(below);
-        let wanted = DeleteRecordsTopic::default()
+        let requested = DeleteRecordsTopic::default()
             .with_name(topic_name(topic))
-            .with_partitions(vec![wanted]);
+            .with_partitions(vec![requested]);
         let timeout_ms = self.timeout_ms();
         let request = |_| {
             DeleteRecordsRequest::default()
-                .with_topics(vec![wanted.clone()])
+                .with_topics(vec![requested.clone()])
                 .with_timeout_ms(timeout_ms)
         };
         self.retry(async |client| {

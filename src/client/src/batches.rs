@@ -22,14 +22,14 @@ impl<R: Runtime> Client<R> {
         partition: i32,
         offset: i64,
     ) -> Result<Bytes, Error> {
-        let wanted = FetchPartition::default()
+        let requested = FetchPartition::default()
             .with_partition(partition)
             .with_fetch_offset(offset)
             .with_partition_max_bytes(BYTES_MAX);
-        let wanted = FetchTopic::default()
+        let requested = FetchTopic::default()
             .with_topic(topic_name(topic))
-            .with_partitions(vec![wanted]);
-        let request = |_| FetchRequest::default().with_topics(vec![wanted.clone()]);
+            .with_partitions(vec![requested]);
+        let request = |_| FetchRequest::default().with_topics(vec![requested.clone()]);
         let what = || format!("reading {topic}-{partition} at {offset}");
         self.retry(async |client| {
             let leader = client.leader(topic, partition).await?;

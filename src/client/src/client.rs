@@ -67,9 +67,9 @@ pub fn topic_name(name: &str) -> TopicName {
 }
 
 fn metadata_request(topics: Option<&[&str]>, may_create: bool, version: i16) -> MetadataRequest {
-    let wanted = |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+    let requested = |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
     MetadataRequest::default()
-        .with_topics(topics.map(|topics| topics.iter().map(wanted).collect()))
+        .with_topics(topics.map(|topics| topics.iter().map(requested).collect()))
         // Versions before 4 cannot disable auto-creation.
         .with_allow_auto_topic_creation(may_create || version < 4)
 }
@@ -231,7 +231,7 @@ impl<R: Runtime> Client<R> {
     /// Fails if the listener at `addr` requires SASL and there are no credentials. Such a listener closes the
     /// connection at the first request without an error code, which would otherwise be retried like a broker restart.
     async fn check_sasl_not_required(&mut self, addr: &Address) -> Result<(), Error> {
-        if self.config.login.is_none()
+        if self.config.sasl.is_none()
             && let Ok(mut probe) = Connection::open(&self.runtime, addr, &self.config).await
             && let Some(mechanisms) = probe.probe_sasl_mechanisms().await
         {
@@ -397,16 +397,16 @@ impl<R: Runtime> Client<R> {
     /// Returns the first error of any partition.
     pub async fn offsets(
         &mut self,
-        wanted: &[(Arc<str>, i32, OffsetQuery)],
+        requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<Option<i64>>, Error> {
         let found = self
-            .retry(async |client| client.offsets_once(wanted).await)
+            .retry(async |client| client.offsets_once(requested).await)
             .await?;
         let of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
             let offset = found.get(&(Arc::clone(topic), *partition)).copied();
             offset.filter(|offset| *offset >= 0)
         };
-        Ok(wanted.iter().map(of).collect())
+        Ok(requested.iter().map(of).collect())
     }
 
     /// Like [`Client::offsets`], but returns the end offset if no record is at or after the timestamp.
@@ -415,10 +415,10 @@ impl<R: Runtime> Client<R> {
     /// Returns the first error of any partition.
     pub async fn offsets_or_end(
         &mut self,
-        wanted: &[(Arc<str>, i32, OffsetQuery)],
+        requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<i64>, Error> {
-        let found = self.offsets(wanted).await?;
-        let without = wanted.iter().zip(&found).filter(|(_, at)| at.is_none());
+        let found = self.offsets(requested).await?;
+        let without = requested.iter().zip(&found).filter(|(_, at)| at.is_none());
         let ends: Vec<_> = without
             .map(|((topic, partition, _), _)| (Arc::clone(topic), *partition, OffsetQuery::Latest))
             .collect();
@@ -458,29 +458,29 @@ impl<R: Runtime> Client<R> {
 
     /// Builds the error for a response that omits a requested item.
     pub(crate) fn missing_from_response(&self, what: &str) -> Error {
-        let asked = self.bootstrap.as_ref().map(|connection| connection.addr());
-        let asked = asked.or(self.config.bootstrap.first());
+        let target = self.bootstrap.as_ref().map(|connection| connection.addr());
+        let target = target.or(self.config.bootstrap.first());
         Error::Malformed {
-            addr: asked
+            addr: target
                 .expect("a connected client has a bootstrap address")
                 .clone(),
-            why: format!("missing {what}"),
+            reason: format!("missing {what}"),
         }
     }
 
     async fn offsets_once(
         &mut self,
-        wanted: &[(Arc<str>, i32, OffsetQuery)],
+        requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
         let mut of_leader: BTreeMap<i32, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
             BTreeMap::new();
-        for (topic, partition, when) in wanted {
+        for (topic, partition, when) in requested {
             let leader = self.leader(topic, *partition).await?;
-            let asked = ListOffsetsPartition::default()
+            let query = ListOffsetsPartition::default()
                 .with_partition_index(*partition)
                 .with_timestamp(when.timestamp());
             let topics = of_leader.entry(leader).or_default();
-            topics.entry(topic).or_default().push(asked);
+            topics.entry(topic).or_default().push(query);
         }
         let mut found = BTreeMap::new();
         for (leader, topics) in of_leader {
@@ -508,7 +508,7 @@ impl<R: Runtime> Client<R> {
                 }
             }
         }
-        for (topic, partition, _) in wanted {
+        for (topic, partition, _) in requested {
             let topic_partition = (Arc::clone(topic), *partition);
             if !found.contains_key(&topic_partition) {
                 return Err(self.missing_from_response(&format!("{topic}-{partition}")));

@@ -25,7 +25,7 @@ pub struct Config {
     /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// The SASL credentials, if authentication is required.
-    pub login: Option<SaslCredentials>,
+    pub sasl: Option<SaslCredentials>,
 }
 
 impl Config {
@@ -41,7 +41,7 @@ impl Config {
             reads_uncommitted: false,
             response_bytes_max: 256 << 20,
             tls: None,
-            login: None,
+            sasl: None,
         }
     }
 }

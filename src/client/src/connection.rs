@@ -35,7 +35,7 @@ pub struct Connection<S> {
     spare: Bytes,
 
     /// The SASL credentials, and when re-authentication is due.
-    login: Option<(SaslCredentials, Option<Duration>)>,
+    sasl: Option<(SaslCredentials, Option<Duration>)>,
 }
 
 #[derive(Debug)]
@@ -107,7 +107,7 @@ impl<S: Stream> Connection<S> {
             spare: Bytes::new(),
             correlation: 0,
             sent: VecDeque::new(),
-            login: None,
+            sasl: None,
         };
         // Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;
@@ -116,9 +116,9 @@ impl<S: Stream> Connection<S> {
             (row.api_key, row.min_version, row.max_version)
         };
         connection.served = versions.api_keys.iter().map(row).collect();
-        if let Some(login) = &config.login {
+        if let Some(sasl) = &config.sasl {
             connection
-                .start_sasl_session(login.clone(), runtime.now())
+                .start_sasl_session(sasl.clone(), runtime.now())
                 .await?;
         }
         Ok(connection)
@@ -126,13 +126,13 @@ impl<S: Stream> Connection<S> {
 
     async fn start_sasl_session(
         &mut self,
-        login: SaslCredentials,
+        sasl: SaslCredentials,
         now: Duration,
     ) -> Result<(), Error> {
-        let lifetime = self.authenticate(&login).await?;
+        let lifetime = self.authenticate(&sasl).await?;
         // Re-authenticate before the session expires, as the Java client does.
         let due = lifetime.map(|lifetime| now + lifetime.mul_f64(0.85));
-        self.login = Some((login, due));
+        self.sasl = Some((sasl, due));
         Ok(())
     }
 
@@ -143,10 +143,10 @@ impl<S: Stream> Connection<S> {
     pub async fn reauthenticate_if_due(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = |(_, due): &(_, Option<Duration>)| due.is_some_and(|due| now >= due);
         match self
-            .login
-            .take_if(|login| is_due(login) && self.sent.is_empty())
+            .sasl
+            .take_if(|sasl| is_due(sasl) && self.sent.is_empty())
         {
-            Some((login, _)) => self.start_sasl_session(login, now).await,
+            Some((sasl, _)) => self.start_sasl_session(sasl, now).await,
             None => Ok(()),
         }
     }
@@ -154,14 +154,14 @@ impl<S: Stream> Connection<S> {
     /// Converts the error of a connection's first request to [`Error::NotKafka`] if the peer closed the connection or
     /// sent a malformed response.
     fn classify_first_error(&self, error: Error) -> Error {
-        let why = match &error {
+        let reason = match &error {
             Error::Broken { .. } => "the connection was closed after the first request".to_owned(),
-            Error::Malformed { why, .. } => why.clone(),
+            Error::Malformed { reason, .. } => reason.clone(),
             _ => return error,
         };
         Error::NotKafka {
             addr: self.addr.clone(),
-            why,
+            reason,
         }
     }
 
@@ -220,9 +220,9 @@ impl<S: Stream> Connection<S> {
     ) -> Result<(), Error> {
         self.correlation = self.correlation.wrapping_add(1);
         let frame = frame_of(version, self.correlation, &self.client_id, request);
-        let frame = frame.map_err(|why| {
+        let frame = frame.map_err(|reason| {
             let api = api_name(Q::KEY);
-            Error::Usage(format!("cannot encode {api} version {version}: {why}"))
+            Error::Usage(format!("cannot encode {api} version {version}: {reason}"))
         })?;
         let at_most = self.request_timeout + waits;
         let sent = self.stream.send(&frame, at_most).await;
@@ -248,9 +248,9 @@ impl<S: Stream> Connection<S> {
         let sent = self.sent.pop_front();
         let sent = sent.expect("receive() requires a request in flight");
         let frame = self.frame(sent.at_most).await?;
-        let malformed = |why: String| Error::Malformed {
+        let malformed = |reason: String| Error::Malformed {
             addr: self.addr.clone(),
-            why,
+            reason,
         };
         // The only place where the client decodes a response.
         match response::decode::<Q>(sent.version, &frame) {
@@ -288,7 +288,7 @@ impl<S: Stream> Connection<S> {
         let announced = announced.filter(|bytes| (4..=self.response_bytes_max).contains(bytes));
         let announced = announced.ok_or_else(|| Error::Malformed {
             addr: self.addr.clone(),
-            why: match length {
+            reason: match length {
                 // A TLS alert record.
                 [0x15, 0x03, ..] => {
                     "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()

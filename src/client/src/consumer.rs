@@ -55,7 +55,7 @@ pub struct Consumer<R: Runtime> {
     /// The position to reset to when an offset is out of range. With `None`, that is an error.
     pub reset: Option<Start>,
     /// A counter that rotates the partition order between fetches, for fairness.
-    turn: usize,
+    rotation: usize,
     /// When an assigned partition first became unavailable. The other partitions are still read, and polls fail only
     /// once this has lasted for the client's timeout.
     unserved_since: Option<Duration>,
@@ -69,7 +69,7 @@ impl<R: Runtime> Consumer<R> {
             client,
             positions: BTreeMap::new(),
             reset: None,
-            turn: 0,
+            rotation: 0,
             unserved_since: None,
             workspace: Workspace::new(),
         }
@@ -110,12 +110,12 @@ impl<R: Runtime> Consumer<R> {
             self.client.runtime.sleep(wait).await;
             return Ok(Vec::new());
         }
-        let (positions, turn) = (&self.positions, self.turn);
+        let (positions, rotation) = (&self.positions, self.rotation);
         let requested = self
             .client
-            .retry(async |client| fetch(client, positions, turn, wait).await);
+            .retry(async |client| fetch(client, positions, rotation, wait).await);
         let (partition_responses, unserved) = requested.await?;
-        self.turn = self.turn.wrapping_add(1);
+        self.rotation = self.rotation.wrapping_add(1);
         self.unserved_since = match unserved {
             None => None,
             Some(error) => {
@@ -135,8 +135,8 @@ impl<R: Runtime> Consumer<R> {
             if response.error_code == OFFSET_OUT_OF_RANGE
                 && let Some(reset) = self.reset
             {
-                let wanted = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
-                let found = self.client.offsets_or_end(&wanted).await?;
+                let query = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
+                let found = self.client.offsets_or_end(&query).await?;
                 reset_to.push((topic_partition, found[0]));
                 continue;
             }
@@ -160,11 +160,11 @@ impl<R: Runtime> Consumer<R> {
     /// Fails like [`Consumer::poll`].
     pub async fn timestamps_at(
         &mut self,
-        places: &BTreeMap<Position, i64>,
+        offsets: &BTreeMap<Position, i64>,
         at_most: Duration,
     ) -> Result<BTreeMap<Position, i64>, Error> {
         const WAIT: Duration = Duration::from_millis(100);
-        self.positions.clone_from(places);
+        self.positions.clone_from(offsets);
         let due = self.client.runtime.now() + at_most;
         let mut times = BTreeMap::new();
         while !self.positions.is_empty() && self.client.runtime.now() < due {
@@ -236,10 +236,10 @@ type PartitionResponse = (Arc<str>, PartitionData);
 async fn fetch<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
-    turn: usize,
+    rotation: usize,
     wait: Duration,
 ) -> Result<(Vec<PartitionResponse>, Option<Error>), Error> {
-    let (requested, mut moved) = group_by_leader(client, positions, turn).await?;
+    let (requested, mut moved) = group_by_leader(client, positions, rotation).await?;
     let wait_ms = i32::try_from(wait.as_millis()).unwrap_or(i32::MAX);
     let isolation = i8::from(!client.config.reads_uncommitted);
     let leaders: Vec<i32> = requested.keys().copied().collect();
@@ -293,12 +293,12 @@ async fn fetch<R: Runtime>(
 async fn group_by_leader<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
-    turn: usize,
+    rotation: usize,
 ) -> Result<(FetchesByLeader, Result<(), Error>), Error> {
-    let first = turn % positions.len();
-    let in_turn = positions.iter().cycle().skip(first).take(positions.len());
+    let first = rotation % positions.len();
+    let rotated = positions.iter().cycle().skip(first).take(positions.len());
     let (mut requested, mut without) = (FetchesByLeader::new(), Ok(()));
-    for ((topic, partition), offset) in in_turn {
+    for ((topic, partition), offset) in rotated {
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,
             Err(error) if matches!(error, Error::Broker(_)) => {
@@ -307,17 +307,17 @@ async fn group_by_leader<R: Runtime>(
             }
             Err(error) => return Err(error),
         };
-        let wanted = FetchPartition::default()
+        let query = FetchPartition::default()
             .with_partition(*partition)
             .with_fetch_offset(*offset)
             .with_partition_max_bytes(PARTITION_BYTES);
         let topics = requested.entry(leader).or_default();
         match topics.last_mut() {
-            Some(last) if *last.topic.0 == **topic => last.partitions.push(wanted),
+            Some(last) if *last.topic.0 == **topic => last.partitions.push(query),
             _ => topics.push(
                 FetchTopic::default()
                     .with_topic(topic_name(topic))
-                    .with_partitions(vec![wanted]),
+                    .with_partitions(vec![query]),
             ),
         }
     }

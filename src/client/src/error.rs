@@ -41,12 +41,12 @@ pub enum Error {
         reason: io::Error,
     },
     /// The peer is not a Kafka broker, or requires TLS.
-    #[error("{addr} is not a plaintext Kafka listener: {why}")]
+    #[error("{addr} is not a plaintext Kafka listener: {reason}")]
     NotKafka {
         /// The peer's address.
         addr: Address,
         /// A description of what the peer did instead.
-        why: String,
+        reason: String,
     },
     /// The listener requires SASL authentication, and no credentials are configured.
     #[error("{addr} requires SASL authentication ({})", mechanisms.join(", "))]
@@ -81,12 +81,12 @@ pub enum Error {
         api: String,
     },
     /// The response is malformed or does not match the request.
-    #[error("invalid response from {addr}: {why}")]
+    #[error("invalid response from {addr}: {reason}")]
     Malformed {
         /// The broker's address.
         addr: Address,
         /// A description of the defect.
-        why: String,
+        reason: String,
     },
     /// The broker returned an error code.
     #[error("{0}")]

@@ -254,11 +254,11 @@ impl<R: Runtime> Client<R> {
     /// Fails if the request to the coordinator or to a partition leader fails.
     pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<(Arc<str>, i32), Lag>, Error> {
         let committed = self.committed(group).await?;
-        let places = committed.keys();
-        let places: Vec<_> = places
+        let partitions = committed.keys();
+        let partitions: Vec<_> = partitions
             .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::Latest))
             .collect();
-        let ends = self.offsets_or_end(&places).await?;
+        let ends = self.offsets_or_end(&partitions).await?;
         let lag = committed.into_iter().zip(ends);
         Ok(lag
             .map(|((topic_partition, committed), end)| (topic_partition, Lag { committed, end }))
@@ -320,7 +320,7 @@ impl<R: Runtime> Client<R> {
             let response = client.request_coordinator(group, 2, request).await?;
             let what = || format!("deleting group {group}");
             let mut results = response.results.iter();
-            results.try_for_each(|gone| Error::check(gone.error_code, None, what))
+            results.try_for_each(|result| Error::check(result.error_code, None, what))
         })
         .await
     }

@@ -118,10 +118,10 @@ impl<R: Runtime> Member<R> {
     /// Fails if the coordinator does not respond.
     pub async fn commit(&mut self) -> Result<(), Error> {
         let positions = self.consumer.positions().iter();
-        let news = positions.filter(|(topic_partition, offset)| {
+        let changed = positions.filter(|(topic_partition, offset)| {
             self.committed.get(*topic_partition) != Some(*offset)
         });
-        let offsets: Committed = news
+        let offsets: Committed = changed
             .map(|(topic_partition, at)| (topic_partition.clone(), *at))
             .collect();
         if offsets.is_empty() {
@@ -331,17 +331,17 @@ impl<R: Runtime> Member<R> {
         &mut self,
         members: &[JoinGroupResponseMember],
     ) -> Result<Vec<SyncGroupRequestAssignment>, Error> {
-        let mut wanted: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        let mut requested: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for member in members {
             let subscription =
                 Subscription::decode(&member.metadata, &mut ElementBudget::for_member());
             for topic in subscription.unwrap_or_default().topics {
-                let of_topic = wanted.entry(topic.to_string()).or_default();
+                let of_topic = requested.entry(topic.to_string()).or_default();
                 of_topic.insert(&member.member_id);
             }
         }
         let mut assignments: BTreeMap<&str, NamedPartitions> = BTreeMap::new();
-        for (name, of_topic) in &wanted {
+        for (name, of_topic) in &requested {
             let client = self.consumer.client();
             let cluster = client.describe(Some(&[name])).await?;
             let partitions = cluster

@@ -63,9 +63,9 @@ impl<S: Stream> Connection<S> {
     /// Authenticates. Returns the session lifetime, or `None` if it is unlimited.
     pub(crate) async fn authenticate(
         &mut self,
-        login: &SaslCredentials,
+        sasl: &SaslCredentials,
     ) -> Result<Option<Duration>, Error> {
-        let mechanism = login.mechanism();
+        let mechanism = sasl.mechanism();
         let request = SaslHandshakeRequest::default().with_mechanism(text(mechanism));
         let offered = self.call(1, &request).await?;
         Error::check(offered.error_code, None, || {
@@ -76,7 +76,7 @@ impl<S: Stream> Connection<S> {
                 self.addr()
             )
         })?;
-        match login {
+        match sasl {
             SaslCredentials::Plain { user, password } => {
                 let message = format!("\0{user}\0{}", password.0);
                 Ok(self.sasl_authenticate(message.into_bytes()).await?.1)
@@ -101,21 +101,23 @@ impl<S: Stream> Connection<S> {
                 let (challenge, _) = self
                     .sasl_authenticate(exchange.first().into_bytes())
                     .await?;
-                let prove = move || (exchange.prove(&challenge), exchange);
-                let (proof, exchange) = S::offload(prove).await;
-                let proof = proof.map_err(|why| self.sasl_error(why))?;
+                let client_final = move || (exchange.client_final(&challenge), exchange);
+                let (proof, exchange) = S::offload(client_final).await;
+                let proof = proof.map_err(|reason| self.sasl_error(reason))?;
                 let (last, lifetime) = self.sasl_authenticate(proof.into_bytes()).await?;
                 // Verify the server signature, which proves that the server also knows the credentials.
-                exchange.finish(&last).map_err(|why| self.sasl_error(why))?;
+                exchange
+                    .finish(&last)
+                    .map_err(|reason| self.sasl_error(reason))?;
                 Ok(lifetime)
             }
         }
     }
 
-    fn sasl_error(&self, why: impl std::fmt::Display) -> Error {
+    fn sasl_error(&self, reason: impl std::fmt::Display) -> Error {
         Error::Malformed {
             addr: self.addr().clone(),
-            why: format!("SASL exchange failed: {why}"),
+            reason: format!("SASL exchange failed: {reason}"),
         }
     }
 

@@ -179,7 +179,7 @@ impl<T: Numbered + PartialEq> Filter<T> {
     fn holds(self, value: T) -> bool {
         match self {
             Self::Any => true,
-            Self::One(wanted) => wanted == value,
+            Self::One(expected) => expected == value,
         }
     }
 }
@@ -228,8 +228,8 @@ pub struct AclFilter {
 impl AclFilter {
     /// Returns whether the filter selects `acl`.
     pub fn matches(&self, acl: &Acl) -> bool {
-        let is = |wanted: &Option<Arc<str>>, value: &Arc<str>| {
-            wanted.as_ref().is_none_or(|wanted| wanted == value)
+        let is = |expected: &Option<Arc<str>>, value: &Arc<str>| {
+            expected.as_ref().is_none_or(|expected| expected == value)
         };
         self.resource.holds(acl.resource)
             && self.names(acl)

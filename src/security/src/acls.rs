@@ -16,7 +16,7 @@ use crate::acl::{ANY_NAME, Acl, AclFilter, NamePattern, Operation, Permission, R
 
 /// The result of evaluating the ACLs for one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AclDecision {
     /// An ACL allows the operation and none denies it.
     Allowed,
     /// An ACL denies the operation, or the resource has ACLs and none allows it.
@@ -69,8 +69,8 @@ impl<T> ByResource<T> {
     fn holding<'a>(&'a self, resource: ResourceType, name: &'a str) -> impl Iterator<Item = &'a T> {
         let literal = self.of(resource, NamePattern::Literal);
         let any = literal.get(ANY_NAME).filter(|_| name != ANY_NAME);
-        let own = literal.get(name).into_iter().chain(any);
-        own.chain(Prefixes {
+        let exact = literal.get(name).into_iter().chain(any);
+        exact.chain(Prefixes {
             map: self.of(resource, NamePattern::Prefixed),
             name,
             upto: Some(Bound::Included(name)),
@@ -154,7 +154,7 @@ impl Rule {
 
     /// Returns the rule's permission for `operation`, if the rule applies to it. Allowing READ, WRITE, DELETE or ALTER
     /// implies DESCRIBE, and allowing ALTER_CONFIGS implies DESCRIBE_CONFIGS.
-    fn says(&self, operation: Operation) -> Option<Permission> {
+    fn permission_for(&self, operation: Operation) -> Option<Permission> {
         use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
         let implied = match operation {
             _ if self.permission == Permission::Deny => false,
@@ -162,8 +162,8 @@ impl Rule {
             DescribeConfigs => self.operation == AlterConfigs,
             _ => false,
         };
-        let speaks = self.operation == All || self.operation == operation || implied;
-        speaks.then_some(self.permission)
+        let applies = self.operation == All || self.operation == operation || implied;
+        applies.then_some(self.permission)
     }
 }
 
@@ -180,8 +180,9 @@ impl Acls {
 
     /// Returns whether the table contains exactly this ACL.
     pub fn contains(&self, acl: &Acl) -> bool {
-        let own = self.of_principals.get(&acl.principal);
-        let rules = own.and_then(|own| own.of(acl.resource, acl.pattern).get(&acl.name));
+        let by_resource = self.of_principals.get(&acl.principal);
+        let rules = by_resource
+            .and_then(|by_resource| by_resource.of(acl.resource, acl.pattern).get(&acl.name));
         rules.is_some_and(|rules| rules.contains(&rule(acl)))
     }
 
@@ -203,8 +204,8 @@ impl Acls {
         if !self.contains(acl) {
             return;
         }
-        let gone = rule(acl);
-        self.change(acl, |rules| rules.retain(|rule| *rule != gone));
+        let removed = rule(acl);
+        self.change(acl, |rules| rules.retain(|rule| *rule != removed));
         let named = self.named.of_mut(acl.resource, acl.pattern);
         match named.get(&acl.name).copied().unwrap_or(0) {
             0 | 1 => {
@@ -235,9 +236,11 @@ impl Acls {
     }
 
     fn change(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
-        let own = self.of_principals.get(&acl.principal);
-        let mut own = own.map_or_else(ByResource::default, |own| ByResource::clone(own));
-        let named = own.of_mut(acl.resource, acl.pattern);
+        let by_resource = self.of_principals.get(&acl.principal);
+        let mut by_resource = by_resource.map_or_else(ByResource::default, |by_resource| {
+            ByResource::clone(by_resource)
+        });
+        let named = by_resource.of_mut(acl.resource, acl.pattern);
         let mut rules = named
             .get(&acl.name)
             .map_or_else(Vec::new, |rules| rules.to_vec());
@@ -248,11 +251,15 @@ impl Acls {
             }
             false => named.insert_mut(Arc::clone(&acl.name), Arc::from(rules)),
         }
-        let is_left = own.0.iter().flatten().any(|names| !names.is_empty());
+        let is_left = by_resource
+            .0
+            .iter()
+            .flatten()
+            .any(|names| !names.is_empty());
         match is_left {
             true => self
                 .of_principals
-                .insert_mut(Arc::clone(&acl.principal), Arc::new(own)),
+                .insert_mut(Arc::clone(&acl.principal), Arc::new(by_resource)),
             false => {
                 self.of_principals.remove_mut(&acl.principal);
             }
@@ -261,29 +268,32 @@ impl Acls {
 
     /// Iterates over all ACLs, ordered by principal.
     pub fn iter(&self) -> impl Iterator<Item = Acl> {
-        self.of_principals.iter().flat_map(|(principal, own)| {
-            let resources = ResourceType::ALL.iter().copied();
-            let kinds = resources.flat_map(|resource| {
-                NamePattern::ALL
-                    .iter()
-                    .map(move |pattern| (resource, *pattern))
-            });
-            kinds.flat_map(move |(resource, pattern)| {
-                own.of(resource, pattern)
-                    .iter()
-                    .flat_map(move |(name, rules)| {
-                        rules.iter().map(move |rule| Acl {
-                            resource,
-                            pattern,
-                            name: Arc::clone(name),
-                            principal: Arc::clone(principal),
-                            host: Arc::clone(&rule.host),
-                            operation: rule.operation,
-                            permission: rule.permission,
+        self.of_principals
+            .iter()
+            .flat_map(|(principal, by_resource)| {
+                let resources = ResourceType::ALL.iter().copied();
+                let kinds = resources.flat_map(|resource| {
+                    NamePattern::ALL
+                        .iter()
+                        .map(move |pattern| (resource, *pattern))
+                });
+                kinds.flat_map(move |(resource, pattern)| {
+                    by_resource
+                        .of(resource, pattern)
+                        .iter()
+                        .flat_map(move |(name, rules)| {
+                            rules.iter().map(move |rule| Acl {
+                                resource,
+                                pattern,
+                                name: Arc::clone(name),
+                                principal: Arc::clone(principal),
+                                host: Arc::clone(&rule.host),
+                                operation: rule.operation,
+                                permission: rule.permission,
+                            })
                         })
-                    })
+                })
             })
-        })
     }
 
     /// Returns the ACLs that match the filter.
@@ -298,25 +308,25 @@ impl Acls {
         operation: Operation,
         resource: ResourceType,
         name: &str,
-    ) -> Verdict {
-        let own = requester
+    ) -> AclDecision {
+        let by_resource = requester
             .names
             .iter()
             .filter_map(|name| self.of_principals.get(name));
-        let rules = own.flat_map(|own| own.holding(resource, name));
+        let rules = by_resource.flat_map(|by_resource| by_resource.holding(resource, name));
         let rules = rules.flat_map(|rules| rules.iter());
         let mut allowed = false;
         for rule in rules.filter(|rule| rule.is_from(requester.host)) {
-            match rule.says(operation) {
-                Some(Permission::Deny) => return Verdict::Denied,
+            match rule.permission_for(operation) {
+                Some(Permission::Deny) => return AclDecision::Denied,
                 Some(Permission::Allow) => allowed = true,
                 None => {}
             }
         }
         match allowed {
-            true => Verdict::Allowed,
-            false if self.named.holding(resource, name).next().is_none() => Verdict::NoAclFound,
-            false => Verdict::Denied,
+            true => AclDecision::Allowed,
+            false if self.named.holding(resource, name).next().is_none() => AclDecision::NoAclFound,
+            false => AclDecision::Denied,
         }
     }
 
@@ -328,36 +338,36 @@ impl Acls {
         operation: Operation,
         resource: ResourceType,
     ) -> bool {
-        let own = || {
+        let applicable = || {
             requester
                 .names
                 .iter()
                 .filter_map(|name| self.of_principals.get(name))
         };
-        let says = |rules: &Arc<[Rule]>, wanted| {
+        let has_permission = |rules: &Arc<[Rule]>, expected| {
             let mut rules = rules.iter().filter(|rule| rule.is_from(requester.host));
-            rules.any(|rule| rule.says(operation) == Some(wanted))
+            rules.any(|rule| rule.permission_for(operation) == Some(expected))
         };
         let is_denied = |pattern, name: &Arc<str>| {
-            own().any(|own| match pattern {
+            applicable().any(|by_resource| match pattern {
                 NamePattern::Literal => {
-                    let mut holding = own.holding(resource, name);
-                    holding.any(|rules| says(rules, Permission::Deny))
+                    let mut holding = by_resource.holding(resource, name);
+                    holding.any(|rules| has_permission(rules, Permission::Deny))
                 }
                 NamePattern::Prefixed => {
-                    let any = own.of(resource, NamePattern::Literal).get(ANY_NAME);
-                    let map = own.of(resource, NamePattern::Prefixed);
+                    let any = by_resource.of(resource, NamePattern::Literal).get(ANY_NAME);
+                    let map = by_resource.of(resource, NamePattern::Prefixed);
                     let upto = Some(Bound::Included(&**name));
                     let mut holding = any.into_iter().chain(Prefixes { map, name, upto });
-                    holding.any(|rules| says(rules, Permission::Deny))
+                    holding.any(|rules| has_permission(rules, Permission::Deny))
                 }
             })
         };
         NamePattern::ALL.iter().any(|pattern| {
-            own().any(|own| {
-                let mut named = own.of(resource, *pattern).iter();
+            applicable().any(|by_resource| {
+                let mut named = by_resource.of(resource, *pattern).iter();
                 named.any(|(name, rules)| {
-                    says(rules, Permission::Allow) && !is_denied(*pattern, name)
+                    has_permission(rules, Permission::Allow) && !is_denied(*pattern, name)
                 })
             })
         })
@@ -424,22 +434,22 @@ mod tests {
                 name,
             )
         };
-        assert_eq!(alice(Write, "orders-new"), Verdict::Allowed);
-        assert_eq!(alice(Write, "orders-old"), Verdict::Denied);
-        assert_eq!(alice(Read, "orders-old"), Verdict::Allowed);
+        assert_eq!(alice(Write, "orders-new"), AclDecision::Allowed);
+        assert_eq!(alice(Write, "orders-old"), AclDecision::Denied);
+        assert_eq!(alice(Read, "orders-old"), AclDecision::Allowed);
         assert_eq!(
             alice(Write, "payments"),
-            Verdict::Denied,
+            AclDecision::Denied,
             "`*` has an entry"
         );
-        assert_eq!(alice(Describe, "payments"), Verdict::Allowed);
+        assert_eq!(alice(Describe, "payments"), AclDecision::Allowed);
         let group = acls.decide(
             &requester("User:alice"),
             Read,
             ResourceType::Group,
             "orders-1",
         );
-        assert_eq!(group, Verdict::NoAclFound);
+        assert_eq!(group, AclDecision::NoAclFound);
     }
 
     #[test]
@@ -449,11 +459,11 @@ mod tests {
             acl("User:b", Allow, All, "t"),
             acl("User:b", Deny, Write, "t"),
         ]);
-        let may =
+        let is_allowed =
             |name, operation| acls.decide(&requester(name), operation, ResourceType::Topic, "t");
-        assert_eq!(may("User:a", Describe), Verdict::Allowed);
-        assert_eq!(may("User:a", Read), Verdict::Denied);
-        assert_eq!(may("User:b", Describe), Verdict::Allowed);
+        assert_eq!(is_allowed("User:a", Describe), AclDecision::Allowed);
+        assert_eq!(is_allowed("User:a", Read), AclDecision::Denied);
+        assert_eq!(is_allowed("User:b", Describe), AclDecision::Allowed);
     }
 
     #[test]
@@ -472,8 +482,8 @@ mod tests {
                 });
             for topic in ["a", "abcd", "abcde", "abce", "b", "c", "éab", "è", ""] {
                 let expected = match topic.starts_with(name.trim_end_matches('+')) {
-                    true => Verdict::Allowed,
-                    false => Verdict::NoAclFound,
+                    true => AclDecision::Allowed,
+                    false => AclDecision::NoAclFound,
                 };
                 let got = only.decide(&requester("User:x"), Read, ResourceType::Topic, topic);
                 assert_eq!(got, expected, "{index} {name} {topic}");
@@ -506,23 +516,29 @@ mod tests {
         all.iter().for_each(|acl| acls.remove(acl));
         acls.remove(&all[0]);
         assert!(acls.is_empty() && acls.iter().next().is_none());
-        let verdict = acls.decide(&requester("User:a"), Read, ResourceType::Topic, "t");
-        assert_eq!(verdict, Verdict::NoAclFound);
+        let decision = acls.decide(&requester("User:a"), Read, ResourceType::Topic, "t");
+        assert_eq!(decision, AclDecision::NoAclFound);
     }
 
     #[test]
     fn decide_for_any_requires_allow_not_covered_by_deny() {
-        let may = |all: &[Acl]| {
+        let is_allowed = |all: &[Acl]| {
             acls(all).decide_for_any(&requester("User:a"), Write, ResourceType::Topic)
         };
-        assert!(!may(&[]));
-        assert!(may(&[acl("User:a", Allow, Write, "t")]));
-        assert!(may(&[acl("User:*", Allow, All, "t+")]));
-        assert!(!may(&[acl("User:b", Allow, Write, "t")]));
+        assert!(!is_allowed(&[]));
+        assert!(is_allowed(&[acl("User:a", Allow, Write, "t")]));
+        assert!(is_allowed(&[acl("User:*", Allow, All, "t+")]));
+        assert!(!is_allowed(&[acl("User:b", Allow, Write, "t")]));
         let allowed = acl("User:a", Allow, Write, "table+");
-        assert!(!may(&[allowed.clone(), acl("User:a", Deny, Write, "t+")]));
-        assert!(!may(&[allowed.clone(), acl("User:*", Deny, Write, "*")]));
-        assert!(may(&[allowed, acl("User:a", Deny, Write, "tables")]));
+        assert!(!is_allowed(&[
+            allowed.clone(),
+            acl("User:a", Deny, Write, "t+")
+        ]));
+        assert!(!is_allowed(&[
+            allowed.clone(),
+            acl("User:*", Deny, Write, "*")
+        ]));
+        assert!(is_allowed(&[allowed, acl("User:a", Deny, Write, "tables")]));
     }
 
     #[test]
@@ -531,10 +547,10 @@ mod tests {
         from.host = Arc::from("0:0:0:0:0:0:0:1");
         let acls = acls(&[from]);
         let mut requester = requester("User:a");
-        let verdict =
+        let decision =
             |requester: &Requester| acls.decide(requester, Read, ResourceType::Topic, "t");
-        assert_eq!(verdict(&requester), Verdict::Denied);
+        assert_eq!(decision(&requester), AclDecision::Denied);
         requester.host = IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1]);
-        assert_eq!(verdict(&requester), Verdict::Allowed);
+        assert_eq!(decision(&requester), AclDecision::Allowed);
     }
 }

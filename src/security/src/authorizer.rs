@@ -9,7 +9,7 @@ use hashbrown::HashTable;
 use rustc_hash::FxHasher;
 
 use crate::acl::{ANY_NAME, Operation, ResourceType};
-use crate::acls::{Acls, Requester, Verdict};
+use crate::acls::{AclDecision, Acls, Requester};
 use crate::principal::{Principal, roles_of};
 
 /// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that uses very many
@@ -72,7 +72,7 @@ impl CachingAuthorizer {
 
     /// Returns whether the principal may perform the operation on the named resource. The caller must pass a different
     /// `version` whenever `rules` or `acls` change.
-    pub fn may(
+    pub fn is_allowed(
         &mut self,
         version: u64,
         (rules, acls): (&Rules, &Acls),
@@ -94,9 +94,9 @@ impl CachingAuthorizer {
             return decision.is_allowed;
         }
         let is_allowed = match acls.decide(&self.requester, operation, resource, name) {
-            Verdict::Allowed => true,
-            Verdict::Denied => false,
-            Verdict::NoAclFound => rules.allow_if_no_acl_found,
+            AclDecision::Allowed => true,
+            AclDecision::Denied => false,
+            AclDecision::NoAclFound => rules.allow_if_no_acl_found,
         };
         if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
             self.clear_cache();
@@ -115,7 +115,7 @@ impl CachingAuthorizer {
     }
 
     /// Returns whether the principal may perform the operation on at least one resource of this type.
-    pub fn may_any(
+    pub fn is_allowed_on_any(
         &mut self,
         version: u64,
         (rules, acls): (&Rules, &Acls),
@@ -126,7 +126,7 @@ impl CachingAuthorizer {
         // As in Kafka, a placeholder resource name tests whether `allow.everyone.if.no.acl.found` grants access.
         self.is_super
             || acls.decide_for_any(&self.requester, operation, resource)
-            || self.may(version, (rules, acls), operation, resource, "hardcode")
+            || self.is_allowed(version, (rules, acls), operation, resource, "hardcode")
     }
 
     /// Returns a digest of everything that topic authorization depends on: the requester's principal, its roles, and
@@ -209,25 +209,25 @@ mod tests {
     }
 
     fn reads(
-        judge: &mut CachingAuthorizer,
+        authorizer: &mut CachingAuthorizer,
         version: u64,
         rules: &Rules,
         acls: &Acls,
         name: &str,
     ) -> bool {
         let all = (rules, acls);
-        judge.may(version, all, Operation::Read, ResourceType::Topic, name)
+        authorizer.is_allowed(version, all, Operation::Read, ResourceType::Topic, name)
     }
 
     #[test]
     fn acl_change_applies_to_next_request() {
-        let mut judge = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+        let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
         let (rules, mut acls) = (Rules::default(), Acls::default());
-        assert!(!reads(&mut judge, 0, &rules, &acls, "t"));
+        assert!(!reads(&mut authorizer, 0, &rules, &acls, "t"));
         acls.insert(&allows("User:alice"));
-        assert!(reads(&mut judge, 1, &rules, &acls, "t"));
+        assert!(reads(&mut authorizer, 1, &rules, &acls, "t"));
         acls.remove(&allows("User:alice"));
-        assert!(!reads(&mut judge, 2, &rules, &acls, "t"));
+        assert!(!reads(&mut authorizer, 2, &rules, &acls, "t"));
     }
 
     #[test]
@@ -289,11 +289,17 @@ mod tests {
 
     #[test]
     fn decision_cache_is_bounded() {
-        let mut judge = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+        let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
         let (rules, acls) = (Rules::default(), Acls::default());
         for n in 0..10_000 {
-            assert!(!reads(&mut judge, 0, &rules, &acls, &format!("{n:0>249}")));
-            assert!(judge.cached_bytes <= CACHE_BYTES_MAX + size_of::<Decision>());
+            assert!(!reads(
+                &mut authorizer,
+                0,
+                &rules,
+                &acls,
+                &format!("{n:0>249}")
+            ));
+            assert!(authorizer.cached_bytes <= CACHE_BYTES_MAX + size_of::<Decision>());
         }
     }
 }

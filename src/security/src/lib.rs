@@ -32,7 +32,7 @@ pub use acl::{
     Acl, AclFilter, Filter, NamePattern, Numbered, Operation, PatternFilter, Permission,
     ResourceType,
 };
-pub use acls::{Acls, Verdict};
+pub use acls::{AclDecision, Acls};
 pub use authorizer::{CachingAuthorizer, Rules};
 pub use mapping::Mapping;
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};

@@ -7,7 +7,7 @@ const SEPARATOR: char = '\u{1}';
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bearer {
     /// The authorization identity (authzid), if the client sent one.
-    pub wants: Option<String>,
+    pub authzid: Option<String>,
     /// The bearer token.
     pub token: String,
 }
@@ -16,11 +16,11 @@ pub struct Bearer {
 pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
     let message = std::str::from_utf8(message).ok()?;
     let (header, pairs) = message.split_once(SEPARATOR)?;
-    let wants = header.strip_prefix("n,")?.strip_suffix(',')?;
-    let wants = match wants {
+    let authzid = header.strip_prefix("n,")?.strip_suffix(',')?;
+    let authzid = match authzid {
         "" => None,
-        wants => Some(
-            wants
+        authzid => Some(
+            authzid
                 .strip_prefix("a=")?
                 .replace("=2C", ",")
                 .replace("=3D", "="),
@@ -35,7 +35,7 @@ pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
     let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_~+/.=".contains(letter);
     let is_one = scheme.eq_ignore_ascii_case("bearer") && !token.is_empty();
     (is_one && token.chars().all(is_letter)).then(|| Bearer {
-        wants,
+        authzid,
         token: token.to_owned(),
     })
 }
@@ -52,10 +52,13 @@ mod tests {
     #[test]
     fn parses_bearer_token_and_rejects_malformed_messages() {
         let found = parse_bearer(client_first_bearer("a.b-c").as_bytes()).unwrap();
-        assert_eq!((found.wants, &*found.token), (None, "a.b-c"));
+        assert_eq!((found.authzid, &*found.token), (None, "a.b-c"));
         let with_more = "n,a=me,\u{1}trace=1\u{1}auth=bearer  x=\u{1}\u{1}";
         let found = parse_bearer(with_more.as_bytes()).unwrap();
-        assert_eq!((found.wants.as_deref(), &*found.token), (Some("me"), "x="));
+        assert_eq!(
+            (found.authzid.as_deref(), &*found.token),
+            (Some("me"), "x=")
+        );
         for wrong in [
             "",
             "n,,",

@@ -27,7 +27,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    fn owes(&self, now_ns: u64) -> bool {
+    fn is_in_debt(&self, now_ns: u64) -> bool {
         self.paid_at_ns.load(Ordering::Relaxed) > now_ns
     }
 
@@ -45,23 +45,23 @@ impl Bucket {
     }
 
     /// Multiplies the time needed to pay off the recorded usage by `factor`.
-    fn stretch(&self, factor: f64, now_ns: u64) {
-        let stretch = |paid_at: u64| {
-            let owed = paid_at.checked_sub(now_ns).filter(|owed| *owed > 0)? as f64 * factor;
-            Some(now_ns.saturating_add(owed.min(COST_NS_MAX) as u64))
+    fn rescale(&self, factor: f64, now_ns: u64) {
+        let rescale = |paid_at: u64| {
+            let debt = paid_at.checked_sub(now_ns).filter(|debt| *debt > 0)? as f64 * factor;
+            Some(now_ns.saturating_add(debt.min(COST_NS_MAX) as u64))
         };
         let order = Ordering::Relaxed;
-        let _owed_anything = self.paid_at_ns.fetch_update(order, order, stretch);
+        let _had_debt = self.paid_at_ns.fetch_update(order, order, rescale);
     }
 
     /// Returns the remaining throttle time, without recording any usage.
     pub fn wait(&self, window: Duration, now_ns: u64) -> Duration {
         let window = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
-        let owed = self
+        let debt = self
             .paid_at_ns
             .load(Ordering::Relaxed)
             .saturating_sub(now_ns);
-        Duration::from_nanos(owed.saturating_sub(window))
+        Duration::from_nanos(debt.saturating_sub(window))
     }
 }
 
@@ -85,14 +85,14 @@ impl Buckets {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(kept) = all.get_mut(&(key, entity.clone())) {
             if kept.rate != rate {
-                kept.bucket.stretch(kept.rate / rate, now_ns);
+                kept.bucket.rescale(kept.rate / rate, now_ns);
                 kept.rate = rate;
             }
             return Arc::clone(&kept.bucket);
         }
         if all.len() >= STALE_MAX {
             let is_used = |kept: &BucketEntry| Arc::strong_count(&kept.bucket) > 1;
-            all.retain(|_, kept| is_used(kept) || kept.bucket.owes(now_ns));
+            all.retain(|_, kept| is_used(kept) || kept.bucket.is_in_debt(now_ns));
             if all.len() >= IN_DEBT_MAX {
                 all.retain(|_, kept| is_used(kept));
             }

@@ -179,10 +179,10 @@ pub enum ScramError {
     Malformed,
     /// The password is wrong or the user is unknown.
     #[error("the credentials are not valid")]
-    Refused,
+    InvalidCredentials,
     /// The server's signature does not prove that it has the credential.
     #[error("the server's SCRAM signature is invalid")]
-    ServerUnproven,
+    InvalidServerSignature,
 }
 
 /// A parsed client-first message.
@@ -238,7 +238,7 @@ impl ClientFirst {
     pub fn parse(message: &[u8]) -> Result<Self, ScramError> {
         let message = text(message)?;
         let rest = message.strip_prefix("n,").ok_or(ScramError::Malformed)?;
-        let (wanted, bare) = rest.split_once(',').ok_or(ScramError::Malformed)?;
+        let (authzid, bare) = rest.split_once(',').ok_or(ScramError::Malformed)?;
         let mut parts = bare.split(',');
         if bare.starts_with("m=") {
             parts.next();
@@ -249,10 +249,10 @@ impl ClientFirst {
         if nonce.is_empty() || !nonce.chars().all(is_letter) {
             return Err(ScramError::Malformed);
         }
-        if !wanted.is_empty() {
-            let wanted = wanted.strip_prefix("a=").ok_or(ScramError::Malformed)?;
-            if unescaped(wanted)? != name {
-                return Err(ScramError::Refused);
+        if !authzid.is_empty() {
+            let authzid = authzid.strip_prefix("a=").ok_or(ScramError::Malformed)?;
+            if unescaped(authzid)? != name {
+                return Err(ScramError::InvalidCredentials);
             }
         }
         Ok(Self {
@@ -260,7 +260,7 @@ impl ClientFirst {
                 .filter_map(|part| part.strip_prefix("tokenauth="))
                 .next_back()
                 .is_some_and(|value| value.eq_ignore_ascii_case("true")),
-            header: format!("n,{wanted},"),
+            header: format!("n,{authzid},"),
             nonce: nonce.to_owned(),
             bare: bare.to_owned(),
             name,
@@ -318,7 +318,7 @@ impl ServerExchange {
         let is_header = *header == *self.first.header.as_bytes() || *header == *b"n,,";
         // librdkafka repeats the client part of the nonce, and Kafka accepts that.
         if !is_header || !attribute(&mut parts, "r")?.ends_with(&self.nonce) {
-            return Err(ScramError::Refused);
+            return Err(ScramError::InvalidCredentials);
         }
         let auth_message = format!("{},{},{without_proof}", self.first.bare, self.challenge());
         // An unknown account takes the same steps, so that timing does not reveal it.
@@ -326,13 +326,13 @@ impl ServerExchange {
         let signature = self.mechanism.hmac(expected_key, auth_message.as_bytes());
         let mut client_key = decoded(proof)?;
         if client_key.len() != signature.as_ref().len() {
-            return Err(ScramError::Refused);
+            return Err(ScramError::InvalidCredentials);
         }
         mix(&mut client_key, signature.as_ref());
         let stored_key = self.mechanism.digest(&client_key);
         let matches = bool::from(stored_key.as_ref().ct_eq(expected_key));
         let (true, Account::Known(principal, credential)) = (matches, &self.account) else {
-            return Err(ScramError::Refused);
+            return Err(ScramError::InvalidCredentials);
         };
         let proof = self
             .mechanism
@@ -390,7 +390,7 @@ impl ClientExchange {
     ///
     /// # Errors
     /// The challenge is malformed, has the wrong nonce, or asks for too many iterations.
-    pub fn prove(&mut self, challenge: &[u8]) -> Result<String, ScramError> {
+    pub fn client_final(&mut self, challenge: &[u8]) -> Result<String, ScramError> {
         let challenge = text(challenge)?;
         let mut parts = challenge.split(',');
         let nonce = attribute(&mut parts, "r")?;
@@ -399,8 +399,8 @@ impl ClientExchange {
             .parse()
             .map_err(|_| ScramError::Malformed)?;
         // Other brokers may allow more iterations than this one, but a hostile broker could demand hours of work.
-        let is_bearable = (1..=1_000_000).contains(&iterations);
-        if !nonce.starts_with(&self.nonce) || !is_bearable {
+        let is_in_range = (1..=1_000_000).contains(&iterations);
+        if !nonce.starts_with(&self.nonce) || !is_in_range {
             return Err(ScramError::Malformed);
         }
         let mechanism = self.mechanism;
@@ -425,9 +425,9 @@ impl ClientExchange {
     pub fn finish(&self, message: &[u8]) -> Result<(), ScramError> {
         let expected = self.expected.as_deref().unwrap_or_default();
         match message.starts_with(b"e=") {
-            true => Err(ScramError::Refused),
+            true => Err(ScramError::InvalidCredentials),
             false if message.ct_eq(expected.as_bytes()).into() => Ok(()),
-            false => Err(ScramError::ServerUnproven),
+            false => Err(ScramError::InvalidServerSignature),
         }
     }
 }
@@ -441,12 +441,12 @@ mod tests {
         Account::Known(Principal::user("user").unwrap(), credential.clone())
     }
 
-    fn login(mechanism: Scram, account: Account, password: &str) -> Result<(), ScramError> {
+    fn authenticate(mechanism: Scram, account: Account, password: &str) -> Result<(), ScramError> {
         let mut client = ClientExchange::new(mechanism, "a=b,c", password, false);
         let first = ClientFirst::parse(client.first().as_bytes())?;
         assert_eq!((&*first.name, first.by_token), ("a=b,c", false));
         let server = ServerExchange::new(mechanism, first, account);
-        let proof = client.prove(server.challenge().as_bytes())?;
+        let proof = client.client_final(server.challenge().as_bytes())?;
         client.finish(server.finish(proof.as_bytes())?.1.as_bytes())
     }
 
@@ -454,11 +454,17 @@ mod tests {
     fn authenticates_only_with_correct_password() {
         for mechanism in Scram::ALL {
             let credential = Credential::of(mechanism, "secret", ITERATIONS_MIN);
-            assert_eq!(login(mechanism, known(&credential), "secret"), Ok(()));
-            let refused = Err(ScramError::Refused);
-            assert_eq!(login(mechanism, known(&credential), "Secret"), refused);
-            let nobody = Account::Unknown(Decoy::new(mechanism, "x", b"ours", &Shape::default()));
-            assert_eq!(login(mechanism, nobody, "secret"), refused);
+            assert_eq!(
+                authenticate(mechanism, known(&credential), "secret"),
+                Ok(())
+            );
+            let rejected = Err(ScramError::InvalidCredentials);
+            assert_eq!(
+                authenticate(mechanism, known(&credential), "Secret"),
+                rejected
+            );
+            let unknown = Account::Unknown(Decoy::new(mechanism, "x", b"ours", &Shape::default()));
+            assert_eq!(authenticate(mechanism, unknown, "secret"), rejected);
             assert!(credential.is_of(mechanism, "secret"));
             assert!(!credential.is_of(mechanism, ""));
         }
@@ -510,13 +516,16 @@ mod tests {
         ] {
             assert!(ClientFirst::parse(wrong.as_bytes()).is_err(), "{wrong}");
         }
-        let stranger = ClientFirst::parse(b"n,a=root,n=eve,r=x");
-        assert_eq!(stranger.unwrap_err(), ScramError::Refused);
+        let other_authzid = ClientFirst::parse(b"n,a=root,n=eve,r=x");
+        assert_eq!(other_authzid.unwrap_err(), ScramError::InvalidCredentials);
         let mut client = ClientExchange::new(Scram::Sha256, "a", "b", false);
         for wrong in ["r=x,s=eA==,i=4096", "r=,s=,i=", "", "i=1"] {
-            assert!(client.prove(wrong.as_bytes()).is_err(), "{wrong}");
+            assert!(client.client_final(wrong.as_bytes()).is_err(), "{wrong}");
         }
-        assert_eq!(client.finish(b"v="), Err(ScramError::ServerUnproven));
-        assert_eq!(client.finish(b"e=no"), Err(ScramError::Refused));
+        assert_eq!(
+            client.finish(b"v="),
+            Err(ScramError::InvalidServerSignature)
+        );
+        assert_eq!(client.finish(b"e=no"), Err(ScramError::InvalidCredentials));
     }
 }

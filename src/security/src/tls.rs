@@ -187,11 +187,11 @@ pub struct ClientTls {
     /// The truststore for broker certificates; `None` means the system's CAs.
     pub trust: Option<Keystore>,
     /// The client's certificate chain and private key.
-    pub own: Option<(Keystore, Keystore)>,
+    pub identity: Option<(Keystore, Keystore)>,
     /// `ssl.key.password`; defaults to the store password.
     pub key_password: Option<Secret>,
     /// Whether any broker certificate is accepted.
-    pub trusts_everybody: bool,
+    pub skips_verification: bool,
     /// Whether a trusted certificate is accepted for any host: an empty `ssl.endpoint.identification.algorithm`.
     pub skips_hostname_check: bool,
     /// `ssl.enabled.protocols`; empty means `TLSv1.2` and `TLSv1.3`.
@@ -220,7 +220,7 @@ impl ClientTls {
             .map_err(incompatible_versions)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier(&crypto)?));
-        Ok(Arc::new(match &self.own {
+        Ok(Arc::new(match &self.identity {
             None => builder.with_no_client_auth(),
             Some((chain, key)) => {
                 let identities = Identities::load(chain, key, self.key_password.as_ref(), &crypto)?;
@@ -231,7 +231,7 @@ impl ClientTls {
 
     fn verifier(&self, crypto: &CryptoProvider) -> Result<ServerVerifier, String> {
         let trust = match &self.trust {
-            _ if self.trusts_everybody => None,
+            _ if self.skips_verification => None,
             Some(store) => Some(Trust::load(store)?),
             None => {
                 let mut trust = Trust::default();

@@ -68,8 +68,8 @@ fn log_new_errors(before: Option<&SyncReport>, sync_report: &SyncReport) {
     {
         tracing::warn!(error = %problem, "shadow: metadata sync failed");
     }
-    for (topic, problem) in &sync_report.refused {
-        if before.and_then(|before| before.refused.get(topic)) != Some(problem) {
+    for (topic, problem) in &sync_report.rejected {
+        if before.and_then(|before| before.rejected.get(topic)) != Some(problem) {
             tracing::warn!(%topic, error = %problem, "shadow: cannot mirror topic");
         }
     }
@@ -102,15 +102,15 @@ impl MetadataSync<'_> {
             .topics()
             .filter(|topic| config.topics.matches(&topic.name))
         {
-            let checked = self.delete_if_gone(client, &cluster, topic).await;
+            let checked = self.delete_if_removed(client, &cluster, topic).await;
             self.note(&topic.name, checked);
         }
-        let wanted = cluster
+        let requested = cluster
             .topics
             .keys()
-            .filter(|name| !self.sync_report.refused.contains_key(*name));
-        let wanted: Vec<&str> = wanted.map(|name| &**name).collect();
-        for names in wanted.chunks(DESCRIBE_CONFIGS_BATCH) {
+            .filter(|name| !self.sync_report.rejected.contains_key(*name));
+        let requested: Vec<&str> = requested.map(|name| &**name).collect();
+        for names in requested.chunks(DESCRIBE_CONFIGS_BATCH) {
             for (name, configs) in client.configs_of(names).await? {
                 let Some(topic) = cluster.topics.get(&*name) else {
                     continue;
@@ -129,7 +129,7 @@ impl MetadataSync<'_> {
                 self.note(&name, check(&topic));
             }
         }
-        match cluster.topics.is_empty() && self.sync_report.refused.is_empty() {
+        match cluster.topics.is_empty() && self.sync_report.rejected.is_empty() {
             true => Err(ShadowError::NoMatch(config.topics.text().to_owned())),
             false => Ok(()),
         }
@@ -137,7 +137,7 @@ impl MetadataSync<'_> {
 
     fn note(&mut self, topic: &Arc<str>, outcome: Result<(), ShadowError>) {
         if let Err(problem) = outcome {
-            self.sync_report.refused.insert(Arc::clone(topic), problem);
+            self.sync_report.rejected.insert(Arc::clone(topic), problem);
         }
     }
 
@@ -162,7 +162,7 @@ impl MetadataSync<'_> {
 
     /// Deletes a shadow topic if its source topic has been deleted. A topic is also missing from a listing if the user
     /// has lost permission or the broker's metadata is stale, so every source broker is queried for the topic by name.
-    async fn delete_if_gone(
+    async fn delete_if_removed(
         &self,
         client: &mut Client<OnShard>,
         cluster: &Cluster,

@@ -134,15 +134,15 @@ impl Offsets {
         {
             tracing::warn!(error = %message, "shadow: cannot sync group offsets");
         }
-        let settled = if problem.is_none() {
+        let synced = if problem.is_none() {
             promoted.clone()
         } else {
-            &report.load().settled & promoted
+            &report.load().synced & promoted
         };
         report.store(OffsetSyncReport {
             count: self.seen.len(),
             problem,
-            settled,
+            synced,
         });
     }
 

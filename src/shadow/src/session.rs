@@ -30,7 +30,7 @@ pub(crate) struct Session {
     sent_positions: Vec<(TopicPartition, Position)>,
     /// The index of the first partition in a full request. It rotates because the source fills its response in request
     /// order.
-    turn: usize,
+    rotation: usize,
 }
 
 impl Session {
@@ -41,10 +41,10 @@ impl Session {
         version: i16,
         bytes_max: i32,
     ) -> FetchRequest {
-        let wanted = fetches
+        let requested = fetches
             .iter()
             .map(|fetch| (fetch.fetch_state.replica.topic_partition(), fetch.position));
-        let before = std::mem::replace(&mut self.sent_positions, wanted.collect());
+        let before = std::mem::replace(&mut self.sent_positions, requested.collect());
         let member = |(tp, position): &(TopicPartition, Position)| (*tp, position.leader);
         let continues = self.id != 0
             && before
@@ -61,11 +61,11 @@ impl Session {
                 .collect()
         } else {
             self.epoch = 0;
-            self.turn = (self.turn + 1) % fetches.len();
+            self.rotation = (self.rotation + 1) % fetches.len();
             fetches
                 .iter()
                 .cycle()
-                .skip(self.turn)
+                .skip(self.rotation)
                 .take(fetches.len())
                 .collect()
         };

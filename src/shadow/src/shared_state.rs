@@ -73,7 +73,7 @@ pub(crate) struct SyncReport {
     /// An error that prevents all topics from being mirrored.
     pub(crate) problem: Option<ShadowError>,
     /// Errors that prevent individual topics from being mirrored.
-    pub(crate) refused: BTreeMap<Arc<str>, ShadowError>,
+    pub(crate) rejected: BTreeMap<Arc<str>, ShadowError>,
     /// Per-topic warnings about configurations that could not be copied.
     pub(crate) notes: BTreeMap<Arc<str>, String>,
 }
@@ -85,7 +85,7 @@ pub(crate) struct OffsetSyncReport {
     pub(crate) count: usize,
     pub(crate) problem: Option<String>,
     /// The topics whose offsets were synced without error after their promotion.
-    pub(crate) settled: BTreeSet<Uuid>,
+    pub(crate) synced: BTreeSet<Uuid>,
 }
 
 /// The aggregated mirroring progress of some partitions of one topic.

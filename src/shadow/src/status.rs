@@ -73,7 +73,7 @@ pub struct TopicStatus {
     /// that the promotion aborted.
     pub promoted_at: Vec<(i64, i32)>,
     /// Whether committed offsets have been synced since the topic's promotion.
-    pub offsets_settled: bool,
+    pub offsets_synced: bool,
 }
 
 impl Status {
@@ -123,7 +123,7 @@ impl Status {
                 topic.problem.clone_from(&self.problem);
             }
         }
-        for (name, problem) in &sync_report.refused {
+        for (name, problem) in &sync_report.rejected {
             let problem = Some(problem.to_string());
             match self
                 .topics
@@ -190,13 +190,8 @@ impl TopicStatus {
             (Phase::Promoted { handovers, .. }, _) => Self {
                 state: TopicState::Promoted,
                 promoted_at: handovers.iter().map(|at| (at.offset, at.aborted)).collect(),
-                offsets_settled: shadow.is_some_and(|shadow| {
-                    shadow
-                        .shared_state
-                        .groups
-                        .load()
-                        .settled
-                        .contains(&topic.id)
+                offsets_synced: shadow.is_some_and(|shadow| {
+                    shadow.shared_state.groups.load().synced.contains(&topic.id)
                 }),
                 ..known
             },

@@ -146,7 +146,7 @@ mod tests {
     };
 
     /// Builds two-record batches with the given base offsets and leader epochs.
-    fn records(places: &[(i64, i32)]) -> Vec<u8> {
+    fn records(batches: &[(i64, i32)]) -> Vec<u8> {
         let record = || NewRecord {
             timestamp: 1,
             key: None,
@@ -161,12 +161,12 @@ mod tests {
                 .record(record())
                 .build()
         };
-        places.iter().flat_map(batch).collect()
+        batches.iter().flat_map(batch).collect()
     }
 
     #[test]
     fn rejects_out_of_sequence_batch_and_suspect_predecessor() {
-        for (places, passes) in [
+        for (batches, passes) in [
             ([(10, 3), (11, 3)], 1),
             ([(10, 3), (49, 3)], 1),
             ([(10, 3), (12, 2)], 1),
@@ -175,11 +175,11 @@ mod tests {
             ([(10, 5), (12, 3)], 0),
             ([(9, 3), (11, 3)], 0),
         ] {
-            let (passed, problem) = valid_prefix(&records(&places), AT_TEN);
+            let (passed, problem) = valid_prefix(&records(&batches), AT_TEN);
             assert!(
                 passed.len() == passes
                     && matches!(problem, Some(ShadowError::OutOfSequence { .. })),
-                "{places:?}"
+                "{batches:?}"
             );
         }
     }

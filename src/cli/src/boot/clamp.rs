@@ -46,7 +46,7 @@ fn only_raise(overrides: &str, limit: Option<&str>) -> bool {
     let mut limits = items(overrides)
         .map(|item| number(item.rsplit_once(':')?.1))
         .peekable();
-    limits.peek().is_some() && limits.all(|own| own >= Some(limit))
+    limits.peek().is_some() && limits.all(|value| value >= Some(limit))
 }
 
 fn replacement(key: &str, value: &str) -> Option<String> {

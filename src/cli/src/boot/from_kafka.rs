@@ -57,8 +57,8 @@ fn text<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
 fn check_ids(settings: &Settings) -> Result<(), SettingsError> {
     match (text(settings, "broker.id"), text(settings, "node.id")) {
         (Some(broker), Some(node)) if broker != "-1" && broker != node => {
-            let why = format!("conflicts with node.id, which is {node}");
-            Err(settings.reject("broker.id", why))
+            let reason = format!("conflicts with node.id, which is {node}");
+            Err(settings.reject("broker.id", reason))
         }
         _ => Ok(()),
     }
@@ -80,7 +80,7 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     let mut unnamed = Vec::new();
     if let Some(text) = text(settings, LISTENERS) {
         let all = known.for_clients(text, None);
-        let all = all.map_err(|why| settings.reject(LISTENERS, why))?;
+        let all = all.map_err(|reason| settings.reject(LISTENERS, reason))?;
         let is_unnamed =
             |listener: &Listener| matches!(listener.address.rsplit_once(':'), Some(("", _)));
         unnamed = all.into_iter().filter(is_unnamed).collect();
@@ -134,8 +134,8 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     if let Some(roles) = text(settings, "process.roles")
         && !items(roles).any(|role| role == "broker")
     {
-        let why = "controller-only nodes are not supported: the roles must include broker";
-        return Err(settings.reject("process.roles", why.to_owned()));
+        let reason = "controller-only nodes are not supported: the roles must include broker";
+        return Err(settings.reject("process.roles", reason.to_owned()));
     }
     let own_id = text(settings, "node.id").unwrap_or_default();
     for key in [VOTERS, CONTROLLERS] {
@@ -147,10 +147,10 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         let elsewhere = controllers.iter().find(|controller| !is_own(controller));
         let other = elsewhere.or_else(|| controllers.get(1));
         if let Some(other) = other {
-            let why = format!(
+            let reason = format!(
                 "`{other}` is another controller, but this broker can only be its own controller and would form a separate cluster. Remove {key} to run it standalone"
             );
-            return Err(settings.reject(key, why));
+            return Err(settings.reject(key, reason));
         }
     }
     Ok(())
@@ -166,8 +166,8 @@ fn is_local(settings: &Settings, address: &str) -> bool {
     {
         return true;
     }
-    let own = machine::host_name();
-    let is_own_name = host == own || host.split('.').next() == Some(own.as_str());
+    let host_name = machine::host_name();
+    let is_own_name = host == host_name || host.split('.').next() == Some(host_name.as_str());
     let advertised_hosts =
         [LISTENERS, ADVERTISED].map(|key| text(settings, key).unwrap_or_default());
     let has_host = |list: &str| items(list).any(|item| item.contains(&format!("://{host}:")));

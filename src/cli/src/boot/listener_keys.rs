@@ -117,8 +117,8 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
         let shared = size(key).unwrap_or_else(|| BrokerSettings::default().sasl_message_bytes_max);
         let reason = format!("all listeners share one limit, now {shared}: set {key}");
         match size(name) {
-            Some(own) if own < shared => return Err(reason),
-            Some(own) if own > shared => settings.warn(name, &reason),
+            Some(per_listener) if per_listener < shared => return Err(reason),
+            Some(per_listener) if per_listener > shared => settings.warn(name, &reason),
             _ => {}
         }
     }
@@ -130,8 +130,10 @@ fn check_sasl_listener(
     listener: &ListenerConfig,
 ) -> Result<(), SettingsError> {
     let prefix = format!("{PREFIX}{}.", listener.name.to_lowercase());
-    let own = format!("{prefix}{MECHANISMS}");
-    let name = settings.value(&own).map_or(MECHANISMS, |_| &own);
+    let per_listener = format!("{prefix}{MECHANISMS}");
+    let name = settings
+        .value(&per_listener)
+        .map_or(MECHANISMS, |_| &per_listener);
     if settings
         .value(name)
         .is_some_and(|(list, _)| items(list).next().is_none())
@@ -142,7 +144,7 @@ fn check_sasl_listener(
         );
         return Err(settings.reject(name, reason));
     }
-    let own = format!("{prefix}{CLIENT_AUTH}");
+    let per_listener = format!("{prefix}{CLIENT_AUTH}");
     let is_requested = settings
         .value(CLIENT_AUTH)
         .is_some_and(|(value, _)| value.trim() != "none");
@@ -150,8 +152,9 @@ fn check_sasl_listener(
         .tls
         .as_ref()
         .is_some_and(|tls| tls.client_auth == ClientAuth::None);
-    if is_requested && is_off && settings.value(&own).is_none() {
-        let reason = format!("as in Kafka, it does not apply to SASL_SSL listeners: set {own}");
+    if is_requested && is_off && settings.value(&per_listener).is_none() {
+        let reason =
+            format!("as in Kafka, it does not apply to SASL_SSL listeners: set {per_listener}");
         settings.warn(CLIENT_AUTH, &reason);
     }
     Ok(())

@@ -34,32 +34,40 @@ pub(super) fn listener_configs(
     let known = Listeners::of(settings);
     // If a certificate is configured, an address without a protocol uses TLS.
     let bare = Protocol {
-        encrypts: settings.value("tls-cert").is_some(),
-        logs_in: false,
+        uses_tls: settings.value("tls-cert").is_some(),
+        uses_sasl: false,
     };
     let all: Vec<(Listener, SocketAddr)> = required(settings, "listen", |text| {
         let all = known.for_clients(text, Some(bare))?.into_iter();
-        let resolved = all.map(|own| Ok((own.clone(), parse_listen_address(&own.address)?)));
+        let resolved =
+            all.map(|listener| Ok((listener.clone(), parse_listen_address(&listener.address)?)));
         resolved.collect()
     })?;
-    let names: Vec<&Listener> = all.iter().map(|(own, _)| own).collect();
+    let names: Vec<&Listener> = all.iter().map(|(listener, _)| listener).collect();
     let advertise = advertised_addresses(settings, "advertise", &names)?;
     let ports: Vec<u16> = all.iter().map(|(_, addr)| addr.port()).collect();
     let direct = shard_direct(settings, &names, &ports, shards)?;
     let each = all.into_iter().zip(advertise).zip(direct);
     each.map(|(((listener, listen), advertise), shard_direct)| {
-        let own = ListenerSettings::new(settings, &listener.name);
-        let Protocol { encrypts, logs_in } = listener.protocol;
+        let listener_settings = ListenerSettings::new(settings, &listener.name);
+        let Protocol {
+            uses_tls,
+            uses_sasl,
+        } = listener.protocol;
         Ok(ListenerConfig {
             listen,
             advertise,
             shard_direct,
-            has_own_keystore: own.has_own("ssl.keystore.location")
-                || own.has_own("ssl.keystore.certificate.chain"),
-            tls: encrypts.then(|| tls(&own, logs_in)).transpose()?,
-            sasl: logs_in.then(|| sasl(&own, encrypts)).transpose()?,
+            has_own_keystore: listener_settings.has_own("ssl.keystore.location")
+                || listener_settings.has_own("ssl.keystore.certificate.chain"),
+            tls: uses_tls
+                .then(|| tls(&listener_settings, uses_sasl))
+                .transpose()?,
+            sasl: uses_sasl
+                .then(|| sasl(&listener_settings, uses_tls))
+                .transpose()?,
             // As in Kafka, an empty list of rules rejects every certificate.
-            principal_mapping: own
+            principal_mapping: listener_settings
                 .key("ssl.principal.mapping.rules")
                 .and_then(|key| settings.value(&key))
                 .map_or("DEFAULT", |(rules, _)| rules)
@@ -89,10 +97,11 @@ fn advertised_addresses(
                 }
             };
             let (host, port) = advertised(address)?;
-            let is_it = |own: &&Listener| name.is_empty() || own.name.eq_ignore_ascii_case(name);
-            let index = names.iter().position(is_it);
-            let place = index.and_then(|index| all.get_mut(index));
-            *place.ok_or_else(|| format!("no listener is named {name}"))? =
+            let is_named =
+                |listener: &&Listener| name.is_empty() || listener.name.eq_ignore_ascii_case(name);
+            let index = names.iter().position(is_named);
+            let slot = index.and_then(|index| all.get_mut(index));
+            *slot.ok_or_else(|| format!("no listener is named {name}"))? =
                 Some(Advertised { host, port });
         }
         Ok(all)
@@ -183,16 +192,16 @@ impl<'a> ListenerSettings<'a> {
 
     /// Returns the value of `key` for a SASL mechanism, preferring the per-mechanism setting.
     fn of_mechanism(&self, mechanism: &str, key: &str) -> Option<&'a str> {
-        let own = format!("{}.{key}", mechanism.to_lowercase());
-        self.text(&own).or_else(|| self.text(key))
+        let prefixed = format!("{}.{key}", mechanism.to_lowercase());
+        self.text(&prefixed).or_else(|| self.text(key))
     }
 
     /// Returns the error for an invalid or missing value of `key`.
-    fn reject(&self, key: &str, why: String) -> SettingsError {
+    fn reject(&self, key: &str, reason: String) -> SettingsError {
         let name = self.key(key).unwrap_or_else(|| key.to_owned());
         match self.settings.value(&name) {
-            Some((value, source)) => Settings::bad(&name, value, source, why),
-            None => Settings::missing(&name, format!("the listener {} {why}", self.name)),
+            Some((value, source)) => Settings::bad(&name, value, source, reason),
+            None => Settings::missing(&name, format!("the listener {} {reason}", self.name)),
         }
     }
 
@@ -227,40 +236,45 @@ impl<'a> ListenerSettings<'a> {
     }
 }
 
-fn tls(own: &ListenerSettings<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
+fn tls(
+    listener_settings: &ListenerSettings<'_>,
+    uses_sasl: bool,
+) -> Result<ServerTls, SettingsError> {
     let flag = |name| {
-        own.settings
+        listener_settings
+            .settings
             .value(name)
             .map(|(file, _)| Keystore::file(file))
     };
-    let chain = own.keystore("ssl.keystore.certificate.chain", "ssl.keystore")?;
-    let key = own.keystore("ssl.keystore.key", "ssl.keystore")?;
+    let chain = listener_settings.keystore("ssl.keystore.certificate.chain", "ssl.keystore")?;
+    let key = listener_settings.keystore("ssl.keystore.key", "ssl.keystore")?;
     let (chain, key) = match (chain, key, flag("tls-cert")) {
         (Some(_), _, Some(_)) => {
-            let why = "conflicts with tls-cert: set only one of them";
-            return Err(own.reject("ssl.keystore.location", why.to_owned()));
+            let reason = "conflicts with tls-cert: set only one of them";
+            return Err(listener_settings.reject("ssl.keystore.location", reason.to_owned()));
         }
         (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
         (Some(chain), Some(key), None) => (chain, key),
         _ => {
-            let why = "uses TLS and needs a certificate and its key: set ssl.keystore.location, or \
+            let reason = "uses TLS and needs a certificate and its key: set ssl.keystore.location, or \
                        ssl.keystore.certificate.chain and ssl.keystore.key, or tls-cert and tls-key";
-            return Err(own.reject("tls-cert", why.to_owned()));
+            return Err(listener_settings.reject("tls-cert", reason.to_owned()));
         }
     };
-    let truststore = own.keystore("ssl.truststore.certificates", "ssl.truststore")?;
+    let truststore = listener_settings.keystore("ssl.truststore.certificates", "ssl.truststore")?;
     let client_ca = flag("tls-client-ca");
-    let client_auth = client_auth(own, logs_in, client_ca.is_some())?;
-    let has_own_truststore =
-        own.has_own("ssl.truststore.certificates") || own.has_own("ssl.truststore.location");
+    let client_auth = client_auth(listener_settings, uses_sasl, client_ca.is_some())?;
+    let has_own_truststore = listener_settings.has_own("ssl.truststore.certificates")
+        || listener_settings.has_own("ssl.truststore.location");
     let list = |key| {
-        own.text(key)
+        listener_settings
+            .text(key)
             .map(|text| items(text).map(str::to_owned).collect())
     };
     Ok(ServerTls {
         chain,
         key,
-        key_password: own
+        key_password: listener_settings
             .text("ssl.key.password")
             .map(|text| Secret(text.to_owned())),
         trust: match has_own_truststore {
@@ -276,24 +290,34 @@ fn tls(own: &ListenerSettings<'_>, logs_in: bool) -> Result<ServerTls, SettingsE
 /// Reads `ssl.client.auth`. If client certificates are requested or required, also checks that
 /// `ssl.trustmanager.algorithm` selects PKIX, the only supported validation.
 fn client_auth(
-    own: &ListenerSettings<'_>,
+    listener_settings: &ListenerSettings<'_>,
     uses_sasl: bool,
     has_client_ca: bool,
 ) -> Result<ClientAuth, SettingsError> {
     const KEY: &str = "ssl.client.auth";
     const ALGORITHM: &str = "ssl.trustmanager.algorithm";
     // As in Kafka, a SASL_SSL listener ignores the broker-wide `ssl.client.auth` and uses only its per-listener value.
-    let value = own.text(KEY).filter(|_| !uses_sasl || own.has_own(KEY));
+    let value = listener_settings
+        .text(KEY)
+        .filter(|_| !uses_sasl || listener_settings.has_own(KEY));
     let client_auth = match value.map(str::to_lowercase).as_deref() {
         Some("required") => ClientAuth::Required,
         Some("requested") => ClientAuth::Requested,
         None if has_client_ca => ClientAuth::Required,
         None | Some("none") => return Ok(ClientAuth::None),
-        Some(_) => return Err(own.reject(KEY, "expected required, requested or none".to_owned())),
+        Some(_) => {
+            return Err(
+                listener_settings.reject(KEY, "expected required, requested or none".to_owned())
+            );
+        }
     };
-    match own.text(ALGORITHM).map(str::to_lowercase).as_deref() {
+    match listener_settings
+        .text(ALGORITHM)
+        .map(str::to_lowercase)
+        .as_deref()
+    {
         None | Some("pkix" | "sunpkix" | "x509" | "x.509" | "sunx509") => Ok(client_auth),
-        Some(_) => Err(own.reject(
+        Some(_) => Err(listener_settings.reject(
             ALGORITHM,
             "only PKIX validation of certificates is supported".to_owned(),
         )),
@@ -301,8 +325,10 @@ fn client_auth(
 }
 
 /// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
-fn jwks_truststore(own: &ListenerSettings<'_>) -> Result<Option<Keystore>, SettingsError> {
-    let mut options = oauth_jaas_options(own)?;
+fn jwks_truststore(
+    listener_settings: &ListenerSettings<'_>,
+) -> Result<Option<Keystore>, SettingsError> {
+    let mut options = oauth_jaas_options(listener_settings)?;
     if let Some(pem) = options.remove("ssl.truststore.certificates") {
         return Ok(Some(Keystore::Text(Secret(pem))));
     }
@@ -313,35 +339,36 @@ fn jwks_truststore(own: &ListenerSettings<'_>) -> Result<Option<Keystore>, Setti
 
 /// Returns the options of the listener's OAUTHBEARER login module.
 fn oauth_jaas_options(
-    own: &ListenerSettings<'_>,
+    listener_settings: &ListenerSettings<'_>,
 ) -> Result<BTreeMap<String, String>, SettingsError> {
-    let text = own.of_mechanism("OAUTHBEARER", "sasl.jaas.config");
+    let text = listener_settings.of_mechanism("OAUTHBEARER", "sasl.jaas.config");
     let module = text
         .filter(|text| !text.trim().is_empty())
         .map(jaas::parse)
         .transpose();
-    let module =
-        module.map_err(|why| own.reject("oauthbearer.sasl.jaas.config", why.to_owned()))?;
+    let module = module.map_err(|reason| {
+        listener_settings.reject("oauthbearer.sasl.jaas.config", reason.to_owned())
+    })?;
     Ok(module.map(|module| module.options).unwrap_or_default())
 }
 
-fn sasl(own: &ListenerSettings<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
-    let default = if encrypts { SCRAM_AND_PLAIN } else { SCRAM };
+fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl, SettingsError> {
+    let default = if uses_tls { SCRAM_AND_PLAIN } else { SCRAM };
     let (mut mechanisms, mut session_max) = (Vec::new(), BTreeMap::new());
-    for name in items(own.text(MECHANISMS).unwrap_or(default)) {
+    for name in items(listener_settings.text(MECHANISMS).unwrap_or(default)) {
         let Some(mechanism) = Mechanism::from_name(name) else {
             let supported = Mechanism::ALL.map(Mechanism::name).join(", ");
-            let why = format!("{name} is not supported; supported mechanisms: {supported}");
-            return Err(own.reject(MECHANISMS, why));
+            let reason = format!("{name} is not supported; supported mechanisms: {supported}");
+            return Err(listener_settings.reject(MECHANISMS, reason));
         };
         mechanisms.push(mechanism);
-        let session_ms = own.number(name, "connections.max.reauth.ms", 0)?;
+        let session_ms = listener_settings.number(name, "connections.max.reauth.ms", 0)?;
         if session_ms > 0 {
             session_max.insert(mechanism, Duration::from_millis(session_ms));
         }
     }
     let oauth = match mechanisms.contains(&Mechanism::OAuthBearer) {
-        true => oauth(own)?,
+        true => oauth(listener_settings)?,
         false => OAuth::default(),
     };
     Ok(Sasl {
@@ -351,25 +378,30 @@ fn sasl(own: &ListenerSettings<'_>, encrypts: bool) -> Result<Sasl, SettingsErro
     })
 }
 
-fn oauth(own: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
-    let handler = own
+fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
+    let handler = listener_settings
         .of_mechanism("OAUTHBEARER", CALLBACK)
         .unwrap_or_default();
     // This is Kafka's default handler. It accepts unsigned tokens, which anyone can forge.
     let allow_unsigned = handler.ends_with(".OAuthBearerUnsecuredValidatorCallbackHandler");
-    let keys_url = own.of_mechanism("OAUTHBEARER", KEYS_URL).map(str::to_owned);
+    let keys_url = listener_settings
+        .of_mechanism("OAUTHBEARER", KEYS_URL)
+        .map(str::to_owned);
     if keys_url.is_none() && !allow_unsigned {
-        let why = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity provider's \
+        let reason = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity provider's \
                    JWKS";
-        return Err(own.reject(KEYS_URL, why.to_owned()));
+        return Err(listener_settings.reject(KEYS_URL, reason.to_owned()));
     }
-    let text = |key: &str| own.of_mechanism("OAUTHBEARER", &format!("sasl.oauthbearer.{key}"));
-    let refresh_ms = own.number(
+    let text = |key: &str| {
+        listener_settings.of_mechanism("OAUTHBEARER", &format!("sasl.oauthbearer.{key}"))
+    };
+    let refresh_ms = listener_settings.number(
         "OAUTHBEARER",
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
         3_600_000,
     )?;
-    let skew_s = own.number("OAUTHBEARER", "sasl.oauthbearer.clock.skew.seconds", 30)?;
+    let skew_s =
+        listener_settings.number("OAUTHBEARER", "sasl.oauthbearer.clock.skew.seconds", 30)?;
     let mut expected = Expected {
         issuer: text("expected.issuer").map(str::to_owned),
         audience: items(text("expected.audience").unwrap_or_default())
@@ -383,11 +415,15 @@ fn oauth(own: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
         allow_unsigned,
     };
     if allow_unsigned {
-        super::unsecured_validator::configure(&mut expected, &oauth_jaas_options(own)?)
-            .map_err(|why| own.reject("oauthbearer.sasl.jaas.config", why))?;
+        super::unsecured_validator::configure(
+            &mut expected,
+            &oauth_jaas_options(listener_settings)?,
+        )
+        .map_err(|reason| listener_settings.reject("oauthbearer.sasl.jaas.config", reason))?;
     } else if expected.audience.is_empty() {
         let reason = "is not set, so every token with an `aud` claim is rejected";
-        own.settings
+        listener_settings
+            .settings
             .warn("sasl.oauthbearer.expected.audience", reason);
     }
     if keys_url
@@ -396,12 +432,12 @@ fn oauth(own: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
     {
         let reason =
             "uses http://, so an attacker on the network can substitute keys; use https://";
-        own.settings.warn(KEYS_URL, reason);
+        listener_settings.settings.warn(KEYS_URL, reason);
     }
     Ok(OAuth {
         expected,
         keys_url: keys_url.filter(|_| !allow_unsigned),
-        keys_trust: jwks_truststore(own)?,
+        keys_trust: jwks_truststore(listener_settings)?,
         keys_refresh: Duration::from_millis(refresh_ms.max(1_000)),
     })
 }

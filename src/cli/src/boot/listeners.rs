@@ -126,8 +126,8 @@ mod tests {
     use super::*;
 
     const PLAINTEXT: Protocol = Protocol {
-        encrypts: false,
-        logs_in: false,
+        uses_tls: false,
+        uses_sasl: false,
     };
 
     #[test]

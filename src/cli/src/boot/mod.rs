@@ -203,18 +203,20 @@ fn first_line(file: &str) -> Result<Secret, String> {
 /// # Errors
 /// The admin settings are invalid or inconsistent, or the certificate cannot be loaded.
 pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<AdminAuth, String> {
-    let said = |error: SettingsError| error.to_string();
+    let to_message = |error: SettingsError| error.to_string();
     let switch = |text: &str| words(text, &[("true", true), ("false", false)]);
-    let encrypts = required(settings, "admin-tls", switch).map_err(said)?;
+    let uses_tls = required(settings, "admin-tls", switch).map_err(to_message)?;
     let trust = settings
         .value("admin-client-ca")
         .map(|(file, _)| Keystore::file(file));
     let mut guard = AdminAuth {
-        token: settings.parse("admin-token", first_line).map_err(said)?,
+        token: settings
+            .parse("admin-token", first_line)
+            .map_err(to_message)?,
         tls: None,
         is_mutual: trust.is_some(),
     };
-    if !encrypts {
+    if !uses_tls {
         return match trust {
             Some(_) => Err("admin-client-ca requires admin-tls".to_owned()),
             None => Ok(guard),
@@ -373,8 +375,8 @@ fn connections_max(
     wal_bytes: u64,
 ) -> Result<usize, SettingsError> {
     let requested = limits.connections_max;
-    let (room, files) = machine::connections_max(shards, wal_bytes);
-    if room == 0 {
+    let (capacity, files) = machine::connections_max(shards, wal_bytes);
+    if capacity == 0 {
         let reason = format!(
             "the open file limit of {files} is too low to allow any connections in addition to the log files: raise it with ulimit -n"
         );
@@ -388,12 +390,13 @@ fn connections_max(
             reason,
         ));
     }
-    if requested > room && settings.value(CONNECTIONS_MAX).is_some() {
-        let reason =
-            format!("clamped to {room} by the open file limit of {files}; raise it with ulimit -n");
+    if requested > capacity && settings.value(CONNECTIONS_MAX).is_some() {
+        let reason = format!(
+            "clamped to {capacity} by the open file limit of {files}; raise it with ulimit -n"
+        );
         settings.warn(CONNECTIONS_MAX, &reason);
     }
-    Ok(requested.min(room))
+    Ok(requested.min(capacity))
 }
 
 /// Validates Kafka's broker keys with the `broker` crate and extracts the connection limits.

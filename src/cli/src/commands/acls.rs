@@ -39,7 +39,7 @@ pub(crate) struct List {
 pub(crate) struct Entry {
     /// User name, User:* for all users, or Role:NAME
     #[arg(value_name = "PRINCIPAL")]
-    who: String,
+    principal_name: String,
     /// Comma-separated operations: read, write, create, delete, alter, describe, all, ...
     operations: String,
     /// Resource: topic:orders, topic:orders-*, group:*, cluster or transactional-id:NAME
@@ -55,7 +55,7 @@ pub(crate) struct Entry {
 pub(crate) struct Remove {
     /// User name, User:* or Role:NAME
     #[arg(value_name = "PRINCIPAL")]
-    who: String,
+    principal_name: String,
     /// Only remove ACLs on this resource
     resource: Option<String>,
     #[command(flatten)]
@@ -74,10 +74,10 @@ const COLUMNS: [Column; 6] = [
 ];
 
 /// Adds the `User:` prefix to a name without a principal type.
-fn principal(who: &str) -> String {
-    match who.contains(':') {
-        true => who.to_owned(),
-        false => format!("User:{who}"),
+fn principal(principal_name: &str) -> String {
+    match principal_name.contains(':') {
+        true => principal_name.to_owned(),
+        false => format!("User:{principal_name}"),
     }
 }
 
@@ -140,7 +140,7 @@ impl Entry {
                 resource: kind,
                 pattern,
                 name: name.as_str().into(),
-                principal: principal(&self.who).into(),
+                principal: principal(&self.principal_name).into(),
                 host: self.host.as_str().into(),
                 operation,
                 permission,
@@ -155,14 +155,21 @@ impl Entry {
     }
 }
 
-fn filter_acls(all: Vec<Acl>, who: Option<&str>, on: Option<&str>) -> Result<Vec<Acl>, Usage> {
-    let who = who.map(principal);
+fn filter_acls(
+    all: Vec<Acl>,
+    principal_name: Option<&str>,
+    on: Option<&str>,
+) -> Result<Vec<Acl>, Usage> {
+    let principal_name = principal_name.map(principal);
     let on = on.map(resource).transpose()?;
     let is_picked = |acl: &Acl| {
         let is_on = |(kind, pattern, name): &(ResourceType, NamePattern, String)| {
             (acl.resource, acl.pattern, &*acl.name) == (*kind, *pattern, name.as_str())
         };
-        who.as_ref().is_none_or(|who| *who == *acl.principal) && on.as_ref().is_none_or(is_on)
+        principal_name
+            .as_ref()
+            .is_none_or(|principal_name| *principal_name == *acl.principal)
+            && on.as_ref().is_none_or(is_on)
     };
     Ok(all.into_iter().filter(is_picked).collect())
 }
@@ -199,9 +206,13 @@ impl Acls {
                 let mut removed = Vec::new();
                 let client = remove.cluster_args.query(&COLUMNS, |client| {
                     let all = block_on(client.acls())?;
-                    removed = filter_acls(all, Some(&remove.who), remove.resource.as_deref())?;
+                    removed = filter_acls(
+                        all,
+                        Some(&remove.principal_name),
+                        remove.resource.as_deref(),
+                    )?;
                     if removed.is_empty() {
-                        anyhow::bail!("no matching ACLs for {}", principal(&remove.who));
+                        anyhow::bail!("no matching ACLs for {}", principal(&remove.principal_name));
                     }
                     Ok(rows(&removed))
                 })?;

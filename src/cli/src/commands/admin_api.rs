@@ -44,7 +44,7 @@ impl AdminApiClient {
         };
         let token = std::env::var(TOKEN)
             .ok()
-            .map(|place| credentials::secret(&place))
+            .map(|source| credentials::secret(&source))
             .transpose()?;
         let requested =
             tailwater_client::security::http::get(&address, &path, token.as_ref(), REQUEST_TIMEOUT);

@@ -100,7 +100,7 @@ impl Check {
             .evaluate()
             .unwrap_or_else(|error| (UNKNOWN, format!("{error:#}")));
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
-        let said = match output.is_non_default() {
+        let message = match output.is_non_default() {
             true => output.print(&COLUMNS, vec![vec![word.into(), line.into()]]),
             false => writeln!(
                 std::io::stdout(),
@@ -109,7 +109,7 @@ impl Check {
             )
             .map_err(Into::into),
         };
-        if said.is_ok() { code } else { UNKNOWN }
+        if message.is_ok() { code } else { UNKNOWN }
     }
 
     fn evaluate(&self) -> anyhow::Result<(u8, String)> {

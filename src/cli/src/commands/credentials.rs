@@ -28,8 +28,8 @@ const SECRETS: &[&str] = &[
 
 /// Returns whether `value` is a reference to a secret instead of a literal secret.
 pub(super) fn is_reference(value: &str) -> bool {
-    let places = ["file:", "env:", "command:"];
-    places.iter().any(|place| value.starts_with(place))
+    let prefixes = ["file:", "env:", "command:"];
+    prefixes.iter().any(|prefix| value.starts_with(prefix))
 }
 
 /// Warns that the command-line option `argument` contains a literal secret instead of a reference such as `file:PATH`.
@@ -140,17 +140,21 @@ impl Credentials {
             .text("security.protocol")
             .unwrap_or("PLAINTEXT")
             .to_uppercase();
-        let Some(Protocol { encrypts, logs_in }) = Protocol::from_name(&protocol) else {
+        let Some(Protocol {
+            uses_tls,
+            uses_sasl,
+        }) = Protocol::from_name(&protocol)
+        else {
             let text = format!(
                 "invalid security.protocol {protocol}: expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL"
             );
             return Err(Usage(text).into());
         };
-        if encrypts {
+        if uses_tls {
             config.tls = Some(self.tls()?.load().map_err(anyhow::Error::msg)?);
         }
-        if logs_in {
-            config.login = Some(self.login()?);
+        if uses_sasl {
+            config.sasl = Some(self.sasl_credentials()?);
         }
         Ok(())
     }
@@ -192,7 +196,7 @@ impl Credentials {
             "ssl.keystore.location",
             password("ssl.keystore.password")?,
         )?;
-        let own = match (chain, store("ssl.keystore.key", "ssl.key.location", None)?) {
+        let identity = match (chain, store("ssl.keystore.key", "ssl.key.location", None)?) {
             (None, Some(_)) => bail!(Usage(
                 "a private key needs its certificate: set ssl.keystore.certificate.chain or ssl.certificate.location"
                     .to_owned()
@@ -209,16 +213,16 @@ impl Credentials {
                 "ssl.truststore.location",
                 password("ssl.truststore.password")?,
             )?,
-            own,
+            identity,
             key_password: password("ssl.key.password")?,
-            trusts_everybody: text("enable.ssl.certificate.verification") == Some("false"),
+            skips_verification: text("enable.ssl.certificate.verification") == Some("false"),
             skips_hostname_check: matches!(algorithm, Some("" | "none")),
             versions: list("ssl.enabled.protocols"),
             ciphers: list("ssl.cipher.suites"),
         })
     }
 
-    fn login(&self) -> anyhow::Result<SaslCredentials> {
+    fn sasl_credentials(&self) -> anyhow::Result<SaslCredentials> {
         let missing = |key: &str| Usage(format!("security.protocol requires SASL: set {key}"));
         let mechanism = self.text("sasl.mechanism").unwrap_or("SCRAM-SHA-256");
         let jaas = self
@@ -290,9 +294,9 @@ mod tests {
             "sasl.username=alice",
             "sasl.password=a b;c",
         ];
-        let login = config(&of_java).unwrap().login.unwrap();
-        assert_eq!(config(&of_kcat).unwrap().login.unwrap(), login);
-        assert!(!format!("{login:?}").contains("a b"), "{login:?}");
+        let sasl = config(&of_java).unwrap().sasl.unwrap();
+        assert_eq!(config(&of_kcat).unwrap().sasl.unwrap(), sasl);
+        assert!(!format!("{sasl:?}").contains("a b"), "{sasl:?}");
         for invalid in [
             "security.protocol=KERBEROS",
             "security.protocol=SASL_PLAINTEXT",

@@ -136,7 +136,7 @@ pub(super) fn lag_seconds(
     const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
     let lagging = lag.iter().filter(|(_, lag)| lag.offsets() > 0);
     let lagging: Committed = lagging
-        .map(|(place, lag)| (place.clone(), lag.committed))
+        .map(|(topic_partition, lag)| (topic_partition.clone(), lag.committed))
         .collect();
     let mut consumer = Consumer::new(client);
     consumer.reset = Some(OffsetQuery::Earliest);
@@ -144,7 +144,7 @@ pub(super) fn lag_seconds(
     let now = Timestamp::now().as_millisecond();
     let times = times.into_iter().filter(|(_, ms)| *ms > 0);
     Ok(times
-        .map(|(place, ms)| (place, (now - ms).max(0) as f64 / 1000.0))
+        .map(|(topic_partition, ms)| (topic_partition, (now - ms).max(0) as f64 / 1000.0))
         .collect())
 }
 
@@ -198,14 +198,14 @@ impl GroupArgs {
                 block_on(client.describe_group(&self.group))?;
             }
             let lag_seconds = lag_seconds(self.cluster_args.target.connect()?, &lag)?;
-            let rows = lag.iter().map(|(place, lag)| {
+            let rows = lag.iter().map(|(topic_partition, lag)| {
                 vec![
-                    json!(&*place.0),
-                    json!(place.1),
+                    json!(&*topic_partition.0),
+                    json!(topic_partition.1),
                     json!(lag.committed),
                     json!(lag.end),
                     json!(lag.offsets()),
-                    json!(lag_seconds.get(place)),
+                    json!(lag_seconds.get(topic_partition)),
                 ]
             });
             Ok(rows.collect())
@@ -216,7 +216,7 @@ impl GroupArgs {
 
 impl Reset {
     /// Returns the committed offsets of the selected partitions, with -1 where there is none.
-    fn places(&self, client: &mut BlockingClient) -> anyhow::Result<Committed> {
+    fn current_offsets(&self, client: &mut BlockingClient) -> anyhow::Result<Committed> {
         let mut committed = block_on(client.committed(&self.group))?;
         if self.topic.is_empty() {
             return Ok(committed);
@@ -225,8 +225,8 @@ impl Reset {
         for name in &self.topic {
             let topic = block_on(client.topic(name))?;
             for partition in &topic.partitions {
-                let place = (Arc::clone(&topic.name), partition.index);
-                committed.entry(place).or_insert(-1);
+                let topic_partition = (Arc::clone(&topic.name), partition.index);
+                committed.entry(topic_partition).or_insert(-1);
             }
         }
         Ok(committed)
@@ -237,7 +237,7 @@ impl Reset {
         let Range { from: to, to: None } = Range::parse(&self.to, &Zoned::now())? else {
             return Err(Usage("--to takes a single offset or time, not a range".to_owned()).into());
         };
-        let now = self.places(client)?;
+        let now = self.current_offsets(client)?;
         if now.is_empty() {
             let group = &self.group;
             anyhow::bail!("group {group} has no committed offsets: select a topic with --topic");
@@ -248,8 +248,8 @@ impl Reset {
             OffsetSpec::At(ms) => offsets(client, &now, OffsetQuery::At(ms))?,
             _ => Committed::new(),
         };
-        let change = |(place, from): ((Arc<str>, i32), i64)| {
-            let (first, end) = (first[&place], end[&place]);
+        let change = |(topic_partition, from): ((Arc<str>, i32), i64)| {
+            let (first, end) = (first[&topic_partition], end[&topic_partition]);
             let at = if from < 0 { first } else { from };
             let to = match to {
                 OffsetSpec::Start => first,
@@ -257,9 +257,9 @@ impl Reset {
                 OffsetSpec::Offset(offset) => offset,
                 OffsetSpec::BeforeEnd(count) => at.saturating_sub_unsigned(count),
                 OffsetSpec::AfterStart(count) => at.saturating_add_unsigned(count),
-                OffsetSpec::At(_) => timed[&place],
+                OffsetSpec::At(_) => timed[&topic_partition],
             };
-            (place, from, to.clamp(first, end))
+            (topic_partition, from, to.clamp(first, end))
         };
         Ok(now.into_iter().map(change).collect())
     }
@@ -268,9 +268,14 @@ impl Reset {
         let mut changes = Vec::new();
         let rows = |client: &mut BlockingClient| {
             changes = self.changes(client)?;
-            let rows = changes.iter().map(|(place, from, to)| {
+            let rows = changes.iter().map(|(topic_partition, from, to)| {
                 let from = Some(*from).filter(|from| *from >= 0);
-                vec![json!(&*place.0), json!(place.1), json!(from), json!(to)]
+                vec![
+                    json!(&*topic_partition.0),
+                    json!(topic_partition.1),
+                    json!(from),
+                    json!(to),
+                ]
             });
             Ok(rows.collect())
         };
@@ -281,7 +286,7 @@ impl Reset {
         if self.execute.is_confirmed() {
             let offsets: Committed = changes
                 .into_iter()
-                .map(|(place, _, to)| (place, to))
+                .map(|(topic_partition, _, to)| (topic_partition, to))
                 .collect();
             block_on(client.commit(&self.group, &offsets))?;
         }

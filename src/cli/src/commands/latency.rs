@@ -104,13 +104,13 @@ pub(super) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
     let mut before = 0;
     let mut rows = Vec::new();
     for (name, nanos) in passed {
-        let share = (nanos * 100).checked_div(all).unwrap_or(0);
-        let drawn = bar(before, nanos, all);
+        let percent = (nanos * 100).checked_div(all).unwrap_or(0);
+        let chart = bar(before, nanos, all);
         rows.push(vec![
             json!(name),
             json!(nanos as f64 / 1e3),
-            json!(share),
-            json!(drawn),
+            json!(percent),
+            json!(chart),
         ]);
         before += nanos;
     }
@@ -228,9 +228,9 @@ mod tests {
         let rows = waterfall(&stages);
         let names: Vec<&Value> = rows.iter().map(|row| &row[0]).collect();
         assert_eq!(names, ["validate", "wal_write", "wal_fsync"]);
-        let drawn: Vec<&str> = rows.iter().filter_map(|row| row[3].as_str()).collect();
+        let chart: Vec<&str> = rows.iter().filter_map(|row| row[3].as_str()).collect();
         assert_eq!(
-            drawn,
+            chart,
             [
                 "####",
                 "    ############",

@@ -28,17 +28,24 @@ pub(super) struct RangeReader {
 }
 
 impl RangeReader {
-    /// Looks up the offsets of the `wanted` partitions, or of all partitions if `wanted` is empty.
+    /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is empty.
     pub(super) fn begin(
         mut client: BlockingClient,
         topic: &str,
-        wanted: &[i32],
+        requested: &[i32],
         follows: bool,
     ) -> anyhow::Result<Self> {
         let known = block_on(client.topic(topic))?;
-        let indexes: Vec<i32> = match wanted {
-            [] => known.partitions.iter().map(|own| own.index).collect(),
-            wanted => BTreeSet::from_iter(wanted).into_iter().copied().collect(),
+        let indexes: Vec<i32> = match requested {
+            [] => known
+                .partitions
+                .iter()
+                .map(|partition| partition.index)
+                .collect(),
+            requested => BTreeSet::from_iter(requested)
+                .into_iter()
+                .copied()
+                .collect(),
         };
         if let Some(missing) = indexes
             .iter()
@@ -51,11 +58,11 @@ impl RangeReader {
         }
         let topic = Arc::clone(&known.name);
         let mut resolve_offsets = |when| {
-            let wanted: Vec<_> = indexes
+            let requested: Vec<_> = indexes
                 .iter()
                 .map(|at| (Arc::clone(&topic), *at, when))
                 .collect();
-            block_on(client.offsets(&wanted))
+            block_on(client.offsets(&requested))
         };
         let (first, end) = (
             resolve_offsets(OffsetQuery::Earliest)?,
@@ -84,17 +91,17 @@ impl RangeReader {
         }
     }
 
-    /// Resolves `place` in each partition. Returns the partition number, its log start offset and the resolved offset.
+    /// Resolves `spec` in each partition. Returns the partition number, its log start offset and the resolved offset.
     pub(super) fn resolve_offsets(
         &mut self,
-        place: OffsetSpec,
+        spec: OffsetSpec,
     ) -> anyhow::Result<Vec<(i32, i64, i64)>> {
         let bounds = self.bounds.clone().into_iter();
-        let place = bounds.map(|(index, (first, end))| {
-            let at = self.offset(index, place)?;
+        let resolved = bounds.map(|(index, (first, end))| {
+            let at = self.offset(index, spec)?;
             Ok((index, first, at.clamp(first, end)))
         });
-        place.collect()
+        resolved.collect()
     }
 
     /// Restricts each partition to `range`.
@@ -125,15 +132,15 @@ impl RangeReader {
         Ok(())
     }
 
-    fn offset(&mut self, index: i32, place: OffsetSpec) -> anyhow::Result<i64> {
+    fn offset(&mut self, index: i32, spec: OffsetSpec) -> anyhow::Result<i64> {
         let (first, end) = self.bounds[&index];
-        Ok(match place {
+        Ok(match spec {
             OffsetSpec::Start | OffsetSpec::AfterStart(_) => first,
             OffsetSpec::End => end,
             OffsetSpec::Offset(offset) => offset,
             OffsetSpec::At(ms) => {
-                let wanted = [(Arc::clone(&self.topic), index, OffsetQuery::At(ms))];
-                block_on(self.consumer.client().offsets(&wanted))?[0].unwrap_or(end)
+                let requested = [(Arc::clone(&self.topic), index, OffsetQuery::At(ms))];
+                block_on(self.consumer.client().offsets(&requested))?[0].unwrap_or(end)
             }
             OffsetSpec::BeforeEnd(count) => self.before_end(index, count)?,
         })
@@ -169,10 +176,10 @@ impl RangeReader {
     }
 
     fn position(&self, index: i32) -> i64 {
-        let place = (Arc::clone(&self.topic), index);
+        let topic_partition = (Arc::clone(&self.topic), index);
         self.consumer
             .positions()
-            .get(&place)
+            .get(&topic_partition)
             .copied()
             .unwrap_or(i64::MAX)
     }

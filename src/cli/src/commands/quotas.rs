@@ -74,12 +74,12 @@ fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let (name, value) = text.split_once('=').ok_or_else(invalid)?;
     let known = NAMES
         .iter()
-        .find(|(own, kafkas)| *own == name || kafkas.name() == name);
+        .find(|(short_name, quota_key)| *short_name == name || quota_key.name() == name);
     let (_, name) = known.ok_or_else(|| {
-        let own: Vec<&str> = NAMES.iter().map(|(own, _)| *own).collect();
+        let known: Vec<&str> = NAMES.iter().map(|(short_name, _)| *short_name).collect();
         Usage(format!(
             "unknown quota `{name}`: expected one of {}",
-            own.join(", ")
+            known.join(", ")
         ))
     })?;
     let value = match value {
@@ -131,11 +131,13 @@ impl Quotas {
                 let mut rows = Vec::new();
                 for (entity, quotas) in block_on(client.quotas())? {
                     for (name, value) in quotas {
-                        let own = NAMES.iter().find(|(_, kafkas)| kafkas.name() == name);
-                        let own = own.map_or(name.as_str(), |(own, _)| own);
+                        let short_name =
+                            NAMES.iter().find(|(_, quota_key)| quota_key.name() == name);
+                        let short_name =
+                            short_name.map_or(name.as_str(), |(short_name, _)| short_name);
                         rows.push(vec![
                             json!(format_entity(&entity)),
-                            json!(own),
+                            json!(short_name),
                             json!(value),
                             json!(name),
                         ]);

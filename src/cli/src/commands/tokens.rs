@@ -73,8 +73,8 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
         token.id
     );
     let (bootstrap, others) = target.resolved()?;
-    let is_login = |setting: &&String| setting.starts_with("sasl.");
-    let others = others.iter().filter(|setting| !is_login(setting));
+    let is_sasl = |setting: &&String| setting.starts_with("sasl.");
+    let others = others.iter().filter(|setting| !is_sasl(setting));
     let others: String = others
         .map(|setting| properties::escape(setting) + "\n")
         .collect();

@@ -221,8 +221,8 @@ impl Top {
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
             let (rate, at) = self.latency(Some(shard))?;
-            let below = |place: usize| {
-                at.get(place)
+            let below = |index: usize| {
+                at.get(index)
                     .map_or(Value::Null, |at| us(&at["upper_bound_ns"]))
             };
             let tail = at.get(1).and_then(|at| longest(&at["stages"]));
@@ -247,8 +247,8 @@ impl Top {
             .iter()
             .map(|stage| stage.name());
         let rows = stages.map(|stage| {
-            let of = |place: usize| {
-                at.get(place)
+            let of = |index: usize| {
+                at.get(index)
                     .map_or(Value::Null, |at| us(&at["stages"][stage]))
             };
             vec![json!(stage), of(0), of(1), of(2)]

@@ -402,7 +402,7 @@ impl AddPartitions {
 impl Trim {
     /// Returns the partitions that have records to delete, with their current and new log start offsets.
     fn changes(&self) -> anyhow::Result<Vec<(i32, i64, i64)>> {
-        let place = match Range::parse(&self.before, &Zoned::now())? {
+        let spec = match Range::parse(&self.before, &Zoned::now())? {
             Range {
                 from: OffsetSpec::AfterStart(_),
                 ..
@@ -415,10 +415,10 @@ impl Trim {
                 .into());
             }
         };
-        let wanted: Vec<i32> = self.partition.into_iter().collect();
+        let requested: Vec<i32> = self.partition.into_iter().collect();
         let client = self.cluster_args.target.connect()?;
-        let mut reader = RangeReader::begin(client, &self.topic, &wanted, false)?;
-        let resolve_offsets = reader.resolve_offsets(place)?.into_iter();
+        let mut reader = RangeReader::begin(client, &self.topic, &requested, false)?;
+        let resolve_offsets = reader.resolve_offsets(spec)?.into_iter();
         Ok(resolve_offsets
             .filter(|(_, first, below)| below > first)
             .collect())
@@ -454,8 +454,8 @@ impl Watch {
     /// Returns the sum of the log end offsets of each topic.
     fn ends(&self, client: &mut BlockingClient) -> anyhow::Result<BTreeMap<Arc<str>, i64>> {
         let names: Vec<&str> = self.topics.iter().map(String::as_str).collect();
-        let wanted = Some(names.as_slice()).filter(|names| !names.is_empty());
-        let cluster = block_on(client.describe(wanted))?;
+        let requested = Some(names.as_slice()).filter(|names| !names.is_empty());
+        let cluster = block_on(client.describe(requested))?;
         let topics = cluster.topics.values().filter(|topic| !topic.is_internal);
         let end = |topic: &Arc<Topic>| {
             if topic.error != 0 {

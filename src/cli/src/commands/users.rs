@@ -75,11 +75,11 @@ impl Users {
             }),
             Users::Add(add) => add.cluster_args.change(&add.name, |target| {
                 let password = match &add.password {
-                    Some(place) => {
-                        if !credentials::is_reference(place) {
+                    Some(source) => {
+                        if !credentials::is_reference(source) {
                             credentials::warn_of_command_line_secret("--password");
                         }
-                        credentials::secret(place)?
+                        credentials::secret(source)?
                     }
                     None => prompt_password(&add.name)?,
                 };
@@ -98,14 +98,14 @@ impl Users {
             } => cluster_args.change(name, |target| {
                 let mut client = target.connect()?;
                 let all = block_on(client.credentials())?;
-                let own = all.into_iter().filter(|of| of.user == *name);
-                let own: Vec<Scram> = own.filter_map(|of| of.mechanism).collect();
-                if own.is_empty() {
+                let existing = all.into_iter().filter(|of| of.user == *name);
+                let existing: Vec<Scram> = existing.filter_map(|of| of.mechanism).collect();
+                if existing.is_empty() {
                     bail!("user {name} does not exist");
                 }
                 let is_confirmed = execute.is_confirmed();
                 if is_confirmed {
-                    block_on(client.delete_credentials(name, &own))?;
+                    block_on(client.delete_credentials(name, &existing))?;
                 }
                 Ok(is_confirmed)
             }),

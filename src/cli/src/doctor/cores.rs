@@ -30,42 +30,42 @@ fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
     let Some(allowed) = allowed.and_then(|text| cores(&text)) else {
         return Finding::not_readable(CORES, "Cpus_allowed_list of /proc/self/status");
     };
-    let (shards, own) = (inputs.cpus.len(), inputs.cores());
+    let (shards, shard_cores) = (inputs.cpus.len(), inputs.cores());
     let observed = format!(
         "{} on CPUs {}; available to this process: {}",
         counted(shards, "shard"),
-        list(&own),
+        list(&shard_cores),
         list(&allowed)
     );
     let is_spinning = inputs.poll != PollMode::Park;
-    let takes_all = is_spinning && own.len() == allowed.len();
-    if let Some(cpu) = own.iter().find(|cpu| !allowed.contains(cpu)) {
+    let uses_all_cores = is_spinning && shard_cores.len() == allowed.len();
+    if let Some(cpu) = shard_cores.iter().find(|cpu| !allowed.contains(cpu)) {
         let change = format!("remove {cpu} from --cpus, or add it to the cpuset and CPU affinity");
-        let why = "each shard is a thread that must be pinned to its CPU";
-        Finding::problem(CORES, observed, change, why)
-    } else if shards > own.len() {
-        let change = format!("--shards {}", own.len());
-        let why = "shards that share a CPU preempt each other for milliseconds at a time";
-        Finding::advice(CORES, observed, change, why)
-    } else if takes_all && own.len() > 1 {
-        let change = format!("--shards {}", own.len() - 1);
-        let why = "busy-polling shards leave no CPU for the kernel threads that handle interrupts and fsyncs";
-        Finding::advice(CORES, observed, change, why)
+        let reason = "each shard is a thread that must be pinned to its CPU";
+        Finding::problem(CORES, observed, change, reason)
+    } else if shards > shard_cores.len() {
+        let change = format!("--shards {}", shard_cores.len());
+        let reason = "shards that share a CPU preempt each other for milliseconds at a time";
+        Finding::advice(CORES, observed, change, reason)
+    } else if uses_all_cores && shard_cores.len() > 1 {
+        let change = format!("--shards {}", shard_cores.len() - 1);
+        let reason = "busy-polling shards leave no CPU for the kernel threads that handle interrupts and fsyncs";
+        Finding::advice(CORES, observed, change, reason)
     } else {
         Finding::ok(CORES, observed)
     }
 }
 
 fn siblings(system: &System, inputs: &CheckInputs) -> Finding {
-    let own = inputs.cores();
+    let shard_cores = inputs.cores();
     let mut shared = BTreeSet::new();
-    for cpu in &own {
+    for cpu in &shard_cores {
         let path = format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list");
         let Some(siblings) = system.read(&path).and_then(|text| cores(&text)) else {
             return Finding::not_readable(SIBLINGS, path);
         };
         let others = siblings.iter().filter(|other| *other != cpu);
-        if others.clone().any(|other| own.contains(other)) {
+        if others.clone().any(|other| shard_cores.contains(other)) {
             shared.insert(*cpu);
         }
     }
@@ -118,14 +118,14 @@ fn disk_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
         let observed = format!("interrupts of {} in /sys and /proc/interrupts", device.name);
         return Finding::not_readable(DISK_INTERRUPTS, observed);
     };
-    let own = inputs.cores();
+    let shard_cores = inputs.cores();
     let observed = format!(
         "{} on CPUs {}; shards on {}",
         device.name,
         list(&taking),
-        list(&own)
+        list(&shard_cores)
     );
-    let met: Vec<usize> = own
+    let met: Vec<usize> = shard_cores
         .iter()
         .copied()
         .filter(|cpu| taking.contains(cpu))
@@ -168,16 +168,16 @@ fn network_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
         let what = "no network device with dedicated interrupts in /sys/class/net";
         return Finding::not_readable(NETWORK_INTERRUPTS, what);
     }
-    let own = inputs.cores();
-    let observed = format!("{}; shards on {}", observed.join("; "), list(&own));
+    let shard_cores = inputs.cores();
+    let observed = format!("{}; shards on {}", observed.join("; "), list(&shard_cores));
     let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
     let allowed = allowed.and_then(|text| cores(&text)).unwrap_or_default();
     let free: Vec<usize> = allowed
         .iter()
         .copied()
-        .filter(|cpu| !own.contains(cpu))
+        .filter(|cpu| !shard_cores.contains(cpu))
         .collect();
-    let is_met = own.iter().any(|cpu| taking.contains(cpu));
+    let is_met = shard_cores.iter().any(|cpu| taking.contains(cpu));
     if is_met && !free.is_empty() {
         return Finding::advice(
             NETWORK_INTERRUPTS,

@@ -92,9 +92,9 @@ pub(crate) fn device(system: &System, mount: &Mount) -> Option<Device> {
 }
 
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
-    let mut findings = examine_dir(system, &inputs.data_dir, probes.direct_io);
+    let mut findings = check_dir(system, &inputs.data_dir, probes.direct_io);
     if let Some(dir) = &inputs.wal_dir {
-        let of_wal = examine_dir(system, dir, probes.wal_direct_io);
+        let of_wal = check_dir(system, dir, probes.wal_direct_io);
         findings.extend(of_wal.into_iter().map(|finding| Finding {
             observed: format!("--wal-dir: {}", finding.observed),
             ..finding
@@ -104,7 +104,7 @@ pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes)
     findings
 }
 
-fn examine_dir(system: &System, dir: &Path, direct_io: Option<bool>) -> Vec<Finding> {
+fn check_dir(system: &System, dir: &Path, direct_io: Option<bool>) -> Vec<Finding> {
     let Some(mount) = mount_of(system, dir) else {
         let what = format!("{} in /proc/self/mountinfo", dir.display());
         return vec![
@@ -153,22 +153,22 @@ fn options(mount: &Mount) -> Vec<Finding> {
     let at = mount.at.display();
     let remount = |options: &str| format!("mount -o remount,{options} {at}");
     if mount.has("nobarrier") || mount.has("barrier=0") {
-        let why = "without write barriers, fdatasync does not flush the disk's volatile cache, so acknowledged records can be lost on power loss";
+        let reason = "without write barriers, fdatasync does not flush the disk's volatile cache, so acknowledged records can be lost on power loss";
         return vec![Finding::problem(
             OPTIONS,
             observed,
             remount("barrier=1"),
-            why,
+            reason,
         )];
     }
     if mount.has("ro") {
-        let why = "the file system is mounted read-only";
-        return vec![Finding::problem(OPTIONS, observed, remount("rw"), why)];
+        let reason = "the file system is mounted read-only";
+        return vec![Finding::problem(OPTIONS, observed, remount("rw"), reason)];
     }
     if mount.has("data=journal") {
-        let why = "data=journal disables direct I/O and writes all data twice";
+        let reason = "data=journal disables direct I/O and writes all data twice";
         let change = format!("mount {at} with data=ordered, in /etc/fstab");
-        return vec![Finding::problem(OPTIONS, observed, change, why)];
+        return vec![Finding::problem(OPTIONS, observed, change, reason)];
     }
     let advice = [
         (
@@ -189,15 +189,17 @@ fn options(mount: &Mount) -> Vec<Finding> {
     ];
     let found = advice.into_iter().filter(|(option, ..)| mount.has(option));
     let mut findings: Vec<Finding> = found
-        .map(|(_, instead, why)| Finding::advice(OPTIONS, observed.clone(), remount(instead), why))
+        .map(|(_, instead, reason)| {
+            Finding::advice(OPTIONS, observed.clone(), remount(instead), reason)
+        })
         .collect();
     if mount.kind == "ext4" && !mount.has("lazytime") && !mount.has("noatime") {
-        let why = "lazytime avoids journal writes for file timestamps (the benefit has not been measured)";
+        let reason = "lazytime avoids journal writes for file timestamps (the benefit has not been measured)";
         findings.push(Finding::advice(
             OPTIONS,
             observed.clone(),
             remount("lazytime"),
-            why,
+            reason,
         ));
     }
     if findings.is_empty() {
@@ -228,8 +230,8 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
         return Finding::ok(SCHEDULER, observed);
     }
     let change = format!("echo none > /sys/block/{}/queue/scheduler", device.name);
-    let why = "the scheduler delays writes to reorder them, which a device with its own queues does better";
-    Finding::advice(SCHEDULER, observed, change, why)
+    let reason = "the scheduler delays writes to reorder them, which a device with its own queues does better";
+    Finding::advice(SCHEDULER, observed, change, reason)
 }
 
 fn write_cache(device: Option<&Device>, mount: &Mount) -> Finding {
@@ -261,7 +263,7 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     let sized = block.map_or("blocks of unknown size".to_owned(), |bytes| {
         format!("blocks of {bytes} bytes")
     });
-    let why = "the broker needs direct I/O to know that written data is on disk";
+    let reason = "the broker needs direct I/O to know that written data is on disk";
     match (works, block) {
         (None, _) => Finding::not_readable(
             DIRECT,
@@ -271,7 +273,7 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
             DIRECT,
             "not supported by this file system",
             "--data-dir on ext4 or xfs",
-            why,
+            reason,
         ),
         (Some(true), Some(bytes)) if bytes > BLOCK_BYTES => Finding::problem(
             DIRECT,
@@ -297,11 +299,11 @@ fn space(inputs: &CheckInputs, probes: &Probes) -> Finding {
     );
     let change = "free up disk space, or lower --disk-reserve or --wal-size";
     if space.free_bytes < inputs.reserve_bytes {
-        let why = "produce requests are rejected while free space is below the reserve";
-        Finding::problem(SPACE, observed, change, why)
+        let reason = "produce requests are rejected while free space is below the reserve";
+        Finding::problem(SPACE, observed, change, reason)
     } else if space.free_bytes < inputs.reserve_bytes.saturating_add(logs) {
-        let why = "unless the WALs already exist, creating them would use all free space above the reserve";
-        Finding::advice(SPACE, observed, change, why)
+        let reason = "unless the WALs already exist, creating them would use all free space above the reserve";
+        Finding::advice(SPACE, observed, change, reason)
     } else {
         Finding::ok(SPACE, observed)
     }

@@ -34,7 +34,7 @@ pub(crate) struct Finding {
     /// The suggested fix, as a command where possible. Empty if none is needed.
     pub(crate) change: String,
     /// The reason for the fix.
-    pub(crate) why: &'static str,
+    pub(crate) reason: &'static str,
 }
 
 impl Finding {
@@ -44,7 +44,7 @@ impl Finding {
             status: CheckStatus::Ok,
             observed: observed.into(),
             change: String::new(),
-            why: "",
+            reason: "",
         }
     }
 
@@ -59,14 +59,14 @@ impl Finding {
         check: &'static str,
         observed: impl Into<String>,
         change: impl Into<String>,
-        why: &'static str,
+        reason: &'static str,
     ) -> Self {
         Self {
             check,
             status: CheckStatus::Advice,
             observed: observed.into(),
             change: change.into(),
-            why,
+            reason,
         }
     }
 
@@ -74,11 +74,11 @@ impl Finding {
         check: &'static str,
         observed: impl Into<String>,
         change: impl Into<String>,
-        why: &'static str,
+        reason: &'static str,
     ) -> Self {
         Self {
             status: CheckStatus::Problem,
-            ..Self::advice(check, observed, change, why)
+            ..Self::advice(check, observed, change, reason)
         }
     }
 }

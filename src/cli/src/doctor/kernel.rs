@@ -47,14 +47,14 @@ fn kernel(system: &System, inputs: Option<Engine>) -> Finding {
     let (least, better) = inputs.unwrap_or(Engine::Uring).kernels();
     let newer = |(major, minor)| format!("boot Linux {major}.{minor} or newer");
     if version < least {
-        let why = "the engine needs features that older kernels lack";
+        let reason = "the engine needs features that older kernels lack";
         match inputs {
-            Some(_) => Finding::problem(KERNEL, release, newer(least), why),
+            Some(_) => Finding::problem(KERNEL, release, newer(least), reason),
             None => Finding::advice(KERNEL, release, newer(least), FALLBACK_ENGINE_REASON),
         }
     } else if version < better {
-        let why = "newer kernels interrupt the shards less often";
-        Finding::advice(KERNEL, release, newer(better), why)
+        let reason = "newer kernels interrupt the shards less often";
+        Finding::advice(KERNEL, release, newer(better), reason)
     } else {
         Finding::ok(KERNEL, release)
     }
@@ -66,13 +66,13 @@ fn io_uring(inputs: Option<Engine>, probes: &Probes) -> Finding {
         (Ok(()), _) => Finding::ok(IO_URING, "available, with all required features"),
         (Err(rejection), None) => Finding::advice(
             IO_URING,
-            &*rejection.why,
+            &*rejection.reason,
             rejection.remedy,
             FALLBACK_ENGINE_REASON,
         ),
         (Err(rejection), Some(_)) => {
-            let why = "the selected engine cannot start; without --engine the broker falls back to another one";
-            Finding::problem(IO_URING, &*rejection.why, rejection.remedy, why)
+            let reason = "the selected engine cannot start; without --engine the broker falls back to another one";
+            Finding::problem(IO_URING, &*rejection.reason, rejection.remedy, reason)
         }
     }
 }
@@ -103,8 +103,8 @@ fn clock(system: &System) -> Finding {
         || "boot with clocksource=tsc tsc=reliable if the CPU's TSC is stable".to_owned(),
         |name| format!("echo {name} > {current}"),
     );
-    let why = "each request reads the clock several times, and this clock source costs at least a system call per read";
-    Finding::advice(CLOCK, source, change, why)
+    let reason = "each request reads the clock several times, and this clock source costs at least a system call per read";
+    Finding::advice(CLOCK, source, change, reason)
 }
 
 fn locked(system: &System, inputs: &CheckInputs) -> Finding {
@@ -131,12 +131,12 @@ fn locked(system: &System, inputs: &CheckInputs) -> Finding {
         "ulimit -l {} (systemd: LimitMEMLOCK=, container: --ulimit memlock=)",
         needed >> 10
     );
-    let why = "io_uring rings and registered buffers count as locked memory";
+    let reason = "io_uring rings and registered buffers count as locked memory";
     match inputs.engine {
         Some(Engine::Epoll) => {
             Finding::ok(LOCKED, format!("{observed}, but not with --engine epoll"))
         }
-        Some(_) => Finding::problem(LOCKED, observed, change, why),
+        Some(_) => Finding::problem(LOCKED, observed, change, reason),
         None => Finding::advice(LOCKED, observed, change, FALLBACK_ENGINE_REASON),
     }
 }
@@ -145,25 +145,25 @@ fn files(system: &System, inputs: &CheckInputs) -> Finding {
     let Some((_, hard)) = system.limit("Max open files") else {
         return Finding::not_readable(FILES, "/proc/self/limits");
     };
-    let room = machine::connections_within(hard, inputs.cpus.len(), inputs.wal_bytes);
-    let observed = format!("hard limit {hard}, enough for {room} connections");
+    let capacity = machine::connections_within(hard, inputs.cpus.len(), inputs.wal_bytes);
+    let observed = format!("hard limit {hard}, enough for {capacity} connections");
     let change = |files: u64| {
         format!("ulimit -Hn {files} (systemd: LimitNOFILE=, container: --ulimit nofile=)")
     };
-    let why =
+    let reason =
         "each connection needs a file descriptor, in addition to those reserved for log files";
     // Compute the limit to suggest: the current hard limit, plus one file for each additional connection wanted.
-    let missing = |wanted: usize| hard.saturating_add((wanted - room) as u64);
+    let missing = |required: usize| hard.saturating_add((required - capacity) as u64);
     match inputs.connections_max {
-        Some(wanted) if wanted > room => {
-            let observed = format!("{observed}, and max.connections is {wanted}");
-            Finding::problem(FILES, observed, change(missing(wanted)), why)
+        Some(required) if required > capacity => {
+            let observed = format!("{observed}, and max.connections is {required}");
+            Finding::problem(FILES, observed, change(missing(required)), reason)
         }
-        None if room == 0 => {
-            Finding::problem(FILES, observed, change(missing(FEW_CONNECTIONS)), why)
+        None if capacity == 0 => {
+            Finding::problem(FILES, observed, change(missing(FEW_CONNECTIONS)), reason)
         }
-        None if room < FEW_CONNECTIONS => {
-            Finding::advice(FILES, observed, change(missing(FEW_CONNECTIONS)), why)
+        None if capacity < FEW_CONNECTIONS => {
+            Finding::advice(FILES, observed, change(missing(FEW_CONNECTIONS)), reason)
         }
         _ => Finding::ok(FILES, observed),
     }

@@ -41,8 +41,9 @@ fn memory(system: &System, inputs: &CheckInputs) -> Finding {
         return Finding::ok(MEMORY, observed);
     }
     let change = format!("--memory {}MiB", (available / 2) >> 20);
-    let why = "memory is allocated on demand, so the broker could be killed when the host runs out";
-    Finding::problem(MEMORY, observed, change, why)
+    let reason =
+        "memory is allocated on demand, so the broker could be killed when the host runs out";
+    Finding::problem(MEMORY, observed, change, reason)
 }
 
 fn swap(system: &System) -> Finding {
@@ -89,7 +90,7 @@ fn tmpfs(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
     let dir = inputs.staging_dir.display();
     let mount = mount_of(system, &inputs.staging_dir);
     let is_tmpfs = mount.is_some_and(|mount| mount.kind == "tmpfs");
-    let why = "with --staging-dir on tmpfs, acks=1 requests are never delayed by the disk";
+    let reason = "with --staging-dir on tmpfs, acks=1 requests are never delayed by the disk";
     match probes.staging.filter(|_| is_tmpfs) {
         Some(space) if space.free_bytes >= SHM_BYTES_FEW => Finding::ok(
             TMPFS,
@@ -107,13 +108,13 @@ fn tmpfs(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
                 size(space.total_bytes)
             ),
             format!("mount -o remount,size=1G {dir} (container: --shm-size=1g)"),
-            why,
+            reason,
         ),
         None => Finding::advice(
             TMPFS,
             format!("none at {dir}"),
             format!("mount -t tmpfs -o size=1G tmpfs {dir}"),
-            why,
+            reason,
         ),
     }
 }

@@ -57,7 +57,7 @@ pub(crate) struct CheckInputs {
 /// The reason why the I/O engine cannot use io_uring, and the fix.
 #[derive(Debug, Clone)]
 struct EngineUnavailable {
-    why: String,
+    reason: String,
     remedy: &'static str,
 }
 
@@ -156,9 +156,11 @@ impl CheckInputs {
 /// Returns `dir` or, if it does not exist yet, its nearest existing ancestor.
 fn nearest_existing_dir(dir: &Path) -> PathBuf {
     let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-    let there = absolute.ancestors().find(|above| above.is_dir());
-    let there = there.unwrap_or(Path::new("/"));
-    there.canonicalize().unwrap_or_else(|_| there.to_owned())
+    let existing = absolute.ancestors().find(|above| above.is_dir());
+    let existing = existing.unwrap_or(Path::new("/"));
+    existing
+        .canonicalize()
+        .unwrap_or_else(|_| existing.to_owned())
 }
 
 impl Probes {
@@ -169,7 +171,7 @@ impl Probes {
                 inputs.cpus.len(),
             )
             .map_err(|error| EngineUnavailable {
-                why: error.to_string(),
+                reason: error.to_string(),
                 remedy: error.remedy(),
             }),
             direct_io: shards::probe_direct_io(&inputs.data_dir).ok(),

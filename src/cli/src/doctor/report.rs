@@ -9,7 +9,7 @@ use super::finding::{CheckStatus, Finding};
 use super::system::list;
 use crate::plural::counted;
 
-const VERDICT_WIDTH: usize = 13;
+const STATUS_WIDTH: usize = 13;
 const CHECK_WIDTH: usize = 19;
 
 /// Formats one line per check, followed by its fix and reason, and a summary line.
@@ -25,13 +25,17 @@ pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             text,
-            "{status:VERDICT_WIDTH$}{check:CHECK_WIDTH$}{}",
+            "{status:STATUS_WIDTH$}{check:CHECK_WIDTH$}{}",
             finding.observed
         );
-        let indent = " ".repeat(VERDICT_WIDTH);
+        let indent = " ".repeat(STATUS_WIDTH);
         if !finding.change.is_empty() {
             let _ = writeln!(text, "{indent}{:CHECK_WIDTH$}{}", "  fix", finding.change);
-            let _ = writeln!(text, "{indent}{:CHECK_WIDTH$}{}", "  reason", finding.why);
+            let _ = writeln!(
+                text,
+                "{indent}{:CHECK_WIDTH$}{}",
+                "  reason", finding.reason
+            );
         }
     }
     let sums = [
@@ -57,7 +61,7 @@ pub(crate) fn json(findings: &[Finding]) -> Value {
             "status": finding.status.word(),
             "observed": finding.observed,
             "fix": finding.change,
-            "reason": finding.why,
+            "reason": finding.reason,
         })
     };
     findings.iter().map(one).collect()

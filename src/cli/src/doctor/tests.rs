@@ -354,7 +354,7 @@ fn each_misconfiguration_fails_only_its_own_check() {
 
 fn unavailable() -> Result<(), EngineUnavailable> {
     Err(EngineUnavailable {
-        why: "io_uring is disabled".to_owned(),
+        reason: "io_uring is disabled".to_owned(),
         remedy: "enable io_uring",
     })
 }

@@ -325,14 +325,14 @@ impl Settings {
             return Ok(false);
         };
         let converted =
-            convert(&value).map_err(|why| Self::bad(kafka_key, &value, &source, why))?;
+            convert(&value).map_err(|reason| Self::bad(kafka_key, &value, &source, reason))?;
         let before = self.values.get(own).map(|(_, before)| before);
         match before.map_or(0, Source::rank) {
             rank if rank > source.rank() => Ok(false),
             rank if rank == source.rank() => {
-                let why =
+                let reason =
                     format!("conflicts with `{own}` from the same source: set only one of them");
-                Err(Self::bad(kafka_key, &value, &source, why))
+                Err(Self::bad(kafka_key, &value, &source, reason))
             }
             _ => {
                 self.put(own, converted, source);
@@ -408,10 +408,10 @@ impl<'a> KnownKeys<'a> {
     }
 
     fn of_environment(&self, rest: &str) -> Option<String> {
-        let spelled = |name: &String| name.to_uppercase().replace(['.', '-'], "_");
+        let as_variable = |name: &String| name.to_uppercase().replace(['.', '-'], "_");
         self.names
             .iter()
-            .find(|name| spelled(name) == rest)
+            .find(|name| as_variable(name) == rest)
             .cloned()
     }
 
@@ -429,7 +429,7 @@ impl<'a> KnownKeys<'a> {
         let names = self.names.iter().rev();
         names
             .map(|known| (strsim::jaro_winkler(known, name), known))
-            .filter(|(likeness, _)| *likeness > 0.8)
+            .filter(|(similarity, _)| *similarity > 0.8)
             .max_by(|a, b| a.0.total_cmp(&b.0))
             .map(|(_, known)| known.clone())
     }

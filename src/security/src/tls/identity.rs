@@ -62,8 +62,11 @@ impl Identities {
         }
         // Sort CA keys last: a keystore may also hold the key of the CA that signed the other entries.
         identities.sort_by_key(|identity| {
-            let own = identity.cert.first().and_then(|own| parse_certificate(own));
-            own.is_some_and(|own| own.is_ca())
+            let leaf = identity
+                .cert
+                .first()
+                .and_then(|leaf| parse_certificate(leaf));
+            leaf.is_some_and(|leaf| leaf.is_ca())
         });
         Ok(Self(identities))
     }

@@ -11,13 +11,17 @@ use super::*;
 use crate::asn1::{self, BIT_STRING, SEQUENCE, encode};
 
 /// A certificate with its key.
-struct Party {
+struct TestCertificate {
     params: CertificateParams,
     key: KeyPair,
     der: Vec<u8>,
 }
 
-fn party(name: &str, issuer: Option<&Party>, change: impl FnOnce(&mut CertificateParams)) -> Party {
+fn cert(
+    name: &str,
+    issuer: Option<&TestCertificate>,
+    change: impl FnOnce(&mut CertificateParams),
+) -> TestCertificate {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     change(&mut params);
@@ -27,7 +31,7 @@ fn party(name: &str, issuer: Option<&Party>, change: impl FnOnce(&mut Certificat
         None => params.self_signed(&key),
     };
     let der = certificate.unwrap().der().to_vec();
-    Party { params, key, der }
+    TestCertificate { params, key, der }
 }
 
 fn as_ca(params: &mut CertificateParams) {
@@ -38,23 +42,23 @@ fn expired(params: &mut CertificateParams) {
     params.not_after = rcgen::date_time_ymd(2001, 1, 1);
 }
 
-fn ca(name: &str) -> Party {
-    party(name, None, as_ca)
+fn ca(name: &str) -> TestCertificate {
+    cert(name, None, as_ca)
 }
 
-fn leaf(name: &str, issuer: &Party) -> Party {
-    party(name, Some(issuer), |_| {})
+fn leaf(name: &str, issuer: &TestCertificate) -> TestCertificate {
+    cert(name, Some(issuer), |_| {})
 }
 
 /// Reduces a certificate to the fields of X.509 v1, and signs it with the key of `signer`.
-fn to_v1(mut party: Party, signer: &Party) -> Party {
-    let certificate = asn1::fields(&party.der).unwrap();
+fn to_v1(mut cert: TestCertificate, signer: &TestCertificate) -> TestCertificate {
+    let certificate = asn1::fields(&cert.der).unwrap();
     let fields = certificate[0].children(SEQUENCE).unwrap();
     let fields: Vec<_> = fields[1..7].iter().map(|field| field.encoded).collect();
     let signed = encode(SEQUENCE, &fields);
     let signature = encode(BIT_STRING, &[&[0], &signer.key.sign(&signed).unwrap()]);
-    party.der = encode(SEQUENCE, &[&signed, certificate[1].encoded, &signature]);
-    party
+    cert.der = encode(SEQUENCE, &[&signed, certificate[1].encoded, &signature]);
+    cert
 }
 
 fn text(text: &str) -> Keystore {
@@ -62,20 +66,20 @@ fn text(text: &str) -> Keystore {
 }
 
 /// Writes certificates on one line, as continuation lines in a properties file give them.
-fn pem(parties: &[&Party]) -> Keystore {
-    let block = |party: &&Party| {
+fn pem(certs: &[&TestCertificate]) -> Keystore {
+    let block = |cert: &&TestCertificate| {
         format!(
             "-----BEGIN CERTIFICATE----- {} -----END CERTIFICATE----- ",
-            crate::base64(&party.der)
+            crate::base64(&cert.der)
         )
     };
-    text(&parties.iter().map(block).collect::<String>())
+    text(&certs.iter().map(block).collect::<String>())
 }
 
-fn server(own: &Party, trust: Option<Keystore>) -> ServerTls {
+fn server(identity: &TestCertificate, trust: Option<Keystore>) -> ServerTls {
     ServerTls {
-        chain: pem(&[own]),
-        key: text(&own.key.serialize_pem()),
+        chain: pem(&[identity]),
+        key: text(&identity.key.serialize_pem()),
         key_password: None,
         client_auth: if trust.is_some() {
             ClientAuth::Required
@@ -120,10 +124,10 @@ fn connects(server: &ServerTls, client: &ClientTls) -> bool {
 }
 
 /// Checks whether a listener with this truststore accepts the client with this chain.
-fn accepts(trust: &Keystore, chain: &[&Party]) -> bool {
+fn accepts(trust: &Keystore, chain: &[&TestCertificate]) -> bool {
     let client = ClientTls {
-        own: Some((pem(chain), text(&chain[0].key.serialize_pem()))),
-        trusts_everybody: true,
+        identity: Some((pem(chain), text(&chain[0].key.serialize_pem()))),
+        skips_verification: true,
         ..ClientTls::default()
     };
     connects(&server(&ca("broker"), Some(trust.clone())), &client)
@@ -143,7 +147,8 @@ fn file(dir: &tempfile::TempDir, bytes: &[u8], password: &str) -> Keystore {
 fn truststore_with_a_private_key_trusts_its_trusted_entries_and_not_the_keys_ca() {
     let (x, y) = (ca("X"), ca("Y"));
     let broker = leaf("broker", &x);
-    let certificate = |party: &Party| p12_keystore::Certificate::from_der(&party.der).unwrap();
+    let certificate =
+        |cert: &TestCertificate| p12_keystore::Certificate::from_der(&cert.der).unwrap();
     let key = PrivateKey::from_der(&broker.key.serialize_der()).unwrap();
     let entry = PrivateKeyChain::new("id", key, [certificate(&broker), certificate(&x)]);
     let mut store = KeyStore::new();
@@ -181,7 +186,7 @@ fn truststore_with_a_private_key_trusts_its_trusted_entries_and_not_the_keys_ca(
 #[test]
 fn only_a_ca_may_issue_certificates() {
     let root = ca("root");
-    let without_cert_sign = party("no keyCertSign", Some(&root), |params| {
+    let without_cert_sign = cert("no keyCertSign", Some(&root), |params| {
         as_ca(params);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
@@ -196,9 +201,9 @@ fn only_a_ca_may_issue_certificates() {
 #[test]
 fn rejects_expired_certificates_and_keys_that_may_not_sign() {
     let root = ca("root");
-    let old = party("old", None, expired);
+    let old = cert("old", None, expired);
     assert!(!accepts(&pem(&[&old]), &[&old]));
-    let encrypts_only = party("a", Some(&root), |params| {
+    let encrypts_only = cert("a", Some(&root), |params| {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::KeyEncipherment];
     });
@@ -208,7 +213,7 @@ fn rejects_expired_certificates_and_keys_that_may_not_sign() {
 #[test]
 fn explains_why_a_ca_certificate_cannot_be_a_peers_own() {
     let root = ca("root");
-    let peer = party("peer", Some(&root), as_ca).der.into();
+    let peer = cert("peer", Some(&root), as_ca).der.into();
     let algorithms = ring_provider(&[])
         .unwrap()
         .signature_verification_algorithms;
@@ -236,7 +241,7 @@ fn validates_the_path_of_a_v1_certificate() {
     let alice = to_v1(leaf("alice", &root), &root);
     assert!(accepts(&trust, &[&alice]));
     assert_eq!(distinguished_name(&alice.der).as_deref(), Some("CN=alice"));
-    let intermediate = party("intermediate", Some(&root), as_ca);
+    let intermediate = cert("intermediate", Some(&root), as_ca);
     let bob = to_v1(leaf("bob", &intermediate), &intermediate);
     assert!(accepts(&trust, &[&bob, &intermediate]));
     assert!(!accepts(&trust, &[&bob]));
@@ -247,7 +252,7 @@ fn validates_the_path_of_a_v1_certificate() {
     ));
     assert!(!accepts(
         &trust,
-        &[&to_v1(party("old", Some(&root), expired), &root)]
+        &[&to_v1(cert("old", Some(&root), expired), &root)]
     ));
     assert!(!accepts(
         &trust,
@@ -270,7 +275,7 @@ fn validates_the_path_of_a_v1_certificate() {
 #[test]
 fn client_checks_chain_and_host_name_separately() {
     let root = ca("root");
-    let client = |trust: &Party, skips_hostname_check| ClientTls {
+    let client = |trust: &TestCertificate, skips_hostname_check| ClientTls {
         trust: Some(pem(&[trust])),
         skips_hostname_check,
         ..ClientTls::default()
@@ -285,7 +290,7 @@ fn client_checks_chain_and_host_name_separately() {
         &client(&ca("other"), true)
     ));
 
-    let with_other_name = party("broker.example", Some(&root), |params| {
+    let with_other_name = cert("broker.example", Some(&root), |params| {
         params.subject_alt_names =
             vec![rcgen::SanType::DnsName("other.example".try_into().unwrap())];
     });
@@ -293,7 +298,7 @@ fn client_checks_chain_and_host_name_separately() {
         &server(&with_other_name, None),
         &client(&root, false)
     ));
-    let constrained = party("constrained", None, |params| {
+    let constrained = cert("constrained", None, |params| {
         as_ca(params);
         params.name_constraints = Some(NameConstraints {
             permitted_subtrees: vec![GeneralSubtree::DnsName("other.example".to_owned())],
@@ -308,8 +313,8 @@ fn client_checks_chain_and_host_name_separately() {
 
 #[test]
 fn errors_and_debug_output_omit_key_material() {
-    let own = ca("broker");
-    let key = own.key.serialize_pem();
+    let identity = ca("broker");
+    let key = identity.key.serialize_pem();
     let data = key.lines().nth(2).unwrap();
     for store in [
         text(&key.replace("-----END PRIVATE KEY-----", "")),
@@ -318,18 +323,18 @@ fn errors_and_debug_output_omit_key_material() {
         text(&key.replace("PRIVATE KEY", "CERTIFICATE")),
         text(&key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")),
         Keystore::file(&key),
-        Keystore::file(crate::base64(&own.key.serialize_der())),
+        Keystore::file(crate::base64(&identity.key.serialize_der())),
     ] {
         for tls in [
             ServerTls {
                 key: store.clone(),
-                ..server(&own, None)
+                ..server(&identity, None)
             },
             ServerTls {
                 chain: store.clone(),
-                ..server(&own, None)
+                ..server(&identity, None)
             },
-            server(&own, Some(store.clone())),
+            server(&identity, Some(store.clone())),
         ] {
             let output = format!("{} {tls:?}", tls.load().unwrap_err());
             assert!(!output.contains(data) && output.len() < 700, "{output}");
@@ -364,9 +369,9 @@ fn rejects_oversized_files_and_forged_jks_lengths() {
 
 #[test]
 fn names_the_setting_that_cannot_be_honoured() {
-    let own = ca("broker");
+    let identity = ca("broker");
     let error = |change: &dyn Fn(&mut ServerTls)| {
-        let mut tls = server(&own, None);
+        let mut tls = server(&identity, None);
         change(&mut tls);
         tls.load().err().unwrap_or_default()
     };
@@ -384,8 +389,11 @@ fn names_the_setting_that_cannot_be_honoured() {
     assert!(
         error(&|tls| tls.key = text(&ca("other").key.serialize_pem())).contains("does not match")
     );
-    assert!(error(&|tls| tls.key = pem(&[&own])).contains("no private key"));
-    assert_eq!(error(&|tls| tls.chain = pem(&[&ca("first"), &own])), "");
+    assert!(error(&|tls| tls.key = pem(&[&identity])).contains("no private key"));
+    assert_eq!(
+        error(&|tls| tls.chain = pem(&[&ca("first"), &identity])),
+        ""
+    );
 }
 
 /// Checks whether a JWKS can be fetched from an HTTPS endpoint on loopback that presents the certificate `endpoint`.
@@ -394,7 +402,7 @@ fn names_the_setting_that_cannot_be_honoured() {
     clippy::disallowed_types,
     reason = "the HTTP client blocks on real sockets"
 )]
-fn fetches_jwks(endpoint: &Party, trust: &Keystore) -> bool {
+fn fetches_jwks(endpoint: &TestCertificate, trust: &Keystore) -> bool {
     use std::io::{BufRead as _, BufReader, Write as _};
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -419,13 +427,13 @@ fn trusted_jwks_endpoint_certificate_cannot_issue_others() {
     let on_loopback = |params: &mut CertificateParams| {
         params.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 1].into())];
     };
-    let pinned = party("pinned", None, on_loopback);
+    let pinned = cert("pinned", None, on_loopback);
     assert!(fetches_jwks(&pinned, &pem(&[&pinned])));
-    let forged = party("forged", Some(&pinned), on_loopback);
+    let forged = cert("forged", Some(&pinned), on_loopback);
     assert!(!fetches_jwks(&forged, &pem(&[&pinned])));
     let root = ca("root");
     assert!(fetches_jwks(
-        &party("issued", Some(&root), on_loopback),
+        &cert("issued", Some(&root), on_loopback),
         &pem(&[&root])
     ));
     assert!(!fetches_jwks(&leaf("other.example", &root), &pem(&[&root])));

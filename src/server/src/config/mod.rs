@@ -85,8 +85,8 @@ impl ListenerConfig {
     /// Returns the listener's security protocol.
     pub fn protocol(&self) -> Protocol {
         Protocol {
-            encrypts: self.tls.is_some(),
-            logs_in: self.sasl.is_some(),
+            uses_tls: self.tls.is_some(),
+            uses_sasl: self.sasl.is_some(),
         }
     }
 }

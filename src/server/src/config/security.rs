@@ -36,15 +36,15 @@ pub struct FirstUser {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Protocol {
     /// Whether connections use TLS.
-    pub encrypts: bool,
+    pub uses_tls: bool,
     /// Whether clients authenticate with SASL.
-    pub logs_in: bool,
+    pub uses_sasl: bool,
 }
 
 impl Protocol {
     /// Returns the protocol's name in Kafka.
     pub fn name(self) -> &'static str {
-        match (self.encrypts, self.logs_in) {
+        match (self.uses_tls, self.uses_sasl) {
             (false, false) => "PLAINTEXT",
             (true, false) => "SSL",
             (false, true) => "SASL_PLAINTEXT",
@@ -55,7 +55,10 @@ impl Protocol {
     /// Parses a Kafka security protocol name.
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [(false, false), (true, false), (false, true), (true, true)];
-        let all = all.map(|(encrypts, logs_in)| Self { encrypts, logs_in });
+        let all = all.map(|(uses_tls, uses_sasl)| Self {
+            uses_tls,
+            uses_sasl,
+        });
         all.into_iter().find(|protocol| protocol.name() == name)
     }
 }

@@ -35,7 +35,7 @@ const NO_TIME: i64 = -1;
 fn may_ask(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.listener_security.protocol;
-    let is_known = protocol.logs_in || (protocol.encrypts && !principal.is_anonymous());
+    let is_known = protocol.uses_sasl || (protocol.uses_tls && !principal.is_anonymous());
     is_known && !principal.by_token
 }
 

@@ -162,7 +162,7 @@ impl Authorizer<'_> {
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
         let mut judge = self.context.session.access.judge.borrow_mut();
-        judge.may(version, (rules, acls), operation, resource, name)
+        judge.is_allowed(version, (rules, acls), operation, resource, name)
     }
 
     /// Calls [`Authorizer::may`] for a topic.
@@ -212,7 +212,7 @@ impl Authorizer<'_> {
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
         let mut judge = self.context.session.access.judge.borrow_mut();
-        judge.may_any(version, (rules, acls), operation, ResourceType::Topic)
+        judge.is_allowed_on_any(version, (rules, acls), operation, ResourceType::Topic)
     }
 
     /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a topic name exists.
@@ -248,8 +248,9 @@ impl Authorizer<'_> {
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
         let mut judge = self.context.session.access.judge.borrow_mut();
-        let may =
-            all.filter(|operation| judge.may(version, (rules, acls), *operation, resource, name));
+        let may = all.filter(|operation| {
+            judge.is_allowed(version, (rules, acls), *operation, resource, name)
+        });
         may.map(bit).sum()
     }
 

@@ -106,7 +106,7 @@ impl ListenerSecurity {
     }
 
     /// Returns whether the listener uses TLS.
-    pub(crate) fn encrypts(&self) -> bool {
+    pub(crate) fn uses_tls(&self) -> bool {
         self.tls.is_some()
     }
 

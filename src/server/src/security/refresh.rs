@@ -71,7 +71,7 @@ pub(crate) async fn renew_certificates(
 ) {
     for listener_security in listener_securities
         .iter()
-        .filter(|listener_security| listener_security.encrypts())
+        .filter(|listener_security| listener_security.uses_tls())
     {
         let image = broker.image();
         let own = format!("{}{KEYSTORE}", prefix(listener_security));

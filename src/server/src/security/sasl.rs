@@ -312,7 +312,7 @@ impl SaslAuthenticator {
         };
         let name = verified.principal.name();
         self.attempt.borrow_mut().name = Box::from(name);
-        if bearer.wants.is_some_and(|authzid| authzid != name) {
+        if bearer.authzid.is_some_and(|authzid| authzid != name) {
             return Err("the authzid is another user");
         }
         let identity = Identity {

@@ -62,13 +62,13 @@ pub(crate) fn by_scram(user: &str, password: &str) -> SaslCredentials {
     }
 }
 
-pub(crate) fn of(login: Option<SaslCredentials>) -> Config {
+pub(crate) fn of(sasl: Option<SaslCredentials>) -> Config {
     let mut config = Config::new(vec![Address {
         host: addr().ip().to_string(),
         port: addr().port(),
     }]);
     config.timeout = Duration::from_secs(5);
-    config.login = login;
+    config.sasl = sasl;
     config
 }
 
@@ -133,8 +133,8 @@ fn acl_changes_apply_immediately_and_hide_unauthorized_topics() {
         assert!(seen.topics.is_empty(), "{:?}", seen.topics);
         let config = ProducerConfig::default();
         let mut producer = Producer::new(connect_as("alice", "wonderland").await.unwrap(), config);
-        let refused = write(&mut producer, &orders, 0, 1).await.unwrap_err();
-        assert_eq!(refused.code(), Some(TOPIC_DENIED), "{refused}");
+        let rejected = write(&mut producer, &orders, 0, 1).await.unwrap_err();
+        assert_eq!(rejected.code(), Some(TOPIC_DENIED), "{rejected}");
         let may = |operation| Acl {
             resource: ResourceType::Topic,
             pattern: NamePattern::Prefixed,
@@ -158,8 +158,8 @@ fn acl_changes_apply_immediately_and_hide_unauthorized_topics() {
                 .contains_key(&*orders)
         );
         admin.remove_acls(&given).await.unwrap();
-        let refused = write(&mut producer, &orders, 1, 1).await.unwrap_err();
-        assert_eq!(refused.code(), Some(TOPIC_DENIED), "{refused}");
+        let rejected = write(&mut producer, &orders, 1, 1).await.unwrap_err();
+        assert_eq!(rejected.code(), Some(TOPIC_DENIED), "{rejected}");
     });
 }
 
@@ -215,8 +215,8 @@ fn revoking_read_permission_invalidates_fetch_session() {
         admin.remove_acls(&may).await.unwrap();
         // An empty sessionless fetch must not re-authorize the existing session.
         assert_eq!(alice.call(11, &fetch(0, -1)).await.unwrap().error_code, 0);
-        let refused = alice.call(11, &fetch(id, 2)).await.unwrap();
-        assert_eq!(refused.error_code, SESSION_NOT_FOUND);
+        let rejected = alice.call(11, &fetch(id, 2)).await.unwrap();
+        assert_eq!(rejected.error_code, SESSION_NOT_FOUND);
     });
 }
 
@@ -231,14 +231,14 @@ fn failed_authentication_is_delayed_and_reveals_nothing() {
         let mut messages = Vec::new();
         for (user, password) in [("admin", "guessed"), ("nobody", "guessed"), ("", "")] {
             let began = now();
-            let refused = connect_as(user, password).await.unwrap_err();
+            let rejected = connect_as(user, password).await.unwrap_err();
             assert_eq!(
-                refused.code(),
+                rejected.code(),
                 Some(SASL_AUTHENTICATION_FAILED),
-                "{refused}"
+                "{rejected}"
             );
             assert!(now() - began >= Duration::from_millis(700), "{user}");
-            messages.push(refused.to_string());
+            messages.push(rejected.to_string());
         }
         assert!(
             messages.iter().all(|message| *message == messages[0]),
@@ -262,11 +262,11 @@ fn requests_before_authentication_close_connection() {
         let open = || Connection::open(&OnShard, &config.bootstrap[0], &config);
         // ApiVersions needs no authentication, so the connection opens.
         let mut stranger = open().await.unwrap();
-        let refused = stranger
+        let rejected = stranger
             .call(4, &MetadataRequest::default())
             .await
             .unwrap_err();
-        assert!(matches!(refused, Error::Broken { .. }), "{refused}");
+        assert!(matches!(rejected, Error::Broken { .. }), "{rejected}");
         // A client that never authenticates is disconnected.
         let mut silent = open().await.unwrap();
         sleep(Duration::from_secs(120)).await;
@@ -339,8 +339,8 @@ fn mutation_quota_rejects_excess_partitions() {
             partitions: Some(2),
             ..NewTopic::default()
         };
-        let refused = admin.create_topic(&another, false).await.unwrap_err();
-        assert_eq!(refused.code(), Some(QUOTA_EXCEEDED), "{refused}");
+        let rejected = admin.create_topic(&another, false).await.unwrap_err();
+        assert_eq!(rejected.code(), Some(QUOTA_EXCEEDED), "{rejected}");
         sleep(Duration::from_secs(3)).await;
         admin.create_topic(&another, false).await.unwrap();
     });
@@ -437,10 +437,10 @@ fn client_certificate_determines_principal() {
         versions: vec!["TLSv1.2".to_owned()],
         ciphers: Vec::new(),
     });
-    let of = |own| {
+    let of = |identity| {
         let tls = ClientTls {
             trust: Some(chain.clone()),
-            own,
+            identity,
             ..ClientTls::default()
         };
         let mut config = of(None);
@@ -514,13 +514,13 @@ fn fetch_and_connection_rate_quotas_are_enforced() {
         let address = vec![("ip".to_owned(), None)];
         let quotas = [("connection_creation_rate".to_owned(), Some(5.0))];
         admin.set_quotas(&address, &quotas).await.unwrap();
-        let mut refused = 0;
+        let mut rejected = 0;
         let config = of(None);
         for _ in 0..20 {
             let opened = Connection::open(&OnShard, &config.bootstrap[0], &config).await;
-            refused += usize::from(opened.is_err());
+            rejected += usize::from(opened.is_err());
         }
-        assert!((10..20).contains(&refused), "{refused}");
+        assert!((10..20).contains(&rejected), "{rejected}");
     });
 }
 
@@ -529,13 +529,13 @@ fn a_password_presented_as_a_delegation_token_is_rejected() {
     let mut config = secured_config(&[]);
     config.security.token_secret = Some(secret("key"));
     Cluster::start(73, config).client(|_| async {
-        let login = SaslCredentials::Scram {
+        let sasl = SaslCredentials::Scram {
             mechanism: Scram::Sha256,
             user: "admin".to_owned(),
             password: secret("admin's"),
             by_token: true,
         };
-        let rejected = Client::connect(OnShard, of(Some(login))).await.unwrap_err();
+        let rejected = Client::connect(OnShard, of(Some(sasl))).await.unwrap_err();
         assert_eq!(
             rejected.code(),
             Some(SASL_AUTHENTICATION_FAILED),

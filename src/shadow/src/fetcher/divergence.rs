@@ -123,12 +123,12 @@ pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result
         return Err(ShadowError::Diverged(before));
     }
     if had_records {
-        let why = if after > before {
+        let reason = if after > before {
             "source deleted records before they were mirrored"
         } else {
             "source log was truncated"
         };
-        tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), reason = why, old_end_offset = before, new_end_offset = after, "shadow: reset the local log to match the source");
+        tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), reason, old_end_offset = before, new_end_offset = after, "shadow: reset the local log to match the source");
     }
     Ok(())
 }

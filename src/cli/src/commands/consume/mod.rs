@@ -221,8 +221,8 @@ impl Consume {
                 ))
             })?));
         }
-        if let Some(moment) = &self.at {
-            return Ok(at(times::parse_time(moment, &now)?));
+        if let Some(time) = &self.at {
+            return Ok(at(times::parse_time(time, &now)?));
         }
         // By default `--follow` starts at the end; without it, start at the beginning.
         let default_offset = if self.follow { "end" } else { "start" };

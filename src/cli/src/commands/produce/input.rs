@@ -149,10 +149,11 @@ impl Lines {
             let number = self.number + 1;
             anyhow::bail!("line {number} exceeds the limit of {LINE_BYTES_MAX} bytes");
         }
-        let there = self.buffer.len();
-        self.buffer.resize(there + STEP_BYTES, 0);
-        let read = self.from.read(&mut self.buffer[there..]);
-        self.buffer.truncate(there + *read.as_ref().unwrap_or(&0));
+        let buffered = self.buffer.len();
+        self.buffer.resize(buffered + STEP_BYTES, 0);
+        let read = self.from.read(&mut self.buffer[buffered..]);
+        self.buffer
+            .truncate(buffered + *read.as_ref().unwrap_or(&0));
         self.at_eof = read? == 0;
         Ok(())
     }

@@ -76,9 +76,9 @@ impl Promote {
                     of.topic
                 );
             } else if of.state == TopicState::Following
-                && let Some(why) = why_not_caught_up(of)
+                && let Some(reason) = why_not_caught_up(of)
             {
-                notice!("promoted although {why}");
+                notice!("promoted although {reason}");
             }
         }
         if before.groups.is_some() {
@@ -141,10 +141,12 @@ impl Promote {
                 return Ok(());
             }
             if Instant::now() >= due {
-                let why = why_not.unwrap_or_else(|| {
+                let reason = why_not.unwrap_or_else(|| {
                     "the source is still receiving writes, or is not responding".to_owned()
                 });
-                return Err(NoResponse(format!("timed out, nothing was promoted: {why}")).into());
+                return Err(
+                    NoResponse(format!("timed out, nothing was promoted: {reason}")).into(),
+                );
             }
             sleep(POLL_INTERVAL);
         }
@@ -152,14 +154,14 @@ impl Promote {
 }
 
 fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
-    let why = match (&of.problem, of.lag_records) {
+    let reason = match (&of.problem, of.lag_records) {
         (Some(problem), _) => format!("is not being copied ({problem})"),
         (None, None) => "has had no response from its source".to_owned(),
         (None, Some(0)) if of.in_transaction => "has an open transaction".to_owned(),
         (None, Some(0)) => return None,
         (None, Some(records)) => format!("is {} behind", counted(records, "record")),
     };
-    Some(format!("{} {why}", of.topic))
+    Some(format!("{} {reason}", of.topic))
 }
 
 /// Waits until committed offsets have been synchronized from the source at least once since the promotion.
@@ -169,17 +171,17 @@ fn wait_for_offsets(client: &mut BlockingClient, promoted: &[&TopicStatus]) -> a
         let status = status(client)?;
         if promoted
             .iter()
-            .all(|of| copy_of(&status, &of.topic).is_ok_and(|of| of.offsets_settled))
+            .all(|of| copy_of(&status, &of.topic).is_ok_and(|of| of.offsets_synced))
         {
             return Ok(());
         }
         if Instant::now() >= due {
-            let why = status
+            let reason = status
                 .groups_problem
                 .or(status.problem)
                 .unwrap_or_else(|| "no response from the source".to_owned());
             notice!(
-                "the final committed offsets were not synchronized, so groups may consume records again: {why}"
+                "the final committed offsets were not synchronized, so groups may consume records again: {reason}"
             );
             return Ok(());
         }

@@ -94,11 +94,13 @@ impl Verify {
             self.from_config.as_deref(),
             &self.from_setting,
         );
-        let mut here = Side::open(&self.cluster_args.target, &self.topic)?;
-        let mut there = Side::open(&source, &self.topic).context(
+        let mut shadow_side = Side::open(&self.cluster_args.target, &self.topic)?;
+        let mut source_side = Side::open(&source, &self.topic).context(
             "cannot connect to the source (set its client properties with --from-config)",
         )?;
-        let at_source = block_on(there.client.topic(&self.topic))?.partitions.len() as i32;
+        let at_source = block_on(source_side.client.topic(&self.topic))?
+            .partitions
+            .len() as i32;
         let copied = if copy.promoted_at.is_empty() {
             copy.partitions
         } else {
@@ -111,24 +113,27 @@ impl Verify {
         );
         let mut rows = Vec::new();
         for index in 0..copied {
-            let (ours, theirs) = (here.offsets(index)?, there.offsets(index)?);
+            let (shadow_data, source_data) =
+                (shadow_side.offsets(index)?, source_side.offsets(index)?);
             let promoted_at = copy
                 .promoted_at
                 .get(index as usize)
                 .map(|(offset, _)| *offset);
-            let mut end = promoted_at.unwrap_or(ours.end);
-            let both = ours.start.max(theirs.start).min(end)..end;
+            let mut end = promoted_at.unwrap_or(shadow_data.end);
+            let both = shadow_data.start.max(source_data.start).min(end)..end;
             let (equal, mut difference) =
-                compare_batches(&mut here, &mut there, index, both.clone())?;
-            let by_key = difference.is_some() && is_compacted && end <= theirs.end;
+                compare_batches(&mut shadow_side, &mut source_side, index, both.clone())?;
+            let by_key = difference.is_some() && is_compacted && end <= source_data.end;
             if by_key {
-                (end, difference) = compare_keys(&here, &there, index, both.clone())?;
+                (end, difference) = compare_keys(&shadow_side, &source_side, index, both.clone())?;
             }
-            if promoted_at.is_none() && (ours.start > theirs.start || ours.end < theirs.start) {
-                difference = Some(theirs.start.min(ours.start));
+            if promoted_at.is_none()
+                && (shadow_data.start > source_data.start || shadow_data.end < source_data.start)
+            {
+                difference = Some(source_data.start.min(shadow_data.start));
             }
             *differing += usize::from(difference.is_some());
-            let verdict = match difference {
+            let outcome = match difference {
                 Some(offset) => format!("differs at offset {offset}"),
                 None if by_key => "equal by key".to_owned(),
                 None => "equal".to_owned(),
@@ -138,8 +143,8 @@ impl Verify {
                 json!(both.start),
                 json!(end),
                 json!(equal),
-                json!((theirs.end - end).max(0)),
-                json!(verdict),
+                json!((source_data.end - end).max(0)),
+                json!(outcome),
             ]);
         }
         Ok(rows)
@@ -148,21 +153,21 @@ impl Verify {
 
 /// Returns the number of leading batches that are equal, and the offset of the first that differs.
 fn compare_batches(
-    here: &mut Side,
-    there: &mut Side,
+    shadow_side: &mut Side,
+    source_side: &mut Side,
     index: i32,
     mut left: Range<i64>,
 ) -> anyhow::Result<(u64, Option<i64>)> {
-    let (mut ours, mut theirs, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
+    let (mut shadow_data, mut source_data, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
     while !left.is_empty() {
-        if ours.is_empty() {
-            ours = here.batches(index, left.start)?;
+        if shadow_data.is_empty() {
+            shadow_data = shadow_side.batches(index, left.start)?;
         }
-        if theirs.is_empty() {
-            theirs = there.batches(index, left.start)?;
+        if source_data.is_empty() {
+            source_data = source_side.batches(index, left.start)?;
         }
-        match (ours.pop_front(), theirs.pop_front()) {
-            (Some(own), Some(other)) if own == other => left.start = own.0.next_offset(),
+        match (shadow_data.pop_front(), source_data.pop_front()) {
+            (Some(copied), Some(other)) if copied == other => left.start = copied.0.next_offset(),
             _ => return Ok((equal, Some(left.start))),
         }
         equal += 1;
@@ -173,31 +178,33 @@ fn compare_batches(
 /// Compares the last committed record of each key. Returns the offset up to which records were compared, and the lowest
 /// offset at which the sides differ.
 fn compare_keys(
-    here: &Side,
-    there: &Side,
+    shadow_side: &Side,
+    source_side: &Side,
     index: i32,
     both: Range<i64>,
 ) -> anyhow::Result<(i64, Option<i64>)> {
-    let (ours, our_end) = here.keys(index, both.start)?;
-    let (theirs, their_end) = there.keys(index, both.start)?;
-    let end = both.end.min(our_end).min(their_end);
+    let (shadow_data, shadow_end) = shadow_side.keys(index, both.start)?;
+    let (source_data, source_end) = source_side.keys(index, both.start)?;
+    let end = both.end.min(shadow_end).min(source_end);
     let differs_at = |key: &Vec<u8>| {
-        let lasts = [ours.get(key), theirs.get(key)];
+        let lasts = [shadow_data.get(key), source_data.get(key)];
         // Skip a key whose last record is beyond the compared range: that record may have superseded the one that was
         // copied.
         let is_newer = lasts.iter().flatten().any(|(offset, _)| *offset >= end);
-        let [own, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
-        own.or(other)
-            .filter(|_| !is_newer && own != other)
+        let [copied, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
+        copied
+            .or(other)
+            .filter(|_| !is_newer && copied != other)
             .map(|(offset, _)| *offset)
     };
     // Detect a transaction that has ended in the source cluster but is still open in the shadow topic, although both
     // have the same records.
-    let hangs = (our_end < their_end && their_end <= both.end).then_some(our_end);
+    let hangs = (shadow_end < source_end && source_end <= both.end).then_some(shadow_end);
     Ok((
         end,
-        ours.keys()
-            .chain(theirs.keys())
+        shadow_data
+            .keys()
+            .chain(source_data.keys())
             .filter_map(differs_at)
             .chain(hangs)
             .min(),
