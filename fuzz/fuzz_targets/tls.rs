@@ -55,12 +55,12 @@ fn pass(
             *byte ^= 0x40;
         }
         *damage = damage.saturating_sub(piece.len() as u16);
-        let Ok(answer) = server.came(piece, text) else {
+        let Ok(response) = server.receive(piece, text) else {
             return false;
         };
-        let mut answer = &answer[..];
-        while !answer.is_empty() {
-            client.read_tls(&mut answer).expect("out of memory");
+        let mut response = &response[..];
+        while !response.is_empty() {
+            client.read_tls(&mut response).expect("out of memory");
             if client.process_new_packets().is_err() {
                 return false;
             }

@@ -17,13 +17,13 @@ use crate::memory::plan::MemoryPlan;
 use crate::memory::request_memory::RequestMemory;
 use crate::net::connection::{self, CloseReason, FrameError, Resources, Scratch, Transport};
 use crate::net::connection_quotas::ConnectionPermit;
-use crate::net::connection_registry::Registry;
+use crate::net::connection_registry::ConnectionRegistry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
 use crate::net::tls::{HandshakeError, Tls};
 use crate::observability::shard_query::ShardQueries;
 use crate::request::Session;
-use crate::request::large_responses::LargeReplies;
-use crate::request::regex_queue::PatternQueue;
+use crate::request::large_responses::LargeResponses;
+use crate::request::regex_queue::RegexQueue;
 use crate::request::router::Router;
 use crate::security::{Access, Action, Event, ListenerSecurity, SaslAuthenticator, ShardSecurity};
 
@@ -42,13 +42,13 @@ pub(crate) struct Shard {
     pub(crate) broker: Broker,
     pub(crate) identity: Identity,
     pub(crate) listener_security: Arc<ListenerSecurity>,
-    pub(crate) guard: Rc<ShardSecurity>,
+    pub(crate) security: Rc<ShardSecurity>,
     /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
-    pub(crate) patterns: Rc<PatternQueue>,
-    pub(crate) registry: Rc<Registry>,
+    pub(crate) regex_queue: Rc<RegexQueue>,
+    pub(crate) registry: Rc<ConnectionRegistry>,
     replies: ResponseMemory,
-    pub(crate) large_replies: Rc<LargeReplies>,
+    pub(crate) large_responses: Rc<LargeResponses>,
     pub(crate) request_memory: RequestMemory,
     scratch: Scratch,
     limits: ConnectionLimits,
@@ -69,11 +69,11 @@ impl Shard {
             broker,
             identity: endpoint.identity,
             listener_security: endpoint.listener_security,
-            guard: Rc::new(security),
+            security: Rc::new(security),
             shadow,
-            patterns: Rc::new(PatternQueue::new()),
-            registry: Rc::new(Registry::default()),
-            large_replies: Rc::new(LargeReplies::new(
+            regex_queue: Rc::new(RegexQueue::new()),
+            registry: Rc::new(ConnectionRegistry::default()),
+            large_responses: Rc::new(LargeResponses::new(
                 replies.clone(),
                 memory.response_build_bytes,
             )),
@@ -113,25 +113,25 @@ impl Shard {
             registry.each(|control| all.push(control.info(shard, at)));
             all
         };
-        let responses = shard_queries.connections.answer(shard, connections);
+        let responses = shard_queries.connections.serve(shard, connections);
         tailwater_shards::spawn("admin query", responses).detach();
         let broker = self.broker.clone();
         let partitions = move || {
             let all = broker.partition_stats().into_iter();
             all.map(|of| (shard, of)).collect()
         };
-        let responses = shard_queries.partitions.answer(shard, partitions);
+        let responses = shard_queries.partitions.serve(shard, partitions);
         tailwater_shards::spawn("admin query", responses).detach();
-        if let Some(audit) = &self.guard.audit {
+        if let Some(audit) = &self.security.audit {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
-        let pressure = SlowClientEvictor {
+        let evictor = SlowClientEvictor {
             registry: Rc::clone(&self.registry),
             requests: self.request_memory.clone(),
             replies: self.replies.clone(),
         };
-        tailwater_shards::spawn("slow client evictor", pressure.watch()).detach();
+        tailwater_shards::spawn("slow client evictor", evictor.watch()).detach();
         let unfinished = slow_client_evictor::close_unfinished(Rc::clone(&self.registry));
         tailwater_shards::spawn("unfinished frames", unfinished).detach();
         if let Some(idle_max) = self.limits.idle_max {
@@ -168,7 +168,7 @@ impl Shard {
             };
             let transport = Rc::new(transport);
             let access = Access::new(principal, address);
-            if let Some(audit) = shard.guard.audit.as_ref().filter(|_| access.is_known()) {
+            if let Some(audit) = shard.security.audit.as_ref().filter(|_| access.is_known()) {
                 access.audit(audit, Action::Authenticate("TLS", None), "", true);
             }
             let session = Session::new(
@@ -178,25 +178,27 @@ impl Shard {
             );
             session.limit_frame_size(shard.broker.image().settings().sasl_message_bytes_max);
             let router = Router::new(Rc::clone(&shard), session, Rc::clone(&transport));
-            let ending = connection::serve(transport, control, resources, &router).await;
-            match ending {
+            let reason = connection::serve(transport, control, resources, &router).await;
+            match reason {
                 CloseReason::ByPeer | CloseReason::Drained => {
-                    tracing::trace!(peer = shown, reason = %ending, "connection closed");
+                    tracing::trace!(peer = shown, reason = %reason, "connection closed");
                 }
-                CloseReason::Frame(FrameError::SpeaksTls) => {
-                    shard
-                        .guard
-                        .log_handshake_failure(peer, &shard.listener_security.name, &ending);
+                CloseReason::Frame(FrameError::UnexpectedTls) => {
+                    shard.security.log_handshake_failure(
+                        peer,
+                        &shard.listener_security.name,
+                        &reason,
+                    );
                 }
                 CloseReason::Authentication(_) => {
                     shard
-                        .guard
-                        .log_auth_failure(peer, &shard.listener_security.name, &ending);
+                        .security
+                        .log_auth_failure(peer, &shard.listener_security.name, &reason);
                 }
-                _ => tracing::debug!(peer = shown, reason = %ending, "connection closed"),
+                _ => tracing::debug!(peer = shown, reason = %reason, "connection closed"),
             }
         };
-        tailwater_shards::spawn_for(user(address), "connection", connection).detach();
+        tailwater_shards::spawn_for(scheduling_key(address), "connection", connection).detach();
     }
 
     /// Logs and audits a failed TLS handshake.
@@ -206,9 +208,9 @@ impl Shard {
         host: IpAddr,
         error: &HandshakeError,
     ) {
-        self.guard
+        self.security
             .log_handshake_failure(peer, &self.listener_security.name, error);
-        if let Some(audit) = &self.guard.audit {
+        if let Some(audit) = &self.security.audit {
             audit.record(&Event {
                 user: "",
                 host,
@@ -225,7 +227,7 @@ impl Shard {
         let Some(config) = self.listener_security.tls() else {
             return Ok((Transport::new(stream, None), Principal::anonymous()));
         };
-        let accepting = Tls::accept(&stream, config, Rc::clone(&self.guard.handshakes));
+        let accepting = Tls::accept(&stream, config, Rc::clone(&self.security.handshakes));
         let tls = timeout(AUTH_TIMEOUT, Box::pin(accepting)).await;
         let tls = tls.unwrap_or(Err(HandshakeError::TooSlow))?;
         count(Counter::TlsHandshakeSuccesses);
@@ -244,7 +246,7 @@ impl Shard {
 
 /// Returns the key by which a connection is scheduled fairly: its IPv4 address, or its IPv6 /64 prefix, since one user
 /// controls a whole prefix.
-fn user(address: IpAddr) -> IpAddr {
+fn scheduling_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {
             let [a, b, c, d, ..] = v6.segments();

@@ -65,9 +65,9 @@ impl ServerConfig {
         let of = |shard| {
             let listeners = self.listeners.iter();
             listeners
-                .filter_map(|own| {
-                    let port = nth_port(own.shard_direct.as_ref()?.port_base, shard);
-                    Some(SocketAddr::new(own.listen.ip(), port))
+                .filter_map(|listener| {
+                    let port = nth_port(listener.shard_direct.as_ref()?.port_base, shard);
+                    Some(SocketAddr::new(listener.listen.ip(), port))
                 })
                 .collect()
         };
@@ -124,15 +124,15 @@ impl ServerConfig {
         let of_listener = |(index, listener): (usize, &ListenerConfig)| {
             let addrs: Vec<SocketAddr> = shards
                 .iter()
-                .filter_map(|own| own.get(index))
+                .filter_map(|addrs| addrs.get(index))
                 .copied()
                 .collect();
             self.nodes(listener, listener.listen, &addrs)
         };
         let nodes: Vec<Vec<Node>> = self.listeners.iter().enumerate().map(of_listener).collect();
         let configs = shards.iter().enumerate().map(|(shard, addrs)| {
-            let own = nodes.iter().filter_map(|nodes| nodes.get(shard));
-            shard_configs(&self.listeners, &own.collect::<Vec<_>>(), addrs)
+            let of_shard = nodes.iter().filter_map(|nodes| nodes.get(shard));
+            shard_configs(&self.listeners, &of_shard.collect::<Vec<_>>(), addrs)
         });
         let all = Nodes::each_shard(self.node_id, configs.collect());
         for (index, node) in (0_u16..).zip(nodes.iter().flatten().take(shards.len())) {
@@ -149,12 +149,12 @@ impl ServerConfig {
 impl ListenerConfig {
     /// Returns the listener's port ranges: the bootstrap port and the shards' ports.
     fn ports(&self, shards: usize) -> Vec<RangeInclusive<u16>> {
-        let own = self.listen.port();
+        let port = self.listen.port();
         let direct = self.shard_direct.as_ref().map(|direct| {
             let last = nth_port(direct.port_base, shards.saturating_sub(1));
             direct.port_base..=last
         });
-        [Some(own..=own), direct].into_iter().flatten().collect()
+        [Some(port..=port), direct].into_iter().flatten().collect()
     }
 
     fn check(&self, shards: usize) -> Result<(), StartError> {
@@ -271,7 +271,7 @@ mod tests {
 
     fn nodes(config: &ServerConfig) -> Vec<Node> {
         let listener = &config.listeners[0];
-        let shards: Vec<SocketAddr> = config.shard_addrs().iter().map(|own| own[0]).collect();
+        let shards: Vec<SocketAddr> = config.shard_addrs().iter().map(|addrs| addrs[0]).collect();
         config.nodes(listener, listener.listen, &shards)
     }
 
@@ -285,17 +285,17 @@ mod tests {
         config.node_id = 7;
         config.check_addresses().unwrap();
         let shards = config.shard_addrs();
-        let ports: Vec<u16> = shards.iter().map(|own| own[0].port()).collect();
+        let ports: Vec<u16> = shards.iter().map(|addrs| addrs[0].port()).collect();
         assert_eq!(ports, [9100, 9101, 9102]);
         let advertised_listeners = |config: &ServerConfig| -> Vec<(i32, String, u16)> {
             let nodes = nodes(config);
             let node = |node: Node| (node.id, node.host.to_string(), node.port);
             nodes.into_iter().map(node).collect()
         };
-        let here = |id, port| (id, "127.0.0.1".to_owned(), port);
+        let local = |id, port| (id, "127.0.0.1".to_owned(), port);
         assert_eq!(
             advertised_listeners(&config),
-            [here(7000, 9100), here(7001, 9101), here(7002, 9102)]
+            [local(7000, 9100), local(7001, 9101), local(7002, 9102)]
         );
         if let Some(direct) = &mut config.listeners[0].shard_direct {
             direct.advertise = advertised("outside", 19_000);

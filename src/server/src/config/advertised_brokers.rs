@@ -89,8 +89,8 @@ impl ServerConfig {
         cluster_id: Uuid,
     ) -> Vec<Identity> {
         let of = |(index, (listener, addr)): (usize, (_, &SocketAddr))| {
-            let own = shards.iter().filter_map(|shard| shard.get(index)).copied();
-            let nodes = self.nodes(listener, *addr, &own.collect::<Vec<_>>());
+            let shard_ports = shards.iter().filter_map(|shard| shard.get(index)).copied();
+            let nodes = self.nodes(listener, *addr, &shard_ports.collect::<Vec<_>>());
             Identity::new(nodes, cluster_id)
         };
         self.listeners

@@ -174,16 +174,21 @@ impl ServerConfig {
             put(name, self.data_dir.display().to_string());
         }
         let listeners = self.listeners.iter();
-        let listeners = listeners.map(|own| format!("{}://{}", own.name, own.listen));
+        let listeners =
+            listeners.map(|listener| format!("{}://{}", listener.name, listener.listen));
         put("listeners", listeners.collect::<Vec<_>>().join(","));
         // A shard's memory may cap the request size below the default, so report the effective limit.
         let request = self.request_bytes_max();
         if request < self.limits.request_bytes_max {
             put(REQUEST_BYTES_MAX, request.to_string());
         }
-        let advertised_listeners = self.listeners.iter().filter_map(|own| {
-            let Advertised { host, port } = own.advertise.as_ref()?;
-            Some(format!("{}://{}", own.name, host_and_port(host, *port)))
+        let advertised_listeners = self.listeners.iter().filter_map(|listener| {
+            let Advertised { host, port } = listener.advertise.as_ref()?;
+            Some(format!(
+                "{}://{}",
+                listener.name,
+                host_and_port(host, *port)
+            ))
         });
         let advertised_listeners = advertised_listeners.collect::<Vec<_>>().join(",");
         // With shard-direct routing, `advertised.listeners` must be present even if empty; each shard supplies its own
@@ -196,7 +201,9 @@ impl ServerConfig {
 
     /// Returns whether each shard is advertised as a separate broker.
     pub(crate) fn has_shard_ports(&self) -> bool {
-        self.listeners.iter().any(|own| own.shard_direct.is_some())
+        self.listeners
+            .iter()
+            .any(|listener| listener.shard_direct.is_some())
     }
 
     /// Returns the division of `memory_bytes` into each shard's budgets.

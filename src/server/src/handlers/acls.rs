@@ -44,7 +44,7 @@ fn rejection(shard: &Shard, context: &RequestContext, operation: Operation) -> O
     let authorizer = context.authorizer(shard);
     match authorizer.has_rules() {
         false => Some(DISABLED),
-        true => (!authorizer.may_cluster(operation)).then_some(DENIED),
+        true => (!authorizer.authorize_cluster(operation)).then_some(DENIED),
     }
 }
 
@@ -62,12 +62,12 @@ pub(crate) async fn describe(
         .with_operation(request.operation)
         .with_permission_type(request.permission_type);
     let response = DescribeAclsResponse::default();
-    let refused = |(code, error_message): Rejection| {
+    let rejected = |(code, error_message): Rejection| {
         let response = DescribeAclsResponse::default().with_error_code(code);
         Response::DescribeAcls(response.with_error_message(Some(text(error_message))))
     };
     if let Some(rejection) = rejection(shard, context, Operation::Describe) {
-        return refused(match rejection {
+        return rejected(match rejection {
             DISABLED => (
                 SECURITY_DISABLED,
                 "No Authorizer is configured on the broker",
@@ -76,7 +76,7 @@ pub(crate) async fn describe(
         });
     }
     let Some(filter) = read_filter(&filter) else {
-        return refused(UNKNOWN);
+        return rejected(UNKNOWN);
     };
     let mut resources: BTreeMap<_, Vec<AclDescription>> = BTreeMap::new();
     let image = shard.broker.image();
@@ -157,33 +157,33 @@ pub(crate) async fn create(
 }
 
 /// Validates an ACL with Kafka's checks, in the same order and with the same messages.
-fn read_acl(wanted: &AclCreation) -> Result<Acl, String> {
+fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
     let word = |code: i8| if code == 1 { "ANY" } else { "UNKNOWN" };
-    let resource = ResourceType::from_code(wanted.resource_type);
-    if resource == Some(ResourceType::Cluster) && *wanted.resource_name != *"kafka-cluster" {
+    let resource = ResourceType::from_code(creation.resource_type);
+    if resource == Some(ResourceType::Cluster) && *creation.resource_name != *"kafka-cluster" {
         return Err("The only valid name for the CLUSTER resource is kafka-cluster".to_owned());
     }
-    if wanted.resource_name.is_empty() {
+    if creation.resource_name.is_empty() {
         return Err("Invalid empty resource name".to_owned());
     }
     let resource =
-        resource.ok_or_else(|| format!("Invalid resourceType {}", word(wanted.resource_type)))?;
-    let pattern = NamePattern::from_code(wanted.resource_pattern_type).ok_or_else(|| {
-        let name = match wanted.resource_pattern_type {
+        resource.ok_or_else(|| format!("Invalid resourceType {}", word(creation.resource_type)))?;
+    let pattern = NamePattern::from_code(creation.resource_pattern_type).ok_or_else(|| {
+        let name = match creation.resource_pattern_type {
             2 => "MATCH",
             code => word(code),
         };
         format!("Invalid patternType {name}")
     })?;
-    let operation = Operation::from_code(wanted.operation)
-        .ok_or_else(|| format!("Invalid operation {}", word(wanted.operation)))?;
-    let permission = Permission::from_code(wanted.permission_type)
-        .ok_or_else(|| format!("Invalid permissionType {}", word(wanted.permission_type)))?;
-    if !wanted.principal.contains(':') {
+    let operation = Operation::from_code(creation.operation)
+        .ok_or_else(|| format!("Invalid operation {}", word(creation.operation)))?;
+    let permission = Permission::from_code(creation.permission_type)
+        .ok_or_else(|| format!("Invalid permissionType {}", word(creation.permission_type)))?;
+    if !creation.principal.contains(':') {
         return Err(format!(
             "Could not parse principal from `{}` (no colon is present separating the principal type from the \
              principal name)",
-            &*wanted.principal
+            &*creation.principal
         ));
     }
     Ok(Acl {
@@ -191,9 +191,9 @@ fn read_acl(wanted: &AclCreation) -> Result<Acl, String> {
         pattern,
         operation,
         permission,
-        name: Arc::from(&*wanted.resource_name),
-        principal: Arc::from(&*wanted.principal),
-        host: Arc::from(&*wanted.host),
+        name: Arc::from(&*creation.resource_name),
+        principal: Arc::from(&*creation.principal),
+        host: Arc::from(&*creation.host),
     })
 }
 
@@ -204,13 +204,13 @@ pub(crate) async fn delete(
 ) -> Response {
     let response =
         |results| Response::DeleteAcls(DeleteAclsResponse::default().with_filter_results(results));
-    let refused = |code, error_message: &str| {
+    let rejected = |code, error_message: &str| {
         DeleteAclsFilterResult::default()
             .with_error_code(code)
             .with_error_message(Some(text(error_message)))
     };
     if let Some((code, error_message)) = rejection(shard, context, Operation::Alter) {
-        return response(vec![refused(code, error_message); request.filters.len()]);
+        return response(vec![rejected(code, error_message); request.filters.len()]);
     }
     let read: Vec<Option<AclFilter>> = request
         .filters
@@ -222,15 +222,15 @@ pub(crate) async fn delete(
     let mut deleted = match shard.broker.delete_acls(filters).await {
         Ok(deleted) => deleted.into_iter(),
         Err(error) => {
-            let refused = refused(error.code(), &error.to_string());
-            return response(vec![refused; request.filters.len()]);
+            let rejected = rejected(error.code(), &error.to_string());
+            return response(vec![rejected; request.filters.len()]);
         }
     };
     let results = read.into_iter().map(|read| match read {
-        None => refused(UNKNOWN.0, UNKNOWN.1),
+        None => rejected(UNKNOWN.0, UNKNOWN.1),
         Some(_) => {
-            let gone = deleted.next().unwrap_or_default().into_iter();
-            DeleteAclsFilterResult::default().with_matching_acls(gone.map(matching).collect())
+            let removed = deleted.next().unwrap_or_default().into_iter();
+            DeleteAclsFilterResult::default().with_matching_acls(removed.map(matching).collect())
         }
     });
     response(

@@ -24,13 +24,14 @@ pub(crate) async fn handle(
     request: AddOffsetsToTxnRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let error_code = if !authorizer.may_transact(Operation::Write, &request.transactional_id) {
-        TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-    } else if !authorizer.may_group(Operation::Read, &request.group_id) {
-        GROUP_AUTHORIZATION_FAILED
-    } else {
-        added(shard, context.header.version, &request).await
-    };
+    let error_code =
+        if !authorizer.authorize_transactional_id(Operation::Write, &request.transactional_id) {
+            TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        } else if !authorizer.authorize_group(Operation::Read, &request.group_id) {
+            GROUP_AUTHORIZATION_FAILED
+        } else {
+            added(shard, context.header.version, &request).await
+        };
     let response = AddOffsetsToTxnResponse::default().with_error_code(error_code);
     Response::AddOffsetsToTxn(response)
 }

@@ -38,7 +38,7 @@ pub(crate) async fn handle(
     let response = AddPartitionsToTxnResponse::default();
     let authorizer = &context.authorizer(shard);
     Response::AddPartitionsToTxn(if version >= BATCHED_FROM {
-        if !authorizer.may_cluster(Operation::ClusterAction) {
+        if !authorizer.authorize_cluster(Operation::ClusterAction) {
             let denied = response.with_error_code(CLUSTER_AUTHORIZATION_FAILED);
             return Response::AddPartitionsToTxn(denied);
         }
@@ -55,7 +55,8 @@ pub(crate) async fn handle(
             .with_producer_id(request.v3_and_below_producer_id)
             .with_producer_epoch(request.v3_and_below_producer_epoch)
             .with_topics(request.v3_and_below_topics);
-        let results = match authorizer.may_transact(Operation::Write, &transaction.transactional_id)
+        let results = match authorizer
+            .authorize_transactional_id(Operation::Write, &transaction.transactional_id)
         {
             true => one(shard, authorizer, version, transaction).await,
             false => reply(transaction.topics, |_, _| {
@@ -76,26 +77,26 @@ async fn one(
     let topics = transaction.topics;
     let partitions = partitions_of(topics.iter().map(|topic| (&topic.name, &topic.partitions)));
     let image = shard.broker.image();
-    let is_there = |name: &str, partition: i32| {
+    let exists = |name: &str, partition: i32| {
         let has = image.topic(name).map_or(0, |topic| topic.partitions);
         (0..has).contains(&partition)
     };
     let mut all = partitions.iter();
-    let are_there = all.all(|(name, own)| own.iter().all(|own| is_there(name, *own)));
+    let all_exist = all.all(|(name, indexes)| indexes.iter().all(|index| exists(name, *index)));
     // Other brokers have already authorized their clients.
     let denied =
-        |name: &str| version < BATCHED_FROM && !authorizer.may_topic(Operation::Write, name);
+        |name: &str| version < BATCHED_FROM && !authorizer.authorize_topic(Operation::Write, name);
     let denied: BTreeSet<Arc<str>> = partitions
         .keys()
         .filter(|name| denied(name))
         .cloned()
         .collect();
-    if !are_there || !denied.is_empty() {
+    if !all_exist || !denied.is_empty() {
         return reply(topics, |name, partition| {
             if denied.contains(name) {
                 return TOPIC_AUTHORIZATION_FAILED;
             }
-            match is_there(name, partition) {
+            match exists(name, partition) {
                 true => OPERATION_NOT_ATTEMPTED,
                 false => UNKNOWN_TOPIC_OR_PARTITION,
             }
@@ -122,7 +123,7 @@ async fn one(
         Ok(missing) => reply(topics, |name, partition| {
             let is_missing = missing
                 .get(name)
-                .is_some_and(|own| own.contains(&partition));
+                .is_some_and(|indexes| indexes.contains(&partition));
             match is_missing {
                 true => TransactionError::TransactionAbortable.code(),
                 false => NONE,
@@ -141,7 +142,10 @@ fn reply(
             .with_partition_error_code(code(name, partition))
     };
     let topics = topics.into_iter().map(|topic| {
-        let results = topic.partitions.iter().map(|own| result(&topic.name, *own));
+        let results = topic
+            .partitions
+            .iter()
+            .map(|index| result(&topic.name, *index));
         let results = results.collect();
         AddPartitionsToTxnTopicResult::default()
             .with_name(topic.name)

@@ -95,6 +95,6 @@ async fn alter(
         }
     }
     let outcomes = shard.broker.alter_configs(allowed, validate_only).await;
-    refresh::renew_certificates(&shard.broker, &shard.guard.listener_securities).await;
+    refresh::renew_certificates(&shard.broker, &shard.security.listener_securities).await;
     outcomes.into_iter().chain(denied)
 }

@@ -10,7 +10,7 @@ use tailwater_security::{Entity, EntityName, Operation};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::alter_client_quotas_request::EntityData as AlteredPart;
 use tailwater_wire::messages::alter_client_quotas_response::{
-    EntityData as AnsweredPart, EntryData as AlteredEntry,
+    EntityData as ResponseEntity, EntryData as AlteredEntry,
 };
 use tailwater_wire::messages::describe_client_quotas_request::ComponentData;
 use tailwater_wire::messages::describe_client_quotas_response::{
@@ -50,20 +50,20 @@ pub(crate) async fn describe(
     context: &RequestContext,
     request: DescribeClientQuotasRequest,
 ) -> Response {
-    let refused = |code, error_message: String| {
+    let rejected = |code, error_message: String| {
         let response = DescribeClientQuotasResponse::default().with_entries(None);
         let response = response.with_error_code(code);
         Response::DescribeClientQuotas(response.with_error_message(Some(text(error_message))))
     };
     if !context
         .authorizer(shard)
-        .may_cluster(Operation::DescribeConfigs)
+        .authorize_cluster(Operation::DescribeConfigs)
     {
         let error_message = "Cluster authorization failed.".to_owned();
-        return refused(CLUSTER_AUTHORIZATION_FAILED, error_message);
+        return rejected(CLUSTER_AUTHORIZATION_FAILED, error_message);
     }
     if let Err((code, error_message)) = check(&request.components) {
-        return refused(code, error_message);
+        return rejected(code, error_message);
     }
     let image = shard.broker.image();
     let all = image.security().quotas.iter();
@@ -144,7 +144,7 @@ fn picks(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
             (EXACT, Some((_, EntityName::One(name)))) => component
                 ._match
                 .as_ref()
-                .is_some_and(|wanted| **wanted == **name),
+                .is_some_and(|expected| **expected == **name),
             (DEFAULT, Some((_, name))) => *name == EntityName::Default,
             (ANY, Some(_)) => true,
             _ => false,
@@ -159,9 +159,9 @@ pub(crate) async fn alter(
     context: &RequestContext,
     request: AlterClientQuotasRequest,
 ) -> Response {
-    let may = context
+    let is_allowed = context
         .authorizer(shard)
-        .may_cluster(Operation::AlterConfigs);
+        .authorize_cluster(Operation::AlterConfigs);
     let mut alterations = Vec::new();
     let mut seen = BTreeSet::new();
     let read: Vec<Result<(), (i16, String)>> = request
@@ -169,7 +169,7 @@ pub(crate) async fn alter(
         .iter()
         .map(|entry| {
             let invalid = |error_message| (INVALID_REQUEST, error_message);
-            if !may {
+            if !is_allowed {
                 let error_message = "Cluster authorization failed.".to_owned();
                 return Err((CLUSTER_AUTHORIZATION_FAILED, error_message));
             }
@@ -208,7 +208,7 @@ pub(crate) async fn alter(
             Err((code, error_message)) => (code, Some(text(error_message))),
         };
         let entity = entry.entity.into_iter().map(|part| {
-            AnsweredPart::default()
+            ResponseEntity::default()
                 .with_entity_type(part.entity_type)
                 .with_entity_name(part.entity_name)
         });
@@ -229,7 +229,7 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
     let mut entity = Entity::default();
     for part in parts {
         let kind = &*part.entity_type;
-        let place = match kind {
+        let slot = match kind {
             "user" => &mut entity.user,
             "client-id" => &mut entity.client,
             "ip" => &mut entity.ip,
@@ -240,7 +240,7 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
             Some(name) if name.is_empty() => return Err(format!("Empty {kind} not supported")),
             Some(name) => EntityName::One(Arc::from(&**name)),
         };
-        if place.replace(name).is_some() {
+        if slot.replace(name).is_some() {
             return Err(format!(
                 "Invalid client quota entity, duplicate entity entry {kind}"
             ));

@@ -124,10 +124,10 @@ pub(super) fn authorize_config(
     resource: &ConfigResource,
 ) -> Option<BrokerError> {
     match resource.kind {
-        ResourceKind::Topic if !authorizer.may_topic(operation, &resource.name) => {
+        ResourceKind::Topic if !authorizer.authorize_topic(operation, &resource.name) => {
             Some(BrokerError::TopicDenied)
         }
-        ResourceKind::Broker if !authorizer.may_cluster(operation) => {
+        ResourceKind::Broker if !authorizer.authorize_cluster(operation) => {
             Some(BrokerError::ClusterDenied)
         }
         // Other resource types are rejected later as unsupported.

@@ -14,7 +14,7 @@ use tailwater_wire::messages::{
 };
 
 use super::common::text;
-use super::groups::{ask_each, shown, shown_option, unexpected_response};
+use super::groups::{request_each, shown, shown_option, unexpected_response};
 use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer};
 use crate::shard::Shard;
@@ -35,16 +35,16 @@ pub(crate) async fn handle(
     let (groups, denied) = request
         .group_ids
         .into_iter()
-        .partition_yielding(|group| authorizer.may_group(Operation::Describe, group))
+        .partition_yielding(|group| authorizer.authorize_group(Operation::Describe, group))
         .await;
-    let responses = ask_each(shard, context, groups, Request::ConsumerDescribe).await;
+    let responses = request_each(shard, context, groups, Request::ConsumerDescribe).await;
     let groups = responses.map(|(id, response)| {
         let operations = match request.include_authorized_operations {
             true => authorizer.operations(ResourceType::Group, &id),
             false => AUTHORIZED_OPERATIONS_OMITTED,
         };
         match response {
-            Ok(Reply::ConsumerDescribed(Ok(group))) if may_see(&authorizer, &group) => {
+            Ok(Reply::ConsumerDescribed(Ok(group))) if can_describe(&authorizer, &group) => {
                 found(id, group).with_authorized_operations(operations)
             }
             Ok(Reply::ConsumerDescribed(Ok(_))) => {
@@ -71,10 +71,10 @@ fn entries(group: &DescribedGroup) -> usize {
 }
 
 /// Returns whether the client may describe every topic assigned to the group's members.
-fn may_see(authorizer: &Authorizer<'_>, group: &ConsumerDescription) -> bool {
+fn can_describe(authorizer: &Authorizer<'_>, group: &ConsumerDescription) -> bool {
     let members = group.members.iter();
     let mut topics = members.flat_map(|member| member.assignment.iter().chain(&member.target));
-    topics.all(|topic| authorizer.may_topic(Operation::Describe, &topic.name))
+    topics.all(|topic| authorizer.authorize_topic(Operation::Describe, &topic.name))
 }
 
 fn found(id: GroupId, description: ConsumerDescription) -> DescribedGroup {

@@ -24,11 +24,11 @@ pub(crate) async fn handle(
     request: ConsumerGroupHeartbeatRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    if !authorizer.may_group(Operation::Read, &request.group_id) {
+    if !authorizer.authorize_group(Operation::Read, &request.group_id) {
         return Response::ConsumerGroupHeartbeat(failed(&GroupError::Denied));
     }
     let mut names = request.subscribed_topic_names.iter().flatten();
-    if !names.all(|name| authorizer.may_topic(Operation::Describe, name)) {
+    if !names.all(|name| authorizer.authorize_topic(Operation::Describe, name)) {
         return Response::ConsumerGroupHeartbeat(failed(&GroupError::TopicDenied));
     }
     let mut heartbeat = heartbeat(context, request);
@@ -65,7 +65,7 @@ async fn resolve_and_send(
     regex: Arc<str>,
 ) -> Result<ConsumerHeartbeatReply, GroupError> {
     let principal = context.session.access.principal();
-    let mut pattern = shard.patterns.compile(&principal, &regex).await?;
+    let mut pattern = shard.regex_queue.compile(&principal, &regex).await?;
     // Take the metadata image only after the wait to compile the pattern, and use that one image for the topics, the
     // ACLs and the member's access scope.
     let authorizer = context.authorizer(shard);
@@ -73,11 +73,12 @@ async fn resolve_and_send(
         .image()
         .topics()
         .map(|topic| Arc::clone(&topic.name));
-    let sees = |name: &str| authorizer.sees(Operation::Describe, ResourceType::Topic, name);
+    let is_visible =
+        |name: &str| authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name);
     heartbeat.access_scope = authorizer.topic_scope();
     heartbeat.regex_matches = Some(RegexMatches {
         regex,
-        topics: pattern.filter(names, |name| name, sees).await?,
+        topics: pattern.filter(names, |name| name, is_visible).await?,
         metadata_version: authorizer.image().version(),
     });
     drop(pattern);

@@ -23,15 +23,15 @@ pub(crate) async fn handle(
     let (allowed, denied) = request
         .topics
         .into_iter()
-        .partition_yielding(|topic| authorizer.may_topic(Operation::Alter, &topic.name))
+        .partition_yielding(|topic| authorizer.authorize_topic(Operation::Alter, &topic.name))
         .await;
     let image = shard.broker.image();
     let (allowed, late) = allowed
         .into_iter()
         .partition_yielding(|topic| {
-            let there = image.topic(&topic.name).map_or(0, |topic| topic.partitions);
-            let more = usize::try_from(topic.count.saturating_sub(there)).unwrap_or(0);
-            request.validate_only || context.may_mutate(shard, more)
+            let current = image.topic(&topic.name).map_or(0, |topic| topic.partitions);
+            let more = usize::try_from(topic.count.saturating_sub(current)).unwrap_or(0);
+            request.validate_only || context.try_charge_mutations(shard, more)
         })
         .await;
     let late = late.into_iter().map(|topic| {

@@ -31,18 +31,21 @@ pub(crate) async fn handle(
     let (allowed, denied) = request
         .topics
         .into_iter()
-        .partition_yielding(|topic| authorizer.may_topic_of_cluster(Operation::Create, &topic.name))
+        .partition_yielding(|topic| {
+            authorizer.authorize_topic_or_cluster(Operation::Create, &topic.name)
+        })
         .await;
     let default = shard.broker.image().settings().num_partitions;
     let (allowed, late) = allowed
         .into_iter()
         .partition_yielding(|topic| {
-            let wanted = match (topic.num_partitions, topic.assignments.len()) {
+            let requested = match (topic.num_partitions, topic.assignments.len()) {
                 (-1, 0) => default,
                 (-1, assigned) => i32::try_from(assigned).unwrap_or(i32::MAX),
-                (wanted, _) => wanted,
+                (requested, _) => requested,
             };
-            request.validate_only || context.may_mutate(shard, usize::try_from(wanted).unwrap_or(0))
+            request.validate_only
+                || context.try_charge_mutations(shard, usize::try_from(requested).unwrap_or(0))
         })
         .await;
     let topics = allowed
@@ -66,14 +69,17 @@ pub(crate) async fn handle(
     };
     let denied = rejected(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");
     let late = rejected(late, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
-    let budget = shard.large_replies.budget(context);
+    let budget = shard.large_responses.budget(context);
     let topics = outcomes
         .into_iter()
         .map(|(name, result)| {
-            let sees = authorizer.sees(Operation::DescribeConfigs, ResourceType::Topic, &name);
+            let is_visible =
+                authorizer.is_allowed(Operation::DescribeConfigs, ResourceType::Topic, &name);
             let response = reply(&name, &result);
             match result {
-                Ok(created) if described && sees => describe(shard, &budget, &created, response),
+                Ok(created) if described && is_visible => {
+                    describe(shard, &budget, &created, response)
+                }
                 // The topic was created, but the client may not see its configuration.
                 Ok(_) if described => undescribed(response, TOPIC_AUTHORIZATION_FAILED),
                 _ => response,

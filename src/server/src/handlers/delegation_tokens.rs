@@ -32,7 +32,7 @@ const REQUESTER_FROM: i16 = 3;
 const NO_TIME: i64 = -1;
 
 /// Returns whether the client may use the token APIs: it must be authenticated, and not with a delegation token.
-fn may_ask(shard: &Shard, context: &RequestContext) -> bool {
+fn can_use_token_apis(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.listener_security.protocol;
     let is_known = protocol.uses_sasl || (protocol.uses_tls && !principal.is_anonymous());
@@ -85,27 +85,27 @@ pub(crate) async fn create(
         .with_issue_timestamp_ms(NO_TIME)
         .with_expiry_timestamp_ms(NO_TIME)
         .with_max_timestamp_ms(NO_TIME);
-    let refused = |code| Response::CreateDelegationToken(response.clone().with_error_code(code));
+    let rejected = |code| Response::CreateDelegationToken(response.clone().with_error_code(code));
     let is_own = owner == requester;
-    if !may_ask(shard, context) || (is_own && has_role_by_group(shard, context)) {
-        return refused(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
+    if !can_use_token_apis(shard, context) || (is_own && has_role_by_group(shard, context)) {
+        return rejected(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
     }
     let authorizer = context.authorizer(shard);
-    if !is_own && !authorizer.may(Operation::CreateTokens, ResourceType::User, &owner) {
-        return refused(DELEGATION_TOKEN_AUTHORIZATION_FAILED);
+    if !is_own && !authorizer.authorize(Operation::CreateTokens, ResourceType::User, &owner) {
+        return rejected(DELEGATION_TOKEN_AUTHORIZATION_FAILED);
     }
     if Principal::parse(&owner).is_none() {
-        return refused(INVALID_PRINCIPAL_TYPE);
+        return rejected(INVALID_PRINCIPAL_TYPE);
     }
     if request
         .renewers
         .iter()
-        .any(|own| *own.principal_type != *"User")
+        .any(|principal| *principal.principal_type != *"User")
     {
-        return refused(INVALID_PRINCIPAL_TYPE);
+        return rejected(INVALID_PRINCIPAL_TYPE);
     }
-    let Some(secret) = shard.guard.token_secret.clone() else {
-        return refused(DELEGATION_TOKEN_AUTH_DISABLED);
+    let Some(secret) = shard.security.token_secret.clone() else {
+        return rejected(DELEGATION_TOKEN_AUTH_DISABLED);
     };
     let token = new_token(shard, &request, owner, requester);
     let hmac = Token::hmac(&token.id, &secret.0);
@@ -118,7 +118,7 @@ pub(crate) async fn create(
         .with_hmac(hmac.into());
     match shard.broker.create_token(token).await {
         Ok(()) => Response::CreateDelegationToken(reply),
-        Err(error) => refused(error.code()),
+        Err(error) => rejected(error.code()),
     }
 }
 
@@ -150,7 +150,7 @@ fn new_token(
     Token {
         id: new_token_id(random_uuid),
         renewers: renewers
-            .map(|own| Arc::from(format!("User:{}", &*own.principal_name)))
+            .map(|principal| Arc::from(format!("User:{}", &*principal.principal_name)))
             .collect(),
         issued_ms: now_ms,
         expires_ms: max_ms.min(now_ms.saturating_add(renewed_ms)),
@@ -167,10 +167,10 @@ async fn change(
     hmac: &[u8],
     period_ms: i64,
 ) -> (i16, i64) {
-    if !may_ask(shard, context) {
+    if !can_use_token_apis(shard, context) {
         return (DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, NO_TIME);
     }
-    let Some(secret) = shard.guard.token_secret.clone() else {
+    let Some(secret) = shard.security.token_secret.clone() else {
         return (DELEGATION_TOKEN_AUTH_DISABLED, NO_TIME);
     };
     // The token ID cannot be derived from an HMAC, so compare against every token's HMAC on a worker thread.
@@ -231,20 +231,25 @@ pub(crate) async fn describe(
     request: DescribeDelegationTokenRequest,
 ) -> Response {
     let response = DescribeDelegationTokenResponse::default();
-    let refused = |code| {
+    let rejected = |code| {
         let response = DescribeDelegationTokenResponse::default().with_error_code(code);
         Response::DescribeDelegationToken(response)
     };
-    if !may_ask(shard, context) {
-        return refused(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
+    if !can_use_token_apis(shard, context) {
+        return rejected(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
     }
-    let Some(secret) = &shard.guard.token_secret else {
-        return refused(DELEGATION_TOKEN_AUTH_DISABLED);
+    let Some(secret) = &shard.security.token_secret else {
+        return rejected(DELEGATION_TOKEN_AUTH_DISABLED);
     };
-    let asker = Arc::clone(context.session.access.principal().full());
+    let requester = Arc::clone(context.session.access.principal().full());
     let owners = request.owners.map(|owners| {
         let owners = owners.into_iter();
-        let owner = owners.map(|own| format!("{}:{}", &*own.principal_type, &*own.principal_name));
+        let owner = owners.map(|principal| {
+            format!(
+                "{}:{}",
+                &*principal.principal_type, &*principal.principal_name
+            )
+        });
         owner.collect::<BTreeSet<String>>()
     });
     let authorizer = context.authorizer(shard);
@@ -254,14 +259,18 @@ pub(crate) async fn describe(
             .as_ref()
             .is_none_or(|owners| owners.contains(&*token.owner));
         is_requested
-            && (token.is_of(&asker)
-                || token.requester == asker
-                || authorizer.sees(
+            && (token.is_of(&requester)
+                || token.requester == requester
+                || authorizer.is_allowed(
                     Operation::Describe,
                     ResourceType::DelegationToken,
                     &token.id,
                 )
-                || authorizer.sees(Operation::DescribeTokens, ResourceType::User, &token.owner))
+                || authorizer.is_allowed(
+                    Operation::DescribeTokens,
+                    ResourceType::User,
+                    &token.owner,
+                ))
     };
     let tokens = image
         .security()

@@ -9,7 +9,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::delete_groups_response::DeletableGroupResult;
 use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse};
 
-use super::groups::{ask_each, code_of, unexpected_response};
+use super::groups::{code_of, request_each, unexpected_response};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -26,9 +26,9 @@ pub(crate) async fn handle(
     let authorizer = context.authorizer(shard);
     let (groups, denied) = groups
         .into_iter()
-        .partition_yielding(|group| authorizer.may_group(Operation::Delete, group))
+        .partition_yielding(|group| authorizer.authorize_group(Operation::Delete, group))
         .await;
-    let responses = ask_each(shard, context, groups, Request::Delete).await;
+    let responses = request_each(shard, context, groups, Request::Delete).await;
     let results = responses.map(|(id, response)| {
         let result = match response {
             Ok(Reply::Deleted(result)) => result,

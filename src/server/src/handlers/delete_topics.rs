@@ -40,14 +40,14 @@ pub(crate) async fn handle(
                 TopicKey::Id(id) => image.topic_by_id(*id).map(|topic| &topic.name),
             };
             // An unknown topic ID needs no authorization.
-            name.is_none_or(|name| authorizer.may_topic_of_cluster(Operation::Delete, name))
+            name.is_none_or(|name| authorizer.authorize_topic_or_cluster(Operation::Delete, name))
         })
         .await;
     let (keys, late) = keys
         .into_iter()
         .partition_yielding(|key| {
             let partitions = image.topic_by_key(key).map_or(0, |topic| topic.partitions);
-            context.may_mutate(shard, usize::try_from(partitions).unwrap_or(0))
+            context.try_charge_mutations(shard, usize::try_from(partitions).unwrap_or(0))
         })
         .await;
     responses.extend(late.into_iter().map(|key| {
@@ -59,7 +59,7 @@ pub(crate) async fn handle(
         let mut denied = DeletedTopic::from_key(key, Err(BrokerError::TopicDenied));
         if let Some(id) = denied.id {
             let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
-            denied.name = name.filter(|name| authorizer.may_topic(Operation::Describe, name));
+            denied.name = name.filter(|name| authorizer.authorize_topic(Operation::Describe, name));
         }
         response(denied)
     });

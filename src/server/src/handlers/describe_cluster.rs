@@ -24,13 +24,13 @@ pub(crate) fn handle(
 ) -> Response {
     let identity = &shard.identity;
     // Version 0 has no endpoint type and always means brokers.
-    let wanted = if context.header.version == 0 {
+    let requested = if context.header.version == 0 {
         BROKERS
     } else {
         request.endpoint_type
     };
     let response = DescribeClusterResponse::default();
-    Response::DescribeCluster(match wanted {
+    Response::DescribeCluster(match requested {
         BROKERS => response
             .with_cluster_id(identity.cluster_id.clone())
             .with_controller_id(broker_id(identity.controller()))

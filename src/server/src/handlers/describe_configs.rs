@@ -32,7 +32,10 @@ pub(crate) async fn handle(
 ) -> Response {
     let (synonyms, documentation) = (request.include_synonyms, request.include_documentation);
     let authorizer = context.authorizer(shard);
-    let (budget, mut work) = (shard.large_replies.budget(context), YieldBudget::default());
+    let (budget, mut work) = (
+        shard.large_responses.budget(context),
+        YieldBudget::default(),
+    );
     let mut results = Vec::with_capacity(request.resources.len());
     for resource in request.resources {
         if budget.is_exceeded() {
@@ -44,7 +47,7 @@ pub(crate) async fn handle(
         let outcomes =
             match authorize_config(&authorizer, Operation::DescribeConfigs, &query.resource) {
                 Some(error) => vec![(query.resource, Err(error))],
-                None if asks_for_status(&query) && context.header.version >= LONG_VALUES_FROM => {
+                None if is_status_query(&query) && context.header.version >= LONG_VALUES_FROM => {
                     vec![(query.resource, Ok(vec![shadow_status(shard)]))]
                 }
                 None => shard
@@ -63,7 +66,7 @@ pub(crate) async fn handle(
     Response::DescribeConfigs(DescribeConfigsResponse::default().with_results(results))
 }
 
-fn asks_for_status(query: &ConfigQuery) -> bool {
+fn is_status_query(query: &ConfigQuery) -> bool {
     query.resource.kind == ResourceKind::Broker
         && query
             .names

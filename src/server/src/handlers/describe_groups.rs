@@ -8,7 +8,7 @@ use tailwater_wire::messages::describe_groups_response::{DescribedGroup, Describ
 use tailwater_wire::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
 use super::common::text;
-use super::groups::{ask_each, shown, shown_option, unexpected_response};
+use super::groups::{request_each, shown, shown_option, unexpected_response};
 use crate::request::RequestContext;
 use crate::security::AUTHORIZED_OPERATIONS_OMITTED;
 use crate::shard::Shard;
@@ -29,9 +29,9 @@ pub(crate) async fn handle(
     let (groups, denied) = request
         .groups
         .into_iter()
-        .partition_yielding(|group| authorizer.may_group(Operation::Describe, group))
+        .partition_yielding(|group| authorizer.authorize_group(Operation::Describe, group))
         .await;
-    let responses = ask_each(shard, context, groups, Request::Describe).await;
+    let responses = request_each(shard, context, groups, Request::Describe).await;
     let is_requested = request.include_authorized_operations;
     let groups = responses.map(|(id, response)| {
         let operations = match is_requested {

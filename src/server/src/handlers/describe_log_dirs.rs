@@ -21,7 +21,10 @@ pub(crate) async fn handle(
     request: DescribeLogDirsRequest,
 ) -> Response {
     let response = DescribeLogDirsResponse::default();
-    if !context.authorizer(shard).may_cluster(Operation::Describe) {
+    if !context
+        .authorizer(shard)
+        .authorize_cluster(Operation::Describe)
+    {
         let denied = response.with_error_code(error_code::CLUSTER_AUTHORIZATION_FAILED);
         return Response::DescribeLogDirs(denied);
     }

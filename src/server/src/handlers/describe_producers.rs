@@ -21,15 +21,18 @@ pub(crate) async fn handle(
     request: DescribeProducersRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let asked = request.topics.iter().flat_map(|topic| {
+    let requested = request.topics.iter().flat_map(|topic| {
         let found = authorizer.topic_named(Operation::Read, &topic.name);
-        topic.partition_indexes.iter().map(move |own| (found, *own))
+        topic
+            .partition_indexes
+            .iter()
+            .map(move |index| (found, *index))
     });
-    let (asked, budget) = (
-        asked.collect_yielding().await,
-        shard.large_replies.budget(context),
+    let (requested, budget) = (
+        requested.collect_yielding().await,
+        shard.large_responses.budget(context),
     );
-    let mut results = shard.broker.producers(asked, &budget).await.into_iter();
+    let mut results = shard.broker.producers(requested, &budget).await.into_iter();
     let (mut topics, mut work) = (Vec::new(), YieldBudget::default());
     for topic in request.topics {
         let name_check = check_topic_name(&topic.name).map_err(BrokerError::from);

@@ -33,12 +33,13 @@ pub(crate) async fn handle(
         None => (StrBytes::default(), 0),
     };
     let authorizer = context.authorizer(shard);
-    let sees = |name: &str| authorizer.sees(Operation::Describe, ResourceType::Topic, name);
+    let is_visible =
+        |name: &str| authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name);
     let names: BTreeSet<StrBytes> = if request.topics.is_empty() {
         let mut names = BTreeSet::new();
         let mut work = YieldBudget::default();
         for topic in image.topics_from(&from) {
-            if sees(&topic.name) {
+            if is_visible(&topic.name) {
                 names.insert(text(&*topic.name));
             }
             if names.len() > topics_max {
@@ -53,19 +54,19 @@ pub(crate) async fn handle(
     };
     let all = request.topics.is_empty();
     // If the request names topics, the cursor must point to one of them.
-    let astray = request.cursor.is_some() && !all && !names.contains(&from);
-    if astray || from_partition < 0 {
+    let has_invalid_cursor = request.cursor.is_some() && !all && !names.contains(&from);
+    if has_invalid_cursor || from_partition < 0 {
         return Response::DescribeTopicPartitions(rejected(&request));
     }
     let (names, denied) = names
         .into_iter()
-        .partition_yielding(|name| authorizer.may_topic(Operation::Describe, name))
+        .partition_yielding(|name| authorizer.authorize_topic(Operation::Describe, name))
         .await;
     let page = Page {
         shard,
         authorizer: &authorizer,
         image: &image,
-        room: request.response_partition_limit.clamp(1, partitions_max),
+        remaining: request.response_partition_limit.clamp(1, partitions_max),
         response: DescribeTopicPartitionsResponse::default(),
     };
     let mut response = page.fill(&names, &from, from_partition).await;
@@ -93,7 +94,7 @@ struct Page<'a> {
     authorizer: &'a Authorizer<'a>,
     image: &'a MetadataImage,
     /// The number of partitions that still fit.
-    room: i32,
+    remaining: i32,
     response: DescribeTopicPartitionsResponse,
 }
 
@@ -108,7 +109,7 @@ impl Page<'_> {
         for name in names {
             work.spend(1).await;
             let first = if name == from { from_partition } else { 0 };
-            if self.room == 0 {
+            if self.remaining == 0 {
                 return self.cut(name, 0);
             }
             let Some(topic) = self.image.topic(name) else {
@@ -116,9 +117,9 @@ impl Page<'_> {
                 self.response.topics.push(unknown(name, operations));
                 continue;
             };
-            let end = topic.partitions.min(first.saturating_add(self.room));
+            let end = topic.partitions.min(first.saturating_add(self.remaining));
             self.response.topics.push(self.topic(topic, first, end));
-            self.room -= (end - first).max(0);
+            self.remaining -= (end - first).max(0);
             if end < topic.partitions {
                 return self.cut(name, end);
             }

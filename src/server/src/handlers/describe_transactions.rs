@@ -26,15 +26,16 @@ pub(crate) async fn handle(
     let (allowed, denied) = request
         .transactional_ids
         .into_iter()
-        .partition_yielding(|id| authorizer.may_transact(Operation::Describe, id))
+        .partition_yielding(|id| authorizer.authorize_transactional_id(Operation::Describe, id))
         .await;
     let ids = allowed.iter().map(|id| Arc::from(&***id));
-    let budget = shard.large_replies.budget(context);
+    let budget = shard.large_responses.budget(context);
     let described = shard.broker.describe_transactions(ids, &budget).await;
     let states = allowed.into_iter().zip(described).map(|(id, described)| {
         let mut state = reply(described).with_transactional_id(id);
-        let may_see = |topic: &TopicData| authorizer.may_topic(Operation::Describe, &topic.topic);
-        state.topics.retain(may_see);
+        let can_describe =
+            |topic: &TopicData| authorizer.authorize_topic(Operation::Describe, &topic.topic);
+        state.topics.retain(can_describe);
         state
     });
     let denied = denied.into_iter().map(|id| {

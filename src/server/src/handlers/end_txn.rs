@@ -24,11 +24,11 @@ pub(crate) async fn handle(
     let response = EndTxnResponse::default();
     if !context
         .authorizer(shard)
-        .may_transact(Operation::Write, &request.transactional_id)
+        .authorize_transactional_id(Operation::Write, &request.transactional_id)
     {
         return Response::EndTxn(rejected(response, TRANSACTIONAL_ID_AUTHORIZATION_FAILED));
     }
-    let ending = EndRequest {
+    let end_request = EndRequest {
         id: Arc::from(&**request.transactional_id),
         producer_id: request.producer_id.0,
         epoch: request.producer_epoch,
@@ -36,7 +36,7 @@ pub(crate) async fn handle(
         commits: request.committed,
         new_producer_id: -1,
     };
-    Response::EndTxn(match shard.broker.end_transaction(ending).await {
+    Response::EndTxn(match shard.broker.end_transaction(end_request).await {
         Ok((id, epoch)) => response
             .with_producer_id(ProducerId::from(id))
             .with_producer_epoch(epoch),

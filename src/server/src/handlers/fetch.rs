@@ -44,8 +44,8 @@ pub(crate) async fn handle(
     let header = &context.header;
     if let Some(error_code) = rejection(&request) {
         stages.stamp_done();
-        let refused = Response::Fetch(refused(request, error_code));
-        return context.reply(encode(header, refused), None);
+        let rejected = Response::Fetch(rejected(request, error_code));
+        return context.reply(encode(header, rejected), None);
     }
     let mut request = translate(header.version, request);
     // Each stage below takes time proportional to the number of partitions, so yield periodically.
@@ -103,31 +103,35 @@ fn admit(
         return Ok(Vec::new());
     }
     let is_incremental = request.session_id != 0 && request.session_epoch > 0;
-    let own = Some((authorizer.version(), request.session_id));
-    if is_incremental && context.session.fetches_at.get() != own {
+    let authorized_at = Some((authorizer.version(), request.session_id));
+    if is_incremental && context.session.fetches_at.get() != authorized_at {
         return Err(BrokerError::FetchSessionIdNotFound {
             id: request.session_id,
         });
     }
     let image = shard.broker.image();
-    let may_read = |wanted: &FetchPartition| match &wanted.topic {
-        TopicKey::Name(name) => authorizer.may_topic(Operation::Read, name),
+    let is_readable = |requested: &FetchPartition| match &requested.topic {
+        TopicKey::Name(name) => authorizer.authorize_topic(Operation::Read, name),
         TopicKey::Id(id) => {
             let topic = image.topic_by_id(*id);
-            topic.is_none_or(|topic| authorizer.may_topic(Operation::Read, &topic.name))
+            topic.is_none_or(|topic| authorizer.authorize_topic(Operation::Read, &topic.name))
         }
     };
     let all = std::mem::take(&mut request.partitions);
-    let (allowed, denied): (Parts<_>, Parts<_>) = all.into_iter().partition(may_read);
+    let (allowed, denied): (Parts<_>, Parts<_>) = all.into_iter().partition(is_readable);
     request.partitions = allowed;
     if !denied.is_empty() {
         request.max_wait = Duration::ZERO;
     }
     let denied = denied.into_iter();
-    let refused = |wanted: FetchPartition| {
-        FetchedPartition::refused(wanted.topic, wanted.partition, BrokerError::TopicDenied)
+    let rejected = |requested: FetchPartition| {
+        FetchedPartition::refused(
+            requested.topic,
+            requested.partition,
+            BrokerError::TopicDenied,
+        )
     };
-    Ok(denied.map(refused).collect())
+    Ok(denied.map(rejected).collect())
 }
 
 /// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a follower fetch,
@@ -139,12 +143,12 @@ fn rejection(request: &WireRequest) -> Option<i16> {
     (request.replica_id >= 0).then_some(NOT_LEADER_OR_FOLLOWER)
 }
 
-fn refused(request: WireRequest, error_code: i16) -> FetchResponse {
+fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
     let topics = request.topics.into_iter().map(|topic| FetchTopicResponse {
         partitions: topic
             .partitions
             .iter()
-            .map(|wanted| FetchPartitionResponse::with_error(wanted.partition, error_code))
+            .map(|requested| FetchPartitionResponse::with_error(requested.partition, error_code))
             .collect(),
         topic: topic.topic,
     });
@@ -169,13 +173,13 @@ fn translate(version: i16, request: WireRequest) -> FetchRequest {
     let mut partitions = Parts::with_capacity(count);
     for topic in &request.topics {
         let key = topic_key(&topic.topic);
-        partitions.extend(topic.partitions.iter().map(|wanted| FetchPartition {
+        partitions.extend(topic.partitions.iter().map(|requested| FetchPartition {
             topic: key.clone(),
-            partition: wanted.partition,
-            current_leader_epoch: wanted.current_leader_epoch,
-            fetch_offset: wanted.fetch_offset,
-            last_fetched_epoch: wanted.last_fetched_epoch,
-            max_bytes: wanted.partition_max_bytes,
+            partition: requested.partition,
+            current_leader_epoch: requested.current_leader_epoch,
+            fetch_offset: requested.fetch_offset,
+            last_fetched_epoch: requested.last_fetched_epoch,
+            max_bytes: requested.partition_max_bytes,
         }));
     }
     let mut forgotten = Vec::new();
@@ -239,15 +243,18 @@ fn partition(
     fetched: &mut FetchedPartition,
 ) -> FetchPartitionResponse {
     let error_code = fetched.error.as_ref().map_or(NONE, BrokerError::code);
-    let misled = matches!(error_code, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH);
-    let leader = fetched.leader_epoch.filter(|_| misled).and_then(|epoch| {
-        let image = shard.broker.image();
-        let topic = image.topic_by_key(&fetched.topic)?;
-        Some(CurrentLeader {
-            leader_epoch: epoch,
-            ..current_leader(shard, topic, fetched.partition)
-        })
-    });
+    let has_stale_leader = matches!(error_code, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH);
+    let leader = fetched
+        .leader_epoch
+        .filter(|_| has_stale_leader)
+        .and_then(|epoch| {
+            let image = shard.broker.image();
+            let topic = image.topic_by_key(&fetched.topic)?;
+            Some(CurrentLeader {
+                leader_epoch: epoch,
+                ..current_leader(shard, topic, fetched.partition)
+            })
+        });
     FetchPartitionResponse {
         high_watermark: fetched.high_watermark,
         last_stable_offset: fetched.last_stable_offset,

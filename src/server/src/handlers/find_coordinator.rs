@@ -29,8 +29,10 @@ pub(crate) async fn handle(
     let rejection = rejection(shard, request.key_type).await;
     let authorizer = context.authorizer(shard);
     let rejection = |key: &str| match request.key_type {
-        GROUP if !authorizer.may_group(Operation::Describe, key) => GROUP_AUTHORIZATION_FAILED,
-        TRANSACTION if !authorizer.may_transact(Operation::Describe, key) => {
+        GROUP if !authorizer.authorize_group(Operation::Describe, key) => {
+            GROUP_AUTHORIZATION_FAILED
+        }
+        TRANSACTION if !authorizer.authorize_transactional_id(Operation::Describe, key) => {
             TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         }
         _ => rejection,

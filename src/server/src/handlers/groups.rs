@@ -48,16 +48,19 @@ pub(super) fn identity(context: &RequestContext) -> Identity {
 }
 
 /// Sends the same request about each group to its coordinator, and returns the groups with their replies.
-pub(super) async fn ask_each(
+pub(super) async fn request_each(
     shard: &Shard,
     context: &RequestContext,
     groups: Vec<GroupId>,
     request: fn(Arc<str>) -> Request,
 ) -> impl Iterator<Item = (GroupId, Result<Reply, GroupError>)> {
     let names = groups.iter().map(|group| owned(group));
-    let asks = names.map(|group| (group.clone(), request(group)));
-    let budget = shard.large_replies.budget(context);
-    let responses = shard.broker.call_group_coordinators(asks, &budget).await;
+    let requests = names.map(|group| (group.clone(), request(group)));
+    let budget = shard.large_responses.budget(context);
+    let responses = shard
+        .broker
+        .call_group_coordinators(requests, &budget)
+        .await;
     groups.into_iter().zip(responses)
 }
 

@@ -32,14 +32,14 @@ pub(crate) async fn handle(
     }
     let authorizer = context.authorizer(shard);
     let denied = match &request.transactional_id {
-        Some(id) if !authorizer.may_transact(Operation::Write, id) => {
+        Some(id) if !authorizer.authorize_transactional_id(Operation::Write, id) => {
             Some(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         }
         Some(_) => None,
         None => {
-            let may = authorizer.sees_cluster(Operation::IdempotentWrite)
-                || authorizer.may_any_topic(Operation::Write);
-            (!may).then_some(CLUSTER_AUTHORIZATION_FAILED)
+            let is_authorized = authorizer.is_allowed_on_cluster(Operation::IdempotentWrite)
+                || authorizer.is_allowed_on_any_topic(Operation::Write);
+            (!is_authorized).then_some(CLUSTER_AUTHORIZATION_FAILED)
         }
     };
     if let Some(error_code) = denied {

@@ -30,7 +30,10 @@ pub(crate) async fn handle(
     request: JoinGroupRequest,
 ) -> Response {
     let group = owned(&request.group_id);
-    if !context.authorizer(shard).may_group(Operation::Read, &group) {
+    if !context
+        .authorizer(shard)
+        .authorize_group(Operation::Read, &group)
+    {
         return Response::JoinGroup(rejected(&GroupError::Denied, &Arc::from("")));
     }
     let mut join = translate(context, request, group.clone());
@@ -60,7 +63,7 @@ async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinG
         .iter()
         .flat_map(|(_, metadata)| subscribed_topics(metadata));
     for (checks, name) in (1..).zip(names) {
-        if !authorizer.sees(Operation::Describe, ResourceType::Topic, name) {
+        if !authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name) {
             return true;
         }
         if checks % CHECKS_PER_SLICE == 0 {

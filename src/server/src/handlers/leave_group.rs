@@ -21,7 +21,10 @@ pub(crate) async fn handle(
     request: LeaveGroupRequest,
 ) -> Response {
     let group = owned(&request.group_id);
-    if !context.authorizer(shard).may_group(Operation::Read, &group) {
+    if !context
+        .authorizer(shard)
+        .authorize_group(Operation::Read, &group)
+    {
         let denied = LeaveGroupResponse::default().with_error_code(GroupError::Denied.code());
         return Response::LeaveGroup(denied);
     }

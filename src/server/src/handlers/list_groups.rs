@@ -28,11 +28,12 @@ pub(crate) async fn handle(
     Response::ListGroups(match shard.broker.list_groups(filters).await {
         Ok(groups) => {
             let authorizer = context.authorizer(shard);
-            let sees_all = authorizer.sees_cluster(Operation::Describe);
-            let sees = |group: &&Listed| {
-                sees_all || authorizer.sees(Operation::Describe, ResourceType::Group, &group.group)
+            let lists_all = authorizer.is_allowed_on_cluster(Operation::Describe);
+            let is_visible = |group: &&Listed| {
+                lists_all
+                    || authorizer.is_allowed(Operation::Describe, ResourceType::Group, &group.group)
             };
-            let visible = groups.iter().filter_yielding(sees).await;
+            let visible = groups.iter().filter_yielding(is_visible).await;
             response.with_groups(visible.into_iter().map(listed).collect_yielding().await)
         }
         Err(error) => response.with_error_code(error.code()),

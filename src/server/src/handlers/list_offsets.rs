@@ -27,31 +27,31 @@ pub(crate) async fn handle(
     request: ListOffsetsRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let wanted = || {
+    let requested = || {
         request
             .topics
             .iter()
             .flat_map(|t| t.partitions.iter().map(move |p| (t, p)))
     };
     let twice: BTreeSet<_> =
-        duplicates(wanted().map(|(t, p)| (t.name.as_bytes(), p.partition_index))).await;
+        duplicates(requested().map(|(t, p)| (t.name.as_bytes(), p.partition_index))).await;
     let mut queries = Vec::new();
-    let mut verdicts = Vec::new();
+    let mut rejections = Vec::new();
     let mut work = YieldBudget::default();
-    for (topic, partition) in wanted() {
+    for (topic, partition) in requested() {
         work.spend(1).await;
         if twice.contains(&(topic.name.as_bytes(), partition.partition_index)) {
-            verdicts.push(Some(BrokerError::DuplicatePartition));
+            rejections.push(Some(BrokerError::DuplicatePartition));
             continue;
         }
         let target = authorizer.topic_named(Operation::Describe, &topic.name);
         let is_too_new = context.header.version < first_version_of(partition.timestamp);
         if is_too_new && !matches!(target, TopicTarget::Denied) {
             let error = "This timestamp needs a later version of ListOffsets.".to_owned();
-            verdicts.push(Some(BrokerError::UnsupportedVersion(error)));
+            rejections.push(Some(BrokerError::UnsupportedVersion(error)));
             continue;
         }
-        verdicts.push(None);
+        rejections.push(None);
         queries.push(OffsetQuery {
             topic: target,
             partition: partition.partition_index,
@@ -64,10 +64,10 @@ pub(crate) async fn handle(
         .list_offsets(isolation(request.isolation_level), queries)
         .await;
     let mut responses = responses.into_iter();
-    let mut verdicts = verdicts.into_iter();
+    let mut rejections = rejections.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
-            let result = match verdicts.next().expect("one for each partition") {
+            let result = match rejections.next().expect("one for each partition") {
                 Some(error) => Err(error),
                 None => responses
                     .next()

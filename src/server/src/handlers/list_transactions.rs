@@ -42,26 +42,30 @@ async fn listed(
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let response = ListTransactionsResponse::default();
-    let asked = &request.state_filters;
+    let requested = &request.state_filters;
     let state = |name: &StrBytes| State::from_name(name);
     let mut states: Vec<State> = Vec::new();
     // Deduplicate the states: coordinators compare every transactional ID with the list.
-    for state in asked.iter().filter_map(state) {
+    for state in requested.iter().filter_map(state) {
         if !states.contains(&state) {
             states.push(state);
         }
     }
-    let unknown: Vec<StrBytes> = asked
+    let unknown: Vec<StrBytes> = requested
         .iter()
         .filter(|name| state(name).is_none() && !NEVER.contains(&&***name))
         .cloned()
         .collect();
     // The filter names only states that never occur.
-    let nothing = states.is_empty() && !asked.is_empty();
+    let nothing = states.is_empty() && !requested.is_empty();
     let response = response.with_unknown_state_filters(unknown);
     let principal = context.session.access.principal();
     let pattern = match pattern(&request) {
-        Some(pattern) => shard.patterns.compile(&principal, pattern).await.map(Some),
+        Some(pattern) => shard
+            .regex_queue
+            .compile(&principal, pattern)
+            .await
+            .map(Some),
         None => Ok(None),
     };
     let pattern = match pattern {
@@ -78,15 +82,18 @@ async fn listed(
         Err(error) => return response.with_error_code(error.code()),
     };
     let authorizer = context.authorizer(shard);
-    let sees = |id: &str| authorizer.sees(Operation::Describe, ResourceType::TransactionalId, id);
+    let is_visible =
+        |id: &str| authorizer.is_allowed(Operation::Describe, ResourceType::TransactionalId, id);
     let found = match pattern {
         _ if nothing => Vec::new(),
-        Some(mut pattern) => match pattern.filter(found, |listed| &listed.id, sees).await {
+        Some(mut pattern) => match pattern.filter(found, |listed| &listed.id, is_visible).await {
             Ok(matched) => {
                 // Acquire the large-response permit while still holding the regex permit, which until then limits how
                 // many lists of matches are in memory.
-                let (replies, lags) = (&shard.large_replies, context.lags.get());
-                replies.turn(context, ResponseClass::FromOthers, lags).await;
+                let (replies, lags) = (&shard.large_responses, context.lags.get());
+                replies
+                    .acquire_permit(context, ResponseClass::FromOthers, lags)
+                    .await;
                 matched
             }
             Err(error) => return response.with_error_code(error.code()),
@@ -94,7 +101,7 @@ async fn listed(
         None => {
             found
                 .into_iter()
-                .filter_yielding(|listed| sees(&listed.id))
+                .filter_yielding(|listed| is_visible(&listed.id))
                 .await
         }
     };

@@ -32,7 +32,7 @@ const IDS_PRESENT_FROM: i16 = 10;
 const IDS_WORK_FROM: i16 = 12;
 
 /// The topics that a request selects.
-enum Wanted {
+enum RequestedTopics {
     All,
     Names(BTreeSet<StrBytes>),
     Ids(BTreeSet<Uuid>),
@@ -44,38 +44,39 @@ pub(crate) async fn handle(
     request: MetadataRequest,
 ) -> Response {
     let version = context.header.version;
-    let wanted = match wanted(version, request.topics.as_deref()).await {
-        Ok(wanted) => wanted,
+    let requested = match requested(version, request.topics.as_deref()).await {
+        Ok(requested) => requested,
         Err(error_code) => return Response::Metadata(rejected(request, error_code)),
     };
-    let asks = TopicDescriber {
+    let describer = TopicDescriber {
         shard,
         authorizer: context.authorizer(shard),
         operations: request.include_topic_authorized_operations,
     };
-    let topics = match wanted {
-        Wanted::All => {
+    let topics = match requested {
+        RequestedTopics::All => {
             let image = shard.broker.image();
-            let sees = |topic: &&Arc<Topic>| {
-                let authorizer = &asks.authorizer;
-                authorizer.sees(Operation::Describe, ResourceType::Topic, &topic.name)
+            let is_visible = |topic: &&Arc<Topic>| {
+                let authorizer = &describer.authorizer;
+                authorizer.is_allowed(Operation::Describe, ResourceType::Topic, &topic.name)
             };
-            let visible = image.topics().filter_yielding(sees).await.into_iter();
+            let visible = image.topics().filter_yielding(is_visible).await.into_iter();
             visible
-                .map(|topic| asks.known(topic))
+                .map(|topic| describer.known(topic))
                 .collect_weighted(partitions)
                 .await
         }
-        Wanted::Ids(ids) => asks.by_id(&ids).await,
-        Wanted::Names(names) => {
-            asks.by_name(&names, request.allow_auto_topic_creation)
+        RequestedTopics::Ids(ids) => describer.by_id(&ids).await,
+        RequestedTopics::Names(names) => {
+            describer
+                .by_name(&names, request.allow_auto_topic_creation)
                 .await
         }
     };
     let identity = &shard.identity;
     let brokers = identity.nodes().iter().map(broker);
     let is_requested = request.include_cluster_authorized_operations;
-    let cluster_operations = asks.authorizer.cluster_operations(is_requested);
+    let cluster_operations = describer.authorizer.cluster_operations(is_requested);
     Response::Metadata(
         MetadataResponse::default()
             .with_brokers(brokers.collect())
@@ -99,10 +100,13 @@ pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
 }
 
 /// Parses the request's topic selection. An error code applies to the whole request.
-async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wanted, i16> {
+async fn requested(
+    version: i16,
+    topics: Option<&[MetadataRequestTopic]>,
+) -> Result<RequestedTopics, i16> {
     let topics = match topics {
-        None => return Ok(Wanted::All),
-        Some([]) if version < EMPTY_IS_ALL_BEFORE => return Ok(Wanted::All),
+        None => return Ok(RequestedTopics::All),
+        Some([]) if version < EMPTY_IS_ALL_BEFORE => return Ok(RequestedTopics::All),
         Some(topics) => topics,
     };
     let ids: BTreeSet<Uuid> = topics
@@ -115,7 +119,7 @@ async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result
         return Err(INVALID_REQUEST);
     }
     if !ids.is_empty() {
-        return Ok(Wanted::Ids(ids));
+        return Ok(RequestedTopics::Ids(ids));
     }
     if nameless {
         // Neither a name nor an id.
@@ -125,7 +129,7 @@ async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result
         .iter()
         .filter_map(|topic| topic.name.as_ref())
         .map(|name| name.0.clone());
-    Ok(Wanted::Names(names.collect_yielding().await))
+    Ok(RequestedTopics::Names(names.collect_yielding().await))
 }
 
 fn rejected(request: MetadataRequest, error_code: i16) -> MetadataResponse {
@@ -163,7 +167,10 @@ impl TopicDescriber<'_> {
                 .with_topic_id(*id);
             match image.topic_by_id(*id) {
                 None => nameless.with_error_code(UNKNOWN_TOPIC_ID),
-                Some(topic) => match self.authorizer.may_topic(Operation::Describe, &topic.name) {
+                Some(topic) => match self
+                    .authorizer
+                    .authorize_topic(Operation::Describe, &topic.name)
+                {
                     true => self.known(topic),
                     false => nameless.with_error_code(TOPIC_AUTHORIZATION_FAILED),
                 },
@@ -183,23 +190,24 @@ impl TopicDescriber<'_> {
         let mut work = YieldBudget::default();
         for name in names {
             work.spend(1).await;
-            if !self.authorizer.may_topic(Operation::Describe, name) {
+            if !self.authorizer.authorize_topic(Operation::Describe, name) {
                 rejections.insert(Arc::from(&**name), TOPIC_AUTHORIZATION_FAILED);
             } else if image.topic(name).is_none() {
                 missing.push(Arc::from(&**name));
             }
         }
         if may_create && !missing.is_empty() {
-            let may_all = self.authorizer.sees_cluster(Operation::Create);
-            if !may_all && image.settings().auto_create_topics {
+            let can_create_any = self.authorizer.is_allowed_on_cluster(Operation::Create);
+            if !can_create_any && image.settings().auto_create_topics {
                 missing = missing
                     .into_iter()
                     .filter_yielding(|name| {
-                        let may = self.authorizer.may_topic(Operation::Create, name);
-                        if !may {
+                        let is_authorized =
+                            self.authorizer.authorize_topic(Operation::Create, name);
+                        if !is_authorized {
                             rejections.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
                         }
-                        may
+                        is_authorized
                     })
                     .await;
             }
@@ -279,9 +287,12 @@ mod tests {
 
     use super::*;
 
-    fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wanted, i16> {
-        let wanted = super::wanted(version, topics).now_or_never();
-        wanted.expect("a short list is read without yielding")
+    fn requested(
+        version: i16,
+        topics: Option<&[MetadataRequestTopic]>,
+    ) -> Result<RequestedTopics, i16> {
+        let requested = super::requested(version, topics).now_or_never();
+        requested.expect("a short list is read without yielding")
     }
 
     fn topic(name: Option<&str>, id: Uuid) -> MetadataRequestTopic {
@@ -293,27 +304,36 @@ mod tests {
 
     #[test]
     fn an_empty_list_is_all_topics_only_in_version_0() {
-        assert!(matches!(wanted(0, Some(&[])), Ok(Wanted::All)));
-        assert!(matches!(wanted(1, Some(&[])), Ok(Wanted::Names(names)) if names.is_empty()));
-        assert!(matches!(wanted(13, Some(&[])), Ok(Wanted::Names(names)) if names.is_empty()));
-        assert!(matches!(wanted(13, None), Ok(Wanted::All)));
+        assert!(matches!(requested(0, Some(&[])), Ok(RequestedTopics::All)));
+        assert!(
+            matches!(requested(1, Some(&[])), Ok(RequestedTopics::Names(names)) if names.is_empty())
+        );
+        assert!(
+            matches!(requested(13, Some(&[])), Ok(RequestedTopics::Names(names)) if names.is_empty())
+        );
+        assert!(matches!(requested(13, None), Ok(RequestedTopics::All)));
     }
 
     #[test]
     fn topic_ids_apply_from_version_12_and_override_names() {
         let id = Uuid::from_u128(7);
         let by_id = [topic(Some("t"), id)];
-        assert!(matches!(wanted(10, Some(&by_id)), Err(INVALID_REQUEST)));
-        assert!(matches!(wanted(11, Some(&by_id)), Err(INVALID_REQUEST)));
-        assert!(matches!(wanted(12, Some(&by_id)), Ok(Wanted::Ids(ids)) if ids.contains(&id)));
+        assert!(matches!(requested(10, Some(&by_id)), Err(INVALID_REQUEST)));
+        assert!(matches!(requested(11, Some(&by_id)), Err(INVALID_REQUEST)));
+        assert!(
+            matches!(requested(12, Some(&by_id)), Ok(RequestedTopics::Ids(ids)) if ids.contains(&id))
+        );
     }
 
     #[test]
     fn neither_name_nor_id_is_an_error_of_the_request() {
         let neither = [topic(None, Uuid::nil())];
-        assert!(matches!(wanted(10, Some(&neither)), Err(INVALID_REQUEST)));
         assert!(matches!(
-            wanted(13, Some(&neither)),
+            requested(10, Some(&neither)),
+            Err(INVALID_REQUEST)
+        ));
+        assert!(matches!(
+            requested(13, Some(&neither)),
             Err(UNKNOWN_SERVER_ERROR)
         ));
     }

@@ -37,7 +37,7 @@ pub(crate) async fn handle(
     let version = context.header.version;
     let image = shard.broker.image();
     let authorizer = context.authorizer(shard);
-    if !authorizer.may_group(Operation::Read, &request.group_id) {
+    if !authorizer.authorize_group(Operation::Read, &request.group_id) {
         let count = request
             .topics
             .iter()
@@ -50,10 +50,12 @@ pub(crate) async fn handle(
     for topic in &request.topics {
         work.spend(1).await;
         let name = name_of(&image, version, topic);
-        let name = name.and_then(|name| match authorizer.may_topic(Operation::Read, &name) {
-            true => Ok(name),
-            false => Err(GroupError::TopicDenied),
-        });
+        let name = name.and_then(
+            |name| match authorizer.authorize_topic(Operation::Read, &name) {
+                true => Ok(name),
+                false => Err(GroupError::TopicDenied),
+            },
+        );
         for partition in &topic.partitions {
             work.spend(1).await;
             offsets.add(&image, &name, |topic| offset(topic, partition));

@@ -21,15 +21,15 @@ pub(crate) async fn handle(
     request: OffsetDeleteRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    if !authorizer.may_group(Operation::Delete, &request.group_id) {
+    if !authorizer.authorize_group(Operation::Delete, &request.group_id) {
         let denied = OffsetDeleteResponse::default().with_error_code(GroupError::Denied.code());
         return Response::OffsetDelete(denied);
     }
     let image = shard.broker.image();
-    let may = |name: &str| authorizer.may_topic(Operation::Read, name);
+    let is_authorized = |name: &str| authorizer.authorize_topic(Operation::Read, name);
     let known = |name: &str, partition: i32| {
         let has = image.topic(name).map_or(0, |topic| topic.partitions);
-        may(name) && (0..has).contains(&partition)
+        is_authorized(name) && (0..has).contains(&partition)
     };
     let topics: Vec<_> = request
         .topics
@@ -55,7 +55,7 @@ pub(crate) async fn handle(
                 results
                     .next()
                     .expect("the coordinator returns a result for each partition")
-            } else if may(&topic.name) {
+            } else if is_authorized(&topic.name) {
                 Err(GroupError::UnknownTopicOrPartition)
             } else {
                 Err(GroupError::TopicDenied)

@@ -50,21 +50,21 @@ pub(crate) async fn handle(
         .flat_map(|group| group.topics.iter().flatten());
     let names = names(&image, ids.map(|topic| topic.topic_id));
     let authorizer = context.authorizer(shard);
-    let may = |name: &str| authorizer.may_topic(Operation::Describe, name);
+    let is_authorized = |name: &str| authorizer.authorize_topic(Operation::Describe, name);
     let denied: Vec<bool> = groups
         .iter()
-        .map(|group| !authorizer.may_group(Operation::Describe, &group.group_id))
+        .map(|group| !authorizer.authorize_group(Operation::Describe, &group.group_id))
         .collect_yielding()
         .await;
     let allowed = groups.iter().zip(&denied).filter(|(_, denied)| !**denied);
-    let asks = allowed.map(|(group, _)| {
-        let fetch = translate(version, group, &names, require_stable, &may);
+    let requests = allowed.map(|(group, _)| {
+        let fetch = translate(version, group, &names, require_stable, &is_authorized);
         (fetch.group.clone(), Request::Fetch(fetch))
     });
-    let budget = shard.large_replies.budget(context);
+    let budget = shard.large_responses.budget(context);
     let mut responses = shard
         .broker
-        .call_group_coordinators(asks, &budget)
+        .call_group_coordinators(requests, &budget)
         .await
         .into_iter();
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
@@ -79,8 +79,8 @@ pub(crate) async fn handle(
             },
         };
         let is_denied = |topic: &OffsetFetchRequestTopics| match names.get(&topic.topic_id) {
-            Some(name) => !may(name),
-            None => version < IDS_FROM && !may(&topic.name),
+            Some(name) => !is_authorized(name),
+            None => version < IDS_FROM && !is_authorized(&topic.name),
         };
         let hidden = group
             .topics
@@ -92,8 +92,11 @@ pub(crate) async fn handle(
         let mut group = responded(version, group, fetched, &id_of);
         if group.error_code == 0 && !denied {
             // When fetching all topics, omit those that the client may not describe.
-            group.topics.retain(|topic| may(&topic.name));
-            let keys: BTreeSet<_> = hidden.iter().map(|own| (own.topic_id, &own.name)).collect();
+            group.topics.retain(|topic| is_authorized(&topic.name));
+            let keys: BTreeSet<_> = hidden
+                .iter()
+                .map(|entry| (entry.topic_id, &entry.name))
+                .collect();
             group
                 .topics
                 .retain(|topic| !keys.contains(&(topic.topic_id, &topic.name)));
@@ -146,9 +149,9 @@ fn translate(
     group: &OffsetFetchRequestGroup,
     names: &BTreeMap<Uuid, Arc<str>>,
     require_stable: bool,
-    may: &dyn Fn(&str) -> bool,
+    is_authorized: &dyn Fn(&str) -> bool,
 ) -> FetchOffsets {
-    let wanted = match &group.topics {
+    let requested = match &group.topics {
         None => OffsetSelection::All,
         Some(topics) => {
             let topic = |topic: &OffsetFetchRequestTopics| {
@@ -157,7 +160,8 @@ fn translate(
                 } else {
                     owned(&topic.name)
                 };
-                may(&name).then(|| (TopicRef::Name(name), topic.partition_indexes.clone()))
+                is_authorized(&name)
+                    .then(|| (TopicRef::Name(name), topic.partition_indexes.clone()))
             };
             OffsetSelection::Of(topics.iter().filter_map(topic).collect())
         }
@@ -166,7 +170,7 @@ fn translate(
         group: owned(&group.group_id),
         member: owned_option(group.member_id.as_ref()),
         member_epoch: group.member_epoch,
-        wanted,
+        wanted: requested,
         require_stable,
     }
 }
@@ -209,8 +213,8 @@ fn responded(
     if version >= IDS_FROM {
         let known: BTreeSet<Uuid> = topics.iter().map(|topic| topic.topic_id).collect();
         let is_unknown = |topic: &OffsetFetchRequestTopics| !known.contains(&topic.topic_id);
-        let asked = group.topics.into_iter().flatten().filter(is_unknown);
-        unknown.extend(asked.map(|topic| failed(topic, &GroupError::UnknownTopicId)));
+        let requested = group.topics.into_iter().flatten().filter(is_unknown);
+        unknown.extend(requested.map(|topic| failed(topic, &GroupError::UnknownTopicId)));
     }
     topics.extend(unknown);
     response.with_topics(topics)

@@ -20,7 +20,8 @@ pub(crate) async fn handle(
 ) -> Response {
     let image = shard.broker.image();
     let authorizer = context.authorizer(shard);
-    let is_broker = authorizer.has_rules() && authorizer.sees_cluster(Operation::ClusterAction);
+    let is_broker =
+        authorizer.has_rules() && authorizer.is_allowed_on_cluster(Operation::ClusterAction);
     let queries = request.topics.iter().flat_map(|topic| {
         let found = match is_broker {
             true => image.resolve_name(&topic.topic),

@@ -31,8 +31,8 @@ impl OffsetsToCommit {
             // Refer to the topic by ID, because it may be deleted and re-created before the coordinator gets the
             // commit.
             let offset = offset(TopicRef::Id(topic.id));
-            let is_there = (0..topic.partitions).contains(&offset.partition);
-            is_there
+            let exists = (0..topic.partitions).contains(&offset.partition);
+            exists
                 .then_some(offset)
                 .ok_or(GroupError::UnknownTopicOrPartition)
         });
@@ -45,15 +45,15 @@ impl OffsetsToCommit {
         });
     }
 
-    /// Commits the valid offsets, if any, through `ask`, which returns an error code for each. Returns the error codes
+    /// Commits the valid offsets, if any, through `submit`, which returns an error code for each. Returns the error codes
     /// of all offsets in request order.
     pub(super) async fn commit(
         self,
-        ask: impl AsyncFnOnce(Vec<OffsetToCommit>) -> Vec<i16>,
+        submit: impl AsyncFnOnce(Vec<OffsetToCommit>) -> Vec<i16>,
     ) -> Vec<i16> {
         let committed = match self.offsets.is_empty() {
             true => Vec::new(),
-            false => ask(self.offsets).await,
+            false => submit(self.offsets).await,
         };
         let mut committed = committed.into_iter();
         let code = |rejection: Option<GroupError>| match rejection {

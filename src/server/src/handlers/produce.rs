@@ -46,9 +46,9 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
         can_abort: version >= CAN_ABORT_FROM,
     });
     let authorizer = incoming.context.authorizer(shard);
-    let is_denied = transaction
-        .as_ref()
-        .is_some_and(|own| !authorizer.may_transact(Operation::Write, &own.id));
+    let is_denied = transaction.as_ref().is_some_and(|transactional| {
+        !authorizer.authorize_transactional_id(Operation::Write, &transactional.id)
+    });
     let produce = incoming.produce.insert(shard.broker.produce(ProduceParams {
         acks: request.acks,
         zstd_allowed: version >= ZSTD_FROM,
@@ -73,19 +73,19 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
 /// whose handlers have already set the reply.
 pub(crate) fn poll_reply(
     shard: &Shard,
-    exchange: &mut InFlightRequest<Incoming>,
+    in_flight: &mut InFlightRequest<Incoming>,
     cx: &mut Context<'_>,
     pipelined_responses: &mut BytesMut,
 ) -> Poll<()> {
-    let (incoming, reply) = (&mut exchange.request, &mut exchange.reply);
+    let (incoming, reply) = (&mut in_flight.request, &mut in_flight.reply);
     let (Some(Request::Produce(request)), Some(produce)) = (&incoming.body, &mut incoming.produce)
     else {
         return Poll::Ready(());
     };
     ready!(produce.poll(cx));
-    exchange.stages.stamp_produced(produce.times());
+    in_flight.stages.stamp_produced(produce.times());
     let context = &mut incoming.context;
-    reply.slow_request = context.slow_request(&exchange.stages, || about(shard, request));
+    reply.slow_request = context.slow_request(&in_flight.stages, || subject(shard, request));
     let wait_ms = context.throttle(shard, Some((QuotaKey::Produce, context.frame_bytes)));
     match request.acks {
         // An acks=0 producer reads no response, so an error is signalled by closing the connection.
@@ -109,7 +109,7 @@ pub(crate) fn poll_reply(
 }
 
 /// Describes a request by its first partition and the number of other partitions.
-fn about(shard: &Shard, request: &ProduceRequest) -> String {
+fn subject(shard: &Shard, request: &ProduceRequest) -> String {
     let count: usize = request
         .topics
         .iter()

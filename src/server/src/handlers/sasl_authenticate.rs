@@ -33,7 +33,7 @@ pub(crate) const BARE: RequestHeader = RequestHeader {
 };
 
 /// Handles both APIs. A failed authentication closes the connection after the response is sent.
-pub(crate) async fn login(
+pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
     body: Request,
@@ -64,9 +64,13 @@ fn handshake(
     request: &SaslHandshakeRequest,
 ) -> (Response, bool) {
     let sasl = shard.listener_security.sasl.as_ref();
-    let names = sasl.map(|sasl| sasl.mechanisms.iter().map(|own| text(own.name())));
+    let names = sasl.map(|sasl| {
+        sasl.mechanisms
+            .iter()
+            .map(|mechanism| text(mechanism.name()))
+    });
     let is_bare = context.header.version < WRAPPED_FROM;
-    let chosen = context.session.login.choose(&request.mechanism, is_bare);
+    let chosen = context.session.sasl.choose(&request.mechanism, is_bare);
     let (error_code, fails) = match (sasl, &chosen) {
         (None, _) => (ILLEGAL_SASL_STATE, false),
         (Some(_), Ok(())) => (NONE, false),
@@ -88,7 +92,7 @@ async fn authenticate(
 ) -> (SaslAuthenticateResponse, bool) {
     let response = SaslAuthenticateResponse::default();
     let session = &context.session;
-    if !session.login.is_in_progress() {
+    if !session.sasl.is_in_progress() {
         let error_message = "SaslAuthenticate request received after successful authentication";
         let response = response.with_error_code(ILLEGAL_SASL_STATE);
         return (
@@ -98,7 +102,7 @@ async fn authenticate(
     }
     let previous = session.access.principal();
     let step = session
-        .login
+        .sasl
         .step(shard, &session.access, &request.auth_bytes)
         .await;
     let message = match step {
@@ -135,8 +139,8 @@ async fn authenticate(
 /// Counts and audits a successful authentication.
 fn report_success(shard: &Shard, context: &RequestContext) {
     count(Counter::AuthenticationSuccesses);
-    if let Some(audit) = &shard.guard.audit {
-        let (access, attempt) = (&context.session.access, context.session.login.attempt());
+    if let Some(audit) = &shard.security.audit {
+        let (access, attempt) = (&context.session.access, context.session.sasl.attempt());
         let by_token = access.principal().by_token;
         let token_id = if by_token { &*attempt.name } else { "" };
         let action = Action::Authenticate(attempt.mechanism, None);
@@ -147,12 +151,12 @@ fn report_success(shard: &Shard, context: &RequestContext) {
 /// Counts, logs and audits a failed authentication.
 fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure) {
     count(Counter::AuthenticationFailures);
-    let (session, attempt) = (&context.session, context.session.login.attempt());
+    let (session, attempt) = (&context.session, context.session.sasl.attempt());
     let error = format_args!("{} ({})", failure.message, failure.reason);
     shard
-        .guard
+        .security
         .log_auth_failure(session.peer(), &shard.listener_security.name, &error);
-    if let Some(audit) = &shard.guard.audit {
+    if let Some(audit) = &shard.security.audit {
         audit.record(&Event {
             user: &attempt.name,
             host: session.access.host(),

@@ -18,12 +18,15 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: SyncGroupRequest,
 ) -> Response {
-    let says = request.protocol_type.is_some() && request.protocol_name.is_some();
-    if context.header.version >= PROTOCOL_FROM && !says {
+    let names_protocol = request.protocol_type.is_some() && request.protocol_name.is_some();
+    if context.header.version >= PROTOCOL_FROM && !names_protocol {
         return rejected(&GroupError::InconsistentGroupProtocol);
     }
     let group = owned(&request.group_id);
-    if !context.authorizer(shard).may_group(Operation::Read, &group) {
+    if !context
+        .authorizer(shard)
+        .authorize_group(Operation::Read, &group)
+    {
         return rejected(&GroupError::Denied);
     }
     let assignments = request.assignments.iter().map(|one| {

@@ -34,9 +34,9 @@ pub(super) fn partitions_of<'a>(
     topics: impl Iterator<Item = (&'a TopicName, &'a Vec<i32>)>,
 ) -> Partitions {
     let mut partitions = Partitions::new();
-    for (name, own) in topics.filter(|(_, own)| !own.is_empty()) {
+    for (name, indexes) in topics.filter(|(_, indexes)| !indexes.is_empty()) {
         let all = partitions.entry(Arc::from(&***name)).or_default();
-        all.extend(own);
+        all.extend(indexes);
     }
     partitions
 }
@@ -44,5 +44,5 @@ pub(super) fn partitions_of<'a>(
 /// Converts the coordinator's partitions for a response.
 pub(super) fn listed(partitions: Partitions) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
     let topics = partitions.into_iter();
-    topics.map(|(name, own)| (topic_name(&name), own.into_iter().collect()))
+    topics.map(|(name, indexes)| (topic_name(&name), indexes.into_iter().collect()))
 }

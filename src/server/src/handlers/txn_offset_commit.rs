@@ -38,13 +38,14 @@ pub(crate) async fn handle(
     let version = context.header.version;
     let image = shard.broker.image();
     let authorizer = context.authorizer(shard);
-    let denied = if !authorizer.may_transact(Operation::Write, &request.transactional_id) {
-        Some(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
-    } else if !authorizer.may_group(Operation::Read, &request.group_id) {
-        Some(GroupError::Denied.code())
-    } else {
-        None
-    };
+    let denied =
+        if !authorizer.authorize_transactional_id(Operation::Write, &request.transactional_id) {
+            Some(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        } else if !authorizer.authorize_group(Operation::Read, &request.group_id) {
+            Some(GroupError::Denied.code())
+        } else {
+            None
+        };
     if let Some(code) = denied {
         let count = request
             .topics
@@ -55,7 +56,7 @@ pub(crate) async fn handle(
     }
     let mut offsets = OffsetsToCommit::default();
     for topic in &request.topics {
-        let name = match authorizer.may_topic(Operation::Read, &topic.name) {
+        let name = match authorizer.authorize_topic(Operation::Read, &topic.name) {
             true => Ok(owned(&topic.name)),
             false => Err(GroupError::TopicDenied),
         };

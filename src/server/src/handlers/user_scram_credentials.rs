@@ -31,7 +31,10 @@ pub(crate) async fn describe(
     request: DescribeUserScramCredentialsRequest,
 ) -> Response {
     let response = DescribeUserScramCredentialsResponse::default();
-    if !context.authorizer(shard).may_cluster(Operation::Describe) {
+    if !context
+        .authorizer(shard)
+        .authorize_cluster(Operation::Describe)
+    {
         let denied = response
             .with_error_code(CLUSTER_AUTHORIZATION_FAILED)
             .with_error_message(Some(text("Cluster authorization failed.")));
@@ -47,8 +50,8 @@ pub(crate) async fn describe(
             .with_iterations(credential.iterations);
         known.entry(user).or_default().push(info);
     }
-    let wanted = request.users.filter(|users| !users.is_empty());
-    let names: Vec<Arc<str>> = match &wanted {
+    let requested = request.users.filter(|users| !users.is_empty());
+    let names: Vec<Arc<str>> = match &requested {
         None => known.keys().map(|name| Arc::from(*name)).collect(),
         Some(users) => users.iter().map(|user| Arc::from(&*user.name)).collect(),
     };
@@ -86,22 +89,27 @@ pub(crate) async fn alter(
     request: AlterUserScramCredentialsRequest,
 ) -> Response {
     let deletions = request.deletions.iter();
-    let deletions = deletions.map(|own| (Arc::from(&*own.name), own.mechanism));
-    let upsertions = request.upsertions.iter().map(|own| Upsertion {
-        user: Arc::from(&*own.name),
-        mechanism: own.mechanism,
-        iterations: own.iterations,
-        salt: own.salt.to_vec(),
-        salted: own.salted_password.to_vec(),
+    let deletions = deletions.map(|entry| (Arc::from(&*entry.name), entry.mechanism));
+    let upsertions = request.upsertions.iter().map(|entry| Upsertion {
+        user: Arc::from(&*entry.name),
+        mechanism: entry.mechanism,
+        iterations: entry.iterations,
+        salt: entry.salt.to_vec(),
+        salted: entry.salted_password.to_vec(),
     });
     let (deletions, upsertions): (Vec<(Arc<str>, i8)>, Vec<_>) = (
         deletions.collect_yielding().await,
         upsertions.collect_yielding().await,
     );
     let names = deletions.iter().map(|(name, _)| name);
-    let names = names.chain(upsertions.iter().map(|own| &own.user)).cloned();
+    let names = names
+        .chain(upsertions.iter().map(|entry| &entry.user))
+        .cloned();
     let names: BTreeSet<Arc<str>> = names.collect_yielding().await;
-    let altered = match context.authorizer(shard).may_cluster(Operation::Alter) {
+    let altered = match context
+        .authorizer(shard)
+        .authorize_cluster(Operation::Alter)
+    {
         true => shard.broker.alter_credentials(deletions, upsertions).await,
         false => Err(BrokerError::ClusterDenied),
     };

@@ -21,24 +21,28 @@ pub(crate) async fn handle(
     request: WriteTxnMarkersRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let may = authorizer.sees_cluster(Operation::Alter)
-        || authorizer.may_cluster(Operation::ClusterAction);
+    let is_authorized = authorizer.is_allowed_on_cluster(Operation::Alter)
+        || authorizer.authorize_cluster(Operation::ClusterAction);
     let markers = request
         .markers
         .into_iter()
-        .map(|marker| one(shard, may, marker));
+        .map(|marker| one(shard, is_authorized, marker));
     let response = WriteTxnMarkersResponse::default().with_markers(join_in_chunks(markers).await);
     Response::WriteTxnMarkers(response)
 }
 
-async fn one(shard: &Shard, may: bool, writable: WritableTxnMarker) -> WritableTxnMarkerResult {
+async fn one(
+    shard: &Shard,
+    is_authorized: bool,
+    writable: WritableTxnMarker,
+) -> WritableTxnMarkerResult {
     let WritableTxnMarker { marker, topics } = writable;
     let partitions = topics.iter().flat_map(|(name, partitions)| {
         let name: Arc<str> = Arc::from(&**name);
-        partitions.iter().map(move |own| (name.clone(), *own))
+        partitions.iter().map(move |index| (name.clone(), *index))
     });
     let partitions: Vec<_> = partitions.collect();
-    let written = match may {
+    let written = match is_authorized {
         true => shard.broker.write_txn_marker(marker, &partitions).await,
         false => vec![Err(BrokerError::ClusterDenied); partitions.len()],
     };

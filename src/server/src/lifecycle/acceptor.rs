@@ -26,14 +26,14 @@ pub(crate) struct Acceptor {
     /// Connection counts and limits for all ports. Used only on shard 0.
     connection_quotas: RefCell<ConnectionQuotas>,
     /// The shard's own sockets, one per listener, held between binding and the start of accepting.
-    own: RefCell<Vec<Listener>>,
+    direct_listeners: RefCell<Vec<Listener>>,
 }
 
 impl Acceptor {
     pub(crate) fn new(connection_quotas: ConnectionQuotas) -> Self {
         Self {
             connection_quotas: RefCell::new(connection_quotas),
-            own: RefCell::default(),
+            direct_listeners: RefCell::default(),
         }
     }
 }
@@ -80,7 +80,7 @@ pub(crate) async fn listen_at_shards(
 }
 
 impl ShardMain {
-    /// Binds this shard's own ports. Clients wait in the backlog until [`ShardMain::accept_own`] runs.
+    /// Binds this shard's own ports. Clients wait in the backlog until [`ShardMain::accept_direct`] runs.
     pub(crate) async fn listen(
         &self,
         addrs: Vec<SocketAddr>,
@@ -91,20 +91,20 @@ impl ShardMain {
             listening.push(listener.local_addr().map_err(|error| (addr, error))?);
             listeners.push(listener);
         }
-        *self.acceptor.own.borrow_mut() = listeners;
+        *self.acceptor.direct_listeners.borrow_mut() = listeners;
         Ok(listening)
     }
 
     /// Accepts on this shard's own ports, from when all shards have started until shutdown.
-    pub(crate) async fn accept_own(self: Rc<Self>, mesh: Mesh<Message, ShardResponse>) {
-        let stopped = self.program.shutdown();
+    pub(crate) async fn accept_direct(self: Rc<Self>, mesh: Mesh<Message, ShardResponse>) {
+        let stopped = self.context.shutdown();
         let accepting = async {
-            self.program.opened.triggered().await;
-            let listeners = self.acceptor.own.take();
+            self.context.opened.triggered().await;
+            let listeners = self.acceptor.direct_listeners.take();
             let accepting = listeners.into_iter().enumerate().map(|(index, listener)| {
-                let (node, mesh) = (&self, &mesh);
+                let (this, mesh) = (&self, &mesh);
                 accept(listener, async move |accepted, peer| {
-                    node.admit_direct(mesh, accepted, peer, index).await;
+                    this.admit_direct(mesh, accepted, peer, index).await;
                 })
             });
             join_all(accepting).await;
@@ -113,7 +113,7 @@ impl ShardMain {
     }
 
     /// Accepts on a listener's bootstrap port forever. Runs on shard 0.
-    pub(crate) async fn accept_for_all(
+    pub(crate) async fn accept_bootstrap(
         self: &Rc<Self>,
         index: ListenerIndex,
         listener: Listener,
@@ -130,7 +130,7 @@ impl ShardMain {
         shard: ShardId,
         address: IpAddr,
     ) -> Result<ConnectionPermit, ConnectionRejected> {
-        self.pace(address).await?;
+        self.limit_rate(address).await?;
         self.acceptor
             .connection_quotas
             .borrow_mut()
@@ -138,12 +138,12 @@ impl ShardMain {
     }
 
     /// Applies the connection rate limits, delaying this connection and those queued after it. Runs on shard 0.
-    async fn pace(&self, address: IpAddr) -> Result<(), ConnectionRejected> {
+    async fn limit_rate(&self, address: IpAddr) -> Result<(), ConnectionRejected> {
         let Some(image) = self.image() else {
             return Ok(());
         };
         let (settings, quotas) = (image.settings(), &image.security().quotas);
-        let pace = ConnectionRateLimits {
+        let rate_limits = ConnectionRateLimits {
             all: settings.connection_rate_max,
             of_address: match quotas.is_empty() {
                 true => None,
@@ -155,7 +155,7 @@ impl ShardMain {
             .acceptor
             .connection_quotas
             .borrow_mut()
-            .pace(address, &pace)?;
+            .limit_rate(address, &rate_limits)?;
         if wait > Duration::ZERO {
             sleep(wait).await;
         }
@@ -169,8 +169,8 @@ impl ShardMain {
         peer: SocketAddr,
         listener: ListenerIndex,
     ) {
-        let paced = self.pace(peer.ip()).await;
-        let admitted = paced.and_then(|()| {
+        let limited = self.limit_rate(peer.ip()).await;
+        let admitted = limited.and_then(|()| {
             self.acceptor
                 .connection_quotas
                 .borrow_mut()

@@ -27,17 +27,17 @@ impl Server {
     /// # Errors
     /// Startup failed before any request was served.
     pub fn start(mut config: ServerConfig) -> Result<RunningServer, StartError> {
-        staging_probe::settle(&mut config);
+        staging_probe::disable_if_unavailable(&mut config);
         let mut run = RunConfig::new(config.cpus.clone());
         run.engine = config.engine;
         run.poll = config.poll;
         let directories = Directories::make(&config)?;
         run.probe_dirs = directories.all.clone();
-        let (program, started) = ServerContext::new(config)?;
-        let shutdown = program.shutdown();
-        let shard_queries = program.shard_queries.clone();
-        let shadow = program.shadow.clone();
-        let main = move |me| Arc::clone(&program).run(me);
+        let (context, started) = ServerContext::new(config)?;
+        let shutdown = context.shutdown();
+        let shard_queries = context.shard_queries.clone();
+        let shadow = context.shadow.clone();
+        let main = move |me| Arc::clone(&context).run(me);
         let running = tailwater_shards::run(run, main)
             .map_err(|error| StartError::Engine(error.to_string()))?;
         match started.recv() {
@@ -175,8 +175,8 @@ impl StartInfo {
     ) -> Self {
         let of = |(index, (addr, identity)): (usize, (&SocketAddr, &Identity))| {
             let listener = config.listeners.get(index).expect("each has an address");
-            let own = shard_addrs.iter().filter_map(|shard| shard.get(index));
-            let shards = identity.nodes().iter().zip(own);
+            let shard_ports = shard_addrs.iter().filter_map(|shard| shard.get(index));
+            let shards = identity.nodes().iter().zip(shard_ports);
             let shard = |(node, addr): (&Node, &SocketAddr)| ShardInfo {
                 id: node.id,
                 addr: *addr,

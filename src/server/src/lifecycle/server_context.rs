@@ -80,11 +80,11 @@ impl ServerContext {
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
         let fetched_bytes = config.memory_plan().shadow_bytes;
-        let program = Self {
+        let context = Self {
             shadow: config
                 .shadow
                 .clone()
-                .map(|own| Shadow::new(own, shards, fetched_bytes)),
+                .map(|shadow| Shadow::new(shadow, shards, fetched_bytes)),
             buckets: Arc::default(),
             audit: audit.map(Arc::new),
             config,
@@ -102,7 +102,7 @@ impl ServerContext {
             listener_securities: listener_securities.into_iter().map(Arc::new).collect(),
             started: PerShard::new([sender]),
         };
-        Ok((Arc::new(program), receiver))
+        Ok((Arc::new(context), receiver))
     }
 
     /// Returns the handle that shuts the shards down when triggered.

@@ -57,7 +57,7 @@ pub(crate) enum ShardResponse {
 
 /// The state of one shard's main task.
 pub(crate) struct ShardMain {
-    pub(super) program: Arc<ServerContext>,
+    pub(super) context: Arc<ServerContext>,
     broker_mesh: BrokerMesh,
     pub(crate) acceptor: Acceptor,
     /// The shard's storage, broker and servers. `None` before startup and after shutdown.
@@ -74,46 +74,46 @@ struct RunningShard {
 #[derive(Clone)]
 struct Servers {
     /// Serves the bootstrap port, forwarding requests to any shard.
-    of_all: Rc<Shard>,
+    bootstrap: Rc<Shard>,
     /// Serves the shard's own port, without forwarding.
     direct: Rc<Shard>,
 }
 
 impl ShardMain {
     /// Runs the main task of shard `me`, from startup until shutdown.
-    pub(super) async fn run(program: Arc<ServerContext>, me: ShardId) {
-        let mesh = program.mesh.take(me).expect("a shard runs once").attach();
-        let ends = program.broker_mesh.take(me).expect("a shard runs once");
-        let node = Rc::new(ShardMain {
-            program: Arc::clone(&program),
+    pub(super) async fn run(context: Arc<ServerContext>, me: ShardId) {
+        let mesh = context.mesh.take(me).expect("a shard runs once").attach();
+        let ends = context.broker_mesh.take(me).expect("a shard runs once");
+        let this = Rc::new(ShardMain {
+            context: Arc::clone(&context),
             broker_mesh: ends.attach(),
             acceptor: Acceptor::new(ConnectionQuotas::new(
-                program.shards,
-                &program.config.limits,
+                context.shards,
+                &context.config.limits,
             )),
             running: RefCell::new(None),
         });
         mesh.serve({
-            let node = Rc::clone(&node);
-            move |from, message| node.handle(from, message)
+            let this = Rc::clone(&this);
+            move |from, message| this.handle(from, message)
         });
-        if program.config.has_shard_ports() {
-            let accepting = Rc::clone(&node).accept_own(mesh.clone());
+        if context.config.has_shard_ports() {
+            let accepting = Rc::clone(&this).accept_direct(mesh.clone());
             spawn("own port", accepting).detach();
         }
-        let copying = program
+        let shadow_task = context
             .shadow
             .clone()
-            .map(|shadow| spawn("shadow", Rc::clone(&node).copy(shadow)));
+            .map(|shadow| spawn("shadow", Rc::clone(&this).run_shadow(shadow)));
         if me == ShardId(0) {
-            let started = program.started.take(me).expect("shard 0 runs once");
+            let started = context.started.take(me).expect("shard 0 runs once");
             // Dropped at shutdown, which closes the listeners.
-            let lead = node.lead(&mesh, started).boxed_local();
-            select(lead, program.shutdown.triggered().boxed_local()).await;
+            let accepting = this.start_and_accept(&mesh, started).boxed_local();
+            select(accepting, context.shutdown.triggered().boxed_local()).await;
         }
-        program.shutdown.triggered().await;
-        drop(copying);
-        node.stop().await;
+        context.shutdown.triggered().await;
+        drop(shadow_task);
+        this.stop().await;
         mesh.close();
     }
 
@@ -122,22 +122,22 @@ impl ShardMain {
         from: ShardId,
         message: Message,
     ) -> LocalBoxFuture<'static, ShardResponse> {
-        let node = Rc::clone(self);
+        let this = Rc::clone(self);
         match message {
             Message::Listen(addrs) => {
-                async move { ShardResponse::Listening(node.listen(addrs).await) }.boxed_local()
+                async move { ShardResponse::Listening(this.listen(addrs).await) }.boxed_local()
             }
             Message::Admit(address) => {
-                async move { ShardResponse::Admitted(node.admit(from, address).await) }
+                async move { ShardResponse::Admitted(this.admit(from, address).await) }
                     .boxed_local()
             }
-            Message::Boot(seed) => async move {
-                let booted = node.boot(*seed).await;
+            Message::Boot(state) => async move {
+                let booted = this.boot(*state).await;
                 ShardResponse::Booted(booted.map_err(|error| error.to_string()))
             }
             .boxed_local(),
             Message::Accepted(accepted, permit, listener) => {
-                node.serve(accepted, permit, listener);
+                this.serve(accepted, permit, listener);
                 std::future::ready(ShardResponse::Taken).boxed_local()
             }
         }
@@ -145,17 +145,17 @@ impl ShardMain {
 
     /// Runs this shard's shadow tasks, which mirror topics from another cluster, from when all shards have started
     /// until the future is dropped.
-    async fn copy(self: Rc<Self>, shadow: Arc<Shadow>) {
-        self.program.opened.triggered().await;
+    async fn run_shadow(self: Rc<Self>, shadow: Arc<Shadow>) {
+        self.context.opened.triggered().await;
         if let Some(broker) = self.broker() {
             join_all(shadow.start(&broker)).await;
         }
     }
 
     /// Starts the shard's storage and broker. Returns whether the shard has a staging buffer.
-    async fn boot(&self, seed: ShardBootState) -> Result<bool, StartError> {
-        let booted = startup::start(&self.program, self.broker_mesh.clone(), seed).await?;
-        if let Some(target) = self.program.config.latency_target {
+    async fn boot(&self, state: ShardBootState) -> Result<bool, StartError> {
+        let booted = startup::start(&self.context, self.broker_mesh.clone(), state).await?;
+        if let Some(target) = self.context.config.latency_target {
             latency_target::start(target, booted.storage.clone());
         }
         let is_staged = booted.storage.is_staged();
@@ -167,7 +167,7 @@ impl ShardMain {
     }
 
     /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts every shard down.
-    async fn lead(
+    async fn start_and_accept(
         self: &Rc<Self>,
         mesh: &Mesh<Message, ShardResponse>,
         started: SyncSender<Result<StartInfo, StartError>>,
@@ -177,13 +177,13 @@ impl ShardMain {
             Err(error) => {
                 // The receiver may be gone; shut down regardless.
                 let _sent = started.send(Err(error));
-                return self.program.shutdown.trigger();
+                return self.context.shutdown.trigger();
             }
         };
         let _sent = started.send(Ok(info));
-        self.program.opened.trigger();
+        self.context.opened.trigger();
         let accepting = listeners.into_iter().enumerate();
-        join_all(accepting.map(|(index, listener)| self.accept_for_all(index, listener, mesh)))
+        join_all(accepting.map(|(index, listener)| self.accept_bootstrap(index, listener, mesh)))
             .await;
     }
 
@@ -191,38 +191,38 @@ impl ShardMain {
         &self,
         mesh: &Mesh<Message, ShardResponse>,
     ) -> Result<(Vec<Listener>, StartInfo), StartError> {
-        let program = &self.program;
+        let context = &self.context;
         // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
         // the backlog until the first accept.
-        let shard_addrs = listen_at_shards(mesh, program.config.shard_addrs()).await?;
+        let shard_addrs = listen_at_shards(mesh, context.config.shard_addrs()).await?;
         let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
-        for own in &program.config.listeners {
-            let addr = own.listen;
+        for listener_config in &context.config.listeners {
+            let addr = listener_config.listen;
             let listen = |error| StartError::Listen { addr, error };
             let listener = bind(addr).await.map_err(listen)?;
             addrs.push(listener.local_addr().map_err(listen)?);
             listeners.push(listener);
         }
-        let shard_addrs = program.shard_addrs.get_or_init(|| shard_addrs);
+        let shard_addrs = context.shard_addrs.get_or_init(|| shard_addrs);
         let startup::Recovery {
             cluster_id,
             summary,
-            seeds,
-        } = startup::recover(program).await?;
+            shard_states,
+        } = startup::recover(context).await?;
         let mut others = Vec::new();
-        let mut mine = None;
-        for (index, seed) in (0..program.shards).zip(seeds) {
+        let mut local = None;
+        for (index, state) in (0..context.shards).zip(shard_states) {
             if index == 0 {
-                mine = Some(seed);
+                local = Some(state);
             } else {
                 others.push(
-                    mesh.send(ShardId(index), Message::Boot(Box::new(seed)))
+                    mesh.send(ShardId(index), Message::Boot(Box::new(state)))
                         .await,
                 );
             }
         }
-        let mine = mine.expect("recovery returns state for every shard");
-        let mut staged = u16::from(self.boot(mine).await?);
+        let local = local.expect("recovery returns state for every shard");
+        let mut staged = u16::from(self.boot(local).await?);
         for other in others {
             match other.await {
                 Ok(ShardResponse::Booted(Ok(is_staged))) => staged += u16::from(is_staged),
@@ -237,20 +237,20 @@ impl ShardMain {
             }
         }
         let broker = self.broker().expect("the broker has started");
-        if let Some(first) = &program.config.security.first_user {
+        if let Some(first) = &context.config.security.first_user {
             refresh::create_first_user(&broker, first).await?;
         }
-        refresh::renew_certificates(&broker, &program.listener_securities).await;
-        refresh::renew_keys(&program.listener_securities).await;
-        let refresh = refresh::refresh_periodically(broker, program.listener_securities.clone());
+        refresh::renew_certificates(&broker, &context.listener_securities).await;
+        refresh::renew_keys(&context.listener_securities).await;
+        let refresh = refresh::refresh_periodically(broker, context.listener_securities.clone());
         tailwater_shards::spawn("security refresh", refresh).detach();
-        let config = &program.config;
+        let config = &context.config;
         let identities = config.identities(&addrs, shard_addrs, cluster_id);
         let info = StartInfo::new(config, &addrs, shard_addrs, &identities, staged, summary);
-        program
+        context
             .identities
             .set(identities)
-            .expect("a program starts once");
+            .expect("a server starts once");
         Ok((listeners, info))
     }
 
@@ -274,7 +274,7 @@ impl ShardMain {
         listener: ListenerIndex,
     ) {
         if let Some(servers) = self.servers(listener) {
-            serve(&servers.of_all, accepted, permit);
+            serve(&servers.bootstrap, accepted, permit);
         }
     }
 
@@ -292,33 +292,33 @@ impl ShardMain {
 
     /// Returns this shard's servers for `listener`. Creates those of all listeners on first use.
     fn servers(&self, listener: ListenerIndex) -> Option<Servers> {
-        let identities = self.program.identities.get()?;
+        let identities = self.context.identities.get()?;
         let mut running = self.running.borrow_mut();
         let running = running.as_mut()?;
         if running.servers.is_empty() {
-            let config = &self.program.config;
+            let config = &self.context.config;
             let broker = running.booted.broker.clone();
             let limits = ConnectionLimits {
                 request_bytes_max: config.request_bytes_max(),
                 ..config.limits.clone()
             };
-            let acceptor: Vec<ShardListener> = identities
+            let listeners: Vec<ShardListener> = identities
                 .iter()
-                .zip(&self.program.listener_securities)
+                .zip(&self.context.listener_securities)
                 .map(|(identity, listener_security)| ShardListener {
                     identity: identity.clone(),
                     listener_security: Arc::clone(listener_security),
                 })
                 .collect();
 
-            let first = acceptor.first().expect("there is a listener").clone();
+            let first = listeners.first().expect("there is a listener").clone();
             let security = ShardSecurity::new(
                 &config.security,
-                self.program.listener_securities.clone(),
-                Arc::clone(&self.program.buckets),
-                self.program.audit.clone(),
+                self.context.listener_securities.clone(),
+                Arc::clone(&self.context.buckets),
+                self.context.audit.clone(),
             );
-            let shadow = self.program.shadow.clone();
+            let shadow = self.context.shadow.clone();
             let shard = Shard::new(
                 broker,
                 first,
@@ -327,12 +327,12 @@ impl ShardMain {
                 config.memory_plan(),
                 limits,
             );
-            shard.spawn_background_tasks(self.program.shard_queries.clone());
-            running.servers = acceptor
+            shard.spawn_background_tasks(self.context.shard_queries.clone());
+            running.servers = listeners
                 .into_iter()
                 .map(|endpoint| Servers {
                     direct: Rc::new(shard.at(endpoint.clone()).direct()),
-                    of_all: Rc::new(shard.at(endpoint)),
+                    bootstrap: Rc::new(shard.at(endpoint)),
                 })
                 .collect();
         }
@@ -344,17 +344,17 @@ impl ShardMain {
         let servers = running.as_ref().and_then(|s| s.servers.first().cloned());
         if let Some(servers) = servers {
             // All of a shard's servers share one registry.
-            servers.of_all.registry.drain(DRAIN_MAX).await;
-            if let Some(audit) = &servers.of_all.guard.audit {
-                audit.close(&servers.of_all.broker).await;
+            servers.bootstrap.registry.drain(DRAIN_MAX).await;
+            if let Some(audit) = &servers.bootstrap.security.audit {
+                audit.close(&servers.bootstrap.broker).await;
             }
         }
         // Another shard's connections may still wait for this shard's storage.
-        self.program.drained.pass(DRAIN_BARRIER_MAX).await;
+        self.context.drained.pass(DRAIN_BARRIER_MAX).await;
         if let Some(running) = &running {
             running.booted.broker.shutdown().await;
         }
-        self.program.quiet.pass(DRAIN_BARRIER_MAX).await;
+        self.context.quiet.pass(DRAIN_BARRIER_MAX).await;
         let Some(RunningShard { booted, .. }) = running else {
             return;
         };

@@ -8,14 +8,14 @@ use tailwater_storage::StorageConfig;
 use crate::config::ServerConfig;
 
 /// Disables staging, and logs the reason, if its directory cannot hold the buffers.
-pub(crate) fn settle(config: &mut ServerConfig) {
+pub(crate) fn disable_if_unavailable(config: &mut ServerConfig) {
     let bytes = ring_bytes() * config.cpus.len() as u64;
     let Some(dir) = dir(config) else {
         return;
     };
     // The data directory may not exist yet.
-    let there = dir.ancestors().find(|above| above.is_dir());
-    if let Err(error) = tailwater_shards::probe_staging(there.unwrap_or(Path::new(".")), bytes) {
+    let existing = dir.ancestors().find(|above| above.is_dir());
+    if let Err(error) = tailwater_shards::probe_staging(existing.unwrap_or(Path::new(".")), bytes) {
         let dir = dir.display();
         match config
             .staging_dir

@@ -30,7 +30,7 @@ pub(crate) struct Recovery {
     /// The recovery summary for the startup banner.
     pub(crate) summary: String,
     /// The recovered state of each shard, in shard order.
-    pub(crate) seeds: Vec<ShardBootState>,
+    pub(crate) shard_states: Vec<ShardBootState>,
 }
 
 /// A shard's storage and the broker on top of it.
@@ -40,19 +40,19 @@ pub(crate) struct Booted {
 }
 
 /// Recovers the data directory. Runs on shard 0, before anything else.
-pub(crate) async fn recover(program: &ServerContext) -> Result<Recovery, StartError> {
-    let settings = program.settings.clone();
+pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartError> {
+    let settings = context.settings.clone();
     let mut state: Option<MetadataState> = None;
     let known_topics = |replay: &MetadataReplay| {
         let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
             .map_err(|error| error.to_string())?;
         Ok(recovery_topics(state.insert(replayed)))
     };
-    let config = storage_config(&program.config, &program.settings);
+    let config = storage_config(&context.config, &context.settings);
     let recovered = recover_storage(
         &config,
-        program.config.node_id,
-        program.shards,
+        context.config.node_id,
+        context.shards,
         known_topics,
     )
     .await
@@ -68,15 +68,15 @@ pub(crate) async fn recover(program: &ServerContext) -> Result<Recovery, StartEr
         cluster_id: recovered.cluster_id,
         metadata,
     };
-    let seeds = recovered.shard_states.into_iter();
-    let seeds = seeds.map(|storage| ShardBootState {
+    let shard_states = recovered.shard_states.into_iter();
+    let shard_states = shard_states.map(|storage| ShardBootState {
         storage,
         broker: broker.clone(),
     });
     Ok(Recovery {
         cluster_id: recovered.cluster_id,
         summary,
-        seeds: seeds.collect(),
+        shard_states: shard_states.collect(),
     })
 }
 
@@ -120,8 +120,8 @@ fn describe_recovery(report: &RecoveryReport) -> String {
         1 => summary += "; 1 torn tail truncated",
         count => summary += &format!("; {count} torn tails truncated"),
     }
-    for damage in &report.corruption {
-        summary += &format!("; {damage}");
+    for corruption in &report.corruption {
+        summary += &format!("; {corruption}");
     }
     for partition in &report.offline_partitions {
         summary += &format!("; {partition} is offline");
@@ -140,21 +140,21 @@ fn describe_recovery(report: &RecoveryReport) -> String {
 
 /// Starts a shard's storage and the broker on top.
 pub(crate) async fn start(
-    program: &ServerContext,
+    context: &ServerContext,
     mesh: BrokerMesh,
-    seed: ShardBootState,
+    state: ShardBootState,
 ) -> Result<Booted, StartError> {
-    let config = storage_config(&program.config, &program.settings);
-    let storage = Storage::start(seed.storage, &config)
+    let config = storage_config(&context.config, &context.settings);
+    let storage = Storage::start(state.storage, &config)
         .await
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    let shard_addrs = program.shard_addrs.get().map_or(&[][..], |addrs| addrs);
+    let shard_addrs = context.shard_addrs.get().map_or(&[][..], |addrs| addrs);
     let config = BrokerConfig {
-        nodes: program.config.broker_nodes(shard_addrs),
-        data_dir: program.config.data_dir.display().to_string(),
+        nodes: context.config.broker_nodes(shard_addrs),
+        data_dir: context.config.data_dir.display().to_string(),
     };
-    let broker = Broker::start(seed.broker, storage.clone(), mesh, &config)
+    let broker = Broker::start(state.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    broker.set_coordinator_memory_limit(program.config.memory_plan().coordinators_bytes);
+    broker.set_coordinator_memory_limit(context.config.memory_plan().coordinators_bytes);
     Ok(Booted { broker, storage })
 }

@@ -3,9 +3,9 @@
 //! | resource | source | held until |
 //! |---|---|---|
 //! | frame bytes | [`RequestMemory`] | the response is encoded, or a coordinator has taken the request over |
-//! | a permit, if the request is large and its client lags | [`LargeReplies`](crate::request::large_responses::LargeReplies) | the response is encoded |
+//! | a permit, if the request is large and its client lags | [`LargeResponses`](crate::request::large_responses::LargeReplies) | the response is encoded |
 //! | working memory, if the request is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
-//! | the permit to build a large response | [`LargeReplies`](crate::request::large_responses::LargeReplies) | memory for the response is reserved |
+//! | the permit to build a large response | [`LargeResponses`](crate::request::large_responses::LargeReplies) | memory for the response is reserved |
 //! | response bytes | [`ResponseMemory`](tailwater_broker::fetch::ResponseMemory) | they are written to the socket |
 //!
 //! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A
@@ -27,8 +27,8 @@ pub(crate) struct Admission {
     frame: Option<Charge>,
     lagging_permit: Option<Permit>,
     working: Option<Charge>,
-    turn: Option<Permit>,
-    answer: Option<ResponseReservation>,
+    build_permit: Option<Permit>,
+    response: Option<ResponseReservation>,
 }
 
 impl Admission {
@@ -77,23 +77,23 @@ impl Admission {
     }
 
     /// Records the permit to build a large response.
-    pub(crate) fn take_turn(&mut self, turn: Permit) {
+    pub(crate) fn take_build_permit(&mut self, build_permit: Permit) {
         assert!(
-            self.turn.is_none() && self.answer.is_none(),
+            self.build_permit.is_none() && self.response.is_none(),
             "resources must be acquired in order"
         );
-        self.turn = Some(turn);
+        self.build_permit = Some(build_permit);
     }
 
     /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
-    pub(crate) fn responded(&mut self, answer: Option<ResponseReservation>) {
-        (self.frame, self.lagging_permit, self.turn) = (None, None, None);
-        self.answer = answer;
+    pub(crate) fn responded(&mut self, response: Option<ResponseReservation>) {
+        (self.frame, self.lagging_permit, self.build_permit) = (None, None, None);
+        self.response = response;
     }
 
     /// Returns the response's memory reservation.
-    pub(crate) fn answer(&mut self) -> Option<&mut ResponseReservation> {
-        self.answer.as_mut()
+    pub(crate) fn response(&mut self) -> Option<&mut ResponseReservation> {
+        self.response.as_mut()
     }
 }
 
@@ -112,17 +112,17 @@ mod tests {
         Simulation::new(1).run(async {
             const ALL: u64 = 8 << 20;
             let (requests, replies) = (RequestMemory::new(ALL), ResponseMemory::new(ALL));
-            let line = Semaphore::new(1);
+            let permits = Semaphore::new(1);
             let taken = || {
                 (
                     ALL - requests.available(),
-                    1 - line.available(),
+                    1 - permits.available(),
                     replies.held(),
                 )
             };
             for has_response in [false, true] {
                 let mut admission = Admission::new(requests.charge(100, &Rc::default()).await);
-                admission.take_turn(line.acquire(1).await);
+                admission.take_build_permit(permits.acquire(1).await);
                 assert_eq!(taken(), (100, 1, 0));
                 if has_response {
                     admission.responded(Some(replies.reserve(5000, false).await));

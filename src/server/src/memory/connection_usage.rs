@@ -24,8 +24,8 @@ struct Mark {
     seen: Instant,
     bytes: usize,
     /// The scheduling delay before the current poll, and the bytes transferred in this poll.
-    line: Duration,
-    line_bytes: usize,
+    delay: Duration,
+    poll_bytes: usize,
 }
 
 impl Mark {
@@ -34,8 +34,8 @@ impl Mark {
             since: at,
             seen: at,
             bytes: 0,
-            line: Duration::ZERO,
-            line_bytes: 0,
+            delay: Duration::ZERO,
+            poll_bytes: 0,
         }
     }
 }
@@ -53,12 +53,12 @@ impl IoProgress {
     }
 
     /// Records the start of a poll that was preceded by the given scheduling delay.
-    pub(crate) fn look(&self, line: Duration) {
+    pub(crate) fn begin_poll(&self, delay: Duration) {
         if let Some(mark) = self.0.get() {
-            let line_bytes = 0;
+            let poll_bytes = 0;
             self.0.set(Some(Mark {
-                line,
-                line_bytes,
+                delay,
+                poll_bytes,
                 ..mark
             }));
         }
@@ -68,11 +68,11 @@ impl IoProgress {
     pub(crate) fn passed(&self, bytes: usize) {
         let Some(mut mark) = self.0.get() else { return };
         mark.bytes = mark.bytes.saturating_add(bytes);
-        mark.line_bytes = mark.line_bytes.saturating_add(bytes);
+        mark.poll_bytes = mark.poll_bytes.saturating_add(bytes);
         if mark.bytes >= SLOW_PROGRESS_BYTES {
             mark = Mark::new(now());
-        } else if mark.line_bytes >= QUEUED_PROGRESS_BYTES {
-            mark.since = mark.since + std::mem::take(&mut mark.line);
+        } else if mark.poll_bytes >= QUEUED_PROGRESS_BYTES {
+            mark.since = mark.since + std::mem::take(&mut mark.delay);
         }
         self.0.set(Some(mark));
     }
@@ -116,7 +116,7 @@ pub(crate) struct ConnectionUsage {
 }
 
 impl ConnectionUsage {
-    pub(crate) fn takes(&self, pool: Pool, bytes: u64) {
+    pub(crate) fn add(&self, pool: Pool, bytes: u64) {
         let held = &self.held[pool as usize];
         held.set(held.get() + bytes);
     }
@@ -139,8 +139,8 @@ impl ConnectionUsage {
 
     /// Returns the longer stall of the two directions; see [`IoProgress::stalled_for`].
     pub(crate) fn stalled_for(&self, at: Instant) -> Duration {
-        let still = [&self.reading, &self.writing].map(|waits| waits.stalled_for(at));
-        still.into_iter().flatten().max().unwrap_or_default()
+        let stalls = [&self.reading, &self.writing].map(|waits| waits.stalled_for(at));
+        stalls.into_iter().flatten().max().unwrap_or_default()
     }
 
     /// Returns whether the peer could have been stalled for the duration `least`. If so, the socket must be polled to
@@ -151,11 +151,11 @@ impl ConnectionUsage {
     }
 
     /// Records the start of a poll of the socket.
-    pub(crate) fn look(&self) {
+    pub(crate) fn begin_poll(&self) {
         if self.reading.0.get().is_some() || self.writing.0.get().is_some() {
-            let line = scheduling_delay();
-            self.reading.look(line);
-            self.writing.look(line);
+            let delay = scheduling_delay();
+            self.reading.begin_poll(delay);
+            self.writing.begin_poll(delay);
         }
     }
 }

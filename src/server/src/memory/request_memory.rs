@@ -124,13 +124,13 @@ impl RequestMemory {
 
     /// Returns whether `bytes` may be read ahead. That is allowed only while half of the pool for large frames is free
     /// and nothing is waiting for that pool.
-    pub(crate) fn has_room_ahead(&self, bytes: usize) -> bool {
+    pub(crate) fn can_read_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
         let least = (self.budget.total(large) / 2).max(bytes as u64);
         self.budget.free(large) >= least && self.budget.waiters(large) == 0
     }
 
-    /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::has_room_ahead`] returned `true`. Never
+    /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::can_read_ahead`] returned `true`. Never
     /// waits, because holders of such memory could otherwise deadlock.
     pub(crate) fn try_charge_ahead(
         &self,
@@ -185,7 +185,7 @@ pub(crate) struct Charge {
 
 impl Charge {
     fn new(pool: Pool, permit: Permit, usage: &Rc<ConnectionUsage>) -> Self {
-        usage.takes(pool, permit.count());
+        usage.add(pool, permit.count());
         Self {
             pool,
             permit,

@@ -67,7 +67,7 @@ pub(crate) struct ConnectionRateLimits {
 #[derive(Default)]
 struct AddressState {
     open: Arc<AtomicUsize>,
-    came: Bucket,
+    rate_bucket: Bucket,
 }
 
 /// Connection counts and limits. Other shards only decrement the counts, by dropping permits.
@@ -76,7 +76,7 @@ pub(crate) struct ConnectionQuotas {
     per_address_max: usize,
     shards: Vec<Arc<AtomicUsize>>,
     addresses: BTreeMap<IpAddr, AddressState>,
-    came: Bucket,
+    rate_bucket: Bucket,
 }
 
 impl ConnectionQuotas {
@@ -86,7 +86,7 @@ impl ConnectionQuotas {
             per_address_max: limits.connections_per_ip_max,
             shards: (0..shards).map(|_| Arc::default()).collect(),
             addresses: BTreeMap::new(),
-            came: Bucket::default(),
+            rate_bucket: Bucket::default(),
         }
     }
 
@@ -94,26 +94,29 @@ impl ConnectionQuotas {
     ///
     /// # Errors
     /// The address exceeds its rate quota; the connection must be closed.
-    pub(crate) fn pace(
+    pub(crate) fn limit_rate(
         &mut self,
         address: IpAddr,
-        pace: &ConnectionRateLimits,
+        rate_limits: &ConnectionRateLimits,
     ) -> Result<Duration, ConnectionRejected> {
         let at = now().as_nanos();
-        if let Some(rate) = pace.of_address {
+        if let Some(rate) = rate_limits.of_address {
             self.forget_stale();
-            let came = &self.addresses.entry(address).or_default().came;
-            if came.wait(pace.window, at) > Duration::ZERO {
+            let rate_bucket = &self.addresses.entry(address).or_default().rate_bucket;
+            if rate_bucket.wait(rate_limits.window, at) > Duration::ZERO {
                 return Err(ConnectionRejected::AddressTooFast(rate));
             }
-            came.take(1.0, rate, pace.window, at);
+            rate_bucket.take(1.0, rate, rate_limits.window, at);
         }
-        if pace.all == i32::MAX.unsigned_abs() {
+        if rate_limits.all == i32::MAX.unsigned_abs() {
             return Ok(Duration::ZERO);
         }
-        Ok(self
-            .came
-            .take(1.0, f64::from(pace.all.max(1)), pace.window, at))
+        Ok(self.rate_bucket.take(
+            1.0,
+            f64::from(rate_limits.all.max(1)),
+            rate_limits.window,
+            at,
+        ))
     }
 
     /// Admits a connection to the shard with the fewest connections, the first one on a tie.

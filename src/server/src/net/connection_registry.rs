@@ -14,7 +14,7 @@ use crate::net::connection::{ConnectionCommand, ConnectionControl};
 
 /// The shard's open connections.
 #[derive(Default)]
-pub(crate) struct Registry {
+pub(crate) struct ConnectionRegistry {
     next_id: Cell<u64>,
     open: RefCell<BTreeMap<u64, Rc<ConnectionControl>>>,
     draining: Cell<bool>,
@@ -23,7 +23,7 @@ pub(crate) struct Registry {
 
 /// A connection's registry entry, removed on drop.
 pub(crate) struct Registered {
-    registry: Rc<Registry>,
+    registry: Rc<ConnectionRegistry>,
     id: u64,
     control: Rc<ConnectionControl>,
 }
@@ -44,7 +44,7 @@ impl Drop for Registered {
     }
 }
 
-impl Registry {
+impl ConnectionRegistry {
     /// Registers a connection. During a drain it receives the drain command immediately.
     pub(crate) fn register(self: &Rc<Self>, peer: Option<SocketAddr>) -> Registered {
         let id = self.next_id.replace(self.next_id.get() + 1);
@@ -66,8 +66,8 @@ impl Registry {
     }
 
     /// Calls a function on every open connection. It may send commands, but must not register or remove connections.
-    pub(crate) fn each(&self, look: impl FnMut(&Rc<ConnectionControl>)) {
-        self.open.borrow().values().for_each(look);
+    pub(crate) fn each(&self, visit: impl FnMut(&Rc<ConnectionControl>)) {
+        self.open.borrow().values().for_each(visit);
     }
 
     /// Closes connections that have been idle for `idle_max`. Sweeps every quarter of that time, within fixed limits.
@@ -128,7 +128,10 @@ mod tests {
     use super::*;
 
     /// Simulates a connection that closes on the command `ends_at` or a more severe one.
-    fn connection(registry: &Rc<Registry>, ends_at: ConnectionCommand) -> Rc<ConnectionControl> {
+    fn connection(
+        registry: &Rc<ConnectionRegistry>,
+        ends_at: ConnectionCommand,
+    ) -> Rc<ConnectionControl> {
         let registered = registry.register(None);
         let control = registered.control();
         spawn("connection", async move {
@@ -150,7 +153,7 @@ mod tests {
     #[test]
     fn idle_connections_are_closed_and_busy_ones_are_not() {
         Simulation::new(1).run(async {
-            let registry = Rc::<Registry>::default();
+            let registry = Rc::<ConnectionRegistry>::default();
             let idle_max = Duration::from_secs(600);
             let _sweeps = spawn("sweep", Rc::clone(&registry).close_idle(idle_max));
             let _idle = connection(&registry, ConnectionCommand::Close);
@@ -170,20 +173,20 @@ mod tests {
     #[test]
     fn drain_ends_with_last_connection_or_timeout() {
         Simulation::new(2).run(async {
-            let registry = Rc::<Registry>::default();
+            let registry = Rc::<ConnectionRegistry>::default();
             let within = Duration::from_millis(300);
-            let begun = now();
+            let start = now();
             let _obedient = connection(&registry, ConnectionCommand::Drain);
             registry.drain(within).await;
             assert_eq!(registry.len(), 0);
-            assert!(begun.elapsed() < within);
+            assert!(start.elapsed() < within);
 
-            let registry = Rc::<Registry>::default();
-            let begun = now();
+            let registry = Rc::<ConnectionRegistry>::default();
+            let start = now();
             let _stubborn = connection(&registry, ConnectionCommand::Close);
             registry.drain(within).await;
             assert_eq!(registry.len(), 0);
-            let took = begun.elapsed();
+            let took = start.elapsed();
             assert!(took >= within && took < within * 2, "{took:?}");
             // A connection that registers during a drain is drained immediately.
             assert_eq!(

@@ -55,8 +55,8 @@ mod tests {
         const FLOOD: u32 = 64;
         let addr = SocketAddr::from(([10, 0, 0, 1], 9092));
         let mut simulation = Simulation::new(1);
-        let turns = Rc::new(Cell::new(0));
-        let counts = Rc::clone(&turns);
+        let polls = Rc::new(Cell::new(0));
+        let counts = Rc::clone(&polls);
         simulation.boot(1, move |_| {
             let (counts, taken) = (Rc::clone(&counts), Rc::new(Cell::new(0)));
             async move {
@@ -88,7 +88,7 @@ mod tests {
             sleep(Duration::from_secs(10)).await;
         });
         simulation.run_until_done(&flood);
-        assert!(turns.get() >= 20, "{} turns", turns.get());
+        assert!(polls.get() >= 20, "{} polls", polls.get());
     }
 
     #[test]

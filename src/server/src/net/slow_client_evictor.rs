@@ -26,11 +26,11 @@ use crate::constants::{
 use crate::memory::connection_usage::ConnectionUsage;
 use crate::memory::request_memory::{Pool, RequestMemory};
 use crate::net::connection::{ConnectionCommand, ConnectionControl};
-use crate::net::connection_registry::Registry;
+use crate::net::connection_registry::ConnectionRegistry;
 
 /// Evicts a shard's stalled connections under memory pressure.
 pub(crate) struct SlowClientEvictor {
-    pub(crate) registry: Rc<Registry>,
+    pub(crate) registry: Rc<ConnectionRegistry>,
     pub(crate) requests: RequestMemory,
     pub(crate) replies: ResponseMemory,
 }
@@ -59,9 +59,9 @@ impl Memory {
         match self {
             Self::Frames(pool) => (usage.held(pool), usage.stalled_for(at)),
             Self::Replies { lags } => {
-                let still = usage.writing.stalled_for(at);
+                let stalled = usage.writing.stalled_for(at);
                 let held = usage.replies.get()[usize::from(lags)];
-                (held, still.unwrap_or_default())
+                (held, stalled.unwrap_or_default())
             }
         }
     }
@@ -81,14 +81,14 @@ impl SlowClientEvictor {
             let requests = pin!(self.requests.is_waited_for());
             let replies = pin!(self.replies.is_waited_for());
             select(requests, replies).await;
-            while self.relieve().await {
+            while self.evict_once().await {
                 sleep(STALL_CHECK_INTERVAL).await;
             }
         }
     }
 
     /// Reclaims memory from stalled connections. Returns whether there were waiters.
-    async fn relieve(&self) -> bool {
+    async fn evict_once(&self) -> bool {
         let mut any = false;
         for memory in Memory::ALL {
             let (waiters, _) = self.waiters(memory);
@@ -101,8 +101,8 @@ impl SlowClientEvictor {
             }
             repoll_stalled(&self.registry, stall_timeout(waiters)).await;
             // Copying may have freed enough, so count the waiters again.
-            let (waiters, wanted) = self.waiters(memory);
-            self.evict(memory, stall_timeout(waiters), wanted);
+            let (waiters, needed_bytes) = self.waiters(memory);
+            self.evict(memory, stall_timeout(waiters), needed_bytes);
         }
         any
     }
@@ -126,20 +126,20 @@ impl SlowClientEvictor {
         });
     }
 
-    /// Closes stalled connections, longest stall first, until `wanted` bytes are freed.
-    fn evict(&self, memory: Memory, stall_timeout: Duration, wanted: u64) {
+    /// Closes stalled connections, longest stall first, until `needed_bytes` bytes are freed.
+    fn evict(&self, memory: Memory, stall_timeout: Duration, needed_bytes: u64) {
         let at = now();
-        let mut still: Vec<(Duration, u64, Rc<ConnectionControl>)> = Vec::new();
+        let mut stalled: Vec<(Duration, u64, Rc<ConnectionControl>)> = Vec::new();
         self.registry.each(|control| {
             let (held, stalled_for) = memory.held(&control.usage, at);
             if held > 0 && stalled_for >= stall_timeout {
-                still.push((stalled_for, held, Rc::clone(control)));
+                stalled.push((stalled_for, held, Rc::clone(control)));
             }
         });
-        still.sort_by_key(|(stalled_for, ..)| std::cmp::Reverse(*stalled_for));
+        stalled.sort_by_key(|(stalled_for, ..)| std::cmp::Reverse(*stalled_for));
         let mut freed = 0;
-        for (stalled_for, held, control) in still {
-            if freed >= wanted {
+        for (stalled_for, held, control) in stalled {
+            if freed >= needed_bytes {
                 break;
             }
             freed += held;
@@ -150,13 +150,13 @@ impl SlowClientEvictor {
 
 /// Returns the stall timeout for the given number of waiters.
 fn stall_timeout(waiters: usize) -> Duration {
-    let share = STALL_TIMEOUT_MAX * STALL_TIMEOUT_WAITERS
+    let scaled = STALL_TIMEOUT_MAX * STALL_TIMEOUT_WAITERS
         / u32::try_from(waiters.max(1)).unwrap_or(u32::MAX);
-    share.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX)
+    scaled.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX)
 }
 
 /// Closes connections with a stalled frame or an expired authentication deadline. Never returns.
-pub(crate) async fn close_unfinished(registry: Rc<Registry>) {
+pub(crate) async fn close_unfinished(registry: Rc<ConnectionRegistry>) {
     loop {
         sleep(FRAME_STALL_CHECK_INTERVAL).await;
         repoll_stalled(&registry, FRAME_STALL_MAX).await;
@@ -164,15 +164,15 @@ pub(crate) async fn close_unfinished(registry: Rc<Registry>) {
         sleep(STALL_CHECK_INTERVAL).await;
         let at = now();
         registry.each(|control| {
-            let still = control.usage.reading.stalled_for(at);
+            let stalled = control.usage.reading.stalled_for(at);
             if control.auth_deadline.get().is_some_and(|due| due <= at) {
                 close(control, Counter::ClosedAuthenticationTimeout, AUTH_TIMEOUT);
             }
-            if still.is_some_and(|still| still >= FRAME_STALL_MAX) {
+            if stalled.is_some_and(|stalled| stalled >= FRAME_STALL_MAX) {
                 close(
                     control,
                     Counter::ClosedSlowSender,
-                    still.unwrap_or_default(),
+                    stalled.unwrap_or_default(),
                 );
             }
         });
@@ -180,7 +180,7 @@ pub(crate) async fn close_unfinished(registry: Rc<Registry>) {
 }
 
 /// Wakes the connections that may have been stalled for `least`, so that they poll their sockets.
-async fn repoll_stalled(registry: &Registry, least: Duration) {
+async fn repoll_stalled(registry: &ConnectionRegistry, least: Duration) {
     let at = now();
     registry.each(|control| {
         if control.usage.may_be_stalled(at, least) {
@@ -213,7 +213,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn pressure(
-        registry: &Rc<Registry>,
+        registry: &Rc<ConnectionRegistry>,
         requests: &RequestMemory,
         replies: &ResponseMemory,
     ) -> SlowClientEvictor {
@@ -233,9 +233,9 @@ mod tests {
     }
 
     /// Simulates a connection that polls its socket whenever it is woken, and stays blocked.
-    fn looks(control: &Rc<ConnectionControl>) {
+    fn spawn_polling(control: &Rc<ConnectionControl>) {
         let (control, ever) = (Rc::clone(control), Instant::from_nanos(0));
-        let look = std::future::poll_fn(move |cx| {
+        let polling = std::future::poll_fn(move |cx| {
             control.register(cx);
             let waits = [&control.usage.reading, &control.usage.writing];
             let waits = waits
@@ -244,13 +244,13 @@ mod tests {
             waits.for_each(|waits| waits.begin());
             std::task::Poll::<()>::Pending
         });
-        spawn("connection", look).detach();
+        spawn("connection", polling).detach();
     }
 
     #[test]
     fn closes_only_stalled_connections_holding_contended_memory() {
         Simulation::new(1).run(async {
-            let registry = Rc::<Registry>::default();
+            let registry = Rc::<ConnectionRegistry>::default();
             let memory = RequestMemory::new(16 * MIB as u64);
             let replies = ResponseMemory::new(0);
             spawn("watch", pressure(&registry, &memory, &replies).watch()).detach();
@@ -258,7 +258,7 @@ mod tests {
             let [stuck, unread, progressing, served] = &registered.each_ref().map(|r| r.control());
             let mut held = Vec::new();
             for control in [stuck, unread, progressing, served] {
-                looks(control);
+                spawn_polling(control);
                 held.push(memory.charge(3 * MIB, &control.usage).await);
             }
             stuck.usage.reading.begin();
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn memory_pressure_compacts_responses_and_closes_stalled_readers() {
         Simulation::new(5).run(async {
-            let registry = Rc::<Registry>::default();
+            let registry = Rc::<ConnectionRegistry>::default();
             let replies = ResponseMemory::new(8 * MIB as u64);
             let requests = RequestMemory::new(16 * MIB as u64);
             spawn("watch", pressure(&registry, &requests, &replies).watch()).detach();
@@ -301,13 +301,13 @@ mod tests {
             let [stuck, reads, sends] = &registered.each_ref().map(|r| r.control());
             let mut held = Vec::new();
             for control in [stuck, reads] {
-                looks(control);
+                spawn_polling(control);
                 control.usage.writing.begin();
                 control.usage.replies.set([2 * MIB as u64, 0]);
                 held.push(replies.reserve(2 * MIB as u64, false).await);
             }
             // This connection holds none of the contended memory.
-            looks(sends);
+            spawn_polling(sends);
             sends.usage.reading.begin();
             sleep(STALL_TIMEOUT_MAX * 3).await;
             let copies = || [stuck, reads, sends].map(|control| control.usage.copies.get());
@@ -337,7 +337,7 @@ mod tests {
     #[test]
     fn scheduling_delay_does_not_count_as_stall() {
         Simulation::new(3).run(async {
-            let registry = Rc::<Registry>::default();
+            let registry = Rc::<ConnectionRegistry>::default();
             spawn("unfinished", close_unfinished(Rc::clone(&registry))).detach();
             let registered = registry.register(None);
             let control = registered.control();
@@ -351,16 +351,16 @@ mod tests {
             control
                 .usage
                 .reading
-                .look(FRAME_STALL_MAX * 2 - FRAME_STALL_CHECK_INTERVAL);
+                .begin_poll(FRAME_STALL_MAX * 2 - FRAME_STALL_CHECK_INTERVAL);
             reading.passed(QUEUED_PROGRESS_BYTES);
             reading.begin();
             let ever = Instant::from_nanos(0);
             assert_eq!(reading.stalled_for(ever), Some(FRAME_STALL_CHECK_INTERVAL));
             // Repeat with a single byte, and with the connection polling whenever it is woken.
             sleep(FRAME_STALL_MAX).await;
-            control.usage.reading.look(FRAME_STALL_MAX);
+            control.usage.reading.begin_poll(FRAME_STALL_MAX);
             reading.passed(1);
-            looks(&control);
+            spawn_polling(&control);
             sleep(FRAME_STALL_CHECK_INTERVAL * 2).await;
             assert_eq!(control.order(), ConnectionCommand::Close);
         });
@@ -369,11 +369,13 @@ mod tests {
     #[test]
     fn stalled_partial_frame_closes_connection() {
         Simulation::new(2).run(async {
-            let registry = Rc::<Registry>::default();
+            let registry = Rc::<ConnectionRegistry>::default();
             spawn("unfinished", close_unfinished(Rc::clone(&registry))).detach();
             let registered: [_; 3] = std::array::from_fn(|_| registry.register(None));
             let [stuck, progressing, between] = &registered.each_ref().map(|r| r.control());
-            [stuck, progressing, between].into_iter().for_each(looks);
+            [stuck, progressing, between]
+                .into_iter()
+                .for_each(spawn_polling);
             stuck.usage.reading.begin();
             progressing.usage.reading.begin();
             sleep(FRAME_STALL_MAX - FRAME_STALL_CHECK_INTERVAL).await;

@@ -54,7 +54,7 @@ pub(crate) enum HandshakeError {
     #[error("the client disconnected during the TLS handshake")]
     Disconnected,
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     #[error("the TLS handshake exceeded {HANDSHAKE_BYTES_MAX} bytes")]
     TooLong,
     #[error("the TLS handshake timed out after {AUTH_TIMEOUT:?}")]
@@ -67,7 +67,7 @@ pub(crate) enum HandshakeError {
 /// large encrypted write buffered.
 #[derive(Debug)]
 pub(crate) struct TlsShared {
-    turns: Semaphore,
+    handshake_permits: Semaphore,
     /// Buffers for receiving records and for combining short pieces, borrowed for one poll at a time.
     scratch: RefCell<Vec<u8>>,
     gathered: RefCell<Vec<u8>>,
@@ -77,7 +77,7 @@ pub(crate) struct TlsShared {
 impl Default for TlsShared {
     fn default() -> Self {
         Self {
-            turns: Semaphore::new(HANDSHAKES_MAX),
+            handshake_permits: Semaphore::new(HANDSHAKES_MAX),
             scratch: RefCell::default(),
             gathered: RefCell::default(),
             large_steps: Cell::new(0),
@@ -106,7 +106,7 @@ struct Inner {
 /// The rustls connection and any incomplete record.
 struct Records {
     connection: UnbufferedServerConnection,
-    begun: Vec<u8>,
+    partial: Vec<u8>,
     /// TLS protocol messages that must be sent next.
     control: Vec<u8>,
     has_ended: bool,
@@ -129,7 +129,7 @@ impl Records {
     fn new(config: Arc<rustls::ServerConfig>) -> Result<Self, rustls::Error> {
         Ok(Self {
             connection: UnbufferedServerConnection::new(config)?,
-            begun: Vec::new(),
+            partial: Vec::new(),
             control: Vec::new(),
             has_ended: false,
         })
@@ -148,7 +148,7 @@ impl Records {
             let UnbufferedStatus {
                 mut discard, state, ..
             } = self.connection.process_tls_records(rest);
-            let came = match state {
+            let received = match state {
                 Err(error) => Some(Err(error)),
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     let mut failed = None;
@@ -165,9 +165,9 @@ impl Records {
                 }
                 Ok(ConnectionState::EncodeTlsData(mut data)) => {
                     let before = self.control.len();
-                    let mut room = 512;
+                    let mut capacity = 512;
                     loop {
-                        self.control.resize(before + room, 0);
+                        self.control.resize(before + capacity, 0);
                         let (_, into) = self.control.split_at_mut(before);
                         match data.encode(into) {
                             Ok(bytes) => {
@@ -176,7 +176,7 @@ impl Records {
                             }
                             Err(EncodeError::InsufficientSize(InsufficientSizeError {
                                 required_size,
-                            })) => room = required_size,
+                            })) => capacity = required_size,
                             Err(EncodeError::AlreadyEncoded) => {
                                 unreachable!("it is encoded once")
                             }
@@ -201,26 +201,30 @@ impl Records {
                 }
             };
             used += discard;
-            if let Some(came) = came {
-                return (used, came);
+            if let Some(received) = received {
+                return (used, received);
             }
         }
     }
 
     /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete record.
-    fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<TlsProgress, rustls::Error> {
-        if self.begun.is_empty() {
-            let (used, outcome) = self.take(came, text);
-            let (_, rest) = came.split_at(used);
-            self.begun.extend_from_slice(rest);
+    fn receive(
+        &mut self,
+        received: &mut [u8],
+        text: &mut Vec<u8>,
+    ) -> Result<TlsProgress, rustls::Error> {
+        if self.partial.is_empty() {
+            let (used, outcome) = self.take(received, text);
+            let (_, rest) = received.split_at(used);
+            self.partial.extend_from_slice(rest);
             return outcome;
         }
-        let mut begun = std::mem::take(&mut self.begun);
-        begun.extend_from_slice(came);
-        let (used, outcome) = self.take(&mut begun, text);
-        begun.drain(..used);
-        if !begun.is_empty() {
-            self.begun = begun;
+        let mut partial = std::mem::take(&mut self.partial);
+        partial.extend_from_slice(received);
+        let (used, outcome) = self.take(&mut partial, text);
+        partial.drain(..used);
+        if !partial.is_empty() {
+            self.partial = partial;
         }
         outcome
     }
@@ -235,22 +239,22 @@ impl Records {
     ) -> io::Result<(usize, Vec<u8>)> {
         let total: usize = pieces.iter().map(|piece| piece.len()).sum();
         let total = total.min(step);
-        let mut begun = std::mem::take(&mut self.begun);
+        let mut partial = std::mem::take(&mut self.partial);
         // Pending TLS protocol messages go first.
-        let (used, ready) = self.take(&mut begun, text);
-        begun.drain(..used);
+        let (used, ready) = self.take(&mut partial, text);
+        partial.drain(..used);
         let mut out = std::mem::take(&mut self.control);
         let mut sealed = out.len();
         let records = total.div_ceil(PIECE_BYTES_MIN) + 1;
         out.resize(sealed + total + records * RECORD_OVERHEAD, 0);
         ready.map_err(|error| broken(&error))?;
-        let status = self.connection.process_tls_records(&mut begun);
+        let status = self.connection.process_tls_records(&mut partial);
         let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state else {
             return Err(io::ErrorKind::ConnectionAborted.into());
         };
         let mut seal = |text: &[u8]| {
-            let (_, room) = out.split_at_mut(sealed);
-            let written = traffic.encrypt(text, room);
+            let (_, capacity) = out.split_at_mut(sealed);
+            let written = traffic.encrypt(text, capacity);
             sealed += written.map_err(|error| io::Error::other(error.to_string()))?;
             io::Result::Ok(())
         };
@@ -283,7 +287,7 @@ impl Records {
             seal(gathered)?;
         }
         out.truncate(sealed);
-        self.begun = begun;
+        self.partial = partial;
         Ok((total, out))
     }
 }
@@ -303,8 +307,12 @@ impl TlsRecords {
     ///
     /// # Errors
     /// A TLS error, which ends the connection.
-    pub fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<Vec<u8>, rustls::Error> {
-        self.0.came(came, text)?;
+    pub fn receive(
+        &mut self,
+        received: &mut [u8],
+        text: &mut Vec<u8>,
+    ) -> Result<Vec<u8>, rustls::Error> {
+        self.0.receive(received, text)?;
         Ok(std::mem::take(&mut self.0.control))
     }
 }
@@ -316,36 +324,36 @@ impl Tls {
         config: Arc<rustls::ServerConfig>,
         shared: Rc<TlsShared>,
     ) -> Result<Self, HandshakeError> {
-        let rejected = |error: rustls::Error| HandshakeError::Refused(error.to_string());
+        let rejected = |error: rustls::Error| HandshakeError::Rejected(error.to_string());
         let mut records = Records::new(config).map_err(rejected)?;
         let mut text = Vec::new();
-        let mut received = 0;
+        let mut handshake_bytes = 0;
         loop {
-            let mut came = vec![0; 4096];
+            let mut received = vec![0; 4096];
             let count = stream
-                .read(&mut came)
+                .read(&mut received)
                 .await
                 .map_err(|_| HandshakeError::Disconnected)?;
-            came.truncate(count);
+            received.truncate(count);
             if count == 0 {
                 return Err(HandshakeError::Disconnected);
             }
-            if received == 0
-                && came
+            if handshake_bytes == 0
+                && received
                     .first()
                     .is_some_and(|first| !FIRST_BYTES.contains(first))
             {
                 return Err(HandshakeError::NotTls);
             }
-            received += count;
-            if received > HANDSHAKE_BYTES_MAX {
+            handshake_bytes += count;
+            if handshake_bytes > HANDSHAKE_BYTES_MAX {
                 return Err(HandshakeError::TooLong);
             }
             let outcome;
             (records, text, outcome) = {
-                let _turn = shared.turns.acquire(1).await;
+                let _permit = shared.handshake_permits.acquire(1).await;
                 spawn_blocking(move || {
-                    let outcome = records.came(&mut came, &mut text);
+                    let outcome = records.receive(&mut received, &mut text);
                     if outcome.is_err() {
                         // Queue the alert that reports the error to the client.
                         let _sent = records.take(&mut [], &mut text);
@@ -414,9 +422,9 @@ impl Tls {
                 Poll::Ready(Ok(count)) => count,
                 other => return other,
             };
-            let (came, _) = scratch.split_at_mut(count);
+            let (received, _) = scratch.split_at_mut(count);
             let mut text = Vec::new();
-            let outcome = inner.records.came(came, &mut text);
+            let outcome = inner.records.receive(received, &mut text);
             inner.plain = Bytes::from(text);
             if let Err(error) = outcome {
                 return Poll::Ready(Err(broken(&error)));

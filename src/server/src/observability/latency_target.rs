@@ -68,13 +68,13 @@ impl BackgroundIoThrottle {
 /// Runs the feedback loop on the current shard until its storage shuts down.
 pub(crate) fn start(target: Duration, storage: Storage) {
     metrics().acknowledgements.set_target(target);
-    spawn("latency target", steer(move || storage.pressure())).detach();
+    spawn("latency target", run(move || storage.pressure())).detach();
 }
 
-async fn steer(pressure: impl Fn() -> WalPressure) {
+async fn run(pressure: impl Fn() -> WalPressure) {
     let acknowledgements = metrics().acknowledgements;
     let mut controller = BackgroundIoThrottle::new();
-    let (mut before, mut looks) = (acknowledgements.total(), 0);
+    let (mut before, mut checks) = (acknowledgements.total(), 0);
     loop {
         let is_freeing = match pressure() {
             WalPressure::Low => false,
@@ -83,9 +83,9 @@ async fn steer(pressure: impl Fn() -> WalPressure) {
         };
         set_background_share(controller.share, is_freeing);
         sleep(CHECK_INTERVAL).await;
-        looks += 1;
-        if looks == CHECKS_PER_DECISION {
-            looks = 0;
+        checks += 1;
+        if checks == CHECKS_PER_DECISION {
+            checks = 0;
             let now = acknowledgements.total();
             let share = controller.decide(AckCounts {
                 all: now.all - before.all,
@@ -169,7 +169,7 @@ mod tests {
             let (read, share) = reported.borrow().clone();
             async move {
                 metrics().acknowledgements.set_target(target);
-                spawn("steer", steer(move || pressure)).detach();
+                spawn("latency target", run(move || pressure)).detach();
                 let block = DmaBuf::zeroed(tailwater_shards::BLOCK_BYTES).freeze();
                 let old = File::open(Path::new("/old"), CREATE).await.unwrap();
                 old.write(IoClass::Wal, 0, &block).await.unwrap();

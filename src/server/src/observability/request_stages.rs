@@ -96,23 +96,23 @@ impl Stages {
 
     /// Returns the time spent in each stage.
     pub fn times(&self) -> StageTimes {
-        let mut way = StageWalker {
+        let mut walker = StageWalker {
             at: self.began_ns,
             times: StageTimes::default(),
         };
-        way.until(Stage::Read, self.read_ns);
-        way.until(Stage::Validate, self.decoded_ns);
-        way.until(Stage::RequestQueue, self.begun_ns);
+        walker.until(Stage::Read, self.read_ns);
+        walker.until(Stage::Validate, self.decoded_ns);
+        walker.until(Stage::RequestQueue, self.begun_ns);
         if self.produce.taken_ns > 0 {
-            way.produce(&self.produce);
+            walker.produce(&self.produce);
             if self.produce.sent_ns > 0 {
-                way.until(Stage::CrossShard, self.done_ns);
+                walker.until(Stage::CrossShard, self.done_ns);
             }
         } else {
-            way.handled(self.cross_shard_ns, self.done_ns);
+            walker.handled(self.cross_shard_ns, self.done_ns);
         }
-        way.until(Stage::ResponseSend, self.replied_ns);
-        way.times
+        walker.until(Stage::ResponseSend, self.replied_ns);
+        walker.times
     }
 }
 

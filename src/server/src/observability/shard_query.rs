@@ -64,7 +64,7 @@ struct Row {
 }
 
 /// For each shard, the sequence number of the last query it served, and the result.
-type Answers<T> = Vec<(u64, Vec<T>)>;
+type Results<T> = Vec<(u64, Vec<T>)>;
 
 /// A handle that lists items from all shards. Clones share state.
 #[derive(Debug, Clone)]
@@ -75,20 +75,20 @@ pub struct ShardQuery<T> {
 #[derive(Debug)]
 struct Inner<T> {
     /// The sequence number of the latest query.
-    asked: AtomicU64,
+    queried: AtomicU64,
     rows: Box<[Row]>,
-    answers: Mutex<Answers<T>>,
+    results: Mutex<Results<T>>,
     responded: Condvar,
 }
 
 impl<T: Clone> ShardQuery<T> {
     pub(crate) fn new(shards: usize) -> Self {
-        let answers = vec![(0, Vec::new()); shards];
+        let results = vec![(0, Vec::new()); shards];
         Self {
             inner: Arc::new(Inner {
-                asked: AtomicU64::new(0),
+                queried: AtomicU64::new(0),
                 rows: (0..shards).map(|_| Row::default()).collect(),
-                answers: Mutex::new(answers),
+                results: Mutex::new(results),
                 responded: Condvar::new(),
             }),
         }
@@ -97,28 +97,28 @@ impl<T: Clone> ShardQuery<T> {
     /// Queries all shards, blocking for at most one second. Must not be called on a shard thread.
     pub fn take(&self) -> Vec<T> {
         let inner = &*self.inner;
-        let number = inner.asked.fetch_add(1, Ordering::SeqCst) + 1;
+        let number = inner.queried.fetch_add(1, Ordering::SeqCst) + 1;
         let wake = |row: &Row| {
             let waker = row.waker.lock().unwrap_or_else(PoisonError::into_inner);
             waker.as_ref().map(Waker::wake_by_ref).is_some()
         };
         // A shard that has never had a connection has no responder task yet.
-        let asked: Vec<bool> = inner.rows.iter().map(wake).collect();
-        let answers = inner.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_missing = |answers: &mut Answers<T>| {
-            let mut all = asked.iter().zip(&**answers);
-            all.any(|(asked, (responded, _))| *asked && *responded < number)
+        let queried: Vec<bool> = inner.rows.iter().map(wake).collect();
+        let results = inner.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_missing = |results: &mut Results<T>| {
+            let mut all = queried.iter().zip(&**results);
+            all.any(|(queried, (responded, _))| *queried && *responded < number)
         };
         let waited = inner
             .responded
-            .wait_timeout_while(answers, QUERY_TIMEOUT, is_missing);
-        let (answers, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let responded = answers.iter().filter(|(of, _)| *of >= number);
+            .wait_timeout_while(results, QUERY_TIMEOUT, is_missing);
+        let (results, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let responded = results.iter().filter(|(of, _)| *of >= number);
         responded.flat_map(|(_, all)| all).cloned().collect()
     }
 
     /// Serves queries for `shard` forever, responding with the current result of `list`.
-    pub(crate) async fn answer(self, shard: u16, list: impl Fn() -> Vec<T>) {
+    pub(crate) async fn serve(self, shard: u16, list: impl Fn() -> Vec<T>) {
         let inner = &*self.inner;
         let mut responded = 0;
         loop {
@@ -128,16 +128,16 @@ impl<T: Clone> ShardQuery<T> {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner);
                 *waker = Some(cx.waker().clone());
-                match inner.asked.load(Ordering::SeqCst) {
-                    asked if asked > responded => Poll::Ready(asked),
+                match inner.queried.load(Ordering::SeqCst) {
+                    queried if queried > responded => Poll::Ready(queried),
                     _ => Poll::Pending,
                 }
             })
             .await;
             let all = list();
-            let mut answers = inner.answers.lock().unwrap_or_else(PoisonError::into_inner);
-            answers[usize::from(shard)] = (responded, all);
-            drop(answers);
+            let mut results = inner.results.lock().unwrap_or_else(PoisonError::into_inner);
+            results[usize::from(shard)] = (responded, all);
+            drop(results);
             inner.responded.notify_all();
         }
     }

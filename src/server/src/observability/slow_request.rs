@@ -16,18 +16,18 @@ pub(crate) const EXPLAINED_CLIENT: &str = "tailwater-explain";
 #[derive(Debug)]
 pub(crate) struct SlowRequestInfo {
     client: Arc<str>,
-    about: String,
+    subject: String,
     explains: bool,
 }
 
 impl SlowRequestInfo {
     /// Returns the details to record if the request is slow, or if `explains` is set ([`EXPLAINED_CLIENT`]).
-    /// `about` describes the request's subject, such as a partition.
+    /// `subject` describes the request's subject, such as a partition.
     pub(crate) fn of(
         client_id: Option<&Arc<str>>,
         explains: bool,
         stages: &Stages,
-        about: impl FnOnce() -> String,
+        subject: impl FnOnce() -> String,
     ) -> Option<Box<Self>> {
         let took = stages.done_ns.saturating_sub(stages.began_ns);
         if !explains && !is_slow(took, Instant::from_nanos(stages.done_ns)) {
@@ -35,7 +35,7 @@ impl SlowRequestInfo {
         }
         Some(Box::new(Self {
             client: client_id.cloned().unwrap_or_default(),
-            about: about(),
+            subject: subject(),
             explains,
         }))
     }
@@ -43,7 +43,13 @@ impl SlowRequestInfo {
     /// Records the request once its response is sent.
     pub(crate) fn record(self, stages: &Stages) {
         if let Some(kind) = stages.kind() {
-            record_slow(kind, stages.times(), self.client, self.about, self.explains);
+            record_slow(
+                kind,
+                stages.times(),
+                self.client,
+                self.subject,
+                self.explains,
+            );
         }
     }
 }

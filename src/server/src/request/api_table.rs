@@ -17,7 +17,7 @@ pub(crate) struct Api {
     /// When a request may start relative to others on its connection.
     pub(crate) ordering: RequestOrdering,
     /// The size class of the response.
-    pub(crate) answer: ResponseClass,
+    pub(crate) response_class: ResponseClass,
     /// The permissions that the handler may check, once for each resource in the request.
     pub(crate) needs: RequiredPermissions,
 }
@@ -48,14 +48,14 @@ pub(crate) enum ResponseClass {
 macro_rules! api_table {
     (
         by the router { $($own:ident: $own_begins:ident, $own_response:ident, $own_needs:tt;)* }
-        by a handler { $($name:ident: $ordering:ident, $answer:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
+        by a handler { $($name:ident: $ordering:ident, $response_class:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
     ) => {
         impl Api {
             /// Returns the table row of `api`.
             pub(crate) const fn of(api: ApiKey) -> Api {
                 match api {
                     $(ApiKey::$own => api_table!($own_begins, $own_response, $own_needs),)*
-                    $(ApiKey::$name => api_table!($ordering, $answer, $needs),)*
+                    $(ApiKey::$name => api_table!($ordering, $response_class, $needs),)*
                 }
             }
         }
@@ -68,10 +68,10 @@ macro_rules! api_table {
             }
         }
     };
-    ($ordering:ident, $answer:ident, [$($operation:ident $resource:ident),*]) => {
+    ($ordering:ident, $response_class:ident, [$($operation:ident $resource:ident),*]) => {
         Api {
             ordering: RequestOrdering::$ordering,
-            answer: ResponseClass::$answer,
+            response_class: ResponseClass::$response_class,
             needs: &[$((Operation::$operation, ResourceType::$resource)),*],
         }
     };

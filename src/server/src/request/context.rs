@@ -30,31 +30,31 @@ impl RequestContext {
     /// a response, the connection is closed.
     pub(crate) fn reply(
         &self,
-        answer: Option<Encoded>,
+        response: Option<Encoded>,
         held: Option<ResponseReservation>,
     ) -> Reply {
         let mut admission = self.admission.take();
         admission.responded(held);
         Reply {
-            then_close: answer.is_none(),
-            answer: answer.unwrap_or_default(),
+            then_close: response.is_none(),
+            response: response.unwrap_or_default(),
             admission,
             slow_request: None,
         }
     }
 
-    /// Returns the details to record if the request is slow, or if its client has every request recorded. `about`
+    /// Returns the details to record if the request is slow, or if its client has every request recorded. `subject`
     /// describes the request's subject, such as a partition.
     pub(crate) fn slow_request(
         &self,
         stages: &Stages,
-        about: impl FnOnce() -> String,
+        subject: impl FnOnce() -> String,
     ) -> Option<Box<SlowRequestInfo>> {
         SlowRequestInfo::of(
             self.client_id.as_ref(),
             self.session.explains(),
             stages,
-            about,
+            subject,
         )
     }
 }

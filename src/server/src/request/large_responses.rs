@@ -1,7 +1,7 @@
 //! The memory limits for responses other than Produce and Fetch.
 //!
 //! The size of a response is known only after its handler has built it. A shard therefore builds one potentially large
-//! response at a time per queue: the request waits for the queue's permit (its *turn*), and keeps it until response
+//! response at a time per queue: the request waits for the queue's permit, and keeps it until response
 //! memory has been reserved for the encoded bytes. Responses from the shard's own metadata image have their own queue,
 //! so that they never wait for a disk or another shard. Slow readers (clients that *lag*) have their own queues too, so
 //! that a client that reads never waits behind one that does not.
@@ -30,7 +30,7 @@ use crate::request::api_table::{Api, ResponseClass};
 use crate::request::router::encoded;
 
 /// A shard's queues for large responses, and the memory that they share.
-pub(crate) struct LargeReplies {
+pub(crate) struct LargeResponses {
     from_image: Queue,
     others: Queue,
     /// Admits one large request at a time from lagging clients (slow readers), so that they cannot fill the queue for
@@ -58,7 +58,7 @@ impl Queue {
     }
 }
 
-impl LargeReplies {
+impl LargeResponses {
     pub(crate) fn new(memory: ResponseMemory, build_bytes: u64) -> Self {
         Self {
             from_image: Queue::new(),
@@ -75,7 +75,7 @@ impl LargeReplies {
     /// for response memory.
     pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
         if let ResponseClass::FromMembers | ResponseClass::Charged =
-            Api::of(context.header.api).answer
+            Api::of(context.header.api).response_class
         {
             return;
         }
@@ -88,7 +88,12 @@ impl LargeReplies {
     ///
     /// Small requests of all users wait for this permit, so its holder must not wait for anything that a client
     /// controls.
-    pub(crate) async fn turn(&self, context: &RequestContext, class: ResponseClass, lags: bool) {
+    pub(crate) async fn acquire_permit(
+        &self,
+        context: &RequestContext,
+        class: ResponseClass,
+        lags: bool,
+    ) {
         context.lags.set(lags);
         let queue = match class {
             ResponseClass::FromImage => &self.from_image,
@@ -97,8 +102,8 @@ impl LargeReplies {
         };
         let queue = if lags { &queue.lagging } else { &queue.prompt };
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
-        let turn = queue.acquire(1).await;
-        context.admission.borrow_mut().take_turn(turn);
+        let permit = queue.acquire(1).await;
+        context.admission.borrow_mut().take_build_permit(permit);
     }
 
     /// Creates the memory budget for building a response. The request must hold the large-response permit.
@@ -109,12 +114,12 @@ impl LargeReplies {
     pub(crate) fn budget(&self, context: &RequestContext) -> ResponseBudget {
         let api = context.header.api;
         assert_eq!(
-            Api::of(api).answer,
+            Api::of(api).response_class,
             ResponseClass::Budgeted,
             "the row of {api:?}"
         );
-        let share = self.build_bytes_max / if context.lags.get() { 2 } else { 1 };
-        ResponseBudget::new(share.max(RESPONSE_BUILD_BYTES_MIN))
+        let bytes = self.build_bytes_max / if context.lags.get() { 2 } else { 1 };
+        ResponseBudget::new(bytes.max(RESPONSE_BUILD_BYTES_MIN))
     }
 
     /// Reserves reply memory for `response` if it is large, then encodes it. Returns `None` if it is too large or
@@ -126,10 +131,11 @@ impl LargeReplies {
         lags: impl Fn() -> bool,
     ) -> Option<(Encoded, Option<ResponseReservation>)> {
         let header = &context.header;
-        if Api::of(header.api).answer == ResponseClass::FromMembers {
+        if Api::of(header.api).response_class == ResponseClass::FromMembers {
             // The request may have waited minutes for other group members, so it acquires the permit only now.
             context.admission.borrow_mut().release_working();
-            self.turn(context, ResponseClass::FromImage, lags()).await;
+            self.acquire_permit(context, ResponseClass::FromImage, lags())
+                .await;
         }
         let response = encoded(header, MeasuredResponse::new(header, response))?;
         let bytes = response.total_bytes();

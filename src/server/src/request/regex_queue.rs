@@ -24,7 +24,7 @@ const ACTIVE_MAX: u64 = 2;
 const ACL_CHECK_WORK: usize = 128;
 
 /// One shard's queue of regular expressions.
-pub(crate) struct PatternQueue {
+pub(crate) struct RegexQueue {
     active: Semaphore,
     /// A one-permit semaphore for each principal that has an active or queued regular expression.
     principals: RefCell<BTreeMap<Arc<str>, Rc<Semaphore>>>,
@@ -32,7 +32,7 @@ pub(crate) struct PatternQueue {
 
 /// A request's reference to its principal's semaphore in the queue. Dropping the last reference removes the semaphore.
 struct PrincipalEntry<'a> {
-    queue: &'a PatternQueue,
+    queue: &'a RegexQueue,
     name: Arc<str>,
     semaphore: Rc<Semaphore>,
 }
@@ -46,13 +46,13 @@ impl Drop for PrincipalEntry<'_> {
 }
 
 /// A compiled expression. Dropping it admits the next request.
-pub(crate) struct ActivePattern<'a> {
+pub(crate) struct ActiveRegex<'a> {
     matcher: Box<Matcher>,
     _permits: [Permit; 2],
     _entry: PrincipalEntry<'a>,
 }
 
-impl PatternQueue {
+impl RegexQueue {
     pub(crate) fn new() -> Self {
         Self {
             active: Semaphore::new(ACTIVE_MAX),
@@ -68,7 +68,7 @@ impl PatternQueue {
         &self,
         principal: &Principal,
         expression: &str,
-    ) -> Result<ActivePattern<'_>, GroupError> {
+    ) -> Result<ActiveRegex<'_>, GroupError> {
         let entry = self.entry(principal.full());
         let permits = [
             entry.semaphore.acquire(1).await,
@@ -76,7 +76,7 @@ impl PatternQueue {
         ];
         let expression = expression.to_owned();
         let matcher = spawn_blocking(move || Matcher::compile(&expression).map(Box::new)).await?;
-        Ok(ActivePattern {
+        Ok(ActiveRegex {
             matcher,
             _permits: permits,
             _entry: entry,
@@ -95,7 +95,7 @@ impl PatternQueue {
     }
 }
 
-impl ActivePattern<'_> {
+impl ActiveRegex<'_> {
     /// Returns the items whose name is visible to the requester and matches the expression, yielding periodically.
     ///
     /// Names that the requester may not see are never matched, because the time or work that matching takes would
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn one_principal_cannot_take_all_permits() {
         simulate(async {
-            let queue = PatternQueue::new();
+            let queue = RegexQueue::new();
             let [alice, bob, carol] =
                 ["alice", "bob", "carol"].map(|name| Principal::user(name).unwrap());
             {
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn filter_yields_while_it_skips_hidden_names() {
         simulate(async {
-            let queue = PatternQueue::new();
+            let queue = RegexQueue::new();
             let mut pattern = queue
                 .compile(&Principal::user("alice").unwrap(), ".*")
                 .await

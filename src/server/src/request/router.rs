@@ -68,19 +68,19 @@ impl Service for Router {
         let (session, mut bytes) = (&self.session, frame.bytes);
         let frame_bytes = bytes.len();
         // After SaslHandshake v0, SASL messages have no request header. Treat them as SaslAuthenticate requests.
-        let is_bare = session.login.expects_bare_message();
+        let is_bare = session.sasl.expects_bare_message();
         let (header, client_id) = if is_bare {
             (sasl_authenticate::BARE, None)
         } else {
             let read = RequestFrame::decode(&bytes)?;
-            session.login.admit(read.header.api)?;
+            session.sasl.admit(read.header.api)?;
             let (header, client_id) = (read.header, session.client_id(read.client_id));
             // Skip the header, leaving the body.
             bytes.advance(read.body_offset);
             (header, client_id)
         };
         // Allocate first and decode the body last, so that the fields are written in place.
-        let room = Box::new_uninit();
+        let slot = Box::new_uninit();
         let context = RequestContext {
             header,
             client_id,
@@ -96,78 +96,80 @@ impl Service for Router {
             undecoded: None,
         };
         let stages = Stages::new(header.api, frame.began, frame.read);
-        let exchange =
+        let in_flight =
             InFlightRequest::new(request, Api::of(header.api).ordering, frame_bytes, stages);
-        let mut exchange = Box::write(room, exchange);
-        let request = &mut exchange.request;
+        let mut in_flight = Box::write(slot, in_flight);
+        let request = &mut in_flight.request;
         if is_bare {
             let message = SaslAuthenticateRequest::default().with_auth_bytes(bytes);
             request.body = Some(Request::SaslAuthenticate(message));
-            return Ok(exchange);
+            return Ok(in_flight);
         }
         request.body = Request::decode_if_small(&header, &bytes)?;
         if request.body.is_none() {
             request.undecoded = Some(self.check_large(&request.context, bytes)?);
         }
-        Ok(exchange)
+        Ok(in_flight)
     }
 
-    fn begin(&self, exchange: &mut InFlightRequest<Incoming>) -> bool {
-        handlers::produce::begin(&self.shard, &mut exchange.request)
+    fn begin(&self, in_flight: &mut InFlightRequest<Incoming>) -> bool {
+        handlers::produce::begin(&self.shard, &mut in_flight.request)
     }
 
     /// Boxes each kind of request's future separately, to keep it small: a fetch holds its future while it waits.
     fn finish_ordering(
         &self,
-        mut exchange: Box<InFlightRequest<Incoming>>,
+        mut in_flight: Box<InFlightRequest<Incoming>>,
     ) -> OrderedStage<'_, Incoming> {
-        match exchange.request.body {
-            None => Box::pin(self.finish_large(exchange)),
+        match in_flight.request.body {
+            None => Box::pin(self.finish_large(in_flight)),
             Some(Request::Produce(_)) => Box::pin(async move {
-                let produce = exchange.request.produce.as_mut();
+                let produce = in_flight.request.produce.as_mut();
                 produce.expect("`begin` has seen a Produce").submit().await;
-                exchange
+                in_flight
             }),
-            Some(Request::Fetch(_)) => stage_of_handler(exchange, async |context, body, stages| {
-                let Request::Fetch(body) = body else {
-                    unreachable!("the outer match saw a Fetch");
-                };
-                let lags = || self.transport.lags();
-                handlers::fetch::handle(&self.shard, context, body, &lags, stages).await
-            }),
-            Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
-                stage_of_handler(exchange, async |context, body, stages| {
-                    sasl_authenticate::login(&self.shard, context, body, stages).await
+            Some(Request::Fetch(_)) => {
+                stage_of_handler(in_flight, async |context, body, stages| {
+                    let Request::Fetch(body) = body else {
+                        unreachable!("the outer match saw a Fetch");
+                    };
+                    let lags = || self.transport.lags();
+                    handlers::fetch::handle(&self.shard, context, body, &lags, stages).await
                 })
             }
-            _ => stage_of_handler(exchange, async |context, body, stages| {
-                self.answer(context, body, stages).await
+            Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
+                stage_of_handler(in_flight, async |context, body, stages| {
+                    sasl_authenticate::handle(&self.shard, context, body, stages).await
+                })
+            }
+            _ => stage_of_handler(in_flight, async |context, body, stages| {
+                self.handle(context, body, stages).await
             }),
         }
     }
 
     fn poll_reply(
         &self,
-        exchange: &mut InFlightRequest<Incoming>,
+        in_flight: &mut InFlightRequest<Incoming>,
         cx: &mut Context<'_>,
         pipelined_responses: &mut BytesMut,
     ) -> Poll<()> {
-        handlers::produce::poll_reply(&self.shard, exchange, cx, pipelined_responses)
+        handlers::produce::poll_reply(&self.shard, in_flight, cx, pipelined_responses)
     }
 }
 
 /// Runs `handler` on the request and stores its reply.
 fn stage_of_handler<'a>(
-    mut exchange: Box<InFlightRequest<Incoming>>,
+    mut in_flight: Box<InFlightRequest<Incoming>>,
     handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
 ) -> OrderedStage<'a, Incoming> {
     Box::pin(async move {
-        let (request, stages) = (&mut exchange.request, &mut exchange.stages);
+        let (request, stages) = (&mut in_flight.request, &mut in_flight.stages);
         let body = request.body.take().expect("a request begins once");
-        exchange.reply = handler(&request.context, body, stages).await;
+        in_flight.reply = handler(&request.context, body, stages).await;
         // Drop the client ID, because no memory reservation covers it any more.
         request.context.client_id = None;
-        exchange
+        in_flight
     })
 }
 
@@ -184,7 +186,7 @@ impl Router {
         let limit = shard.request_memory.working_bytes_max(partitions);
         let estimate = prevalidate::working_bytes(header.api, header.version, &bytes, limit);
         if let Err(error @ WireError::RequestTooLarge { .. }) = &estimate {
-            shard.large_replies.warn(context, error);
+            shard.large_responses.warn(context, error);
         }
         Ok(Box::new(UndecodedBody {
             bytes,
@@ -196,23 +198,23 @@ impl Router {
     /// request.
     async fn finish_large(
         &self,
-        mut exchange: Box<InFlightRequest<Incoming>>,
+        mut in_flight: Box<InFlightRequest<Incoming>>,
     ) -> Box<InFlightRequest<Incoming>> {
-        let request = &mut exchange.request;
+        let request = &mut in_flight.request;
         let body = request.undecoded.take().expect("a request begins once");
         match self.decode_large(&request.context, *body).await {
             Ok(body) => request.body = Some(body),
             Err(error) => {
                 count(Counter::ClosedBadRequest);
                 tracing::debug!(%error, "closing connection: malformed request");
-                exchange.reply = exchange.request.context.reply(None, None);
-                return exchange;
+                in_flight.reply = in_flight.request.context.reply(None, None);
+                return in_flight;
             }
         }
-        if self.begin(&mut exchange) {
-            return exchange;
+        if self.begin(&mut in_flight) {
+            return in_flight;
         }
-        self.finish_ordering(exchange).await
+        self.finish_ordering(in_flight).await
     }
 
     /// Waits for the request's working memory, then decodes the request. While waiting, the request holds no resource
@@ -224,7 +226,7 @@ impl Router {
     ) -> Result<Request, WireError> {
         let (shard, header) = (&self.shard, context.header);
         if self.transport.lags() {
-            shard.large_replies.admit_lagging(context).await;
+            shard.large_responses.admit_lagging(context).await;
         }
         let usage = &self.session.control.usage;
         let working = shard
@@ -249,20 +251,20 @@ impl Router {
             Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
                 ResponseClass::Small
             }
-            _ => Api::of(context.header.api).answer,
+            _ => Api::of(context.header.api).response_class,
         }
     }
 
     /// Handles a request whose handler is in the API table.
-    async fn answer(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
-        let (header, large) = (&context.header, &self.shard.large_replies);
+    async fn handle(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
+        let (header, large) = (&context.header, &self.shard.large_responses);
         if matches!(body, Request::UnsupportedApiVersions) {
             return context.reply(handlers::api_versions::unsupported(header), None);
         }
         let lags = || self.transport.lags();
         let recorder = Recorder::begin(&self.shard, context, &body).await;
         large
-            .turn(context, self.response_class(context, &body), lags())
+            .acquire_permit(context, self.response_class(context, &body), lags())
             .await;
         let mut response = dispatch(&self.shard, context, body).await;
         if let Some(recorder) = recorder {
@@ -289,8 +291,8 @@ pub(crate) fn encode(header: &RequestHeader, response: Response) -> Option<Encod
 }
 
 /// Logs and discards an encoding error, as [`encode`] does, for a response that the handler encoded itself.
-pub(crate) fn encoded<T>(header: &RequestHeader, answer: Result<T, WireError>) -> Option<T> {
-    answer
+pub(crate) fn encoded<T>(header: &RequestHeader, result: Result<T, WireError>) -> Option<T> {
+    result
         .inspect_err(|error| tracing::error!(?header, %error, "failed to encode response"))
         .ok()
 }

@@ -24,9 +24,9 @@ pub(crate) struct Session {
     /// The principal and its cached authorization decisions.
     pub(crate) access: Access,
     /// The SASL authentication state.
-    pub(crate) login: SaslAuthenticator,
+    pub(crate) sasl: SaslAuthenticator,
     /// The connection's quota accounting.
-    pub(crate) usage: QuotaTracker,
+    pub(crate) quotas: QuotaTracker,
 }
 
 impl Session {
@@ -34,7 +34,7 @@ impl Session {
     pub(crate) fn new(
         control: Rc<ConnectionControl>,
         access: Access,
-        login: SaslAuthenticator,
+        sasl: SaslAuthenticator,
     ) -> Self {
         let session = Self {
             control,
@@ -42,10 +42,10 @@ impl Session {
             explains: Cell::new(false),
             fetches_at: Cell::new(None),
             access,
-            login,
-            usage: QuotaTracker::default(),
+            sasl,
+            quotas: QuotaTracker::default(),
         };
-        if session.login.is_authenticated() {
+        if session.sasl.is_authenticated() {
             session.on_authenticated();
         } else {
             session
@@ -58,14 +58,14 @@ impl Session {
 
     /// Applies the principal after authentication succeeds, or when none is required.
     pub(crate) fn on_authenticated(&self) {
-        self.usage.forget();
+        self.quotas.forget();
         let principal = self.access.principal();
         self.control.set_principal(Arc::clone(principal.full()));
     }
 
     /// Limits frames to `bytes` until the client has authenticated.
     pub(crate) fn limit_frame_size(&self, bytes: usize) {
-        if !self.login.is_authenticated() {
+        if !self.sasl.is_authenticated() {
             self.control.frame_bytes_max.set(bytes);
         }
     }
@@ -82,11 +82,12 @@ impl Session {
 
     /// Returns the request's client ID as a cached copy, which does not keep the frame alive. Invalid UTF-8 is replaced
     /// as in Java.
-    pub(super) fn client_id(&self, said: Option<&[u8]>) -> Option<Arc<str>> {
+    pub(super) fn client_id(&self, received: Option<&[u8]>) -> Option<Arc<str>> {
         let mut last = self.client_id.borrow_mut();
-        if last.as_deref().map(str::as_bytes) != said {
-            *last = said.map(|said| String::from_utf8_lossy(said).into());
-            let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT.as_bytes()));
+        if last.as_deref().map(str::as_bytes) != received {
+            *last = received.map(|received| String::from_utf8_lossy(received).into());
+            let explains =
+                received.is_some_and(|received| received.starts_with(EXPLAINED_CLIENT.as_bytes()));
             self.explains.set(explains);
             self.control.set_client_id(last.clone().unwrap_or_default());
         }

@@ -26,7 +26,7 @@ pub(crate) const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 /// A connection's principal, address and cached authorization decisions.
 #[derive(Debug)]
 pub(crate) struct Access {
-    judge: RefCell<CachingAuthorizer>,
+    decisions: RefCell<CachingAuthorizer>,
     host: IpAddr,
 }
 
@@ -34,7 +34,7 @@ impl Access {
     /// Creates the state for `principal` connecting from `host`.
     pub(crate) fn new(principal: Principal, host: IpAddr) -> Self {
         Self {
-            judge: RefCell::new(CachingAuthorizer::new(principal, host)),
+            decisions: RefCell::new(CachingAuthorizer::new(principal, host)),
             host,
         }
     }
@@ -46,12 +46,12 @@ impl Access {
 
     /// Returns whether the principal is not anonymous.
     pub(crate) fn is_known(&self) -> bool {
-        !self.judge.borrow().principal().is_anonymous()
+        !self.decisions.borrow().principal().is_anonymous()
     }
 
     /// Sets the principal after a successful authentication.
-    pub(crate) fn enter(&self, principal: Principal) {
-        self.judge
+    pub(crate) fn set_principal(&self, principal: Principal) {
+        self.decisions
             .replace(CachingAuthorizer::new(principal, self.host));
     }
 
@@ -63,7 +63,7 @@ impl Access {
     /// Records an event of this connection's principal in the audit log.
     pub(crate) fn audit(&self, audit: &Audit, action: Action, name: &str, succeeded: bool) {
         audit.record(&Event {
-            user: self.judge.borrow().principal().name(),
+            user: self.decisions.borrow().principal().name(),
             host: self.host,
             action,
             name,
@@ -73,7 +73,7 @@ impl Access {
 
     /// Returns the principal.
     pub(crate) fn principal(&self) -> Principal {
-        self.judge.borrow().principal().clone()
+        self.decisions.borrow().principal().clone()
     }
 }
 
@@ -89,7 +89,7 @@ impl RequestContext {
     pub(crate) fn authorizer<'a>(&'a self, shard: &'a Shard) -> Authorizer<'a> {
         Authorizer {
             context: self,
-            audit: shard.guard.audit.as_deref(),
+            audit: shard.security.audit.as_deref(),
             image: shard.broker.image(),
         }
     }
@@ -113,13 +113,24 @@ impl Authorizer<'_> {
 
     /// Returns whether the client may perform `operation` on the named resource. Counts denials and audits both
     /// outcomes.
-    pub(crate) fn may(&self, operation: Operation, resource: ResourceType, name: &str) -> bool {
-        let may = self.sees(operation, resource, name);
-        self.note(operation, resource, name, may);
-        may
+    pub(crate) fn authorize(
+        &self,
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+    ) -> bool {
+        let is_allowed = self.is_allowed(operation, resource, name);
+        self.record_decision(operation, resource, name, is_allowed);
+        is_allowed
     }
 
-    fn note(&self, operation: Operation, resource: ResourceType, name: &str, is_allowed: bool) {
+    fn record_decision(
+        &self,
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+        is_allowed: bool,
+    ) {
         if !is_allowed {
             count(Counter::AuthorizationDenied);
         }
@@ -140,16 +151,22 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Authorizes a topic operation that may be granted on either the topic or the cluster, like [`Authorizer::may`].
-    pub(crate) fn may_topic_of_cluster(&self, operation: Operation, name: &str) -> bool {
-        let may = self.sees_cluster(operation) || self.sees(operation, ResourceType::Topic, name);
-        self.note(operation, ResourceType::Topic, name, may);
-        may
+    /// Authorizes a topic operation that may be granted on either the topic or the cluster, like [`Authorizer::authorize`].
+    pub(crate) fn authorize_topic_or_cluster(&self, operation: Operation, name: &str) -> bool {
+        let is_allowed = self.is_allowed_on_cluster(operation)
+            || self.is_allowed(operation, ResourceType::Topic, name);
+        self.record_decision(operation, ResourceType::Topic, name, is_allowed);
+        is_allowed
     }
 
-    /// Checks a permission like [`Authorizer::may`], without counting or auditing. Used to filter responses, and where
+    /// Checks a permission like [`Authorizer::authorize`], without counting or auditing. Used to filter responses, and where
     /// another permission may also grant access.
-    pub(crate) fn sees(&self, operation: Operation, resource: ResourceType, name: &str) -> bool {
+    pub(crate) fn is_allowed(
+        &self,
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+    ) -> bool {
         let Some(rules) = &self.image.settings().access else {
             return true;
         };
@@ -161,33 +178,33 @@ impl Authorizer<'_> {
         );
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
-        let mut judge = self.context.session.access.judge.borrow_mut();
-        judge.is_allowed(version, (rules, acls), operation, resource, name)
+        let mut decisions = self.context.session.access.decisions.borrow_mut();
+        decisions.is_allowed(version, (rules, acls), operation, resource, name)
     }
 
-    /// Calls [`Authorizer::may`] for a topic.
-    pub(crate) fn may_topic(&self, operation: Operation, name: &str) -> bool {
-        self.may(operation, ResourceType::Topic, name)
+    /// Calls [`Authorizer::authorize`] for a topic.
+    pub(crate) fn authorize_topic(&self, operation: Operation, name: &str) -> bool {
+        self.authorize(operation, ResourceType::Topic, name)
     }
 
-    /// Calls [`Authorizer::may`] for a group.
-    pub(crate) fn may_group(&self, operation: Operation, name: &str) -> bool {
-        self.may(operation, ResourceType::Group, name)
+    /// Calls [`Authorizer::authorize`] for a group.
+    pub(crate) fn authorize_group(&self, operation: Operation, name: &str) -> bool {
+        self.authorize(operation, ResourceType::Group, name)
     }
 
-    /// Calls [`Authorizer::may`] for a transactional ID.
-    pub(crate) fn may_transact(&self, operation: Operation, name: &str) -> bool {
-        self.may(operation, ResourceType::TransactionalId, name)
+    /// Calls [`Authorizer::authorize`] for a transactional ID.
+    pub(crate) fn authorize_transactional_id(&self, operation: Operation, name: &str) -> bool {
+        self.authorize(operation, ResourceType::TransactionalId, name)
     }
 
-    /// Calls [`Authorizer::may`] for the cluster.
-    pub(crate) fn may_cluster(&self, operation: Operation) -> bool {
-        self.may(operation, ResourceType::Cluster, CLUSTER)
+    /// Calls [`Authorizer::authorize`] for the cluster.
+    pub(crate) fn authorize_cluster(&self, operation: Operation) -> bool {
+        self.authorize(operation, ResourceType::Cluster, CLUSTER)
     }
 
-    /// Calls [`Authorizer::sees`] for the cluster.
-    pub(crate) fn sees_cluster(&self, operation: Operation) -> bool {
-        self.sees(operation, ResourceType::Cluster, CLUSTER)
+    /// Calls [`Authorizer::is_allowed`] for the cluster.
+    pub(crate) fn is_allowed_on_cluster(&self, operation: Operation) -> bool {
+        self.is_allowed(operation, ResourceType::Cluster, CLUSTER)
     }
 
     /// Returns the metadata image that this authorizer's decisions are based on.
@@ -200,19 +217,19 @@ impl Authorizer<'_> {
     pub(crate) fn topic_scope(&self) -> Option<Arc<str>> {
         let rules = self.image.settings().access.as_ref()?;
         let acls = &self.image.security().acls;
-        let mut judge = self.context.session.access.judge.borrow_mut();
-        judge.topic_scope(self.image.access_version(), (rules, acls))
+        let mut decisions = self.context.session.access.decisions.borrow_mut();
+        decisions.topic_scope(self.image.access_version(), (rules, acls))
     }
 
     /// Returns whether the client may perform `operation` on at least one topic.
-    pub(crate) fn may_any_topic(&self, operation: Operation) -> bool {
+    pub(crate) fn is_allowed_on_any_topic(&self, operation: Operation) -> bool {
         let Some(rules) = &self.image.settings().access else {
             return true;
         };
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
-        let mut judge = self.context.session.access.judge.borrow_mut();
-        judge.is_allowed_on_any(version, (rules, acls), operation, ResourceType::Topic)
+        let mut decisions = self.context.session.access.decisions.borrow_mut();
+        decisions.is_allowed_on_any(version, (rules, acls), operation, ResourceType::Topic)
     }
 
     /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a topic name exists.
@@ -222,7 +239,9 @@ impl Authorizer<'_> {
             TopicRef::Id(id) if !self.is_on() => return self.image.resolve_id(*id),
             TopicRef::Id(id) => {
                 return match self.image.topic_by_id(*id) {
-                    Some(topic) if !self.may_topic(operation, &topic.name) => TopicTarget::Denied,
+                    Some(topic) if !self.authorize_topic(operation, &topic.name) => {
+                        TopicTarget::Denied
+                    }
                     _ => self.image.resolve_id(*id),
                 };
             }
@@ -232,7 +251,7 @@ impl Authorizer<'_> {
 
     /// Authorizes and resolves a topic by name, like [`Authorizer::topic`].
     pub(crate) fn topic_named(&self, operation: Operation, name: &str) -> TopicTarget {
-        match self.may_topic(operation, name) {
+        match self.authorize_topic(operation, name) {
             true => self.image.resolve_name(name),
             false => TopicTarget::Denied,
         }
@@ -247,11 +266,11 @@ impl Authorizer<'_> {
         };
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
-        let mut judge = self.context.session.access.judge.borrow_mut();
-        let may = all.filter(|operation| {
-            judge.is_allowed(version, (rules, acls), *operation, resource, name)
+        let mut decisions = self.context.session.access.decisions.borrow_mut();
+        let is_allowed = all.filter(|operation| {
+            decisions.is_allowed(version, (rules, acls), *operation, resource, name)
         });
-        may.map(bit).sum()
+        is_allowed.map(bit).sum()
     }
 
     /// Returns [`Authorizer::operations`] for the cluster if the client requested them. The set is empty if the client
@@ -259,7 +278,7 @@ impl Authorizer<'_> {
     pub(crate) fn cluster_operations(&self, is_requested: bool) -> i32 {
         match is_requested {
             false => AUTHORIZED_OPERATIONS_OMITTED,
-            true if !self.may_cluster(Operation::Describe) => 0,
+            true if !self.authorize_cluster(Operation::Describe) => 0,
             true => self.operations(ResourceType::Cluster, CLUSTER),
         }
     }

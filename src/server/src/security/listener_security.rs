@@ -47,8 +47,13 @@ type Stamp = Vec<(PathBuf, Option<(u64, u64, i64, i64)>)>;
 )]
 fn stamp(source: &ServerTls) -> Stamp {
     let of = |path: &Path| {
-        let about = std::fs::metadata(path).ok()?;
-        Some((about.ino(), about.len(), about.mtime(), about.mtime_nsec()))
+        let metadata = std::fs::metadata(path).ok()?;
+        Some((
+            metadata.ino(),
+            metadata.len(),
+            metadata.mtime(),
+            metadata.mtime_nsec(),
+        ))
     };
     source
         .files()
@@ -66,11 +71,11 @@ impl ListenerSecurity {
     /// # Errors
     /// A message that names the listener and the invalid setting or file.
     pub(crate) fn new(config: &ListenerConfig) -> Result<Self, String> {
-        let said = |why: String| format!("listener {}: {why}", config.name);
+        let in_listener = |reason: String| format!("listener {}: {reason}", config.name);
         let tls = config.tls.as_ref().map(|source| {
             Ok::<_, String>(Certificates {
                 stamp: Mutex::new(stamp(source)),
-                current: RwLock::new(source.load().map_err(said)?),
+                current: RwLock::new(source.load().map_err(in_listener)?),
                 source: source.clone(),
             })
         });
@@ -84,7 +89,7 @@ impl ListenerSecurity {
             sasl: config.sasl.clone(),
             tokens: tokens.map(|sasl| Arc::new(Validator::new(sasl.oauth.expected.clone()))),
             keys_read: Mutex::default(),
-            mapping: Mapping::parse(&config.principal_mapping).map_err(said)?,
+            mapping: Mapping::parse(&config.principal_mapping).map_err(in_listener)?,
         })
     }
 
@@ -158,15 +163,15 @@ impl ListenerSecurity {
                 // As in Kafka, a key that is removed from a file stops working without waiting for the refresh.
                 let is_file = were_read && url.starts_with("file:");
                 let is_stale = is_file || at - read >= sasl.oauth.keys_refresh;
-                let may_try = at - read >= PROVIDER_RETRY;
-                is_stale || may_try && (!were_read || tokens.take_lacks_key())
+                let can_retry = at - read >= PROVIDER_RETRY;
+                is_stale || can_retry && (!were_read || tokens.take_lacks_key())
             }
         };
         is_due.then(|| url.clone())
     }
 
     /// Records the time and outcome of an attempt to load the JWKS.
-    pub(crate) fn keys_tried(&self, at: Instant, were_read: bool) {
+    pub(crate) fn record_key_load(&self, at: Instant, were_read: bool) {
         *lock(&self.keys_read) = Some((at, were_read));
     }
 }

@@ -52,7 +52,7 @@ impl QuotaTracker {
             let quotas = QuotaKey::ALL.map(|key| {
                 let (sharing, rate) = table.of_client(key, principal.name(), client)?;
                 let at = now().as_nanos();
-                Some((shard.guard.buckets.of(key, &sharing, rate, at), rate))
+                Some((shard.security.buckets.of(key, &sharing, rate, at), rate))
             });
             let is_timed = quotas
                 .get(QuotaKey::Request as usize)
@@ -72,27 +72,27 @@ impl QuotaTracker {
 impl RequestContext {
     /// Charges created or deleted partitions to the mutation quota. Returns `false` if the quota is exhausted and the
     /// request must be rejected. Request versions without that error are throttled instead.
-    pub(crate) fn may_mutate(&self, shard: &Shard, partitions: usize) -> bool {
+    pub(crate) fn try_charge_mutations(&self, shard: &Shard, partitions: usize) -> bool {
         let image = shard.broker.image();
         if image.security().quotas.is_empty() {
             return true;
         }
-        let usage = &self.session.usage;
-        let Some((bucket, rate)) = usage.quota(&image, self, shard, QuotaKey::Mutation) else {
+        let quotas = &self.session.quotas;
+        let Some((bucket, rate)) = quotas.quota(&image, self, shard, QuotaKey::Mutation) else {
             return true;
         };
-        let knows_from = match self.header.api {
+        let rejects_from = match self.header.api {
             ApiKey::CreateTopics => 6,
             ApiKey::DeleteTopics => 5,
             _ => 3,
         };
         let (window, at) = (image.settings().mutation_window, now().as_nanos());
         let wait = bucket.wait(window, at);
-        if wait > Duration::ZERO && self.header.version >= knows_from {
-            usage.waits(wait);
+        if wait > Duration::ZERO && self.header.version >= rejects_from {
+            quotas.waits(wait);
             return false;
         }
-        usage.waits(bucket.take(partitions as f64, rate, window, at));
+        quotas.waits(bucket.take(partitions as f64, rate, window, at));
         true
     }
 
@@ -103,23 +103,23 @@ impl RequestContext {
             return 0;
         }
         let image = shard.broker.image();
-        let usage = &self.session.usage;
+        let quotas = &self.session.quotas;
         if let Some((key, bytes)) = bytes
-            && let Some((bucket, rate)) = usage.quota(&image, self, shard, key)
+            && let Some((bucket, rate)) = quotas.quota(&image, self, shard, key)
         {
             let window = image.settings().quota_window;
-            usage.waits(bucket.take(bytes as f64, rate, window, now().as_nanos()));
+            quotas.waits(bucket.take(bytes as f64, rate, window, now().as_nanos()));
         }
         let control = &self.session.control;
         // Look up the request-time quota on every request, because the lookup is what enables CPU timing for clients
         // that have this quota.
-        if let Some((bucket, rate)) = usage.quota(&image, self, shard, QuotaKey::Request) {
+        if let Some((bucket, rate)) = quotas.quota(&image, self, shard, QuotaKey::Request) {
             let spent = control.spent.take().as_secs_f64() * 100.0;
             let window = image.settings().quota_window;
             let wait = bucket.take(spent, rate, window, now().as_nanos());
-            usage.waits(wait.min(REQUEST_QUOTA_WAIT_MAX));
+            quotas.waits(wait.min(REQUEST_QUOTA_WAIT_MAX));
         }
-        let wait = usage.wait.take();
+        let wait = quotas.wait.take();
         if wait.is_zero() {
             return 0;
         }

@@ -27,8 +27,9 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
     if image.security().mechanisms_of(&name).next().is_some() {
         return Ok(());
     }
-    let refuse =
-        |why: String| StartError::Config(format!("cannot create the first user {name}: {why}"));
+    let failed = |reason: String| {
+        StartError::Config(format!("cannot create the first user {name}: {reason}"))
+    };
     for scram in Scram::ALL {
         let salt = random_bytes::<24>().to_vec();
         let password = user.password.clone();
@@ -51,8 +52,8 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
         };
         // One call per mechanism: as in Kafka, a request may alter a user only once.
         let altered = broker.alter_credentials(Vec::new(), vec![upsertion]).await;
-        for (_, outcome) in altered.map_err(|error| refuse(error.to_string()))? {
-            outcome.map_err(|rejected| refuse(rejected.to_string()))?;
+        for (_, outcome) in altered.map_err(|error| failed(error.to_string()))? {
+            outcome.map_err(|rejected| failed(rejected.to_string()))?;
         }
     }
     Ok(())
@@ -74,7 +75,7 @@ pub(crate) async fn renew_certificates(
         .filter(|listener_security| listener_security.uses_tls())
     {
         let image = broker.image();
-        let own = format!("{}{KEYSTORE}", prefix(listener_security));
+        let listener_key = format!("{}{KEYSTORE}", prefix(listener_security));
         let general = || {
             image
                 .settings()
@@ -83,7 +84,7 @@ pub(crate) async fn renew_certificates(
         };
         let file = image
             .settings()
-            .value(&own)
+            .value(&listener_key)
             .or_else(general)
             .map(str::to_owned);
         let renewing = Arc::clone(listener_security);
@@ -91,8 +92,8 @@ pub(crate) async fn renew_certificates(
         match spawn_blocking_io(move || renewing.renew(file.as_deref())).await {
             Ok(false) => {}
             Ok(true) => tracing::info!(listener = name, "TLS certificate reloaded"),
-            Err(why) => {
-                tracing::error!(listener = name, error = %why, "failed to reload the TLS certificate; keeping the previous one");
+            Err(reason) => {
+                tracing::error!(listener = name, error = %reason, "failed to reload the TLS certificate; keeping the previous one");
             }
         }
     }
@@ -113,12 +114,12 @@ pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
             .and_then(|sasl| sasl.oauth.keys_trust.clone());
         let read = move || {
             let keys = tailwater_security::http::keys(&url, trust.as_ref())?;
-            tokens
-                .replace_keys(&keys)
-                .map_err(|why| format!("{}: {why}", tailwater_security::http::redact_url(&url)))
+            tokens.replace_keys(&keys).map_err(|reason| {
+                format!("{}: {reason}", tailwater_security::http::redact_url(&url))
+            })
         };
         let taken = spawn_blocking_io(read).await;
-        listener_security.keys_tried(now(), taken.is_ok());
+        listener_security.record_key_load(now(), taken.is_ok());
         if let Err(error) = taken {
             tracing::error!(listener = &*listener_security.name, %error, "failed to load the JWKS");
         }
@@ -137,14 +138,14 @@ pub(crate) async fn check(
         let (Some(file), Some(of)) = (file, name.strip_suffix(KEYSTORE)) else {
             continue;
         };
-        for listener_security in &shard.guard.listener_securities {
+        for listener_security in &shard.security.listener_securities {
             if !of.is_empty() && of != prefix(listener_security) {
                 continue;
             }
-            let (trying, file) = (Arc::clone(listener_security), file.clone());
-            let tried = spawn_blocking(move || trying.try_keystore(&file)).await;
-            tried.map_err(|why| {
-                BrokerError::Metadata(MetadataError::InvalidConfig(format!("{name}: {why}")))
+            let (listener, file) = (Arc::clone(listener_security), file.clone());
+            let loaded = spawn_blocking(move || listener.try_keystore(&file)).await;
+            loaded.map_err(|reason| {
+                BrokerError::Metadata(MetadataError::InvalidConfig(format!("{name}: {reason}")))
             })?;
         }
     }

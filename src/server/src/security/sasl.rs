@@ -88,7 +88,7 @@ struct Identity {
 
 /// The authentication state of a connection.
 pub(crate) struct SaslAuthenticator {
-    entrance: Arc<ListenerSecurity>,
+    listener: Arc<ListenerSecurity>,
     phase: RefCell<Phase>,
     /// The mechanism of the last successful authentication.
     mechanism: Cell<Option<Mechanism>>,
@@ -109,13 +109,13 @@ impl Attempt {
 
 impl SaslAuthenticator {
     /// Creates the state of a new connection.
-    pub(crate) fn new(entrance: Arc<ListenerSecurity>) -> Self {
-        let phase = match entrance.sasl {
+    pub(crate) fn new(listener: Arc<ListenerSecurity>) -> Self {
+        let phase = match listener.sasl {
             Some(_) => Phase::AwaitingHandshake,
             None => Phase::Complete,
         };
         Self {
-            entrance,
+            listener,
             phase: RefCell::new(phase),
             mechanism: Cell::new(None),
             attempt: RefCell::new(Attempt::new(None)),
@@ -126,7 +126,7 @@ impl SaslAuthenticator {
 
     /// Returns whether the client has authenticated, or does not need to.
     pub(crate) fn is_authenticated(&self) -> bool {
-        self.mechanism.get().is_some() || self.entrance.sasl.is_none()
+        self.mechanism.get().is_some() || self.listener.sasl.is_none()
     }
 
     /// Returns whether a SASL message is expected.
@@ -152,7 +152,7 @@ impl SaslAuthenticator {
     /// # Errors
     /// It is not, and the connection must be closed.
     pub(crate) fn admit(&self, api: ApiKey) -> Result<(), AuthStateError> {
-        let reject = |why: &str| Err(AuthStateError(format!("{} request {why}", api.name())));
+        let reject = |reason: &str| Err(AuthStateError(format!("{} request {reason}", api.name())));
         match (&*self.phase.borrow(), api) {
             (
                 Phase::Complete,
@@ -176,7 +176,7 @@ impl SaslAuthenticator {
     /// # Errors
     /// The listener does not offer that mechanism.
     pub(crate) fn choose(&self, name: &str, is_bare: bool) -> Result<(), AuthFailure> {
-        let sasl = self.entrance.sasl.as_ref();
+        let sasl = self.listener.sasl.as_ref();
         let is_offered =
             |mechanism: &_| sasl.is_some_and(|sasl| sasl.mechanisms.contains(mechanism));
         let mechanism = Mechanism::from_name(name);
@@ -239,7 +239,7 @@ impl SaslAuthenticator {
             .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
         let name = &*first.name;
         self.attempt.borrow_mut().name = Box::from(name);
-        let console = shard.guard.console.clone();
+        let console = shard.security.console.clone();
         let console = console.filter(|_| name == CONSOLE_USER && access.is_loopback());
         let (account, source) = match (first.by_token, console.zip(Principal::user(name))) {
             (true, _) => {
@@ -248,7 +248,7 @@ impl SaslAuthenticator {
             }
             (false, Some((password, principal))) => {
                 let hash = move || Credential::of(scram, &password.0, ITERATIONS_MIN);
-                let account = Account::Known(principal, shard.guard.prove(hash).await);
+                let account = Account::Known(principal, shard.security.verify(hash).await);
                 (account, CredentialSource::Console)
             }
             (false, None) => {
@@ -287,7 +287,11 @@ impl SaslAuthenticator {
         let (account, password) = (image.security().account(user, scram), password.to_owned());
         let verify = move || account.verify_password(scram, &password);
         let identity = Identity {
-            principal: shard.guard.prove(verify).await.ok_or(INVALID_CREDENTIALS)?,
+            principal: shard
+                .security
+                .verify(verify)
+                .await
+                .ok_or(INVALID_CREDENTIALS)?,
             is_console: false,
             expires_ms: None,
         };
@@ -302,11 +306,11 @@ impl SaslAuthenticator {
     ) -> Result<Step, &'static str> {
         let mechanism = Mechanism::OAuthBearer;
         let bearer = parse_bearer(message).ok_or(MALFORMED)?;
-        let validator = self.entrance.tokens.clone();
+        let validator = self.listener.tokens.clone();
         let validator = validator.expect("a listener that offers OAUTHBEARER has a validator");
         let now_ms = wall_clock_ms();
         let verify = move || validator.verify(&bearer.token, now_ms);
-        let verified = match shard.guard.prove(verify).await {
+        let verified = match shard.security.verify(verify).await {
             Ok(verified) => verified,
             Err(invalid) => return Ok(Step::TokenRejected(self.failure(mechanism, invalid.0))),
         };
@@ -342,7 +346,7 @@ impl SaslAuthenticator {
             let reason = "re-authentication changed the mechanism or the principal";
             return Step::Failed(AuthFailure { message, reason });
         }
-        let sasl = self.entrance.sasl.as_ref();
+        let sasl = self.listener.sasl.as_ref();
         let session_max = sasl.and_then(|sasl| sasl.session_max.get(&mechanism).copied());
         let remaining = identity.expires_ms.map(|expires_ms| {
             let left_ms = expires_ms.saturating_sub(wall_clock_ms());
@@ -353,7 +357,7 @@ impl SaslAuthenticator {
             .set(lifetime.map(|lifetime| now() + lifetime));
         self.mechanism.set(Some(mechanism));
         self.phase.replace(Phase::Complete);
-        access.enter(principal);
+        access.set_principal(principal);
         Step::Authenticated(last_message, lifetime.unwrap_or_default())
     }
 
@@ -415,7 +419,7 @@ fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
 
 /// Looks up the account of a delegation token. It never consults the users' credentials.
 async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
-    let Some(secret) = shard.guard.token_secret.clone() else {
+    let Some(secret) = shard.security.token_secret.clone() else {
         return Account::Unknown(Token::decoy(id, ""));
     };
     let owner = valid_token(shard, id).and_then(|token| Principal::parse(&token.owner));
@@ -425,5 +429,5 @@ async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
     owner.by_token = true;
     let id = id.to_owned();
     let hash = move || Token::credential(&id, &secret.0, scram);
-    Account::Known(owner, shard.guard.prove(hash).await)
+    Account::Known(owner, shard.security.verify(hash).await)
 }

@@ -30,7 +30,7 @@ pub(crate) struct ShardSecurity {
     pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
     /// The handshake permits and buffers of the shard's TLS connections.
     pub(crate) handshakes: Rc<TlsShared>,
-    logins: Semaphore,
+    verification_permits: Semaphore,
     /// When a failed authentication or TLS handshake was last logged as a warning.
     warned_at: Cell<Option<Instant>>,
 }
@@ -51,17 +51,17 @@ impl ShardSecurity {
             audit: audit.map(|sink| Rc::new(Audit::new(sink))),
             listener_securities,
             handshakes: Rc::default(),
-            logins: Semaphore::new(CONCURRENT_AUTHS_MAX),
+            verification_permits: Semaphore::new(CONCURRENT_AUTHS_MAX),
             warned_at: Cell::new(None),
         }
     }
 
     /// Runs a password or token verification on a worker thread, with limited concurrency.
-    pub(crate) async fn prove<T: Send + 'static>(
+    pub(crate) async fn verify<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let _turn = self.logins.acquire(1).await;
+        let _permit = self.verification_permits.acquire(1).await;
         spawn_blocking(work).await
     }
 

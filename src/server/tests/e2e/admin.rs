@@ -205,10 +205,13 @@ fn topics_are_described_page_by_page() {
         }
         let all = [("a", 0), ("a", 1), ("a", 2), ("b", 0), ("b", 1)];
         assert_eq!(seen, all.map(|(name, index)| (name.to_owned(), index)));
-        let astray = DescribeTopicPartitionsRequest::default()
+        let invalid_cursor = DescribeTopicPartitionsRequest::default()
             .with_topics(vec![TopicRequest::default().with_name(name("a"))])
             .with_cursor(Some(Cursor::default().with_topic_name(name("zz"))));
-        assert_eq!(client.call(0, &astray).await.topics[0].error_code, 42);
+        assert_eq!(
+            client.call(0, &invalid_cursor).await.topics[0].error_code,
+            42
+        );
     });
 }
 

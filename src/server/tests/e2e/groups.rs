@@ -98,14 +98,14 @@ async fn joined(client: &Client, version: i16, name: &str) -> JoinGroupResponse 
 }
 
 async fn synced(client: &Client, version: i16, name: &str, joined: &JoinGroupResponse) {
-    let mine = SyncGroupRequestAssignment::default()
+    let assignment = SyncGroupRequestAssignment::default()
         .with_member_id(joined.member_id.clone())
         .with_assignment(Bytes::from_static(b"all of it"));
     let mut request = SyncGroupRequest::default()
         .with_group_id(group(name))
         .with_generation_id(joined.generation_id)
         .with_member_id(joined.member_id.clone())
-        .with_assignments(vec![mine]);
+        .with_assignments(vec![assignment]);
     if version >= 5 {
         request.protocol_type = Some(text("consumer"));
         request.protocol_name = Some(text("range"));
@@ -217,8 +217,8 @@ fn classic_member_lifecycle_works_at_every_version() {
             let (found, note) = committed(&client, version.max(1), name).await;
             assert_eq!((found, note), (offset, Some(text("note"))));
             left(&client, version.min(5), name, &joined).await;
-            let gone = heartbeat(&client, version.min(4), name, &joined).await;
-            assert_eq!(gone, UNKNOWN_MEMBER_ID);
+            let departed = heartbeat(&client, version.min(4), name, &joined).await;
+            assert_eq!(departed, UNKNOWN_MEMBER_ID);
         }
     });
 }
@@ -306,12 +306,12 @@ fn a_join_that_waits_is_not_idle_and_ends_with_its_connection() {
     let mut cluster = Cluster::start(4, config);
     cluster.client(|client| async move {
         assert_eq!(find_coordinator(&client, 6, "g").await.0, 0);
-        let gone = Client::connect().await;
-        gone.send(3, &join("g", 3, &StrBytes::new())).await;
+        let departed = Client::connect().await;
+        departed.send(3, &join("g", 3, &StrBytes::new())).await;
         let stays = Client::connect().await;
         let id = stays.send(3, &join("g", 3, &StrBytes::new())).await;
         sleep(Duration::from_millis(100)).await;
-        gone.close();
+        departed.close();
         let response = stays.receive::<JoinGroupRequest>(3, id).await;
         assert_eq!(response.error_code, 0);
     });

@@ -68,7 +68,7 @@ fn a_parked_fetch_wakes_when_something_is_produced() {
         cluster.client(|client| async move {
             create_topic(&client, "t", 2).await;
             for partition in [0, 1] {
-                let begun = now();
+                let start = now();
                 let id = client
                     .send(FETCH, &fetch("t", partition, 0, 1, 60_000))
                     .await;
@@ -80,7 +80,7 @@ fn a_parked_fetch_wakes_when_something_is_produced() {
                 assert_eq!(produced.responses[0].partition_responses[0].error_code, 0);
                 let got = client.receive::<FetchRequest>(FETCH, id).await;
                 assert_eq!(fetched(&got).len(), 1);
-                assert!(begun.elapsed() < Duration::from_secs(10));
+                assert!(start.elapsed() < Duration::from_secs(10));
             }
         });
     }
@@ -93,10 +93,10 @@ fn empty_fetch_returns_after_max_wait() {
         create_topic(&client, "t", 1).await;
         // The wait is capped at one minute, whatever the client requests.
         for (wait_ms, waits_ms) in [(500, 500), (i32::MAX, 60_000)] {
-            let begun = now();
+            let start = now();
             let got = client.call(FETCH, &fetch("t", 0, 0, 1, wait_ms)).await;
             assert!(fetched(&got).is_empty());
-            let took = begun.elapsed().as_millis();
+            let took = start.elapsed().as_millis();
             assert!((waits_ms..waits_ms + 500).contains(&took), "{took} ms");
         }
     });

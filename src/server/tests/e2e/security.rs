@@ -135,7 +135,7 @@ fn acl_changes_apply_immediately_and_hide_unauthorized_topics() {
         let mut producer = Producer::new(connect_as("alice", "wonderland").await.unwrap(), config);
         let rejected = write(&mut producer, &orders, 0, 1).await.unwrap_err();
         assert_eq!(rejected.code(), Some(TOPIC_DENIED), "{rejected}");
-        let may = |operation| Acl {
+        let allow = |operation| Acl {
             resource: ResourceType::Topic,
             pattern: NamePattern::Prefixed,
             name: "ord".into(),
@@ -144,7 +144,7 @@ fn acl_changes_apply_immediately_and_hide_unauthorized_topics() {
             operation,
             permission: Permission::Allow,
         };
-        let given = [may(Operation::Write)];
+        let given = [allow(Operation::Write)];
         admin.add_acls(&given).await.unwrap();
         for partition in 0..2 {
             write(&mut producer, &orders, partition, 1).await.unwrap();
@@ -175,7 +175,7 @@ fn revoking_read_permission_invalidates_fetch_session() {
             .set_password("alice", &password, &[Scram::Sha256], 4096)
             .await
             .unwrap();
-        let may = [Acl {
+        let allow = [Acl {
             resource: ResourceType::Topic,
             pattern: NamePattern::Literal,
             name: "secrets".into(),
@@ -184,7 +184,7 @@ fn revoking_read_permission_invalidates_fetch_session() {
             operation: Operation::Read,
             permission: Permission::Allow,
         }];
-        admin.add_acls(&may).await.unwrap();
+        admin.add_acls(&allow).await.unwrap();
         let config = of(Some(by_scram("alice", "wonderland")));
         let mut alice = Connection::open(&OnShard, &config.bootstrap[0], &config)
             .await
@@ -212,7 +212,7 @@ fn revoking_read_permission_invalidates_fetch_session() {
             (0, 0)
         );
         assert_eq!(alice.call(11, &fetch(id, 1)).await.unwrap().error_code, 0);
-        admin.remove_acls(&may).await.unwrap();
+        admin.remove_acls(&allow).await.unwrap();
         // An empty sessionless fetch must not re-authorize the existing session.
         assert_eq!(alice.call(11, &fetch(0, -1)).await.unwrap().error_code, 0);
         let rejected = alice.call(11, &fetch(id, 2)).await.unwrap();
@@ -261,8 +261,8 @@ fn requests_before_authentication_close_connection() {
         let config = of(None);
         let open = || Connection::open(&OnShard, &config.bootstrap[0], &config);
         // ApiVersions needs no authentication, so the connection opens.
-        let mut stranger = open().await.unwrap();
-        let rejected = stranger
+        let mut unauthenticated = open().await.unwrap();
+        let rejected = unauthenticated
             .call(4, &MetadataRequest::default())
             .await
             .unwrap_err();
@@ -285,16 +285,19 @@ fn session_expires_without_reauthentication() {
     cluster.client(|_| async {
         let config = of(Some(by_scram("admin", "admin's")));
         let open = || Connection::open(&OnShard, &config.bootstrap[0], &config);
-        let (mut careless, mut careful) = (open().await.unwrap(), open().await.unwrap());
+        let (mut expiring, mut reauthenticating) = (open().await.unwrap(), open().await.unwrap());
         for _ in 0..12 {
             sleep(Duration::from_secs(3)).await;
-            careful
+            reauthenticating
                 .reauthenticate_if_due(now() - tailwater_shards::Instant::from_nanos(0))
                 .await
                 .unwrap();
-            careful.call(4, &MetadataRequest::default()).await.unwrap();
+            reauthenticating
+                .call(4, &MetadataRequest::default())
+                .await
+                .unwrap();
         }
-        assert!(careless.call(4, &MetadataRequest::default()).await.is_err());
+        assert!(expiring.call(4, &MetadataRequest::default()).await.is_err());
     });
 }
 

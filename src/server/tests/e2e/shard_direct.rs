@@ -74,28 +74,28 @@ fn every_port_names_the_shards_as_brokers_and_the_same_leaders() {
         assert!(known.brokers.iter().all(|broker| broker.rack.is_none()));
         assert_eq!(leaders.len(), 7);
         for shard in 0..3 {
-            let own = Client::connect_to(port(shard)).await;
-            let known = own.call(METADATA, &metadata(&["t"], false)).await;
+            let of_shard = Client::connect_to(port(shard)).await;
+            let known = of_shard.call(METADATA, &metadata(&["t"], false)).await;
             assert_eq!(routes(&known), (brokers.clone(), leaders.clone()));
             assert_eq!(known.controller_id.0, 1000);
-            let cluster = own.call(0, &DescribeClusterRequest::default()).await;
+            let cluster = of_shard.call(0, &DescribeClusterRequest::default()).await;
             let described = cluster.brokers.iter().map(|b| (b.broker_id.0, b.port));
             assert_eq!(described.collect::<BTreeMap<_, _>>(), brokers);
             assert_eq!(cluster.controller_id.0, 1000);
             let request = DescribeTopicPartitionsRequest::default()
                 .with_topics(vec![TopicRequest::default().with_name(name("t"))])
                 .with_response_partition_limit(10);
-            let page = own.call(0, &request).await;
+            let page = of_shard.call(0, &request).await;
             let described = page.topics[0].partitions.iter();
             let described = described.map(|p| (p.partition_index, p.leader_id.0));
             assert_eq!(described.collect::<BTreeMap<_, _>>(), leaders);
             // Requests that only shard 0 can handle work on any port.
-            create_topic(&own, &format!("made-at-{shard}"), 2).await;
+            create_topic(&of_shard, &format!("made-at-{shard}"), 2).await;
             let request = InitProducerIdRequest::default()
                 .with_transactional_id(None)
                 .with_producer_id(ProducerId(-1))
                 .with_producer_epoch(-1);
-            assert_eq!(own.call(4, &request).await.error_code, 0);
+            assert_eq!(of_shard.call(4, &request).await.error_code, 0);
         }
     });
 }
@@ -118,8 +118,8 @@ fn wrong_shard_returns_current_leader() {
                 .collect()
         };
         for shard in 0..3 {
-            let own = Client::connect_to(port(shard)).await;
-            let produced = own.call(12, &produce_many("t", -1, all())).await;
+            let of_shard = Client::connect_to(port(shard)).await;
+            let produced = of_shard.call(12, &produce_many("t", -1, all())).await;
             let parts = &produced.responses[0].partition_responses;
             for part in parts {
                 let leader = leaders[&part.index];
@@ -152,10 +152,10 @@ fn wrong_shard_returns_current_leader() {
                         .with_partition_max_bytes(1 << 20)
                 })
                 .collect();
-            let known = own.call(METADATA, &metadata(&["t"], false)).await;
+            let known = of_shard.call(METADATA, &metadata(&["t"], false)).await;
             request.topics[0].topic_id = known.topics[0].topic_id;
             request.topics[0].topic = name("");
-            let found = own.call(16, &request).await;
+            let found = of_shard.call(16, &request).await;
             for part in &found.responses[0].partitions {
                 let leader = leaders[&part.partition_index];
                 let is_own = leader == 1000 + shard;
@@ -172,7 +172,9 @@ fn wrong_shard_returns_current_leader() {
             let reported = found.node_endpoints.iter().map(|e| (e.node_id.0, e.port));
             assert_eq!(reported.collect::<Vec<_>>(), others);
             for (index, leader) in &leaders {
-                let found = own.call(LIST_OFFSETS, &list_offsets("t", *index, -1)).await;
+                let found = of_shard
+                    .call(LIST_OFFSETS, &list_offsets("t", *index, -1))
+                    .await;
                 let code = found.topics[0].partitions[0].error_code;
                 assert_eq!(code == 0, *leader == 1000 + shard);
             }
@@ -247,20 +249,20 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
         for (shard, client) in (0..).zip(&ports) {
             assert_eq!(coordinators(client, &groups).await, owners);
             for (group, owner) in &owners {
-                let own = *owner == 1000 + shard;
-                let expected = if own { 0 } else { NOT_COORDINATOR };
+                let of_shard = *owner == 1000 + shard;
+                let expected = if of_shard { 0 } else { NOT_COORDINATOR };
                 assert_eq!(commit(client, group).await, expected, "{group}");
                 let beat = HeartbeatRequest::default().with_group_id(GroupId(text(group)));
                 let rejected = client.call(3, &beat).await.error_code;
-                assert_eq!(rejected == NOT_COORDINATOR, !own);
+                assert_eq!(rejected == NOT_COORDINATOR, !of_shard);
                 let ids = vec![GroupId(text(group))];
                 let describe = DescribeGroupsRequest::default().with_groups(ids);
                 let described = client.call(5, &describe).await.groups[0].error_code;
                 assert_eq!(described, expected);
             }
-            let own = client.call(4, &ListGroupsRequest::default()).await.groups;
-            let own = own.iter().map(|group| group.group_id.to_string());
-            listed.extend(own);
+            let of_shard = client.call(4, &ListGroupsRequest::default()).await.groups;
+            let of_shard = of_shard.iter().map(|group| group.group_id.to_string());
+            listed.extend(of_shard);
         }
         listed.sort();
         let mut all = groups.clone();
@@ -314,8 +316,8 @@ fn each_log_size_is_reported_by_its_shard_only() {
         assert!(of_all.values().all(|bytes| *bytes > 0));
         let mut merged = BTreeMap::new();
         for shard in 0..2 {
-            let own = log_dirs(&Client::connect_to(port(shard)).await).await;
-            for (partition, bytes) in own {
+            let of_shard = log_dirs(&Client::connect_to(port(shard)).await).await;
+            for (partition, bytes) in of_shard {
                 assert_eq!(leaders[&partition.1], 1000 + shard);
                 assert_eq!(merged.insert(partition, bytes), None);
             }
@@ -364,7 +366,7 @@ fn a_shard_describes_itself_and_the_bootstrap_port_any() {
     });
     let mut cluster = Cluster::start(5, config);
     cluster.client(|bootstrap| async move {
-        let own = Client::connect_to(port(1)).await;
+        let of_shard = Client::connect_to(port(1)).await;
         let expected = [
             "1001",
             "1001",
@@ -372,15 +374,18 @@ fn a_shard_describes_itself_and_the_bootstrap_port_any() {
             "PLAINTEXT://shards.example:19101",
             "/data",
         ];
-        for client in [&own, &bootstrap] {
+        for client in [&of_shard, &bootstrap] {
             assert_eq!(described(client, "1001").await.unwrap(), expected);
         }
         assert_eq!(described(&bootstrap, "1000").await.unwrap()[0], "1000");
         const INVALID_REQUEST: i16 = 42;
-        assert_eq!(described(&own, "1000").await, Err(INVALID_REQUEST));
-        for nobody in ["1", "1002", "999"] {
-            assert_eq!(described(&own, nobody).await, Err(INVALID_REQUEST));
-            assert_eq!(described(&bootstrap, nobody).await, Err(INVALID_REQUEST));
+        assert_eq!(described(&of_shard, "1000").await, Err(INVALID_REQUEST));
+        for unknown_id in ["1", "1002", "999"] {
+            assert_eq!(described(&of_shard, unknown_id).await, Err(INVALID_REQUEST));
+            assert_eq!(
+                described(&bootstrap, unknown_id).await,
+                Err(INVALID_REQUEST)
+            );
         }
     });
 }
@@ -391,13 +396,15 @@ fn placement_is_recomputed_when_shard_count_changes() {
     let before = cluster.client(|bootstrap| async move {
         let leaders = topic(&bootstrap).await;
         for (index, leader) in &leaders {
-            let own = Client::connect_to(port(leader - 1000)).await;
-            let produced = own.call(9, &produce("t", *index, -1, batch(&[b"x"]))).await;
+            let of_shard = Client::connect_to(port(leader - 1000)).await;
+            let produced = of_shard
+                .call(9, &produce("t", *index, -1, batch(&[b"x"])))
+                .await;
             assert_eq!(produced.responses[0].partition_responses[0].error_code, 0);
         }
         let owners = coordinators(&bootstrap, &["g".to_owned()]).await;
-        let own = Client::connect_to(port(owners["g"] - 1000)).await;
-        assert_eq!(commit(&own, "g").await, 0);
+        let of_shard = Client::connect_to(port(owners["g"] - 1000)).await;
+        assert_eq!(commit(&of_shard, "g").await, 0);
         let known = bootstrap.call(METADATA, &metadata(&["t"], false)).await;
         known.topics[0].partitions[0].leader_epoch
     });
@@ -408,13 +415,13 @@ fn placement_is_recomputed_when_shard_count_changes() {
         assert_eq!(brokers, BTreeMap::from([(1000, 9100), (1001, 9101)]));
         assert!(known.topics[0].partitions[0].leader_epoch > before);
         for (index, leader) in &leaders {
-            let own = Client::connect_to(port(leader - 1000)).await;
-            let found = own.call(FETCH, &fetch("t", *index, 0, 1, 0)).await;
+            let of_shard = Client::connect_to(port(leader - 1000)).await;
+            let found = of_shard.call(FETCH, &fetch("t", *index, 0, 1, 0)).await;
             assert_eq!(fetched(&found).len(), 1);
         }
         let owners = coordinators(&bootstrap, &["g".to_owned()]).await;
-        let own = Client::connect_to(port(owners["g"] - 1000)).await;
-        assert_eq!(commit(&own, "g").await, 0);
+        let of_shard = Client::connect_to(port(owners["g"] - 1000)).await;
+        assert_eq!(commit(&of_shard, "g").await, 0);
     });
     // Restart as a single broker.
     let mut cluster = Cluster::start_on(cluster.stop().0, config(2));
@@ -456,8 +463,8 @@ fn connection_limits_apply_across_all_ports() {
     config.limits.connections_per_ip_max = 2;
     let mut cluster = Cluster::start(8, config);
     cluster.client(|bootstrap| async move {
-        let own = Client::connect_to(port(1)).await;
-        assert!(is_served(&bootstrap).await && is_served(&own).await);
+        let of_shard = Client::connect_to(port(1)).await;
+        assert!(is_served(&bootstrap).await && is_served(&of_shard).await);
         assert!(!is_served(&Client::connect_to(port(0)).await).await);
     });
 }
@@ -468,9 +475,9 @@ fn shutdown_closes_shard_ports_and_busy_port_fails_startup() {
     let leaders = cluster.client(|bootstrap| async move { topic(&bootstrap).await });
     let (index, leader) = leaders.iter().next().map(|(i, l)| (*i, *l)).unwrap();
     let parked = cluster.simulation.spawn("parked", async move {
-        let own = Client::connect_to(port(leader - 1000)).await;
-        own.send(FETCH, &fetch("t", index, 0, 1, 60_000)).await;
-        own.frame().await
+        let of_shard = Client::connect_to(port(leader - 1000)).await;
+        of_shard.send(FETCH, &fetch("t", index, 0, 1, 60_000)).await;
+        of_shard.frame().await
     });
     cluster.simulation.run_for(Duration::from_secs(1));
     let (mut simulation, took) = cluster.stop();

@@ -83,7 +83,7 @@ pub(crate) enum FrameError {
     #[error(
         "TLS client on a plaintext listener; set the client's security.protocol to PLAINTEXT or SASL_PLAINTEXT"
     )]
-    SpeaksTls,
+    UnexpectedTls,
 }
 
 /// Reads one connection's frames.
@@ -139,9 +139,9 @@ impl<R: ByteSource> FrameReader<R> {
             let frame = if arrived >= LENGTH_BYTES {
                 self.begin_from_ahead()?
             } else if arrived == 0
-                && let Some(came) = ready!(self.source.poll_received(cx))?
+                && let Some(received) = ready!(self.source.poll_received(cx))?
             {
-                self.adopt_as_frame(came)?
+                self.adopt_as_frame(received)?
             } else {
                 let scratch = Rc::clone(&self.resources.scratch);
                 let mut scratch = scratch.borrow_mut();
@@ -176,7 +176,7 @@ impl<R: ByteSource> FrameReader<R> {
         let step = match self
             .resources
             .request_memory
-            .has_room_ahead(READ_STEP_BYTES)
+            .can_read_ahead(READ_STEP_BYTES)
         {
             true => READ_STEP_BYTES,
             false => READ_STEP_UNCHARGED_BYTES,
@@ -191,15 +191,15 @@ impl<R: ByteSource> FrameReader<R> {
 
     /// Turns a buffer that holds exactly one frame into that frame without copying. Reserves request memory for the
     /// buffer's full capacity.
-    fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
+    fn adopt_as_frame(&mut self, received: Vec<u8>) -> Result<Option<Frame>, FrameError> {
         let (memory, usage) = (&self.resources.request_memory, &self.control.usage);
-        if let Some((&prefix, rest)) = came.split_first_chunk()
+        if let Some((&prefix, rest)) = received.split_first_chunk()
             && parse_length(prefix, self.bytes_max()).is_ok_and(|length| length == rest.len())
-            && let Some(charge) = memory.try_charge(came.capacity(), usage)
+            && let Some(charge) = memory.try_charge(received.capacity(), usage)
         {
             let began = poll_began();
-            self.control.record_received(came.len());
-            let mut bytes = Bytes::from(came);
+            self.control.record_received(received.len());
+            let mut bytes = Bytes::from(received);
             bytes.advance(LENGTH_BYTES);
             return Ok(Some(Frame {
                 bytes,
@@ -208,7 +208,7 @@ impl<R: ByteSource> FrameReader<R> {
                 read: began,
             }));
         }
-        self.take_in(&came)
+        self.take_in(&received)
     }
 
     fn bytes_max(&self) -> usize {
@@ -218,19 +218,19 @@ impl<R: ByteSource> FrameReader<R> {
     }
 
     /// Buffers the bytes of one read. A frame at the start is copied only once.
-    fn take_in(&mut self, mut came: &[u8]) -> Result<Option<Frame>, FrameError> {
-        self.control.record_received(came.len());
+    fn take_in(&mut self, mut received: &[u8]) -> Result<Option<Frame>, FrameError> {
+        self.control.record_received(received.len());
         let frame = match self.ahead.bytes.is_empty() {
-            true => self.begin(&mut came, now())?,
+            true => self.begin(&mut received, now())?,
             false => None,
         };
-        if !came.is_empty() {
-            self.ahead.bytes.reserve_exact(came.len());
-            self.ahead.bytes.extend_from_slice(came);
+        if !received.is_empty() {
+            self.ahead.bytes.reserve_exact(received.len());
+            self.ahead.bytes.extend_from_slice(received);
         }
-        if came.len() > READ_STEP_UNCHARGED_BYTES {
+        if received.len() > READ_STEP_UNCHARGED_BYTES {
             let memory = &self.resources.request_memory;
-            self.ahead.charge = memory.try_charge_ahead(came.len(), &self.control.usage);
+            self.ahead.charge = memory.try_charge_ahead(received.len(), &self.control.usage);
         }
         Ok(frame)
     }
@@ -259,32 +259,32 @@ impl<R: ByteSource> FrameReader<R> {
             count(Counter::ClosedBadRequest);
             match prefix {
                 // The start of a TLS handshake record.
-                [0x16, 0x03, ..] => FrameError::SpeaksTls,
+                [0x16, 0x03, ..] => FrameError::UnexpectedTls,
                 _ => error.into(),
             }
         })?;
-        let (came, rest) = rest.split_at(length.min(rest.len()));
+        let (received, rest) = rest.split_at(length.min(rest.len()));
         *bytes = rest;
-        if came.len() == length
+        if received.len() == length
             && let Some(charge) = resources.request_memory.try_charge(length, &control.usage)
         {
             control.usage.reading.end();
             return Ok(Some(Frame {
-                bytes: Bytes::copy_from_slice(came),
+                bytes: Bytes::copy_from_slice(received),
                 charge,
                 began,
                 read: began,
             }));
         }
         // Size the buffer from the bytes received, up to the size that a frame may reach before its memory is reserved.
-        let step =
-            (came.len() * FRAME_GROWTH_FACTOR).clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
+        let step = (received.len() * FRAME_GROWTH_FACTOR)
+            .clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
         let mut body = vec![0; length.min(step)];
-        body[..came.len()].copy_from_slice(came);
+        body[..received.len()].copy_from_slice(received);
         self.arriving = Some(Arriving {
             length,
             body,
-            arrived: came.len(),
+            arrived: received.len(),
             began,
             charge: None,
             charging: None,

@@ -34,11 +34,11 @@ impl<R> Default for InFlight<R> {
 impl<R> InFlight<R> {
     /// Returns whether a request may start: a pipelined one within the in-flight limits, any other only when the queue
     /// is empty.
-    pub(super) fn admits(&self, exchange: &InFlightRequest<R>) -> bool {
+    pub(super) fn admits(&self, pending: &InFlightRequest<R>) -> bool {
         self.is_empty()
-            || exchange.overlaps()
+            || pending.overlaps()
                 && self.exchanges.len() < IN_FLIGHT_COUNT_MAX
-                && self.bytes + exchange.frame_bytes <= IN_FLIGHT_BYTES_MAX
+                && self.bytes + pending.frame_bytes <= IN_FLIGHT_BYTES_MAX
     }
 
     /// Returns whether all responses have been sent.
@@ -47,10 +47,10 @@ impl<R> InFlight<R> {
     }
 
     /// Appends a request that has finished its ordered stage (the part that must run in request order).
-    pub(super) fn push(&mut self, exchange: Box<InFlightRequest<R>>) {
-        assert!(self.admits(&exchange), "the request was admitted");
-        self.bytes += exchange.frame_bytes;
-        self.exchanges.push_back(exchange);
+    pub(super) fn push(&mut self, pending: Box<InFlightRequest<R>>) {
+        assert!(self.admits(&pending), "the request was admitted");
+        self.bytes += pending.frame_bytes;
+        self.exchanges.push_back(pending);
     }
 
     /// Collects the ready responses at the front and returns the first. Pending if the oldest is not ready.
@@ -62,7 +62,7 @@ impl<R> InFlight<R> {
         while let Some(oldest) = self.exchanges.get_mut(self.ready)
             && poll(oldest).is_ready()
         {
-            let has_own_response = oldest.reply.answer.total_bytes > 0;
+            let has_own_response = oldest.reply.response.total_bytes > 0;
             assert!(
                 self.ready == 0 || !has_own_response,
                 "only an exclusive request, which is always first, has its own response buffer"
@@ -78,9 +78,9 @@ impl<R> InFlight<R> {
     /// Removes the oldest ready request. Call only after all ready responses are sent.
     pub(super) fn pop_sent(&mut self) -> Option<Box<InFlightRequest<R>>> {
         self.ready = self.ready.checked_sub(1)?;
-        let exchange = self.exchanges.pop_front()?;
-        self.bytes -= exchange.frame_bytes;
-        Some(exchange)
+        let pending = self.exchanges.pop_front()?;
+        self.bytes -= pending.frame_bytes;
+        Some(pending)
     }
 }
 

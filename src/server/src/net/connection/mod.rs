@@ -52,19 +52,19 @@ pub(crate) trait Service {
 
     /// Starts a request's ordered stage, the part that must run in request order. Returns `true` if the stage completed
     /// immediately.
-    fn begin(&self, exchange: &mut InFlightRequest<Self::Request>) -> bool;
+    fn begin(&self, pending: &mut InFlightRequest<Self::Request>) -> bool;
 
     /// Completes an ordered stage that [`Self::begin`] left unfinished. The future returns the request.
     fn finish_ordering(
         &self,
-        exchange: Box<InFlightRequest<Self::Request>>,
+        pending: Box<InFlightRequest<Self::Request>>,
     ) -> OrderedStage<'_, Self::Request>;
 
     /// Polls for the response of a request that has finished its ordered stage. A pipelined request appends its
     /// response to `pipelined_responses`; any other stores it in its [`Reply`].
     fn poll_reply(
         &self,
-        exchange: &mut InFlightRequest<Self::Request>,
+        pending: &mut InFlightRequest<Self::Request>,
         cx: &mut Context<'_>,
         pipelined_responses: &mut BytesMut,
     ) -> Poll<()>;
@@ -129,7 +129,7 @@ pub(crate) async fn serve<S: Service>(
         in_flight: InFlight::default(),
         pipelined_responses: BytesMut::new(),
         unsent: None,
-        ending: None,
+        close_reason: None,
         may_read: true,
         may_write: true,
     };
@@ -150,7 +150,7 @@ struct Connection<'a, S: Service> {
     /// Response bytes that the socket has not accepted yet.
     unsent: Option<Box<Unsent>>,
     /// The reason that reading has stopped.
-    ending: Option<CloseReason>,
+    close_reason: Option<CloseReason>,
     /// Whether reading (or, for `may_write`, writing) is still worth trying in this poll. Both start as `true`, because
     /// a wakeup does not say which direction is ready, and each is cleared once its direction returns pending.
     may_read: bool,
@@ -182,7 +182,7 @@ impl<S: Service> Connection<'_, S> {
             }
             ConnectionCommand::Close => return Poll::Ready(CloseReason::Closed),
         }
-        self.control.usage.look();
+        self.control.usage.begin_poll();
         (self.may_read, self.may_write) = (true, true);
         self.read(cx);
         // The start time for limiting this poll's duration. Taken only after the first iteration, which is usually the
@@ -194,7 +194,7 @@ impl<S: Service> Connection<'_, S> {
             }
             if self.may_write {
                 match self.poll_write(cx) {
-                    Poll::Ready(Err(ending)) => return Poll::Ready(ending),
+                    Poll::Ready(Err(close_reason)) => return Poll::Ready(close_reason),
                     written => self.may_write = written.is_ready(),
                 }
             }
@@ -206,7 +206,7 @@ impl<S: Service> Connection<'_, S> {
                 // Mark the connection idle, so that the idle timeout bounds the wait for the final flush.
                 self.control.set_busy(false);
                 ready!(self.transport.poll_flush(cx));
-                return Poll::Ready(self.ending.take().unwrap_or(CloseReason::ByPeer));
+                return Poll::Ready(self.close_reason.take().unwrap_or(CloseReason::ByPeer));
             }
             if !self.may_begin() {
                 return Poll::Pending;
@@ -222,7 +222,7 @@ impl<S: Service> Connection<'_, S> {
 
     /// Reads the next frame while the previous request is still being processed. At most one frame is read ahead.
     fn read(&mut self, cx: &mut Context<'_>) {
-        if !self.may_read || self.next.is_some() || self.ending.is_some() {
+        if !self.may_read || self.next.is_some() || self.close_reason.is_some() {
             return;
         }
         match self.frames.poll_next(cx) {
@@ -233,17 +233,17 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
-    fn end_input(&mut self, why: CloseReason) {
-        self.ending.get_or_insert(why);
+    fn end_input(&mut self, reason: CloseReason) {
+        self.close_reason.get_or_insert(reason);
         self.frames.forget();
     }
 
     /// Returns whether the ordered stage can make progress.
     fn may_begin(&self) -> bool {
         match &self.ordered {
-            Ordered::Idle => self.next.is_some() || self.ending.is_some(),
-            Ordered::Muted(_) => self.ending.is_some(),
-            Ordered::Waits(exchange) => self.in_flight.admits(exchange),
+            Ordered::Idle => self.next.is_some() || self.close_reason.is_some(),
+            Ordered::Muted(_) => self.close_reason.is_some(),
+            Ordered::Waits(pending) => self.in_flight.admits(pending),
             Ordered::Runs(..) | Ordered::Ended => false,
         }
     }
@@ -256,7 +256,7 @@ impl<S: Service> Connection<'_, S> {
             self.ordered = Ordered::Muted(sleep_until(until));
         }
         if let Ordered::Muted(timer) = &mut self.ordered {
-            if self.ending.is_none() {
+            if self.close_reason.is_none() {
                 ready!(timer.poll_unpin(cx));
             }
             self.ordered = Ordered::Idle;
@@ -264,11 +264,10 @@ impl<S: Service> Connection<'_, S> {
         if matches!(self.ordered, Ordered::Idle) {
             self.take_frame();
         } else if self.may_begin()
-            && let Ordered::Waits(mut exchange) =
-                std::mem::replace(&mut self.ordered, Ordered::Idle)
+            && let Ordered::Waits(mut pending) = std::mem::replace(&mut self.ordered, Ordered::Idle)
         {
-            exchange.stages.stamp_begun();
-            self.begin(exchange);
+            pending.stages.stamp_begun();
+            self.begin(pending);
         }
         if let Ordered::Runs(running, _) = &mut self.ordered {
             self.in_flight.push(ready!(running.poll_unpin(cx)));
@@ -282,58 +281,59 @@ impl<S: Service> Connection<'_, S> {
 
     fn take_frame(&mut self) {
         let Some(frame) = self.next.take() else {
-            assert!(self.ending.is_some(), "the input has ended");
+            assert!(self.close_reason.is_some(), "the input has ended");
             self.ordered = Ordered::Ended;
             return;
         };
-        let mut exchange = match self.service.decode(frame) {
-            Ok(exchange) => exchange,
+        let mut pending = match self.service.decode(frame) {
+            Ok(pending) => pending,
             // Earlier requests still get responses; later bytes cannot be parsed.
             Err(error) => {
                 count(Counter::ClosedBadRequest);
                 return self.end_input(error);
             }
         };
-        let (overlaps, at_once) = (exchange.overlaps(), self.in_flight.admits(&exchange));
+        let (overlaps, at_once) = (pending.overlaps(), self.in_flight.admits(&pending));
         // Skip the decode timestamp for a produce that starts immediately: its decoding and validation are timed as one
         // stage.
         if !(overlaps && at_once) {
-            exchange.stages.stamp_decoded();
+            pending.stages.stamp_decoded();
         }
         if at_once {
-            return self.begin(exchange);
+            return self.begin(pending);
         }
         if overlaps {
             count(Counter::BackpressureInFlight);
         }
-        self.ordered = Ordered::Waits(exchange);
+        self.ordered = Ordered::Waits(pending);
     }
 
-    fn begin(&mut self, mut exchange: Box<InFlightRequest<S::Request>>) {
+    fn begin(&mut self, mut pending: Box<InFlightRequest<S::Request>>) {
         self.control.set_busy(true);
         let service = self.service;
-        if service.begin(&mut exchange) {
-            return self.in_flight.push(exchange);
+        if service.begin(&mut pending) {
+            return self.in_flight.push(pending);
         }
         self.control
-            .set_parked(exchange.ordering == RequestOrdering::ExclusiveLongPoll);
-        self.ordered = Ordered::Runs(service.finish_ordering(exchange), None);
+            .set_parked(pending.ordering == RequestOrdering::ExclusiveLongPoll);
+        self.ordered = Ordered::Runs(service.finish_ordering(pending), None);
     }
 
     /// Returns whether the long poll should be cancelled, because the client disconnected or the server is shutting
     /// down. A read-ahead frame hides the end of the stream, so in that case the socket is checked every [`DISCONNECT_CHECK_INTERVAL`].
     fn is_abandoned(&mut self, cx: &mut Context<'_>) -> bool {
-        while let (Ordered::Runs(_, look), Some(_)) = (&mut self.ordered, &self.next) {
-            let timer = look.get_or_insert_with(|| sleep_until(now() + DISCONNECT_CHECK_INTERVAL));
+        while let (Ordered::Runs(_, disconnect_check), Some(_)) = (&mut self.ordered, &self.next) {
+            let timer = disconnect_check
+                .get_or_insert_with(|| sleep_until(now() + DISCONNECT_CHECK_INTERVAL));
             if timer.poll_unpin(cx).is_pending() {
                 break;
             }
             if self.transport.peer_has_closed() {
                 return true;
             }
-            *look = None;
+            *disconnect_check = None;
         }
-        self.ending.is_some()
+        self.close_reason.is_some()
     }
 
     /// Sends responses in order, batching all that are ready. Ready when nothing is in flight.
@@ -343,7 +343,7 @@ impl<S: Service> Connection<'_, S> {
                 let (pipelined_responses, usage) =
                     (&mut self.pipelined_responses, &self.control.usage);
                 let poll =
-                    |exchange: &mut _| self.service.poll_reply(exchange, cx, pipelined_responses);
+                    |pending: &mut _| self.service.poll_reply(pending, cx, pipelined_responses);
                 let first = ready!(self.in_flight.poll_ready(poll));
                 self.unsent = send::send(cx, self.transport, usage, first, pipelined_responses);
             }
@@ -352,14 +352,14 @@ impl<S: Service> Connection<'_, S> {
                 self.unsent = None;
             }
             let (at, mut closes) = (now(), false);
-            while let Some(mut exchange) = self.in_flight.pop_sent() {
+            while let Some(mut pending) = self.in_flight.pop_sent() {
                 self.control.responded(self.transport.given(), at);
-                exchange.replied(at);
-                closes |= exchange.reply.then_close;
+                pending.replied(at);
+                closes |= pending.reply.then_close;
             }
             if closes {
                 // Drop all later requests. This close reason overrides any other.
-                (self.next, self.ending) = (None, None);
+                (self.next, self.close_reason) = (None, None);
                 (self.ordered, self.in_flight) = (Ordered::Ended, InFlight::default());
                 self.end_input(CloseReason::RequestFailed);
             }

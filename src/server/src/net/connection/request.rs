@@ -33,7 +33,7 @@ pub(crate) enum RequestOrdering {
 #[derive(Debug, Default)]
 pub(crate) struct Reply {
     /// The encoded response. Empty for pipelined requests and for requests without a response.
-    pub(crate) answer: Encoded,
+    pub(crate) response: Encoded,
     /// Resources held until the response is sent.
     pub(crate) admission: Admission,
     /// Whether to close the connection after sending. This is the only way to signal an error to an `acks=0` producer.

@@ -37,7 +37,7 @@ pub(super) fn send(
     first: &mut Reply,
     pipelined_responses: &mut BytesMut,
 ) -> Option<Box<Unsent>> {
-    let polled = match (&first.answer.pieces[..], &pipelined_responses[..]) {
+    let polled = match (&first.response.pieces[..], &pipelined_responses[..]) {
         ([], []) => return None,
         ([], bytes) => transport.poll_write(cx, &[bytes]),
         (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
@@ -48,7 +48,7 @@ pub(super) fn send(
         Poll::Ready(Ok(count)) => count,
         Poll::Ready(Err(_)) | Poll::Pending => 0,
     };
-    if sent == first.answer.total_bytes + pipelined_responses.len() {
+    if sent == first.response.total_bytes + pipelined_responses.len() {
         pipelined_responses.clear();
         if pipelined_responses.capacity() > RESPONSE_BUFFER_BYTES_KEPT {
             *pipelined_responses = BytesMut::new();
@@ -56,7 +56,7 @@ pub(super) fn send(
         return None;
     }
     let admission = std::mem::take(&mut first.admission);
-    let pieces = first.answer.pieces.drain(..);
+    let pieces = first.response.pieces.drain(..);
     let pieces = pieces.chain([std::mem::take(pipelined_responses).freeze()]);
     let mut unsent = Box::new(Unsent {
         pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
@@ -118,7 +118,7 @@ impl Unsent {
             self.step_bytes += sent;
             self.advance(sent);
             if self.taken.is_some() {
-                self.look(transport);
+                self.record_progress(transport);
             }
         }
         Poll::Ready(Ok(()))
@@ -141,7 +141,7 @@ impl Unsent {
 
     /// Records the bytes that the peer has received since the last check. Writability is too coarse a sign of progress,
     /// because the socket becomes writable only once a third of its buffer is free.
-    fn look(&mut self, transport: &Transport) {
+    fn record_progress(&mut self, transport: &Transport) {
         let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
             // Clamp at zero: the count of bytes received by the peer can decrease when io_uring hands the socket a send
@@ -155,8 +155,8 @@ impl Unsent {
     /// the slow client evictor asked for that.
     fn stall(&mut self, transport: &Transport) {
         self.usage.writing.begin();
-        self.look(transport);
-        let Some(held) = self.admission.answer() else {
+        self.record_progress(transport);
+        let Some(held) = self.admission.response() else {
             return;
         };
         if self.usage.copies.get() && !std::mem::replace(&mut self.copied, true) {

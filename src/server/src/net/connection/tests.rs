@@ -24,7 +24,7 @@ const MEMORY: u64 = 16 << 20;
 struct Script {
     log: RefCell<Vec<String>>,
     released: RefCell<Vec<u8>>,
-    bell: Notify,
+    wakeup: Notify,
     /// The size of each response, in bytes.
     response_bytes: Cell<usize>,
     ended: RefCell<Option<String>>,
@@ -43,16 +43,16 @@ impl Script {
 
     fn release(&self, id: u8) {
         self.released.borrow_mut().push(id);
-        self.bell.notify_all();
+        self.wakeup.notify_all();
     }
 
     async fn until_released(self: Rc<Self>, id: u8) {
         loop {
-            let bell = self.bell.notified();
+            let wakeup = self.wakeup.notified();
             if self.released.borrow().contains(&id) {
                 return;
             }
-            bell.await;
+            wakeup.await;
         }
     }
 }
@@ -84,51 +84,51 @@ impl Service for Scripted {
             charge: Some(frame.charge),
             released: Rc::clone(&self.0).until_released(id).boxed_local(),
         };
-        let mut exchange =
+        let mut pending =
             InFlightRequest::new(request, ordering, frame.bytes.len(), Stages::default());
-        exchange.reply.then_close = kind == b'E';
+        pending.reply.then_close = kind == b'E';
         if !matches!(kind, b'A' | b'E') {
             let total_bytes = self.0.response_bytes.get().max(1);
-            let answer = Bytes::from([&[id][..], &vec![0; total_bytes - 1]].concat());
-            let pieces = [answer].into_iter().collect();
-            exchange.reply.answer = Encoded {
+            let response = Bytes::from([&[id][..], &vec![0; total_bytes - 1]].concat());
+            let pieces = [response].into_iter().collect();
+            pending.reply.response = Encoded {
                 total_bytes,
                 pieces,
             };
         }
-        Ok(Box::new(exchange))
+        Ok(Box::new(pending))
     }
 
-    fn begin(&self, exchange: &mut InFlightRequest<Scripting>) -> bool {
-        self.0.note("begin", exchange.request.id);
-        exchange.overlaps()
+    fn begin(&self, pending: &mut InFlightRequest<Scripting>) -> bool {
+        self.0.note("begin", pending.request.id);
+        pending.overlaps()
     }
 
     fn finish_ordering(
         &self,
-        mut exchange: Box<InFlightRequest<Scripting>>,
+        mut pending: Box<InFlightRequest<Scripting>>,
     ) -> OrderedStage<'_, Scripting> {
         Box::pin(async move {
-            if exchange.ordering == RequestOrdering::ExclusiveLongPoll {
-                (&mut exchange.request.released).await;
-                self.0.note("fetched", exchange.request.id);
+            if pending.ordering == RequestOrdering::ExclusiveLongPoll {
+                (&mut pending.request.released).await;
+                self.0.note("fetched", pending.request.id);
             }
-            exchange
+            pending
         })
     }
 
     fn poll_reply(
         &self,
-        exchange: &mut InFlightRequest<Scripting>,
+        pending: &mut InFlightRequest<Scripting>,
         cx: &mut Context<'_>,
         responses: &mut BytesMut,
     ) -> Poll<()> {
-        if exchange.overlaps() {
-            ready!(exchange.request.released.poll_unpin(cx));
-            self.0.note("durable", exchange.request.id);
-            responses.extend(std::mem::take(&mut exchange.reply.answer).pieces);
+        if pending.overlaps() {
+            ready!(pending.request.released.poll_unpin(cx));
+            self.0.note("durable", pending.request.id);
+            responses.extend(std::mem::take(&mut pending.reply.response).pieces);
         }
-        exchange.request.charge = None;
+        pending.request.charge = None;
         Poll::Ready(())
     }
 }
@@ -158,14 +158,14 @@ fn run<T: 'static, F: Future<Output = T> + 'static>(
                     request_bytes_max: 1 << 20,
                 };
                 let service = Scripted(Rc::clone(&script));
-                let ending = serve(
+                let close_reason = serve(
                     Rc::new(Transport::new(stream, None)),
                     held,
                     resources,
                     &service,
                 )
                 .await;
-                *script.ended.borrow_mut() = Some(ending.to_string());
+                *script.ended.borrow_mut() = Some(close_reason.to_string());
             }
         }
     };
@@ -208,7 +208,7 @@ async fn responses(stream: &Stream, count: usize) -> Vec<u8> {
 }
 
 /// Sleeps long enough for in-flight data to arrive.
-async fn settle() {
+async fn run_until_idle() {
     sleep(Duration::from_secs(1)).await;
 }
 
@@ -225,12 +225,12 @@ fn responses_are_sent_in_request_order() {
         let script = Rc::<Script>::default();
         let client = run(&mut simulation, &script, |stream, script, _| async move {
             send(&stream, &[(b'P', 1), (b'P', 2), (b'P', 3)]).await;
-            settle().await;
+            run_until_idle().await;
             // All requests have started and none has completed; they then become durable in reverse order.
             assert_eq!(script.log(), ["begin 1", "begin 2", "begin 3"]);
             for id in [3, 2, 1] {
                 script.release(id);
-                settle().await;
+                run_until_idle().await;
             }
             responses(&stream, 3).await
         });
@@ -251,14 +251,14 @@ fn pipelined_responses_follow_response_of_exclusive_request() {
             &[(b'O', 1), (b'P', 2), (b'P', 3), (b'P', 4), (b'O', 5)],
         )
         .await;
-        settle().await;
+        run_until_idle().await;
         let mut all = vec![0; 5 << 20];
         let mut read = 0;
         while read < all.len() {
             read += stream.read(&mut all[read..]).await.unwrap();
         }
         all.chunks(1 << 20)
-            .map(|answer| answer[0])
+            .map(|response| response[0])
             .collect::<Vec<_>>()
     });
     assert_eq!(simulation.run_until_done(&client), [1, 2, 3, 4, 5]);
@@ -271,15 +271,15 @@ fn fetch_starts_only_after_earlier_produces_complete() {
         let script = Rc::<Script>::default();
         let client = run(&mut simulation, &script, |stream, script, _| async move {
             send(&stream, &[(b'P', 1), (b'P', 2), (b'F', 3), (b'P', 4)]).await;
-            settle().await;
+            run_until_idle().await;
             assert_eq!(script.log(), ["begin 1", "begin 2"]);
             script.release(1);
-            settle().await;
+            run_until_idle().await;
             assert_eq!(responses(&stream, 1).await, [1]);
             assert!(!script.log().contains(&"begin 3".to_owned()));
             script.release(2);
             assert_eq!(responses(&stream, 1).await, [2]);
-            settle().await;
+            run_until_idle().await;
             // The fetch is waiting, so the request after it has not started.
             let log = script.log();
             assert!(at(&log, "durable 2") < at(&log, "begin 3"));
@@ -300,7 +300,7 @@ fn exclusive_request_waits_for_earlier_requests() {
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         send(&stream, &[(b'O', 1), (b'P', 2), (b'O', 3)]).await;
-        settle().await;
+        run_until_idle().await;
         assert_eq!(script.log(), ["begin 1", "begin 2"]);
         script.release(2);
         responses(&stream, 3).await
@@ -314,7 +314,7 @@ fn malformed_request_closes_connection_after_earlier_responses() {
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         send(&stream, &[(b'P', 1), (b'X', 2), (b'O', 3)]).await;
-        settle().await;
+        run_until_idle().await;
         script.release(1);
         responses(&stream, 9).await
     });
@@ -368,10 +368,10 @@ fn parked_fetch_is_cancelled_on_disconnect() {
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         send(&stream, &[(b'F', 1)]).await;
-        settle().await;
+        run_until_idle().await;
         assert_eq!(script.log(), ["begin 1"]);
         stream.shutdown().unwrap();
-        settle().await;
+        run_until_idle().await;
         script.ended.take()
     });
     assert_eq!(
@@ -388,7 +388,7 @@ fn parked_fetch_is_cancelled_on_disconnect_with_requests_queued() {
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         // Send a request whose response is never read, then more requests than are read ahead.
         send(&stream, &[(b'O', 1), (b'F', 2), (b'O', 3), (b'O', 4)]).await;
-        settle().await;
+        run_until_idle().await;
         drop(stream);
         sleep(2 * DISCONNECT_CHECK_INTERVAL).await;
         script.ended.take()
@@ -407,10 +407,10 @@ fn drain_completes_in_flight_requests_and_cancels_parked_ones() {
         &script,
         |stream, script, control| async move {
             send(&stream, &[(b'P', 1), (b'P', 2)]).await;
-            settle().await;
+            run_until_idle().await;
             control.send_command(ConnectionCommand::Drain);
             send(&stream, &[(b'P', 3)]).await;
-            settle().await;
+            run_until_idle().await;
             script.release(2);
             script.release(1);
             responses(&stream, 9).await
@@ -423,7 +423,7 @@ fn drain_completes_in_flight_requests_and_cancels_parked_ones() {
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, _, control| async move {
         send(&stream, &[(b'F', 1)]).await;
-        settle().await;
+        run_until_idle().await;
         control.send_command(ConnectionCommand::Drain);
         responses(&stream, 9).await
     });
@@ -452,13 +452,13 @@ fn a_slow_reader_is_closed() {
 fn a_reader_that_makes_progress_is_not_closed() {
     let mut simulation = Simulation::new(11);
     let script = Rc::<Script>::default();
-    const ANSWER: usize = 4 << 20;
-    script.response_bytes.set(ANSWER);
+    const RESPONSE_BYTES: usize = 4 << 20;
+    script.response_bytes.set(RESPONSE_BYTES);
     let client = run(&mut simulation, &script, |stream, _, _| async move {
         send(&stream, &[(b'O', 1)]).await;
         let mut buffer = vec![0; 64 << 10];
         let mut taken = 0;
-        while taken < ANSWER {
+        while taken < RESPONSE_BYTES {
             sleep(Duration::from_secs(1)).await;
             match stream.read(&mut buffer).await.unwrap() {
                 0 => break,
@@ -467,7 +467,7 @@ fn a_reader_that_makes_progress_is_not_closed() {
         }
         taken
     });
-    assert_eq!(simulation.run_until_done(&client), ANSWER);
+    assert_eq!(simulation.run_until_done(&client), RESPONSE_BYTES);
 }
 
 #[test]
@@ -477,7 +477,7 @@ fn in_flight_requests_are_limited_and_release_memory() {
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         let requests: Vec<_> = (0..200).map(|id| (b'P', id)).collect();
         send(&stream, &requests).await;
-        settle().await;
+        run_until_idle().await;
         assert_eq!(script.log().len(), crate::constants::IN_FLIGHT_COUNT_MAX);
         let memory = script.memory.borrow().clone().unwrap();
         assert!(memory.available() < MEMORY);
@@ -487,7 +487,7 @@ fn in_flight_requests_are_limited_and_release_memory() {
             script.release(id);
         }
         let got = responses(&stream, 200).await;
-        settle().await;
+        run_until_idle().await;
         assert_eq!(memory.available(), MEMORY);
         got
     });
@@ -509,7 +509,7 @@ fn a_large_frame_behind_a_parked_fetch_is_charged_only_when_the_fetch_is_done() 
         let sends = stream.write_vectored_all(&both);
         let sends = sends.map(Result::unwrap);
         let meanwhile = async {
-            settle().await;
+            run_until_idle().await;
             let memory = script.memory.borrow().clone().unwrap();
             let held = MEMORY - memory.available();
             assert!(held < LARGE as u64, "{held} held behind a parked fetch");
@@ -531,7 +531,7 @@ fn connection_is_idle_only_with_nothing_in_flight() {
         |stream, script, control| async move {
             let idle = || control.idle_for(tailwater_shards::now());
             send(&stream, &[(b'F', 1)]).await;
-            settle().await;
+            run_until_idle().await;
             assert_eq!(idle(), None, "a parked fetch is not idle");
             script.release(1);
             assert_eq!(responses(&stream, 1).await, [1]);
@@ -555,7 +555,7 @@ fn continuously_sending_client_does_not_starve_shard() {
             let listener = Listener::bind(ADDR).unwrap();
             let stream = listener.accept().await.unwrap().into_stream().unwrap();
             // All requests arrive before the connection is first polled.
-            settle().await;
+            run_until_idle().await;
             let resources = Resources {
                 request_memory: RequestMemory::new(MEMORY),
                 scratch: scratch(),
@@ -570,16 +570,16 @@ fn continuously_sending_client_does_not_starve_shard() {
                 &service,
             );
             let mut serving = std::pin::pin!(serving);
-            let mut turns = Vec::new();
+            let mut polls = Vec::new();
             while script.log().len() < 100 {
                 let before = script.log().len();
                 assert!(futures_util::poll!(serving.as_mut()).is_pending());
-                turns.push(script.log().len() - before);
+                polls.push(script.log().len() - before);
                 tailwater_shards::yield_now().await;
             }
             let most = crate::constants::ROUNDS_PER_POLL_MAX as usize;
-            assert!(turns.iter().all(|requests| *requests <= most), "{turns:?}");
-            assert!(turns.iter().any(|requests| *requests > 1), "{turns:?}");
+            assert!(polls.iter().all(|requests| *requests <= most), "{polls:?}");
+            assert!(polls.iter().any(|requests| *requests > 1), "{polls:?}");
         }
     });
     simulation.run_for(Duration::from_millis(1));

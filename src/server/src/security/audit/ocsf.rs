@@ -23,7 +23,7 @@ pub(super) fn event(entry: &Entry) -> String {
     let status = if event.succeeded { SUCCESS } else { FAILURE };
     let common = common(event.category().name(), status, entry.first_ms, entry.count);
     let times = json!({"start_time": entry.first_ms, "end_time": entry.last_ms});
-    let own = match event.action {
+    let fields = match event.action {
         Action::Authenticate(mechanism, reason) => {
             let mut user = json!({"name": event.user});
             if !event.name.is_empty() {
@@ -47,7 +47,7 @@ pub(super) fn event(entry: &Entry) -> String {
             }),
         ]),
     };
-    line(&merge([common, times, source(event.host), own]))
+    line(&merge([common, times, source(event.host), fields]))
 }
 
 pub(super) fn change(record: &ChangeRecord) -> String {
@@ -74,11 +74,11 @@ pub(super) fn api_of_change(line: &str) -> Option<&str> {
 
 /// Returns the audit log line that reports how many events of a category were dropped for exceeding its limit.
 pub(super) fn dropped(category: Category, count: u64) -> String {
-    let own = json!({
+    let fields = json!({
         "class_uid": 0, "class_name": "Base Event", "category_uid": 0, "activity_id": 99, "type_uid": 99,
         "status_detail": category.name(),
     });
-    merge([common("dropped", FAILURE, wall_clock_ms(), count), own]).to_string()
+    merge([common("dropped", FAILURE, wall_clock_ms(), count), fields]).to_string()
 }
 
 /// Serializes an audit log entry, also escaping the line separators and terminal control characters that JSON leaves

@@ -38,7 +38,7 @@ impl<'a> Recorder<'a> {
         context: &'a RequestContext,
         request: &Request,
     ) -> Option<Self> {
-        let audit = shard.guard.audit.as_deref()?;
+        let audit = shard.security.audit.as_deref()?;
         if !can_change(shard, request) {
             return None;
         }

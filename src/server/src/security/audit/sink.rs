@@ -137,14 +137,16 @@ fn changes_by_api(file: File) -> std::io::Result<BTreeMap<String, Vec<String>>> 
 
 async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
     if broker.image().topic(topic).is_none() {
-        let wanted = CreateTopic {
+        let request = CreateTopic {
             name: topic.to_owned(),
             num_partitions: -1,
             replication_factor: -1,
             assignments: Vec::new(),
             configs: Vec::new(),
         };
-        let made = broker.create_topics(vec![wanted], false, PRODUCE_MAX).await;
+        let made = broker
+            .create_topics(vec![request], false, PRODUCE_MAX)
+            .await;
         for (_, made) in made {
             match made {
                 // Another shard may have created the topic first.

@@ -98,10 +98,10 @@ fn a_stalled_sink_applies_backpressure_and_loses_no_change() {
         (0..AUDIT_CHANGES_MAX).for_each(|_| delete_topic(&audit, "t"));
         let stalled = async |_| std::future::pending().await;
         assert!(audit.flush(&stalled, |_| true).now_or_never().is_none());
-        let mut room = Box::pin(audit.wait_until(|audit| !audit.is_full()));
-        assert!((&mut room).now_or_never().is_none());
+        let mut has_capacity = Box::pin(audit.wait_until(|audit| !audit.is_full()));
+        assert!((&mut has_capacity).now_or_never().is_none());
         assert_eq!(flushed(&audit).await.len(), AUDIT_CHANGES_MAX);
-        room.await;
+        has_capacity.await;
     });
 }
 
