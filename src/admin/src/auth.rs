@@ -30,8 +30,8 @@ impl AdminAuth {
             return None;
         }
         // This header makes browsers prompt for a password; the token is accepted as that password.
-        let asks = [(header::WWW_AUTHENTICATE, "Basic realm=\"tailwater\"")];
-        Some((StatusCode::UNAUTHORIZED, asks, UNAUTHORIZED_MESSAGE).into_response())
+        let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"tailwater\"")];
+        Some((StatusCode::UNAUTHORIZED, challenge, UNAUTHORIZED_MESSAGE).into_response())
     }
 
     fn has_valid_token(&self, headers: &HeaderMap) -> bool {
@@ -61,23 +61,22 @@ impl AdminAuth {
 mod tests {
     use super::*;
 
-    fn status(guard: &AdminAuth, path: &str, presented: &str) -> Option<StatusCode> {
+    fn status(auth: &AdminAuth, path: &str, presented: &str) -> Option<StatusCode> {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, presented.parse().unwrap());
-        guard
-            .rejection(path, &headers)
+        auth.rejection(path, &headers)
             .map(|rejected| rejected.status())
     }
 
     #[test]
     fn remote_client_must_present_token() {
-        let guard = AdminAuth {
+        let auth = AdminAuth {
             token: Some(Secret("open sesame".to_owned())),
             ..AdminAuth::default()
         };
         let basic = format!("Basic {}", tailwater_security::base64(b"me:open sesame"));
         for presented in ["Bearer open sesame", &basic] {
-            assert_eq!(status(&guard, "/metrics", presented), None, "{presented}");
+            assert_eq!(status(&auth, "/metrics", presented), None, "{presented}");
         }
         for presented in [
             "",
@@ -88,11 +87,11 @@ mod tests {
             "open sesame",
         ] {
             assert_eq!(
-                status(&guard, "/metrics", presented),
+                status(&auth, "/metrics", presented),
                 Some(StatusCode::UNAUTHORIZED),
                 "{presented}"
             );
-            assert_eq!(status(&guard, "/readyz", presented), None);
+            assert_eq!(status(&auth, "/readyz", presented), None);
         }
         // If no token is configured, every token is rejected, including an empty one.
         assert!(status(&AdminAuth::default(), "/", "Bearer ").is_some());

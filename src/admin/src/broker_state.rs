@@ -49,7 +49,7 @@ impl std::fmt::Debug for BrokerViews {
 /// State that exists once the broker is serving clients.
 #[derive(Debug)]
 pub(crate) struct ServingState {
-    pub(crate) figures: ShardMetrics,
+    pub(crate) metrics: ShardMetrics,
     /// Request latency history.
     pub(crate) history: History,
     /// Per shard, the busy fraction of the last second, in millionths.
@@ -150,12 +150,12 @@ impl BrokerState {
         stalled.map(|(shard, _)| shard)
     }
 
-    pub(crate) fn set_serving(&self, figures: ShardMetrics) {
-        let shards = figures.latencies.shards();
+    pub(crate) fn set_serving(&self, metrics: ShardMetrics) {
+        let shards = metrics.latencies.shards();
         let utilisation = (0..shards).map(|_| AtomicU64::new(0)).collect();
         // The serving state is set once; later calls have no effect.
         let _first = self.serving.set(ServingState {
-            figures,
+            metrics,
             history: History::default(),
             utilisation,
             stalled_samples: (0..shards).map(|_| AtomicU32::new(0)).collect(),
@@ -187,7 +187,7 @@ impl BrokerState {
 
 impl ServingState {
     pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.figures.latencies.shards()).map(ShardId)
+        (0..self.metrics.latencies.shards()).map(ShardId)
     }
 
     /// Returns the fraction of the last second that the shard was busy, from 0 to 1.
@@ -220,28 +220,31 @@ impl ShardSampler {
         serving.history.sample(serving, at);
         let shards = serving.shards();
         let worked: Vec<_> = shards
-            .map(|s| serving.figures.busy_time.of_shard(s))
+            .map(|s| serving.metrics.busy_time.of_shard(s))
             .collect();
         if let Some((before, worked_before)) = &self.last {
             let wall = at.duration_since(*before).as_secs_f64().max(1e-6);
             let cells = serving.utilisation.iter();
             for (cell, (now, then)) in cells.zip(worked.iter().zip(worked_before)) {
-                let share = now.saturating_sub(*then).as_secs_f64() / wall;
-                cell.store((share.clamp(0.0, 1.0) * 1e6) as u64, Ordering::Relaxed);
+                let utilisation = now.saturating_sub(*then).as_secs_f64() / wall;
+                cell.store(
+                    (utilisation.clamp(0.0, 1.0) * 1e6) as u64,
+                    Ordering::Relaxed,
+                );
             }
         }
         self.last = Some((at, worked));
         let began = *self.began.get_or_insert(at);
-        let acknowledged = serving.figures.acknowledgements.total();
+        let acknowledged = serving.metrics.acknowledgements.total();
         let left = self
             .budget
             .remaining(at.duration_since(began), acknowledged);
         serving.budget.store(left.to_bits(), Ordering::Relaxed);
         let shards = serving.shards();
-        let beats: Vec<_> = shards.map(|s| serving.figures.busy_time.beats(s)).collect();
-        for ((now, then), looks) in beats.iter().zip(&self.beats).zip(&serving.stalled_samples) {
-            let still = looks.load(Ordering::Relaxed);
-            looks.store(stalled_samples(*now, *then, still), Ordering::Relaxed);
+        let beats: Vec<_> = shards.map(|s| serving.metrics.busy_time.beats(s)).collect();
+        for ((now, then), stalled) in beats.iter().zip(&self.beats).zip(&serving.stalled_samples) {
+            let count = stalled.load(Ordering::Relaxed);
+            stalled.store(stalled_samples(*now, *then, count), Ordering::Relaxed);
         }
         self.beats = beats;
     }

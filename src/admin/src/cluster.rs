@@ -55,7 +55,7 @@ impl Cluster {
             let message = "Record viewing is disabled. Start the broker with --console-messages to enable it; anyone who can open this page can then read records.";
             return Err(message.to_owned());
         }
-        let _turn = self
+        let _permit = self
             .query_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
@@ -99,7 +99,7 @@ async fn groups(client: Client<Thread>) -> QueryResult<Value> {
         let lag = consumer.client().lag(&group.group).await?;
         let lagging = lag.iter().filter(|(_, lag)| lag.offsets() > 0);
         let lagging: Committed = lagging
-            .map(|(place, lag)| (place.clone(), lag.committed))
+            .map(|(partition, lag)| (partition.clone(), lag.committed))
             .collect();
         let times = consumer.timestamps_at(&lagging, REQUEST_TIMEOUT).await?;
         let first = times.into_values().filter(|ms| *ms > 0).min();

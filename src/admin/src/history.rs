@@ -90,7 +90,7 @@ impl History {
         let mut added = Vec::new();
         for shard in serving.shards() {
             for kind in ApiKey::ALL.iter().copied().filter_map(kind_of) {
-                let Some(snapshot) = serving.figures.latencies.snapshot(shard, kind) else {
+                let Some(snapshot) = serving.metrics.latencies.snapshot(shard, kind) else {
                     continue;
                 };
                 let of = (shard.0, kind);
@@ -104,7 +104,7 @@ impl History {
                 }
             }
         }
-        let counters = &serving.figures.counters;
+        let counters = &serving.metrics.counters;
         let all = |event| {
             serving
                 .shards()
@@ -161,7 +161,7 @@ impl History {
             }
         }
         for shard in shards {
-            let Some(now) = serving.figures.latencies.snapshot(*shard, kind) else {
+            let Some(now) = serving.metrics.latencies.snapshot(*shard, kind) else {
                 continue;
             };
             all.merge(&match kept.last.get(&(shard.0, kind)) {

@@ -38,14 +38,14 @@ use crate::{metrics, page, rates, slow};
 /// Serves requests until `stop` is notified.
 pub(crate) async fn serve(
     listener: StdListener,
-    guard: AdminAuth,
+    auth: AdminAuth,
     state: Arc<BrokerState>,
     stop: Arc<Notify>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let router = router(Arc::clone(&state));
     tokio::select! {
-        () = accept(&listener, router, Arc::new(guard)) => {}
+        () = accept(&listener, router, Arc::new(auth)) => {}
         () = sample(&state) => {}
         () = stop.notified() => {}
     }
@@ -62,13 +62,13 @@ async fn sample(state: &BrokerState) {
     }
 }
 
-async fn accept(listener: &TcpListener, router: Router, guard: Arc<AdminAuth>) {
+async fn accept(listener: &TcpListener, router: Router, auth: Arc<AdminAuth>) {
     let connections = Connections::default();
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let connection = Arc::new(connections.register(Instant::now()));
-                tokio::spawn(open(stream, router.clone(), connection, Arc::clone(&guard)));
+                tokio::spawn(open(stream, router.clone(), connection, Arc::clone(&auth)));
                 // Let an evicted connection close before accepting the next one.
                 tokio::task::yield_now().await;
             }
@@ -106,17 +106,17 @@ async fn open(
     stream: TcpStream,
     router: Router,
     connection: Arc<Connection>,
-    guard: Arc<AdminAuth>,
+    auth: Arc<AdminAuth>,
 ) {
     let is_local = stream
         .local_addr()
         .is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
-    let Some(tls) = &guard.tls else {
-        return serve_http(stream, router, connection, (is_local, guard)).await;
+    let Some(tls) = &auth.tls else {
+        return serve_http(stream, router, connection, (is_local, auth)).await;
     };
     let opening = TlsAcceptor::from(Arc::clone(tls)).accept(stream);
     match timeout(HEADER_TIMEOUT, opening).await {
-        Ok(Ok(stream)) => serve_http(stream, router, connection, (is_local, guard)).await,
+        Ok(Ok(stream)) => serve_http(stream, router, connection, (is_local, auth)).await,
         Ok(Err(error)) => tracing::debug!("admin API TLS handshake failed: {error}"),
         Err(_) => tracing::debug!("admin API TLS handshake timed out"),
     }
@@ -126,18 +126,18 @@ async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     router: Router,
     connection: Arc<Connection>,
-    (is_local, guard): (bool, Arc<AdminAuth>),
+    (is_local, auth): (bool, Arc<AdminAuth>),
 ) {
     let service = TowerToHyperService::new(router);
-    let asks = Arc::clone(&connection);
+    let activity = Arc::clone(&connection);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        asks.touch(Instant::now());
+        activity.touch(Instant::now());
         let is_foreign = is_local && !has_local_host_header(request.headers());
         let rejection = match is_local {
             true => None,
-            false => guard.rejection(request.uri().path(), request.headers()),
+            false => auth.rejection(request.uri().path(), request.headers()),
         };
-        let (responded, asks) = (service.call(request), Arc::clone(&asks));
+        let (pending, activity) = (service.call(request), Arc::clone(&activity));
         async move {
             if let Some(rejection) = rejection {
                 return Ok(rejection);
@@ -145,8 +145,8 @@ async fn serve_http(
             if is_foreign {
                 return Ok((StatusCode::FORBIDDEN, INVALID_HOST_MESSAGE).into_response());
             }
-            let response = responded.await;
-            asks.touch(Instant::now());
+            let response = pending.await;
+            activity.touch(Instant::now());
             response
         }
     });
@@ -203,9 +203,9 @@ async fn groups_json(State(state): State<Arc<BrokerState>>) -> Response {
 
 #[cfg(feature = "console")]
 async fn messages_json(State(state): State<Arc<BrokerState>>, uri: axum::http::Uri) -> Response {
-    let asked =
+    let params =
         axum::extract::Query::<std::collections::BTreeMap<String, String>>::try_from_uri(&uri);
-    let topic = asked.ok().and_then(|mut asked| asked.0.remove("topic"));
+    let topic = params.ok().and_then(|mut params| params.0.remove("topic"));
     console_response(state, ConsoleQuery::Messages(topic.unwrap_or_default())).await
 }
 
@@ -217,20 +217,20 @@ async fn run_blocking<T: Send + 'static>(
     execute: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let permit = QUERY_PERMITS.acquire().await.ok()?;
-    let asked = tokio::task::spawn_blocking(move || {
-        let _turn = permit;
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
         execute()
     });
-    asked.await.ok()
+    task.await.ok()
 }
 
 #[cfg(feature = "console")]
 async fn console_response(state: Arc<BrokerState>, query: ConsoleQuery) -> Response {
-    let asked = run_blocking(move || match state.cluster() {
+    let task = run_blocking(move || match state.cluster() {
         Some(cluster) => cluster.execute(&query),
         None => Err("starting".to_owned()),
     });
-    match asked.await {
+    match task.await {
         Some(Ok(response)) => page::axum_json(&response),
         Some(Err(message)) => (StatusCode::SERVICE_UNAVAILABLE, message + "\n").into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -301,8 +301,8 @@ async fn latency_json(
     let Some(serving) = state.serving() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
-    let asked = latency::LatencyQuery::parse(query.as_deref().unwrap_or_default());
-    match asked.and_then(|asked| latency::response(serving, &asked)) {
+    let query = latency::LatencyQuery::parse(query.as_deref().unwrap_or_default());
+    match query.and_then(|query| latency::response(serving, &query)) {
         Ok(json) => page::axum_json(&json),
         Err(message) => (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response(),
     }

@@ -132,7 +132,7 @@ pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Resu
 fn snapshot(serving: &ServingState, api: ApiKey, shards: &[ShardId]) -> Option<Snapshot> {
     let kind = usize::try_from(api as i16).ok()?;
     let shards = shards.iter();
-    let each = shards.filter_map(|shard| serving.figures.latencies.snapshot(*shard, kind));
+    let each = shards.filter_map(|shard| serving.metrics.latencies.snapshot(*shard, kind));
     each.reduce(|mut all, one| {
         all.merge(&one);
         all

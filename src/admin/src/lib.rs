@@ -59,8 +59,8 @@ pub struct StatusHandle {
 
 impl StatusHandle {
     /// Marks the broker as serving clients, and provides its shards' metrics.
-    pub fn set_serving(&self, figures: ShardMetrics) {
-        self.state.set_serving(figures);
+    pub fn set_serving(&self, metrics: ShardMetrics) {
+        self.state.set_serving(metrics);
     }
 
     /// Provides the callbacks that list connections, partitions and shadow topics.

@@ -136,7 +136,7 @@ fn utilisation(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::
     let name = "tailwater_shard_busy_seconds";
     let help = "Total time the shard spent running tasks, in seconds. Excludes idle busy-polling.";
     by_shard(out, serving, name, help, |shard| {
-        ConstCounter::new(serving.figures.busy_time.of_shard(shard).as_secs_f64())
+        ConstCounter::new(serving.metrics.busy_time.of_shard(shard).as_secs_f64())
     })?;
     let name = "tailwater_shard_utilisation_ratio";
     let help = "Fraction of the last second that the shard was busy.";
@@ -147,7 +147,7 @@ fn utilisation(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::
 
 /// Encodes the latency target metrics, if a target is configured.
 fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
-    let acks = &serving.figures.acknowledgements;
+    let acks = &serving.metrics.acknowledgements;
     let Some(target) = acks.target() else {
         return Ok(());
     };
@@ -181,7 +181,7 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
 
 fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let count =
-        |shard, counter| ConstCounter::new(serving.figures.counters.of_shard(shard, counter));
+        |shard, counter| ConstCounter::new(serving.metrics.counters.of_shard(shard, counter));
     for &counter in Counter::ALL {
         if FAMILIES
             .iter()
@@ -252,7 +252,7 @@ fn latency_snapshots(serving: &ServingState) -> impl Iterator<Item = (ApiKey, Sh
     ApiKey::ALL.iter().flat_map(move |api| {
         serving.shards().filter_map(move |shard| {
             let kind = usize::try_from(*api as i16).ok()?;
-            let snapshot = serving.figures.latencies.snapshot(shard, kind)?;
+            let snapshot = serving.metrics.latencies.snapshot(shard, kind)?;
             Some((*api, shard, snapshot))
         })
     })

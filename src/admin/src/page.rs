@@ -47,10 +47,10 @@ pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
         json!({
             "shard": shard.0,
             "busy_ratio": serving.utilisation(shard),
-            "stalls": serving.figures.counters.of_shard(shard, stalls),
+            "stalls": serving.metrics.counters.of_shard(shard, stalls),
         })
     });
-    let target = serving.figures.acknowledgements.target();
+    let target = serving.metrics.acknowledgements.target();
     let budget = target.map(|_| serving.budget_remaining());
     Some(json!({"shards": shards.collect::<Vec<_>>(), "error_budget_remaining": budget}))
 }

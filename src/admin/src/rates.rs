@@ -77,7 +77,7 @@ fn with_rates(
 ) -> Vec<Value> {
     let key = |one: &Value| one[of.key()].to_string();
     let before: BTreeMap<String, &Value> = before.iter().map(|one| (key(one), one)).collect();
-    let (in_slow, here) = of.in_slow();
+    let (in_slow, field) = of.in_slow();
     let slowest = slowest.as_array().map(Vec::as_slice).unwrap_or_default();
     for one in &mut now {
         let earlier = before.get(&key(one)).copied().unwrap_or(&Value::Null);
@@ -90,12 +90,12 @@ fn with_rates(
         // A connection or partition that appeared during the measurement has no rates yet.
         let per_second: Map<String, Value> = of.counts().iter().filter_map(count).collect();
         // The list is sorted slowest first.
-        let own: Vec<&Value> = slowest
+        let matching: Vec<&Value> = slowest
             .iter()
-            .filter(|slow| slow[in_slow] == one[here])
+            .filter(|slow| slow[in_slow] == one[field])
             .collect();
-        one["slow_requests"] = own.len().into();
-        one["max_duration_ns"] = own
+        one["slow_requests"] = matching.len().into();
+        one["max_duration_ns"] = matching
             .first()
             .map_or(Value::Null, |worst| worst["duration_ns"].clone());
         one["per_second"] = per_second.into();

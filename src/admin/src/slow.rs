@@ -13,12 +13,12 @@ use crate::latency::name_of;
 pub(crate) fn response(serving: &ServingState) -> Value {
     let (mut slowest, mut explained) = (Vec::new(), Vec::new());
     for shard in serving.shards() {
-        let (slow, wanted) = serving.figures.slowest.of_shard(shard);
+        let (slow, requested) = serving.metrics.slowest.of_shard(shard);
         slowest.extend(
             slow.into_iter()
                 .map(|slow| (slow.times.total(), row(shard, &slow))),
         );
-        explained.extend(wanted.iter().map(|slow| row(shard, slow)));
+        explained.extend(requested.iter().map(|slow| row(shard, slow)));
     }
     slowest.sort_by_key(|(total, _)| std::cmp::Reverse(*total));
     let slowest: Vec<Value> = slowest.into_iter().map(|(_, row)| row).collect();

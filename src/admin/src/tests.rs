@@ -368,8 +368,8 @@ fn loopback_request_with_foreign_host_header_is_rejected() {
             .expect("write the request");
         parse_response(&rest(stream)).0
     };
-    for own in ["localhost", "localhost:9644", "127.0.0.1:1", "[::1]:9644"] {
-        assert_eq!(of_host(own), 200, "{own}");
+    for local_host in ["localhost", "localhost:9644", "127.0.0.1:1", "[::1]:9644"] {
+        assert_eq!(of_host(local_host), 200, "{local_host}");
     }
     for foreign in [
         "evil.example",

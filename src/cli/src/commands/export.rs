@@ -83,7 +83,7 @@ fn write_output(
     fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     // Only regular files are replaced by renaming; devices and pipes are written directly.
-    let is_file = |path: &&Path| path.metadata().map_or(true, |there| there.is_file());
+    let is_file = |path: &&Path| path.metadata().map_or(true, |metadata| metadata.is_file());
     let path = path.filter(|path| path.as_os_str() != "-");
     let Some(path) = path.filter(is_file) else {
         let (out, is_terminal): (Box<dyn Write>, _) = match path {
@@ -217,7 +217,7 @@ impl Import {
     /// partitions than the exported one.
     fn partitions(client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<Option<usize>> {
         let count = match block_on(client.topic(&topic.name)) {
-            Ok(there) => there.partitions.len(),
+            Ok(existing) => existing.partitions.len(),
             Err(error) if error.code() == Some(TOPIC_UNKNOWN) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
