@@ -23,6 +23,7 @@ use super::output::{ClusterArgs, Column};
 use super::target::{BlockingClient, Target};
 use super::terminal::{TerminalSafe, shell_word};
 use super::{TOPIC_UNKNOWN, completions, json};
+use crate::plural::counted;
 
 #[derive(Debug, Args)]
 pub(crate) struct Export {
@@ -125,7 +126,7 @@ fn write_output(
 
 /// Returns a record counter that is shown if standard error is a terminal.
 fn record_counter() -> ProgressBar {
-    let style = ProgressStyle::with_template("{pos} records").expect("the template is valid");
+    let style = ProgressStyle::with_template("records: {pos}").expect("the template is valid");
     ProgressBar::no_length().with_style(style)
 }
 
@@ -227,7 +228,8 @@ impl Import {
         if let Some(needed) = needed.filter(|needed| *needed > count) {
             let (name, word, more) = (&topic.name, shell_word(&topic.name), needed - count);
             anyhow::bail!(
-                "topic {name} has {count} partitions, but the export needs {needed}: run `tailwater topics add-partitions {word} {more}` first"
+                "topic {name} has {}, but the export needs {needed}: run `tailwater topics add-partitions {word} {more}` first",
+                counted(count, "partition")
             );
         }
         Ok(Some(count))
@@ -267,7 +269,12 @@ impl Import {
         block_on(producer.flush())?;
         let records = progress.position();
         progress.finish();
-        sent.with_context(|| format!("import failed after {records} records were imported"))
+        sent.with_context(|| {
+            format!(
+                "import failed after importing {}",
+                counted(records, "record")
+            )
+        })
     }
 }
 
@@ -287,8 +294,8 @@ fn send(
             let whole = last["exported"] == progress.position();
             anyhow::ensure!(
                 whole,
-                "record count mismatch: the file's trailer says {} records",
-                last["exported"]
+                "record count mismatch: the file's trailer says {}",
+                counted(&last["exported"], "record")
             );
             return Ok(());
         }
