@@ -155,7 +155,7 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
     let help = "Configured p99.9 latency target for durable acknowledgements, in seconds.";
     single(out, name, help, &ConstGauge::new(target.as_secs_f64()))?;
     let name = "tailwater_latency_error_budget_remaining_ratio";
-    let help = "Fraction of the last hour's budget for late acknowledgements that is unspent. Negative if overspent.";
+    let help = "Unspent fraction of the last hour's error budget, which allows one durable acknowledgement in 1,000 to exceed --latency-target. Negative if overspent.";
     single(
         out,
         name,

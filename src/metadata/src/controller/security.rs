@@ -374,7 +374,10 @@ fn check_token_size(token: &Token) -> SecurityResult<()> {
     }
     limits::token_principals(token).try_for_each(|name| check_name("principal", name))?;
     if limits::token_bytes(token) > limits::TOKEN_BYTES_MAX {
-        let limit = format!("{} bytes of principals per token", limits::TOKEN_BYTES_MAX);
+        let limit = format!(
+            "{} bytes for the owner, requester and renewer names of one delegation token",
+            limits::TOKEN_BYTES_MAX
+        );
         return Err(SecurityError::TooMany(limit));
     }
     Ok(())
