@@ -43,7 +43,7 @@ fn decisions(criterion: &mut Criterion) {
         )
     };
     let mut known = authorizer();
-    let ask = |authorizer: &mut CachingAuthorizer, version, topic: &str| {
+    let check = |authorizer: &mut CachingAuthorizer, version, topic: &str| {
         authorizer.is_allowed(
             version,
             (&rules, &acls),
@@ -53,14 +53,14 @@ fn decisions(criterion: &mut Criterion) {
         )
     };
     criterion.bench_function("cached decision", |bencher| {
-        bencher.iter(|| assert!(ask(&mut known, 1, black_box("orders-7"))));
+        bencher.iter(|| assert!(check(&mut known, 1, black_box("orders-7"))));
     });
     let mut version = 0;
     criterion.bench_function("after an ACL change", |bencher| {
         let mut fresh = authorizer();
         bencher.iter(|| {
             version += 1;
-            assert!(ask(&mut fresh, version, black_box("orders-7")));
+            assert!(check(&mut fresh, version, black_box("orders-7")));
         });
     });
 }
