@@ -49,6 +49,8 @@ mod controller;
 mod coordinator_topics;
 mod error;
 pub mod error_code;
+#[cfg(test)]
+mod golden;
 mod image;
 mod limits;
 mod nodes;
