@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tailwater_codec::DecodeError;
+
 use crate::SecurityError;
 use crate::error_code as code;
 
@@ -65,6 +67,12 @@ pub enum MetadataError {
     /// Stored metadata cannot be decoded. This aborts startup.
     #[error("the stored metadata cannot be read: {0}")]
     StoredMetadata(String),
+}
+
+impl From<DecodeError> for MetadataError {
+    fn from(error: DecodeError) -> Self {
+        Self::StoredMetadata(error.to_string())
+    }
 }
 
 impl MetadataError {

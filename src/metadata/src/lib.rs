@@ -43,7 +43,6 @@
 //! # Ok::<(), tailwater_metadata::MetadataError>(())
 //! ```
 
-pub mod codec;
 pub mod config;
 mod controller;
 mod coordinator_topics;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 use crate::MetadataError;
-use crate::codec::{Decoder, Encoder};
 
 /// The topic configuration key that names a shadow's source. Deleting it promotes the topic.
 pub const SOURCE_CONFIG: &str = "shadow.source";
@@ -81,9 +81,9 @@ impl Origin {
             .saturating_add(i32::try_from(local_epochs).unwrap_or(i32::MAX))
     }
 
-    pub(super) fn encode(&self, out: &mut Encoder) {
-        out.text(&self.source);
-        out.text(&self.cluster_id);
+    pub(super) fn encode(&self, out: &mut Writer) {
+        out.str(&self.source);
+        out.str(&self.cluster_id);
         out.uuid(self.topic_id);
         out.count(self.epochs.len());
         self.epochs.iter().for_each(|epoch| out.i32(*epoch));
@@ -108,9 +108,8 @@ impl Origin {
         }
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Arc<Self>, MetadataError> {
-        let (source, cluster_id, topic_id) =
-            (from.text()?.into(), from.text()?.into(), from.uuid()?);
+    pub(super) fn decode(from: &mut Reader<'_>) -> Result<Arc<Self>, MetadataError> {
+        let (source, cluster_id, topic_id) = (from.str()?.into(), from.str()?.into(), from.uuid()?);
         let epochs = (0..from.count(4)?)
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;

@@ -3,11 +3,11 @@
 use super::Origin;
 use super::security::SecurityRecord;
 use crate::MetadataError;
-use crate::codec::{Decoder, Encoder};
 use crate::config::BrokerScope;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 /// The record format version. A format change takes the next number; older versions must stay readable.
@@ -86,7 +86,7 @@ pub enum MetadataRecord {
 impl MetadataRecord {
     /// Encodes the record for the metadata log.
     pub fn encode(&self) -> Bytes {
-        let mut out = Encoder::default();
+        let mut out = Writer::default();
         out.u8(VERSION);
         match self {
             Self::CreateTopic {
@@ -98,10 +98,10 @@ impl MetadataRecord {
             } => {
                 out.u8(1);
                 out.uuid(*id);
-                out.text(name);
+                out.str(name);
                 out.i32(*partitions);
                 out.u64(*created_generation);
-                out.map(overrides);
+                out.string_map(overrides);
             }
             Self::DeleteTopic { id } => {
                 out.u8(2);
@@ -115,12 +115,12 @@ impl MetadataRecord {
             Self::SetTopicOverrides { id, overrides } => {
                 out.u8(4);
                 out.uuid(*id);
-                out.map(overrides);
+                out.string_map(overrides);
             }
             Self::SetBrokerValues { scope, values } => {
                 out.u8(5);
                 out.u8(scope_number(*scope));
-                out.map(values);
+                out.string_map(values);
             }
             Self::GrantProducerIds { end } => {
                 out.u8(6);
@@ -138,8 +138,8 @@ impl MetadataRecord {
             } => {
                 out.u8(8);
                 out.uuid(*id);
-                out.text(name);
-                out.map(overrides);
+                out.str(name);
+                out.string_map(overrides);
                 origin.encode(&mut out);
             }
             Self::SetOrigin { id, origin } => {
@@ -148,12 +148,12 @@ impl MetadataRecord {
                 origin.encode(&mut out);
             }
         }
-        out.finish()
+        out.into_vec().into()
     }
 
     /// Decodes an entry of the metadata log.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
-        let mut from = Decoder::new(bytes);
+        let mut from = Reader::new(bytes);
         let version = from.u8()?;
         if version != VERSION {
             return Err(MetadataError::StoredMetadata(format!(
@@ -163,10 +163,10 @@ impl MetadataRecord {
         let change = match from.u8()? {
             1 => Self::CreateTopic {
                 id: from.uuid()?,
-                name: from.text()?.into(),
+                name: from.str()?.into(),
                 partitions: from.i32()?,
                 created_generation: from.u64()?,
-                overrides: from.map()?,
+                overrides: from.string_map()?,
             },
             2 => Self::DeleteTopic { id: from.uuid()? },
             3 => Self::SetPartitions {
@@ -175,18 +175,18 @@ impl MetadataRecord {
             },
             4 => Self::SetTopicOverrides {
                 id: from.uuid()?,
-                overrides: from.map()?,
+                overrides: from.string_map()?,
             },
             5 => Self::SetBrokerValues {
                 scope: scope_of(from.u8()?)?,
-                values: from.map()?,
+                values: from.string_map()?,
             },
             6 => Self::GrantProducerIds { end: from.i64()? },
             7 => Self::Secure(SecurityRecord::decode(&mut from)?),
             8 => Self::CreateShadow {
                 id: from.uuid()?,
-                name: from.text()?.into(),
-                overrides: from.map()?,
+                name: from.str()?.into(),
+                overrides: from.string_map()?,
                 origin: Origin::decode(&mut from)?,
             },
             9 => Self::SetOrigin {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync as Map;
+use tailwater_codec::disk::{Reader, Writer};
 use tailwater_security::{
     Account, Acl, Acls, Credential, Decoy, Entity, EntityName, NamePattern, Numbered, Operation,
     Permission, Principal, QuotaKey, QuotaTable, ResourceType, Scram, Shape, Token,
@@ -13,7 +14,6 @@ use tailwater_security::{
 
 use super::limits::{Usage, acl_bytes, credential_bytes, entity_bytes};
 use crate::MetadataError;
-use crate::codec::{Decoder, Encoder};
 
 /// A credential's owner and mechanism.
 pub type CredentialKey = (Arc<str>, Scram);
@@ -227,7 +227,7 @@ impl Security {
 const ACL_BYTES_MIN: usize = 4 + 3 * 4;
 
 impl SecurityRecord {
-    pub(crate) fn encode(&self, out: &mut Encoder) {
+    pub(crate) fn encode(&self, out: &mut Writer) {
         match self {
             Self::AddAcls(acls) => {
                 out.u8(1);
@@ -239,7 +239,7 @@ impl SecurityRecord {
             }
             Self::SetCredential(user, mechanism, credential) => {
                 out.u8(3);
-                out.text(user);
+                out.str(user);
                 out.u8(mechanism.code().unsigned_abs());
                 out.u8(u8::from(credential.is_some()));
                 if let Some(credential) = credential {
@@ -257,16 +257,16 @@ impl SecurityRecord {
                 out.u8(5);
                 [&token.id, &token.owner, &token.requester]
                     .into_iter()
-                    .for_each(|text| out.text(text));
+                    .for_each(|text| out.str(text));
                 out.count(token.renewers.len());
-                token.renewers.iter().for_each(|text| out.text(text));
+                token.renewers.iter().for_each(|text| out.str(text));
                 [token.issued_ms, token.expires_ms, token.max_ms]
                     .into_iter()
                     .for_each(|time| out.i64(time));
             }
             Self::RemoveToken(id) => {
                 out.u8(6);
-                out.text(id);
+                out.str(id);
             }
             Self::SetQuotas(entity, quotas) => {
                 out.u8(7);
@@ -276,25 +276,25 @@ impl SecurityRecord {
                         Some(EntityName::Default) => out.u8(1),
                         Some(EntityName::One(name)) => {
                             out.u8(2);
-                            out.text(name);
+                            out.str(name);
                         }
                     }
                 }
                 out.count(quotas.len());
                 for (key, value) in quotas {
-                    out.text(key.name());
+                    out.str(key.name());
                     out.u64(value.to_bits());
                 }
             }
         }
     }
 
-    pub(crate) fn decode(from: &mut Decoder<'_>) -> Result<Self, MetadataError> {
+    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, MetadataError> {
         Ok(match from.u8()? {
             1 => Self::AddAcls(decode_acls(from)?),
             2 => Self::RemoveAcls(decode_acls(from)?),
             3 => {
-                let user = Arc::from(from.text()?);
+                let user = Arc::from(from.str()?);
                 let mechanism = Scram::from_code(from.i8()?).ok_or_else(unknown)?;
                 let credential = match from.u8()? {
                     0 => None,
@@ -309,25 +309,25 @@ impl SecurityRecord {
             }
             4 => Self::SetSecret(from.bytes()?.try_into().map_err(|_| unknown())?),
             5 => Self::SetToken(Token {
-                id: Arc::from(from.text()?),
-                owner: Arc::from(from.text()?),
-                requester: Arc::from(from.text()?),
+                id: Arc::from(from.str()?),
+                owner: Arc::from(from.str()?),
+                requester: Arc::from(from.str()?),
                 renewers: {
                     let count = from.count(4)?;
-                    let renewers = (0..count).map(|_| from.text().map(Arc::from));
+                    let renewers = (0..count).map(|_| from.str().map(Arc::from));
                     renewers.collect::<Result<_, _>>()?
                 },
                 issued_ms: from.i64()?,
                 expires_ms: from.i64()?,
                 max_ms: from.i64()?,
             }),
-            6 => Self::RemoveToken(Arc::from(from.text()?)),
+            6 => Self::RemoveToken(Arc::from(from.str()?)),
             7 => {
                 let mut name = || -> Result<_, MetadataError> {
                     Ok(match from.u8()? {
                         0 => None,
                         1 => Some(EntityName::Default),
-                        _ => Some(EntityName::One(Arc::from(from.text()?))),
+                        _ => Some(EntityName::One(Arc::from(from.str()?))),
                     })
                 };
                 let entity = Entity {
@@ -337,7 +337,7 @@ impl SecurityRecord {
                 };
                 let mut quotas = Quotas::new();
                 for _ in 0..from.count(12)? {
-                    let key = QuotaKey::from_name(from.text()?).ok_or_else(unknown)?;
+                    let key = QuotaKey::from_name(from.str()?).ok_or_else(unknown)?;
                     quotas.insert(key, f64::from_bits(from.u64()?));
                 }
                 Self::SetQuotas(entity, quotas)
@@ -351,7 +351,7 @@ fn unknown() -> MetadataError {
     MetadataError::StoredMetadata("unknown or invalid security metadata record".to_owned())
 }
 
-fn encode_acls(acls: &[Acl], out: &mut Encoder) {
+fn encode_acls(acls: &[Acl], out: &mut Writer) {
     out.count(acls.len());
     for acl in acls {
         let codes = [
@@ -365,11 +365,11 @@ fn encode_acls(acls: &[Acl], out: &mut Encoder) {
             .for_each(|code| out.u8(code.unsigned_abs()));
         [&acl.name, &acl.principal, &acl.host]
             .into_iter()
-            .for_each(|text| out.text(text));
+            .for_each(|text| out.str(text));
     }
 }
 
-fn decode_acls(from: &mut Decoder<'_>) -> Result<Vec<Acl>, MetadataError> {
+fn decode_acls(from: &mut Reader<'_>) -> Result<Vec<Acl>, MetadataError> {
     let count = from.count(ACL_BYTES_MIN)?;
     let mut acls = Vec::with_capacity(count);
     for _ in 0..count {
@@ -378,9 +378,9 @@ fn decode_acls(from: &mut Decoder<'_>) -> Result<Vec<Acl>, MetadataError> {
             pattern: NamePattern::from_code(from.i8()?).ok_or_else(unknown)?,
             operation: Operation::from_code(from.i8()?).ok_or_else(unknown)?,
             permission: Permission::from_code(from.i8()?).ok_or_else(unknown)?,
-            name: Arc::from(from.text()?),
-            principal: Arc::from(from.text()?),
-            host: Arc::from(from.text()?),
+            name: Arc::from(from.str()?),
+            principal: Arc::from(from.str()?),
+            host: Arc::from(from.str()?),
         });
     }
     Ok(acls)
@@ -435,14 +435,14 @@ mod tests {
     fn security_records_round_trip_through_log_and_snapshot() {
         let mut security = Security::default();
         for change in all_kinds() {
-            let mut out = Encoder::default();
+            let mut out = Writer::default();
             change.encode(&mut out);
-            let bytes = out.finish();
-            let mut from = Decoder::new(&bytes);
+            let bytes = out.into_vec();
+            let mut from = Reader::new(&bytes);
             assert_eq!(SecurityRecord::decode(&mut from).unwrap(), change);
             from.finish().unwrap();
             for end in 0..bytes.len() {
-                assert!(SecurityRecord::decode(&mut Decoder::new(&bytes[..end])).is_err());
+                assert!(SecurityRecord::decode(&mut Reader::new(&bytes[..end])).is_err());
             }
             security.apply(&change);
             // Apply the change twice, as replay may.

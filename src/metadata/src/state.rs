@@ -5,10 +5,10 @@ use super::image::{MetadataImage, Topic};
 use super::record::MetadataRecord;
 use super::security::SecurityRecord;
 use crate::MetadataError;
-use crate::codec::{Decoder, Encoder};
 use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
 use bytes::Bytes;
 use std::sync::Arc;
+use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 /// The current snapshot format version.
@@ -220,18 +220,18 @@ impl MetadataState {
 
     /// Encodes the whole state for a checkpoint.
     pub fn snapshot(&self) -> Bytes {
-        let mut out = Encoder::default();
+        let mut out = Writer::default();
         out.u8(SNAPSHOT_VERSION);
         out.i64(self.next_producer_id);
-        out.map(self.image.settings().dynamic(BrokerScope::AllBrokers));
-        out.map(self.image.settings().dynamic(BrokerScope::ThisBroker));
+        out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
+        out.string_map(self.image.settings().dynamic(BrokerScope::ThisBroker));
         out.count(self.image.topic_count());
         for topic in self.image.topics() {
             out.uuid(topic.id);
-            out.text(&topic.name);
+            out.str(&topic.name);
             out.i32(topic.partitions);
             out.u64(topic.created_generation);
-            out.map(&topic.overrides);
+            out.string_map(&topic.overrides);
         }
         let users = self.image.security().changes();
         out.count(users.len());
@@ -246,11 +246,11 @@ impl MetadataState {
             out.uuid(id);
             origin.encode(&mut out);
         }
-        out.finish()
+        out.into_vec().into()
     }
 
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
-        let mut from = Decoder::new(bytes);
+        let mut from = Reader::new(bytes);
         let version = from.u8()?;
         if !(WITHOUT_SECURITY..=SNAPSHOT_VERSION).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
@@ -258,8 +258,8 @@ impl MetadataState {
             )));
         }
         let next_producer_id = from.i64()?;
-        let all = from.map()?;
-        let this = from.map()?;
+        let all = from.string_map()?;
+        let this = from.string_map()?;
         let settings = settings
             .with_dynamic(BrokerScope::AllBrokers, all)
             .with_dynamic(BrokerScope::ThisBroker, this);
@@ -268,9 +268,15 @@ impl MetadataState {
             next_producer_id,
         };
         for _ in 0..from.count(TOPIC_BYTES_MIN)? {
-            let (id, name) = (from.uuid()?, Arc::from(from.text()?));
+            let (id, name) = (from.uuid()?, Arc::from(from.str()?));
             let (partitions, created_generation) = (from.i32()?, from.u64()?);
-            state.create(id, &name, partitions, created_generation, &from.map()?)?;
+            state.create(
+                id,
+                &name,
+                partitions,
+                created_generation,
+                &from.string_map()?,
+            )?;
         }
         if version > WITHOUT_SECURITY {
             for _ in 0..from.count(1)? {
