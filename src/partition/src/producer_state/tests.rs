@@ -343,3 +343,18 @@ fn markers_of_unknown_producers_respect_producer_limit() {
     }
     assert!(log.states.producers.len() <= PRODUCERS_MAX);
 }
+
+#[test]
+fn producer_snapshot_format_is_stable() {
+    let mut log = Log {
+        now_ms: 1000,
+        ..Log::default()
+    };
+    log.produce(7, 1, 0, 2).unwrap();
+    log.produce(7, 1, 2, 3).unwrap();
+    let expected = "0201000000\
+        07000000000000000100e803000000000000ffffffffffffffffffffffffffffffffffffffff02\
+        000000000100000000000000000000000100000000000000\
+        020000000400000002000000000000000400000000000000";
+    assert_eq!(format!("{:x}", log.states.snapshot()), expected);
+}
