@@ -3,9 +3,9 @@
 //! | resource | source | held until |
 //! |---|---|---|
 //! | frame bytes | [`RequestMemory`] | the response is encoded, or a coordinator has taken the request over |
-//! | a permit, if the request is large and its client lags | [`LargeResponses`](crate::request::large_responses::LargeReplies) | the response is encoded |
+//! | a permit, if the request is large and its client lags | [`LargeResponses`](crate::request::large_responses::LargeResponses) | the response is encoded |
 //! | working memory, if the request is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
-//! | the permit to build a large response | [`LargeResponses`](crate::request::large_responses::LargeReplies) | memory for the response is reserved |
+//! | the permit to build a large response | [`LargeResponses`](crate::request::large_responses::LargeResponses) | memory for the response is reserved |
 //! | response bytes | [`ResponseMemory`](tailwater_broker::fetch::ResponseMemory) | they are written to the socket |
 //!
 //! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A

@@ -22,7 +22,7 @@ pub(crate) struct SlowRequestInfo {
 
 impl SlowRequestInfo {
     /// Returns the details to record if the request is slow, or if `explains` is set ([`EXPLAINED_CLIENT`]).
-    /// `subject` describes the request's subject, such as a partition.
+    /// `subject` describes what the request is about, such as a partition.
     pub(crate) fn of(
         client_id: Option<&Arc<str>>,
         explains: bool,

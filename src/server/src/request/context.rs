@@ -44,7 +44,7 @@ impl RequestContext {
     }
 
     /// Returns the details to record if the request is slow, or if its client has every request recorded. `subject`
-    /// describes the request's subject, such as a partition.
+    /// describes what the request is about, such as a partition.
     pub(crate) fn slow_request(
         &self,
         stages: &Stages,

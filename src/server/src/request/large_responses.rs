@@ -9,7 +9,7 @@
 //! Three limits apply, and a handler cannot bypass them:
 //! - The part of a response that mirrors its request is covered by the request's working memory (`router`).
 //! - State that a request can ask for repeatedly is available only through a [`ResponseBudget`].
-//! - [`LargeReplies::encode`] measures every response, and reserves memory before it encodes.
+//! - [`LargeResponses::encode`] measures every response, and reserves memory before it encodes.
 //!
 //! A request that waits for the permit while another waits for memory also counts as waiting for memory.
 
