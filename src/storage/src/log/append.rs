@@ -1,19 +1,15 @@
 //! The append path. Assigns a batch's offsets, segment position and WAL order synchronously, without copying data.
-
-use std::time::Duration;
+//!
+//! A follower append keeps the offsets and the leader epoch that the batch has in the log being replicated.
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
 
-use super::{Appended, Durability, Log, LogState};
-use crate::config::LogConfig;
-use crate::deque::push_minimal_growth;
+use super::{AbortedTransaction, Appended, Durability, Log};
 use crate::error::StorageError;
 use crate::segment::Segment;
-use crate::wal::write_queue::{BatchStamp, LogSpan, PendingEntry};
-
-/// Maximum segment size, because the index stores positions in 32 bits.
-const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
+use crate::wal::WalWait;
+use crate::wal::write_queue::{BatchStamp, LogSpan, Mark, PendingEntry};
 
 impl Log {
     /// Appends a validated record batch, assigning its offsets and WAL order.
@@ -34,15 +30,100 @@ impl Log {
         now_ms: i64,
     ) -> Result<Appended, StorageError> {
         let stamp = BatchStamp {
-            base_offset: self.inner.appended.get(),
-            epoch: self.inner.leader_epoch.get(),
+            base_offset: self.inner.offsets.end(),
+            epoch: self.inner.epochs.current(),
         };
         self.append_stamped(batch, header, stamp, sync, now_ms)
     }
 
+    /// Appends a batch from another log unchanged. The batch is durable when its WAL batch is. It may start above the
+    /// log end offset, leaving a gap.
+    ///
+    /// # Errors
+    /// Fails like [`Log::append`], and with [`StorageError::OutOfOrderAppend`] if the batch starts below the log end offset or
+    /// its epoch is older than the last one.
+    ///
+    /// # Panics
+    /// Panics in the same cases as [`Log::append`].
+    pub fn append_as_follower(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+    ) -> Result<Appended, StorageError> {
+        let stamp = BatchStamp {
+            base_offset: header.base_offset,
+            epoch: header.partition_leader_epoch,
+        };
+        self.check_follows(stamp)?;
+        let end = self.inner.offsets.end();
+        let now_ms = tailwater_shards::wall_clock_ms();
+        let appended = self.append_stamped(batch, header, stamp, Durability::Durable, now_ms)?;
+        if stamp.base_offset > end {
+            self.inner.offsets.record_gap(stamp.base_offset);
+        }
+        let stable_end = self.cleanable_end();
+        self.inner
+            .segments
+            .borrow_mut()
+            .set_stable_end(end, stable_end);
+        Ok(appended)
+    }
+
+    /// Starts a leader epoch at the log end offset. Once the returned wait has completed, recovery restores the
+    /// epoch's start offset even if the epoch has no records.
+    ///
+    /// # Errors
+    /// Fails if the epoch is older than the last one, or if the log is dropped, offline or being truncated.
+    pub fn begin_epoch(&self, epoch: i32) -> Result<WalWait, StorageError> {
+        let shared = self.shared()?;
+        let offset = self.inner.offsets.end();
+        self.inner.health.check_writable()?;
+        self.check_follows(BatchStamp {
+            base_offset: offset,
+            epoch,
+        })?;
+        self.inner.epochs.begin(epoch, offset);
+        self.mark_changed();
+        let (log, mark) = (self.wal_listener(), Mark::EpochStart(epoch));
+        let entry = PendingEntry::Mark { log, mark, offset };
+        Ok(shared.wal.durable(shared.wal.push(entry, None)))
+    }
+
+    /// Records that the remote leader has reached this epoch. The epoch's first batch will determine its start offset.
+    pub fn observe_epoch(&self, epoch: i32) {
+        self.inner.epochs.observe(epoch);
+    }
+
+    /// Records an aborted transaction whose marker was just appended or was found during recovery.
+    pub fn record_aborted(&self, aborted: AbortedTransaction) {
+        let inner = &self.inner;
+        if inner.txn_index.insert(aborted, &inner.segments.borrow()) {
+            self.mark_changed();
+        }
+    }
+
+    /// Checks that a batch or epoch at `stamp` may follow the end of the log.
+    fn check_follows(&self, stamp: BatchStamp) -> Result<(), StorageError> {
+        let BatchStamp {
+            base_offset: offset,
+            epoch,
+        } = stamp;
+        let (end, last_epoch) = (self.inner.offsets.end(), self.last_epoch().unwrap_or(-1));
+        // The upper bound keeps offset arithmetic far from overflow.
+        if (end..i64::MAX / 2).contains(&offset) && epoch >= last_epoch {
+            return Ok(());
+        }
+        Err(StorageError::OutOfOrderAppend {
+            offset,
+            epoch,
+            end,
+            last_epoch,
+        })
+    }
+
     /// Appends a batch at the offset in `stamp`, which must not be below the log end offset.
     #[inline]
-    pub(super) fn append_stamped(
+    fn append_stamped(
         &self,
         batch: Bytes,
         header: &BatchHeader,
@@ -57,7 +138,7 @@ impl Log {
         );
         assert!(header.last_offset_delta >= 0, "batch must contain records");
         let shared = self.shared()?;
-        self.check_changeable()?;
+        self.inner.health.check_writable()?;
         if shared.is_full() {
             return Err(disk_full());
         }
@@ -76,10 +157,14 @@ impl Log {
             shared.set_full(true);
             return Err(disk_full());
         }
-        let span = self.place(header, stamp, len, now_ms);
+        let span = self.assign_position(header, stamp, len, now_ms);
         let cached = match sync {
             Durability::Durable => None,
-            Durability::Cached => Some(self.cache_delay(len)),
+            Durability::Cached => Some(
+                self.inner
+                    .flush
+                    .add_cached(len, &self.inner.config.borrow()),
+            ),
         };
         let wal_seq = shared.wal.push(
             PendingEntry::Batch {
@@ -90,13 +175,7 @@ impl Log {
             },
             cached,
         );
-        {
-            let mut state = self.inner.state.borrow_mut();
-            match state.wal_seqs.back_mut() {
-                Some((end, last)) if *last == wal_seq => *end = span.end,
-                _ => state.wal_seqs.push_back((span.end, wal_seq)),
-            }
-        }
+        self.inner.flush.add_pending(span.end, wal_seq);
         self.mark_changed();
         Ok(Appended {
             base_offset: stamp.base_offset,
@@ -105,33 +184,27 @@ impl Log {
     }
 
     /// Assigns the batch a position in the active segment, rolling the segment first if needed.
-    fn place(&self, header: &BatchHeader, stamp: BatchStamp, len: u64, now_ms: i64) -> LogSpan {
-        let timeline = self.timeline();
-        let base = self.inner.appended.get();
+    fn assign_position(
+        &self,
+        header: &BatchHeader,
+        stamp: BatchStamp,
+        len: u64,
+        now_ms: i64,
+    ) -> LogSpan {
+        let inner = &self.inner;
+        let (timeline, base) = (inner.offsets.timeline(), inner.offsets.end());
         let end = stamp.base_offset + i64::from(header.last_offset_delta) + 1;
-        let mut state = self.inner.state.borrow_mut();
-        state.epochs.begin(stamp.epoch, stamp.base_offset);
-        let config = self.inner.config.borrow();
-        let active = state.segments.back().map_or(0, |active| active.base);
-        if must_roll(&state, &config, end, len, now_ms) || self.has_many_aborted(active) {
-            if let Some(active) = state.segments.back_mut() {
-                active.closed = true;
-            }
-            push_minimal_growth(&mut state.segments, Segment::new(base, timeline, now_ms));
+        inner.epochs.record_batch(stamp.epoch, stamp.base_offset);
+        let mut segments = inner.segments.borrow_mut();
+        let active = segments.active().map_or(0, |active| active.base);
+        if segments.must_roll(&inner.config.borrow(), end, len, now_ms)
+            || inner.txn_index.must_roll(active)
+        {
+            segments.roll(Segment::new(base, timeline, now_ms));
         }
-        let segment = state.segments.back_mut().expect("an active segment exists");
-        let position = segment.len;
-        segment.len += len;
-        segment.max_timestamp = segment.max_timestamp.max(header.max_timestamp);
-        segment.modified_ms = now_ms;
-        if let Some(index) = &segment.index {
-            let relative = stamp.base_offset - segment.base;
-            index
-                .borrow_mut()
-                .note(relative, position, header.max_timestamp);
-        }
-        let segment = segment.base;
-        self.inner.appended.set(end);
+        let (segment, position) =
+            segments.append(stamp.base_offset, len, header.max_timestamp, now_ms);
+        inner.offsets.advance_end(end);
         LogSpan {
             timeline,
             base,
@@ -142,36 +215,6 @@ impl Log {
             appended_ms: now_ms,
         }
     }
-
-    /// Returns how long write-cached data may wait for an fsync: `flush.ms`, or zero once `flush.bytes` is reached.
-    fn cache_delay(&self, len: u64) -> Duration {
-        let config = self.inner.config.borrow();
-        let unsynced = self.inner.cached_unsynced.get() + len;
-        if unsynced >= config.flush_bytes || config.flush_ms == 0 {
-            self.inner.cached_unsynced.set(0);
-            return Duration::ZERO;
-        }
-        self.inner.cached_unsynced.set(unsynced);
-        Duration::from_millis(config.flush_ms)
-    }
-}
-
-fn must_roll(state: &LogState, config: &LogConfig, end: i64, len: u64, now_ms: i64) -> bool {
-    let Some(active) = state.segments.back() else {
-        return true;
-    };
-    if active.closed {
-        return true;
-    }
-    if active.len == 0 {
-        return false;
-    }
-    // The active segment cannot be compacted, so roll it no later than `max.compaction.lag.ms` after its creation.
-    let lag_max_ms = config.compact.as_ref().map(|compact| compact.lag_max_ms);
-    let segment_ms = lag_max_ms.map_or(config.segment_ms, |lag| lag.min(config.segment_ms));
-    active.len + len > config.segment_bytes.min(SEGMENT_BYTES_MAX)
-        || now_ms.saturating_sub(active.created_ms) >= segment_ms
-        || end - 1 - active.base > i64::from(i32::MAX)
 }
 
 fn disk_full() -> StorageError {

@@ -5,9 +5,8 @@ use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_codec::{DecodeError, MalformedReason};
 use tailwater_record::EndTxnMarker;
-use tailwater_shards::mutant::{self, Mutant};
 
-use super::{Aborted, AbortedTransaction, BatchSummary, Log, RecoveredProducers};
+use super::{Aborted, AbortedTransaction, BatchSummary, RecoveredProducers};
 use crate::error::Corrupt;
 use crate::ids::{Timeline, TopicPartition};
 use crate::segment::{Segment, SegmentName};
@@ -55,6 +54,22 @@ impl SegmentMetadata {
     pub(crate) fn date(&mut self, now_ms: i64) {
         if self.max_timestamp < 0 {
             self.modified_ms = self.modified_ms.or(Some(now_ms));
+        }
+    }
+
+    /// Returns the metadata that a checkpoint stores for `segment`.
+    pub(super) fn of(segment: &Segment) -> Self {
+        Self {
+            base: segment.base,
+            durable_len: segment.durable_len,
+            len: segment.len,
+            max_timestamp: segment.max_timestamp,
+            created_ms: segment.created_ms,
+            modified_ms: (segment.max_timestamp < 0).then_some(segment.modified_ms),
+            closed: segment.closed,
+            version: segment.version,
+            timeline: segment.timeline,
+            stable_end: segment.stable_end,
         }
     }
 
@@ -300,7 +315,7 @@ impl LogCheckpoint {
     /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below the start offset or
     /// below later segments. The entry only preserves the reason why the log is offline, but an inconsistent entry
     /// would make the whole checkpoint fail to decode.
-    fn normalized(mut self) -> Self {
+    pub(super) fn normalized(mut self) -> Self {
         self.log_start = self.log_start.max(0);
         self.tail_offset = self.tail_offset.max(0);
         let bases = self.segments.iter().map(|segment| segment.base);
@@ -442,60 +457,6 @@ fn decode_transactions(
         return Err(r.error(MalformedReason::Invalid("order of aborted transactions")));
     }
     Ok(aborted)
-}
-
-impl Log {
-    /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
-    /// because the entry holds the producer state as of the log end offset.
-    pub(crate) fn record(&self) -> LogCheckpoint {
-        let inner = &self.inner;
-        let state = inner.state.borrow();
-        let appended = inner.appended.get();
-        let mut unflushed = state.tail.unflushed().next().map(|extent| extent.span.base);
-        if mutant::is(Mutant::CheckpointPassesTail) {
-            unflushed = None;
-        }
-        // If every extent is flushed, the log's unflushed tail starts at the durable offset: data above that offset is
-        // not in a WAL batch yet.
-        let tail_offset = unflushed.unwrap_or_else(|| inner.durable.get());
-        let segments = state.segments.iter().map(|segment| SegmentMetadata {
-            base: segment.base,
-            durable_len: segment.durable_len,
-            len: segment.len,
-            max_timestamp: segment.max_timestamp,
-            created_ms: segment.created_ms,
-            modified_ms: (segment.max_timestamp < 0).then_some(segment.modified_ms),
-            closed: segment.closed,
-            version: segment.version,
-            timeline: segment.timeline,
-            stable_end: segment.stable_end,
-        });
-        let log_start = mutant::mutate(
-            Mutant::LogStartLostAtCheckpoint,
-            inner.log_start.get(),
-            |_| state.segments.front().map_or(0, |first| first.base),
-        );
-        let record = LogCheckpoint {
-            tp: inner.tp,
-            dropped: inner.dropped.get(),
-            log_start,
-            tail_offset,
-            end: appended,
-            segments: segments.collect(),
-            epochs: state.epochs.entries().to_vec(),
-            producers: self.producers_now(),
-            aborted: inner.aborted.borrow().clone(),
-            corruption: inner.corruption.borrow().as_deref().cloned(),
-            cleaned_upto: inner.cleaned_upto.get(),
-            has_gaps: inner.has_gaps.get(),
-            gaps_upto: inner.gaps_upto.get(),
-            timeline: inner.timeline.get(),
-        };
-        match record.corruption {
-            None => record,
-            Some(_) => record.normalized(),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -34,6 +34,20 @@ struct Window {
 }
 
 impl Window {
+    fn new(log: &Log, source: &SegmentSource) -> Result<Self, ReadError> {
+        let shared = log.shared().map_err(|_| ReadError::Dropped)?;
+        let path = log_path(&shared.config.data_dir, log.topic_partition(), source.name);
+        Ok(Self {
+            log: log.clone(),
+            shared,
+            path,
+            name: source.name,
+            _lease: source.lease.clone(),
+            limit: source.limit,
+            index: OnceCell::new(),
+        })
+    }
+
     fn failed(&self, error: &std::io::Error) -> ReadError {
         ReadError::Io {
             path: self.path.clone(),
@@ -161,6 +175,61 @@ impl Window {
         Ok(())
     }
 
+    /// Looks up an entry in the segment's index, using the in-memory index, the index file, or a rebuilt index.
+    async fn find(
+        &self,
+        source: &SegmentSource,
+        pick: impl Fn(&MemIndex) -> Option<IndexEntry>,
+    ) -> Result<IndexEntry, ReadError> {
+        let start = IndexEntry {
+            relative: 0,
+            position: 0,
+            max_before: -1,
+        };
+        let in_memory = {
+            let segments = self.log.inner.segments.borrow();
+            segments
+                .by_name(source.name)
+                .and_then(|segment| segment.index.clone())
+        };
+        if let Some(index) = in_memory {
+            let index = index.borrow();
+            let found = pick(&index);
+            if let Some(entry) = found.filter(|e| u64::from(e.position) < source.limit) {
+                return Ok(entry);
+            }
+            if index.is_whole() {
+                return Ok(start);
+            }
+        }
+        let tp = self.log.topic_partition();
+        let shared = &self.shared;
+        let index = match shared.cache.index(tp, source.name) {
+            Some(index) => index,
+            None => {
+                let loaded = match source.complete_len {
+                    Some(len) => {
+                        let path = index_path(&shared.config.data_dir, tp, source.name);
+                        let base = source.name.base;
+                        MemIndex::read(&path, IoClass::ColdRead, base, len).await
+                    }
+                    None => None,
+                };
+                let index = match loaded {
+                    Some(index) => index,
+                    None => rebuild(self).await?,
+                };
+                let index = Rc::new(index);
+                shared.cache.keep_index(tp, source.name, Rc::clone(&index));
+                index
+            }
+        };
+        drop(self.index.set(Rc::clone(&index)));
+        Ok(pick(&index)
+            .filter(|e| u64::from(e.position) < source.limit)
+            .unwrap_or(start))
+    }
+
     fn read_ahead(self, position: u64) {
         let window = Rc::new(self);
         let cache = &window.shared.cache;
@@ -182,177 +251,100 @@ impl Window {
     }
 }
 
-impl Log {
-    fn window(&self, source: &SegmentSource) -> Result<Window, ReadError> {
-        let shared = self.shared().map_err(|_| ReadError::Dropped)?;
-        let path = log_path(&shared.config.data_dir, self.inner.tp, source.name);
-        Ok(Window {
-            log: self.clone(),
-            shared,
-            path,
-            name: source.name,
-            _lease: source.lease.clone(),
-            limit: source.limit,
-            index: OnceCell::new(),
-        })
-    }
-
-    /// Adds batches from a segment to `read`, within the limits in `want`. Returns `false` if a limit was reached.
-    pub(super) async fn read_segment(
-        &self,
-        read: &mut Read,
-        at: &mut i64,
-        source: SegmentSource,
-        want: &ReadLimits,
-    ) -> Result<bool, ReadError> {
-        let window = self.window(&source)?;
-        let base = source.name.base;
-        let entry = self
-            .find(&window, &source, |index| index.at_offset(*at - base))
-            .await?;
-        let mut position = u64::from(entry.position);
-        let mut offset = base + i64::from(entry.relative);
-        let mut taken = Read {
-            bytes: read.bytes,
-            ..Read::default()
-        };
-        let mut range: Option<(u64, u64)> = None;
-        let mut more = true;
-        while position < source.limit {
-            let header = window.header(position, Some(offset)).await?;
-            let len = header.total_bytes();
-            if header.next_offset() > *at {
-                if !want.takes(&taken, header.next_offset(), len) {
-                    // Compaction may have removed every record up to the requested end offset.
-                    if header.base_offset >= want.upto {
-                        *at = want.upto;
-                    }
-                    more = false;
-                    break;
+/// Adds batches from a segment to `read`, within the limits in `want`. Returns `false` if a limit was reached.
+pub(super) async fn read_segment(
+    log: &Log,
+    read: &mut Read,
+    at: &mut i64,
+    source: SegmentSource,
+    want: &ReadLimits,
+) -> Result<bool, ReadError> {
+    let window = Window::new(log, &source)?;
+    let base = source.name.base;
+    let entry = window
+        .find(&source, |index| index.at_offset(*at - base))
+        .await?;
+    let mut position = u64::from(entry.position);
+    let mut offset = base + i64::from(entry.relative);
+    let mut taken = Read {
+        bytes: read.bytes,
+        ..Read::default()
+    };
+    let mut range: Option<(u64, u64)> = None;
+    let mut more = true;
+    while position < source.limit {
+        let header = window.header(position, Some(offset)).await?;
+        let len = header.total_bytes();
+        if header.next_offset() > *at {
+            if !want.takes(&taken, header.next_offset(), len) {
+                // Compaction may have removed every record up to the requested end offset.
+                if header.base_offset >= want.upto {
+                    *at = want.upto;
                 }
-                window.check(position, &header).await?;
-                range = Some((range.map_or(position, |r| r.0), position + len as u64));
-                taken.bytes += len;
-                *at = header.next_offset();
+                more = false;
+                break;
             }
-            offset = header.next_offset();
-            position += len as u64;
+            window.check(position, &header).await?;
+            range = Some((range.map_or(position, |r| r.0), position + len as u64));
+            taken.bytes += len;
+            *at = header.next_offset();
         }
-        if let Some((begin, end)) = range {
-            for slice in window.slices(begin, end).await? {
-                read.push(slice);
-            }
-        }
-        if !more {
-            window.read_ahead(position);
-        } else if source.complete_len == Some(source.limit) {
-            // Compaction may have removed the records at the end of the segment.
-            *at = source.next.map_or(*at, |next| next.max(*at));
-        }
-        Ok(more)
+        offset = header.next_offset();
+        position += len as u64;
     }
+    if let Some((begin, end)) = range {
+        for slice in window.slices(begin, end).await? {
+            read.push(slice);
+        }
+    }
+    if !more {
+        window.read_ahead(position);
+    } else if source.complete_len == Some(source.limit) {
+        // Compaction may have removed the records at the end of the segment.
+        *at = source.next.map_or(*at, |next| next.max(*at));
+    }
+    Ok(more)
+}
 
-    /// Looks up an entry in the segment's index, using the in-memory index, the index file, or a rebuilt index.
-    async fn find(
-        &self,
-        window: &Window,
-        source: &SegmentSource,
-        pick: impl Fn(&MemIndex) -> Option<IndexEntry>,
-    ) -> Result<IndexEntry, ReadError> {
-        let start = IndexEntry {
-            relative: 0,
-            position: 0,
-            max_before: -1,
+/// Returns the offset of a batch in the segment such that all earlier batches are older than `timestamp`.
+pub(super) async fn offset_before_timestamp(
+    log: &Log,
+    base: i64,
+    timestamp: i64,
+) -> Result<i64, ReadError> {
+    let source = {
+        let segments = log.inner.segments.borrow();
+        let Some((segment, _)) = segments.by_base(base) else {
+            return Ok(base);
         };
-        let own = {
-            let state = self.inner.state.borrow();
-            let segment = state
-                .segments
-                .iter()
-                .find(|segment| segment.name() == source.name);
-            segment.and_then(|segment| segment.index.clone())
-        };
-        if let Some(index) = own {
+        SegmentSource {
+            name: segment.name(),
+            lease: segment.lease.clone(),
+            next: None,
+            limit: segment.durable_len,
+            complete_len: segment.is_complete().then_some(segment.len),
+        }
+    };
+    if source.complete_len.is_none() {
+        // The segment is not complete yet. Use its in-memory index if that covers the start of the segment.
+        let segments = log.inner.segments.borrow();
+        let index = segments
+            .by_base(base)
+            .and_then(|(segment, _)| segment.index.clone());
+        let entry = index.and_then(|index| {
             let index = index.borrow();
-            let found = pick(&index);
-            if let Some(entry) = found.filter(|e| u64::from(e.position) < source.limit) {
-                return Ok(entry);
-            }
-            if index.is_whole() {
-                return Ok(start);
-            }
-        }
-        let tp = self.inner.tp;
-        let shared = &window.shared;
-        let index = match shared.cache.index(tp, source.name) {
-            Some(index) => index,
-            None => {
-                let loaded = match source.complete_len {
-                    Some(len) => {
-                        let path = index_path(&shared.config.data_dir, tp, source.name);
-                        let base = source.name.base;
-                        MemIndex::read(&path, IoClass::ColdRead, base, len).await
-                    }
-                    None => None,
-                };
-                let index = match loaded {
-                    Some(index) => index,
-                    None => rebuild(window).await?,
-                };
-                let index = Rc::new(index);
-                shared.cache.keep_index(tp, source.name, Rc::clone(&index));
-                index
-            }
-        };
-        drop(window.index.set(Rc::clone(&index)));
-        Ok(pick(&index)
-            .filter(|e| u64::from(e.position) < source.limit)
-            .unwrap_or(start))
+            index
+                .is_whole()
+                .then(|| index.before_timestamp(timestamp))
+                .flatten()
+        });
+        return Ok(base + entry.map_or(0, |entry| i64::from(entry.relative)));
     }
-
-    /// Returns the offset of a batch in the segment such that all earlier batches are older than `timestamp`.
-    pub(super) async fn offset_before_timestamp(
-        &self,
-        base: i64,
-        timestamp: i64,
-    ) -> Result<i64, ReadError> {
-        let source = {
-            let state = self.inner.state.borrow();
-            let segment = state.segments.iter().find(|segment| segment.base == base);
-            let Some(segment) = segment else {
-                return Ok(base);
-            };
-            SegmentSource {
-                name: segment.name(),
-                lease: segment.lease.clone(),
-                next: None,
-                limit: segment.durable_len,
-                complete_len: segment.is_complete().then_some(segment.len),
-            }
-        };
-        if source.complete_len.is_none() {
-            // The segment is not complete yet. Use its in-memory index if that covers the start of the segment.
-            let state = self.inner.state.borrow();
-            let index = state
-                .segments
-                .iter()
-                .find(|s| s.base == base)
-                .and_then(|s| s.index.clone());
-            let entry = index.and_then(|index| {
-                let index = index.borrow();
-                index
-                    .is_whole()
-                    .then(|| index.before_timestamp(timestamp))
-                    .flatten()
-            });
-            return Ok(base + entry.map_or(0, |entry| i64::from(entry.relative)));
-        }
-        let window = self.window(&source)?;
-        let entry = self
-            .find(&window, &source, |index| index.before_timestamp(timestamp))
-            .await?;
-        Ok(base + i64::from(entry.relative))
-    }
+    let window = Window::new(log, &source)?;
+    let entry = window
+        .find(&source, |index| index.before_timestamp(timestamp))
+        .await?;
+    Ok(base + i64::from(entry.relative))
 }
 
 /// Rebuilds the index by scanning the whole segment.

@@ -1,8 +1,106 @@
-//! Start offset of each leader epoch of a log, like Kafka's leader epoch checkpoint.
-//!
-//! Invariant: both epochs and start offsets are strictly increasing.
+//! A log's leader epochs and their start offsets, like Kafka's leader epoch checkpoint.
 
-/// The epochs of one log, oldest first.
+use std::cell::{Cell, RefCell};
+
+/// A log's current leader epoch and its epoch history.
+///
+/// Invariant: the current epoch is not older than any epoch in the history. It is newer if a follower knows of an epoch
+/// for which it has no records yet.
+pub(super) struct LeaderEpochs {
+    current: Cell<i32>,
+    history: RefCell<Epochs>,
+}
+
+impl LeaderEpochs {
+    pub(super) fn new(history: Epochs) -> Self {
+        Self {
+            current: Cell::new(history.latest().unwrap_or(-1)),
+            history: RefCell::new(history),
+        }
+    }
+
+    /// Returns the current leader epoch, or -1 if there is none yet.
+    #[inline]
+    pub(super) fn current(&self) -> i32 {
+        self.current.get()
+    }
+
+    /// Returns the latest epoch that has a start offset, and that offset.
+    pub(super) fn latest(&self) -> Option<(i32, i64)> {
+        self.history.borrow().entries().last().copied()
+    }
+
+    /// Returns each epoch in the history with its start offset, oldest first.
+    pub(super) fn to_vec(&self) -> Vec<(i32, i64)> {
+        self.history.borrow().entries().to_vec()
+    }
+
+    /// Returns the leader epoch of the record at `offset`.
+    pub(super) fn at(&self, offset: i64) -> Option<i32> {
+        self.history.borrow().at(offset)
+    }
+
+    /// Works like [`Epochs::end_of`], but also covers the epochs between the history and the current epoch.
+    pub(super) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
+        let history = self.history.borrow();
+        let is_known = (0..=self.current()).contains(&epoch);
+        let last = is_known.then(|| (history.latest().unwrap_or(epoch), end));
+        history.end_of(epoch, end).or(last)
+    }
+
+    /// Makes `epoch` the current epoch, starting at offset `start`. It must not be older than [`Self::latest`].
+    pub(super) fn begin(&self, epoch: i32, start: i64) {
+        self.current.set(epoch);
+        self.history.borrow_mut().begin(epoch, start);
+    }
+
+    /// Raises the current epoch to `epoch` without assigning it a start offset.
+    #[inline]
+    pub(super) fn observe(&self, epoch: i32) {
+        self.current.update(|current| current.max(epoch));
+    }
+
+    /// Records the append of a batch, which starts its epoch if it is the first one.
+    #[inline]
+    pub(super) fn record_batch(&self, epoch: i32, base_offset: i64) {
+        self.observe(epoch);
+        self.history.borrow_mut().begin(epoch, base_offset);
+    }
+
+    /// See [`Epochs::trim_start`].
+    pub(super) fn trim_start(&self, log_start: i64) {
+        self.history.borrow_mut().trim_start(log_start);
+    }
+
+    /// Removes the epochs that start at or after `end` from the history. The current epoch stays.
+    pub(super) fn truncate_to(&self, end: i64) {
+        self.history.borrow_mut().truncate_from_end(end);
+    }
+
+    /// Empties the history. The current epoch stays.
+    pub(super) fn clear_history(&self) {
+        self.history.take();
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let history = self.history.borrow();
+        assert!(
+            history
+                .entries()
+                .is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1),
+            "epochs and their start offsets must be strictly increasing"
+        );
+        assert!(
+            history
+                .latest()
+                .is_none_or(|latest| latest <= self.current())
+        );
+    }
+}
+
+/// The epoch history of one log, oldest first.
+///
+/// Invariant: both epochs and start offsets are strictly increasing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Epochs {
     entries: Vec<(i32, i64)>,

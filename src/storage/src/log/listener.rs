@@ -16,7 +16,7 @@ impl WalListener for LogInner {
     }
 
     fn timeline(&self) -> Timeline {
-        self.timeline.get()
+        self.offsets.timeline()
     }
 
     fn entry_in_plan(&self) -> &Cell<usize> {
@@ -24,26 +24,18 @@ impl WalListener for LogInner {
     }
 
     fn placed(&self, extent: WalExtent) {
-        self.state.borrow_mut().tail.push(extent);
+        self.tail.borrow_mut().push(extent);
     }
 
     fn written(&self, end: i64) {
-        assert!(end >= self.written.get() && end <= self.appended.get());
-        self.written.set(end);
+        self.offsets.advance_written(end);
     }
 
     fn durable(&self, end: i64, bytes: u64, wal_seq: WalSeq) {
-        assert!(end >= self.durable.get() && end <= self.written.get());
-        self.durable.set(end);
-        self.cached_unsynced.set(0);
-        self.unflushed.update(|before| before + bytes);
-        let wal_seqs = &mut self.state.borrow_mut().wal_seqs;
-        while wal_seqs.pop_front_if(|(_, had)| *had <= wal_seq).is_some() {}
-        if wal_seqs.is_empty() && wal_seqs.capacity() > 8 {
-            wal_seqs.shrink_to(0);
-        }
+        self.offsets.advance_durable(end);
+        self.flush.mark_durable(wal_seq, bytes);
         if let Some(shared) = self.shared.upgrade()
-            && self.unflushed.get() >= shared.config.segment_flush_bytes
+            && self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
         {
             shared.needs_segment_flush.borrow_mut().insert(self.tp);
             shared.wal.signals.needs_segment_flush.notify_one();
@@ -51,7 +43,7 @@ impl WalListener for LogInner {
     }
 
     fn durable_log_start(&self, offset: i64) {
-        self.durable_log_start.update(|before| before.max(offset));
+        self.offsets.advance_durable_start(offset);
         if let Some(shared) = self.shared.upgrade() {
             shared.trim_wanted.borrow_mut().insert(self.tp);
             shared.wal.signals.needs_segment_flush.notify_one();
@@ -59,18 +51,15 @@ impl WalListener for LogInner {
     }
 
     fn relocated(&self, span: &LogSpan, position: WalPosition, lsn: u64, mem: Bytes) {
-        self.state
-            .borrow_mut()
-            .tail
-            .relocated(span, position, lsn, mem);
+        self.tail.borrow_mut().relocated(span, position, lsn, mem);
     }
 
     fn evicted(&self, base: i64, lsn: u64) {
-        self.state.borrow_mut().tail.evict_memory(base, lsn);
+        self.tail.borrow_mut().evict_memory(base, lsn);
     }
 
     fn observe(&self) {
-        if let Some(observer) = self.observer() {
+        if let Some(observer) = self.observer.get() {
             observer.moved();
         }
     }

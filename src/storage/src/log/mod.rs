@@ -4,51 +4,74 @@
 //! the upper bound of each read. Appends and offset updates are synchronous, and reads await only when the data is no
 //! longer in memory.
 //!
-//! Invariants:
+//! The state is divided among types that each maintain their own invariants and do not know [`Log`]:
 //!
-//! - log start offset <= log end offset, and durable offset <= written offset <= log end offset.
-//! - Every byte from the start of the first segment to the log end offset is in the durable part of a segment file, in
-//!   the tail, or queued for a WAL batch.
+//! | type | state |
+//! |---|---|
+//! | [`LogOffsets`] | the start, end, written and durable offsets, and the timeline |
+//! | [`LeaderEpochs`] | the current leader epoch and the start offset of each epoch |
+//! | [`SegmentList`] | the segments |
+//! | [`Tail`] | the location of recent batches in the WAL and in memory |
+//! | [`FlushState`] | the appends that wait for an fsync, and the bytes that wait for a segment flush |
+//! | [`TxnIndex`] | the aborted transactions |
+//! | [`CleanerState`] | the progress of compaction |
+//! | [`Health`] | whether the log is dropped, being truncated or offline |
+//! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
+//!
+//! [`Log`] coordinates them, in one module per activity: `append`, `listener` (WAL completions), `wait`, `read`,
+//! `timestamps`, `truncate` and `maintenance`.
+//!
+//! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
+//! file, in the tail, or queued for a WAL batch.
 
 mod append;
 mod checkpoint;
+mod cleaner;
 mod cold;
-mod compact;
 mod epochs;
-mod follower;
+mod flush;
+mod health;
 mod listener;
+mod maintenance;
 mod observer;
+mod offsets;
 mod read;
 mod recovered;
 mod retention;
+mod segments;
 mod tail;
 mod timestamps;
 mod truncate;
 mod txn_index;
 mod types;
-mod unflushed;
 mod wait;
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
 pub(crate) use self::checkpoint::{LogCheckpoint, SegmentMetadata};
-pub(crate) use self::compact::{CleanSource, ObsoleteSegment};
+pub(crate) use self::cleaner::CleanSource;
+use self::cleaner::CleanerState;
 pub(crate) use self::epochs::Epochs;
+use self::epochs::LeaderEpochs;
+pub(crate) use self::flush::FlushRange;
+use self::flush::FlushState;
+use self::health::Health;
 pub use self::observer::LogObserver;
-use self::observer::Observation;
+use self::observer::ObserverSlot;
+use self::offsets::LogOffsets;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredLog};
-pub(crate) use self::tail::Tail;
+pub(crate) use self::segments::ObsoleteSegment;
+use self::segments::SegmentList;
+use self::tail::Tail;
 pub use self::txn_index::AbortedTransaction;
+use self::txn_index::TxnIndex;
 pub(crate) use self::txn_index::{Aborted, read as read_aborted};
 pub use self::types::{Appended, BatchSummary, Durability, Read, RecoveredProducers, TimestampHit};
-pub(crate) use self::unflushed::FlushRange;
 use crate::config::LogConfig;
 use crate::error::{Corrupt, StorageError};
-use crate::ids::{Timeline, TopicPartition};
+use crate::ids::TopicPartition;
 use crate::offsets::{DurableOffset, LogEndOffset, WrittenOffset};
-use crate::segment::Segment;
 use crate::storage::StorageShard;
 use crate::wal::WalSeq;
 use crate::wal::file::WalFile;
@@ -67,53 +90,19 @@ struct LogInner {
     shared: Weak<StorageShard>,
     /// Shared by all logs of a topic.
     config: RefCell<Rc<LogConfig>>,
-    appended: Cell<i64>,
-    written: Cell<i64>,
-    durable: Cell<i64>,
-    log_start: Cell<i64>,
-    /// The log start offset that is durable in the WAL. No data above it may be deleted.
-    durable_log_start: Cell<i64>,
-    leader_epoch: Cell<i32>,
-    /// Bytes that are durable in the WAL but not yet flushed to a segment.
-    unflushed: Cell<u64>,
-    cached_unsynced: Cell<u64>,
-    /// Compaction has processed all records below this offset.
-    cleaned_upto: Cell<i64>,
-    /// Whether compaction has removed records. Only then may offsets be missing at the end of a segment.
-    has_gaps: Cell<bool>,
-    /// End of the last offset gap created by a follower append.
-    gaps_upto: Cell<i64>,
-    timeline: Cell<Timeline>,
-    truncating: Cell<bool>,
-    /// Whether compaction is known to have been enabled, in this broker run or an earlier one. If so, it may have left
-    /// orphan files.
-    was_compacted: Cell<bool>,
-    /// Whether the sweep for orphan files has run.
-    swept: Cell<bool>,
-    /// Whether compaction skips this log because a segment is corrupt.
-    uncleanable: Cell<bool>,
+    offsets: LogOffsets,
+    epochs: LeaderEpochs,
+    segments: RefCell<SegmentList>,
+    tail: RefCell<Tail>,
+    flush: FlushState,
+    txn_index: TxnIndex,
+    cleaner: CleanerState,
+    health: Health,
+    observer: ObserverSlot,
+    /// See [`WalListener::entry_in_plan`].
     entry_in_plan: Cell<usize>,
-    /// Base offset of the last segment for which a warning was logged that a future timestamp blocks retention.
-    future_warning_segment: Cell<i64>,
     /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
-    dropped: Cell<bool>,
-    /// Whether a caller has opened the log. `false` for a log that recovery restored but nobody has opened yet.
-    opened: Cell<bool>,
-    state: RefCell<LogState>,
-    observation: RefCell<Observation>,
-    aborted: RefCell<Aborted>,
-    /// Incremented whenever aborted transactions are dropped together with their records.
-    aborted_trims: Cell<u64>,
-    corruption: RefCell<Option<Box<Corrupt>>>,
-}
-
-struct LogState {
-    segments: VecDeque<Segment>,
-    tail: Tail,
-    epochs: Epochs,
-    /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
-    wal_seqs: VecDeque<(i64, WalSeq)>,
 }
 
 impl Log {
@@ -134,48 +123,28 @@ impl Log {
             extent.place.file.note(tp);
             tail.push(extent);
         }
-        let state = LogState {
-            segments: found
-                .segments
-                .iter()
-                .map(SegmentMetadata::segment)
-                .collect(),
-            tail,
-            epochs: found.epochs,
-            wal_seqs: VecDeque::new(),
-        };
-        let epoch = state.epochs.latest().unwrap_or(-1);
+        let segments = found.segments.iter().map(SegmentMetadata::segment);
         Self {
             inner: Rc::new(LogInner {
                 tp,
                 shared,
                 config: RefCell::new(config),
-                appended: Cell::new(found.end),
-                written: Cell::new(found.end),
-                durable: Cell::new(found.end),
-                log_start: Cell::new(found.log_start),
-                durable_log_start: Cell::new(found.log_start),
-                leader_epoch: Cell::new(epoch),
-                unflushed: Cell::new(unflushed),
-                cached_unsynced: Cell::new(0),
-                cleaned_upto: Cell::new(found.cleaned_upto),
-                has_gaps: Cell::new(found.has_gaps),
-                gaps_upto: Cell::new(found.gaps_upto),
-                timeline: Cell::new(found.timeline),
-                truncating: Cell::new(false),
-                was_compacted: Cell::new(false),
-                swept: Cell::new(false),
-                uncleanable: Cell::new(false),
+                offsets: LogOffsets::new(
+                    found.log_start,
+                    found.end,
+                    found.gaps_upto,
+                    found.timeline,
+                ),
+                epochs: LeaderEpochs::new(found.epochs),
+                segments: RefCell::new(segments.collect()),
+                tail: RefCell::new(tail),
+                flush: FlushState::new(unflushed),
+                txn_index: TxnIndex::new(found.aborted),
+                cleaner: CleanerState::new(found.cleaned_upto, found.has_gaps),
+                health: Health::new(found.corruption),
+                observer: ObserverSlot::new(found.producers),
                 entry_in_plan: Cell::new(usize::MAX),
-                future_warning_segment: Cell::new(-1),
                 changed: Cell::new(false),
-                dropped: Cell::new(false),
-                opened: Cell::new(false),
-                state: RefCell::new(state),
-                observation: RefCell::new(Observation::NotYet(Box::new(found.producers))),
-                aborted: RefCell::new(found.aborted),
-                aborted_trims: Cell::new(0),
-                corruption: RefCell::new(found.corruption.map(Box::new)),
             }),
         }
     }
@@ -188,24 +157,17 @@ impl Log {
 
     pub(crate) fn open(&self, config: Rc<LogConfig>, leader_epoch: i32) {
         self.configure(config);
-        self.inner.opened.set(true);
-        if leader_epoch > self.inner.leader_epoch.get() {
-            self.inner.leader_epoch.set(leader_epoch);
-            let end = self.inner.appended.get();
+        if leader_epoch > self.inner.epochs.current() {
             self.inner
-                .state
-                .borrow_mut()
                 .epochs
-                .begin(leader_epoch, end);
+                .begin(leader_epoch, self.inner.offsets.end());
         }
     }
 
     /// Sets the topic configuration, effective from the next append.
     pub fn configure(&self, config: impl Into<Rc<LogConfig>>) {
-        let before = self.inner.config.replace(config.into());
-        self.inner.was_compacted.set(
-            self.inner.was_compacted.get() || self.inner.has_gaps.get() || before.compact.is_some(),
-        );
+        let previous = self.inner.config.replace(config.into());
+        self.inner.cleaner.config_replaced(&previous);
         if self.wants_sweep()
             && let Ok(shared) = self.shared()
         {
@@ -223,45 +185,34 @@ impl Log {
     /// Returns the log end offset: the next offset to be assigned.
     #[must_use]
     pub fn log_end_offset(&self) -> LogEndOffset {
-        LogEndOffset(self.inner.appended.get())
+        LogEndOffset(self.inner.offsets.end())
     }
 
     /// Returns the offset below which all data survives a process crash.
     #[must_use]
     pub fn written_offset(&self) -> WrittenOffset {
-        WrittenOffset(self.inner.written.get())
+        WrittenOffset(self.inner.offsets.written())
     }
 
     /// Returns the offset below which all data survives power loss.
     #[must_use]
     pub fn durable_offset(&self) -> DurableOffset {
-        DurableOffset(self.inner.durable.get())
+        DurableOffset(self.inner.offsets.durable())
     }
 
     /// Returns the log start offset.
     #[must_use]
     pub fn log_start(&self) -> i64 {
-        self.inner.log_start.get()
+        self.inner.offsets.start()
     }
 
     /// Returns the WAL sequence number of the append that contains `offset`, or `None` if the offset is already durable
     /// or not yet appended.
     fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
-        let state = self.inner.state.borrow();
-        // Fast path: callers usually ask for the most recently appended record.
-        if let Some((end, wal_seq)) = state.wal_seqs.back()
-            && *end == offset + 1
-            && offset >= self.inner.durable.get()
-        {
-            return Some(*wal_seq);
+        if offset < self.inner.offsets.durable() {
+            return None;
         }
-        let index = state.wal_seqs.partition_point(|(end, _)| *end <= offset);
-        let pending = offset >= self.inner.durable.get();
-        state
-            .wal_seqs
-            .get(index)
-            .filter(|_| pending)
-            .map(|(_, wal_seq)| *wal_seq)
+        self.inner.flush.wal_seq_of(offset)
     }
 
     /// Returns the WAL sequence number to wait for until the log start offset has durably advanced to `offset`, or
@@ -271,8 +222,19 @@ impl Log {
     /// Panics if the log's [`Storage`](crate::Storage) has been dropped.
     fn wal_seq_of_log_start(&self, offset: i64) -> Option<WalSeq> {
         let shared = self.shared().expect("storage outlives its logs");
-        let is_pending = self.inner.durable_log_start.get() < offset;
+        let is_pending = self.inner.offsets.durable_start() < offset;
         shared.wal.wal_seq_of_marks().filter(|_| is_pending)
+    }
+
+    /// Returns the producer state found by recovery. Replay it, then call [`Log::set_observer`].
+    #[must_use]
+    pub fn recovered_producers(&self) -> RecoveredProducers {
+        self.inner.observer.recovered_producers()
+    }
+
+    /// Sets the log's observer and discards the recovered producer state.
+    pub fn set_observer(&self, observer: Rc<dyn LogObserver>) {
+        self.inner.observer.set(observer);
     }
 
     pub(crate) fn observe(&self) {
@@ -287,36 +249,45 @@ impl Log {
     /// Returns the total size of all segments in bytes, including unflushed data.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.inner
-            .state
-            .borrow()
-            .segments
-            .iter()
-            .map(|segment| segment.len)
-            .sum()
+        self.inner.segments.borrow().bytes()
+    }
+
+    /// Returns the time of the last append in Unix milliseconds, or `None` if the log has no segments. After a restart
+    /// the time may be earlier than the actual one.
+    #[must_use]
+    pub fn appended_ms(&self) -> Option<i64> {
+        let segments = self.inner.segments.borrow();
+        segments.active().map(|active| active.modified_ms)
+    }
+
+    /// Returns the offset above which appended batches are contiguous.
+    pub(crate) fn gaps_upto(&self) -> i64 {
+        self.inner.offsets.gaps_upto()
     }
 
     /// Returns the current leader epoch, or -1 if there is none yet.
     #[must_use]
     pub fn leader_epoch(&self) -> i32 {
-        self.inner.leader_epoch.get()
+        self.inner.epochs.current()
+    }
+
+    /// Returns the latest leader epoch that has a start offset in this log.
+    #[must_use]
+    pub fn last_epoch(&self) -> Option<i32> {
+        self.inner.epochs.latest().map(|(epoch, _)| epoch)
     }
 
     /// Returns the leader epoch of the record at `offset`.
     #[must_use]
     pub fn epoch_at(&self, offset: i64) -> Option<i32> {
-        self.inner.state.borrow().epochs.at(offset)
+        self.inner.epochs.at(offset)
     }
 
     /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and its end offset, which is `upto`
     /// for the latest epoch. Returns `None` if the result is undefined.
     #[must_use]
     pub fn epoch_end(&self, epoch: i32, upto: i64) -> Option<(i32, i64)> {
-        let epochs = &self.inner.state.borrow().epochs;
-        // A follower can know of epochs for which it has no records.
-        let is_known = (0..=self.leader_epoch()).contains(&epoch);
-        let last = is_known.then(|| (epochs.latest().unwrap_or(epoch), upto));
-        epochs.end_of(epoch, upto).or(last)
+        self.inner.epochs.end_of(epoch, upto)
     }
 
     /// Checks that the log is online.
@@ -324,61 +295,24 @@ impl Log {
     /// # Errors
     /// Returns the corruption that took the log offline.
     pub fn health(&self) -> Result<(), Corrupt> {
-        match self.inner.corruption.borrow().as_deref() {
-            None => Ok(()),
-            Some(corruption) => Err(corruption.clone()),
-        }
-    }
-
-    /// Fails if the log is dropped, being truncated or offline.
-    fn check_changeable(&self) -> Result<(), StorageError> {
-        if self.is_dropped() {
-            return Err(StorageError::Dropped);
-        }
-        if self.is_truncating() {
-            return Err(StorageError::Truncating);
-        }
-        self.health().map_err(StorageError::Offline)
+        self.inner.health.check_online()
     }
 
     /// Takes the log offline permanently. The next checkpoint persists the reason.
     pub(crate) fn take_offline(&self, corruption: Corrupt) {
         tailwater_shards::count(tailwater_shards::Counter::CorruptPartitions);
         tracing::error!(partition = %self.inner.tp, %corruption, "log is corrupt; taking partition offline");
-        *self.inner.corruption.borrow_mut() = Some(Box::new(corruption));
+        self.inner.health.take_offline(corruption);
         self.mark_changed();
         self.observe();
     }
 
     pub(crate) fn is_dropped(&self) -> bool {
-        self.inner.dropped.get()
+        self.inner.health.is_dropped()
     }
 
     pub(crate) fn set_dropped(&self) {
-        self.inner.dropped.set(true);
-    }
-
-    pub(crate) fn unflushed(&self) -> u64 {
-        self.inner.unflushed.get()
-    }
-
-    fn sub_unflushed(&self, bytes: u64) {
-        self.inner
-            .unflushed
-            .set(self.inner.unflushed.get().saturating_sub(bytes));
-    }
-
-    /// Marks the log for inclusion in the next checkpoint.
-    pub(crate) fn mark_changed(&self) {
-        if !self.inner.changed.replace(true)
-            && let Some(shared) = self.inner.shared.upgrade()
-        {
-            shared.checkpoints.changed.borrow_mut().push(self.inner.tp);
-        }
-    }
-
-    pub(crate) fn clear_changed(&self) {
-        self.inner.changed.set(false);
+        self.inner.health.set_dropped();
     }
 
     /// Advances the log start offset. Reads see the change immediately, but the caller must await
@@ -389,9 +323,9 @@ impl Log {
     /// Fails if `offset` is negative or above the log end offset, or if the log is dropped, offline or being truncated.
     pub fn advance_log_start(&self, offset: i64) -> Result<(), StorageError> {
         let shared = self.shared()?;
-        let log_start = self.inner.log_start.get();
-        let end = self.inner.appended.get();
-        self.check_changeable()?;
+        let log_start = self.inner.offsets.start();
+        let end = self.inner.offsets.end();
+        self.inner.health.check_writable()?;
         if offset > end || offset < 0 {
             return Err(StorageError::OffsetOutOfRange {
                 offset,
@@ -410,8 +344,8 @@ impl Log {
             },
             None,
         );
-        self.inner.log_start.set(offset);
-        self.inner.state.borrow_mut().epochs.trim_start(offset);
+        self.inner.offsets.advance_start(offset);
+        self.inner.epochs.trim_start(offset);
         self.mark_changed();
         self.observe();
         Ok(())
@@ -420,22 +354,16 @@ impl Log {
     /// Asserts the log's invariants.
     pub fn check_invariants(&self) {
         let inner = &self.inner;
-        assert!(inner.log_start.get() <= inner.appended.get());
-        assert!(inner.durable.get() <= inner.written.get());
-        assert!(inner.written.get() <= inner.appended.get());
-        let state = inner.state.borrow();
-        state.tail.check_invariants();
-        let bases: Vec<_> = state.segments.iter().map(|segment| segment.base).collect();
-        assert!(bases.is_sorted(), "segments must be sorted by base offset");
-        let open = state
-            .segments
-            .iter()
-            .rev()
-            .skip(1)
-            .find(|segment| !segment.closed);
-        assert!(open.is_none(), "only the last segment may be open");
-        for segment in &state.segments {
-            assert!(segment.durable_len <= segment.len);
+        let (durable, end) = (inner.offsets.durable(), inner.offsets.end());
+        inner.offsets.check_invariants();
+        inner.epochs.check_invariants();
+        inner.segments.borrow().check_invariants();
+        inner.tail.borrow().check_invariants();
+        inner.flush.check_invariants(durable, end);
+        inner.txn_index.check_invariants();
+        // Recovery may end a corrupt log below records that were already compacted.
+        if inner.health.is_available() {
+            inner.cleaner.check_invariants(durable);
         }
     }
 }
@@ -443,6 +371,7 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::segment::Segment;
 
     /// Limits the in-memory size of a log, because every partition pays that cost. Run `tailwater-perf parts memory`
     /// before raising the limit.

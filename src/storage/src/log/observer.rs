@@ -1,11 +1,12 @@
 //! The callbacks from a log to the partition that owns it.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::{Log, LogInner, RecoveredProducers};
+use super::RecoveredProducers;
 
 /// Receives a log's offset changes and supplies its producer state. No method may block.
 pub trait LogObserver {
@@ -25,69 +26,62 @@ pub trait LogObserver {
 }
 
 /// A log's observer or, until an observer is set, the recovered producer state.
-pub(super) enum Observation {
+///
+/// No borrow is held while the observer runs, because it may call back into the log.
+pub(super) struct ObserverSlot(RefCell<Slot>);
+
+enum Slot {
     /// No observer yet. Holds the producer state found by recovery.
-    NotYet(Box<RecoveredProducers>),
-    By(Rc<dyn LogObserver>),
+    Recovered(Box<RecoveredProducers>),
+    Observer(Rc<dyn LogObserver>),
 }
 
-impl Log {
-    /// Returns the producer state found by recovery. Replay it, then call [`Log::set_observer`].
-    #[must_use]
-    pub fn recovered_producers(&self) -> RecoveredProducers {
-        match &*self.inner.observation.borrow() {
-            Observation::NotYet(found) => RecoveredProducers::clone(found),
-            Observation::By(_) => RecoveredProducers::default(),
+impl ObserverSlot {
+    pub(super) fn new(recovered: RecoveredProducers) -> Self {
+        Self(RefCell::new(Slot::Recovered(Box::new(recovered))))
+    }
+
+    #[inline]
+    pub(super) fn get(&self) -> Option<Rc<dyn LogObserver>> {
+        match &*self.0.borrow() {
+            Slot::Recovered(_) => None,
+            Slot::Observer(observer) => Some(Rc::clone(observer)),
         }
     }
 
-    /// Sets the log's observer and discards the recovered producer state.
-    pub fn set_observer(&self, observer: Rc<dyn LogObserver>) {
-        self.inner.observation.replace(Observation::By(observer));
+    /// Sets the observer and discards the recovered producer state.
+    pub(super) fn set(&self, observer: Rc<dyn LogObserver>) {
+        self.0.replace(Slot::Observer(observer));
+    }
+
+    /// Returns the producer state found by recovery, which is empty once an observer is set.
+    pub(super) fn recovered_producers(&self) -> RecoveredProducers {
+        match &*self.0.borrow() {
+            Slot::Recovered(recovered) => RecoveredProducers::clone(recovered),
+            Slot::Observer(_) => RecoveredProducers::default(),
+        }
     }
 
     /// Discards the recovered producer state, which a truncation has invalidated.
-    pub(super) fn forget_recovered_producers(&self) {
-        if let Observation::NotYet(found) = &mut *self.inner.observation.borrow_mut() {
-            **found = RecoveredProducers::default();
+    pub(super) fn clear_recovered_producers(&self) {
+        if let Slot::Recovered(recovered) = &mut *self.0.borrow_mut() {
+            **recovered = RecoveredProducers::default();
         }
     }
 
     /// Returns whether there are recovered producer batches that the log's owner has not replayed yet.
-    pub(crate) fn has_unread_producers(&self) -> bool {
-        let observation = self.inner.observation.borrow();
-        matches!(&*observation, Observation::NotYet(found) if !found.batches.is_empty())
+    pub(super) fn needs_replay(&self) -> bool {
+        matches!(&*self.0.borrow(), Slot::Recovered(recovered) if !recovered.batches.is_empty())
     }
 
-    /// Returns the producer state as of the log end offset.
-    pub(super) fn producers_now(&self) -> RecoveredProducers {
-        match self.inner.observer() {
+    /// Returns the producer state as of the log end offset, `log_end`.
+    pub(super) fn producer_state(&self, log_end: i64) -> RecoveredProducers {
+        match self.get() {
             Some(observer) => RecoveredProducers {
-                snapshot: Some((self.inner.appended.get(), observer.producer_snapshot())),
+                snapshot: Some((log_end, observer.producer_snapshot())),
                 batches: Vec::new(),
             },
             None => self.recovered_producers(),
-        }
-    }
-
-    /// See [`LogObserver::last_batches`].
-    pub(crate) fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
-        self.inner.observer()?.last_batches()
-    }
-
-    /// Returns the offset below which compaction may run.
-    pub(super) fn cleanable_end(&self) -> i64 {
-        let durable = self.inner.durable.get();
-        let observer = self.inner.observer();
-        observer.map_or(durable, |observer| observer.stable_end().min(durable))
-    }
-}
-
-impl LogInner {
-    pub(super) fn observer(&self) -> Option<Rc<dyn LogObserver>> {
-        match &*self.observation.borrow() {
-            Observation::NotYet(_) => None,
-            Observation::By(observer) => Some(Rc::clone(observer)),
         }
     }
 }

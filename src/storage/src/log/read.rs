@@ -9,10 +9,11 @@ use tailwater_record::batches;
 use tailwater_shards::IoClass;
 use tailwater_shards::mutant::{self, Mutant};
 
-use super::{Log, Read, WalExtent};
+use super::txn_index::{self, AbortedLookup};
+use super::{AbortedTransaction, Log, Read, WalExtent, cold};
 use crate::error::{Corrupt, ReadError};
 use crate::segment::cache::Key;
-use crate::segment::{Lease, SegmentName};
+use crate::segment::{Lease, SegmentName, aborted_path};
 
 /// Offset and size limits of a read.
 pub(super) struct ReadLimits {
@@ -69,7 +70,7 @@ impl Log {
         at_least_one: bool,
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
-            let upto = upto.min(self.inner.written.get());
+            let upto = upto.min(self.inner.offsets.written());
             let want = ReadLimits {
                 upto,
                 max_bytes,
@@ -101,7 +102,7 @@ impl Log {
                         continue;
                     }
                     ReadSource::Segment(source) => {
-                        Box::pin(self.read_segment(&mut read, &mut at, source, &want)).await
+                        Box::pin(cold::read_segment(self, &mut read, &mut at, source, &want)).await
                     }
                     ReadSource::Nowhere => break,
                 };
@@ -136,7 +137,7 @@ impl Log {
         if let Err(error) = self.check_range(from) {
             return Some(Err(error));
         }
-        let upto = upto.min(self.inner.written.get());
+        let upto = upto.min(self.inner.offsets.written());
         let want = ReadLimits {
             upto,
             max_bytes,
@@ -148,11 +149,11 @@ impl Log {
         if at >= upto {
             return found(read, at);
         }
-        let state = self.inner.state.borrow();
-        if state.tail.first_offset().is_none_or(|first| first > from) {
+        let tail = self.inner.tail.borrow();
+        if tail.first_offset().is_none_or(|first| first > from) {
             return None;
         }
-        for extent in state.tail.from(from) {
+        for extent in tail.from(from) {
             let Some(mem) = &extent.mem else { break };
             match self.take(&mut read, &mut at, extent, mem, &want) {
                 Ok(true) => {}
@@ -171,13 +172,82 @@ impl Log {
         }
     }
 
-    fn check_range(&self, from: i64) -> Result<(), ReadError> {
-        if self.is_dropped() {
-            return Err(ReadError::Dropped);
+    /// Reads like [`Self::read`], and also returns the aborted transactions that overlap the returned batches.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`], or if a transaction index file is corrupt or unreadable.
+    pub async fn read_committed(
+        &self,
+        from: i64,
+        upto: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> Result<(Read, Vec<AbortedTransaction>), ReadError> {
+        let timeline = self.timeline();
+        loop {
+            let removals = self.inner.txn_index.removals();
+            let read = self.read(from, upto, max_bytes, at_least_one).await?;
+            let aborted = self.aborted(from, read.next).await?;
+            self.check_timeline(timeline)?;
+            // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
+            // them.
+            if self.inner.txn_index.removals() == removals {
+                return Ok((read, aborted));
+            }
         }
-        self.health()?;
-        let log_start = self.inner.log_start.get();
-        let end = self.inner.appended.get();
+    }
+
+    /// Returns the aborted transactions that overlap `from..upto`, or `None` if an index file would have to be read.
+    pub fn try_aborted(&self, from: i64, upto: i64) -> Option<Vec<AbortedTransaction>> {
+        if self.inner.txn_index.is_empty() {
+            return Some(Vec::new());
+        }
+        let found = self.find_aborted(from, upto);
+        found.filed.is_empty().then_some(found.listed)
+    }
+
+    /// Returns the aborted transactions that overlap `from..upto`.
+    ///
+    /// # Errors
+    /// Fails if a transaction index file is corrupt or unreadable.
+    pub fn aborted(
+        &self,
+        from: i64,
+        upto: i64,
+    ) -> LocalBoxFuture<'_, Result<Vec<AbortedTransaction>, ReadError>> {
+        Box::pin(async move {
+            let AbortedLookup { mut listed, filed } = self.find_aborted(from, upto);
+            for name in filed {
+                let shared = self.shared().map_err(|_| ReadError::Dropped)?;
+                let key = Key::Aborted(self.inner.tp, name);
+                let entries = match shared.cache.bytes(key, 0) {
+                    Some(entries) => entries,
+                    None => {
+                        let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
+                        let read = txn_index::read(&path, name.base).await;
+                        // The segment may have been deleted during the read.
+                        if read.is_err() && !self.has_segment(name) {
+                            continue;
+                        }
+                        shared.cache.keep_bytes(key, read?)
+                    }
+                };
+                let txns = txn_index::entries_of(&entries);
+                listed.extend(txns.filter(|txn| txn.overlaps(from, upto)));
+            }
+            Ok(listed)
+        })
+    }
+
+    fn find_aborted(&self, from: i64, upto: i64) -> AbortedLookup {
+        let segments = self.inner.segments.borrow();
+        self.inner.txn_index.lookup(from, upto, &segments)
+    }
+
+    fn check_range(&self, from: i64) -> Result<(), ReadError> {
+        self.inner.health.check_readable()?;
+        let log_start = self.inner.offsets.start();
+        let end = self.inner.offsets.end();
         if from < log_start || from > end {
             return Err(ReadError::OffsetOutOfRange {
                 offset: from,
@@ -189,29 +259,22 @@ impl Log {
     }
 
     fn source(&self, at: i64) -> ReadSource {
-        let state = self.inner.state.borrow();
-        if let Some(extent) = state.tail.at(at) {
+        let tail = self.inner.tail.borrow();
+        if let Some(extent) = tail.at(at) {
             return match &extent.mem {
                 Some(mem) => ReadSource::Memory(extent.clone(), mem.clone()),
                 None => ReadSource::Wal(extent.clone()),
             };
         }
         let at = mutant::mutate(Mutant::ReadStuckAtRoll, at, |at| at - 1);
-        let after = state.segments.partition_point(|segment| segment.base <= at);
+        let segments = self.inner.segments.borrow();
+        let (segment, next) = segments.floor(at);
         // A read may skip missing offsets only in a compacted log. In any other log they indicate lost data.
-        let next = state
-            .segments
-            .get(after)
-            .filter(|_| self.inner.has_gaps.get());
-        let next = next.map(|segment| segment.base);
-        let Some(segment) = after
-            .checked_sub(1)
-            .and_then(|index| state.segments.get(index))
-        else {
+        let next = next.filter(|_| self.inner.cleaner.has_gaps());
+        let Some(segment) = segment else {
             return next.map_or(ReadSource::Nowhere, ReadSource::Gap);
         };
-        let front = state
-            .tail
+        let front = tail
             .front()
             .filter(|extent| extent.span.segment == segment.base);
         let limit = front
@@ -297,13 +360,13 @@ impl Log {
         // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
         // unchanged, the file was not reused and the bytes just read are valid.
         let unmoved = {
-            let state = self.inner.state.borrow();
-            state.tail.at(extent.span.base).is_some_and(|now| {
+            let tail = self.inner.tail.borrow();
+            tail.at(extent.span.base).is_some_and(|now| {
                 now.place.same(&extent.place) && now.span.timeline == extent.span.timeline
             })
         };
         if !unmoved {
-            self.check_range(self.inner.log_start.get())?;
+            self.check_range(self.inner.offsets.start())?;
             return Ok(None);
         }
         let bytes = result.map_err(|error| ReadError::Io {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::deque::PagedDeque;
+use crate::wal::file::WalFile;
 use crate::wal::listener::{WalExtent, WalPosition};
 use crate::wal::write_queue::LogSpan;
 
@@ -72,6 +73,70 @@ impl Tail {
         let extent = self.extents.get(self.extents.partition_point(is_before))?;
         let holds = extent.span.segment == segment && extent.span.position <= position;
         holds.then_some(extent)
+    }
+
+    /// Returns the base offset of the segment that the oldest unflushed extent belongs to.
+    pub(crate) fn first_unflushed_segment(&self) -> Option<i64> {
+        self.unflushed().next().map(|extent| extent.span.segment)
+    }
+
+    /// Returns the byte position up to which the segment's data is durable in the WAL, if it has unflushed extents
+    /// below the offset `durable`.
+    pub(crate) fn durable_position(&self, segment: i64, durable: i64) -> Option<u64> {
+        let mut upto = None;
+        for extent in self.unflushed() {
+            if extent.span.end > durable || extent.span.segment > segment {
+                break;
+            }
+            if extent.span.segment == segment {
+                upto = Some(extent.end_position());
+            }
+        }
+        upto
+    }
+
+    /// Returns whether any unflushed extent is in a WAL file that matches `is_old`.
+    pub(crate) fn has_unflushed_in(&self, is_old: impl Fn(&WalFile) -> bool) -> bool {
+        if mutant::is(Mutant::RelocationLost) {
+            let last = self.unflushed().next_back();
+            return last.is_some_and(|extent| is_old(&extent.place.file));
+        }
+        self.unflushed().any(|extent| is_old(&extent.place.file))
+    }
+
+    /// Returns the unflushed extents below the offset `durable` in WAL files that match `is_old`. Each group is
+    /// contiguous within one segment, and is either at most `bytes_max` long or a single extent.
+    pub(crate) fn relocation_groups(
+        &self,
+        is_old: impl Fn(&WalFile) -> bool,
+        durable: i64,
+        bytes_max: u64,
+    ) -> Vec<Vec<WalExtent>> {
+        let mut groups: Vec<Vec<WalExtent>> = Vec::new();
+        let mut bytes = 0;
+        for extent in self
+            .unflushed()
+            .take_while(|extent| extent.span.end <= durable)
+        {
+            if !is_old(&extent.place.file) {
+                continue;
+            }
+            bytes += u64::from(extent.len);
+            let group = groups.last_mut().filter(|group| {
+                let joins = group.last().is_some_and(|last| {
+                    last.span.end == extent.span.base && last.span.segment == extent.span.segment
+                });
+                joins && bytes <= bytes_max
+            });
+            match group {
+                Some(group) => group.push(extent.clone()),
+                None => {
+                    bytes = u64::from(extent.len);
+                    groups.push(vec![extent.clone()]);
+                }
+            }
+        }
+        groups
     }
 
     /// Records that the first `upto` bytes of the segment file are durable. Returns the number of bytes that no longer

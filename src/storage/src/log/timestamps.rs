@@ -6,6 +6,7 @@ use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, Limits, RecordError, Workspace, batches, first_at_or_after};
 use tailwater_shards::{offload, yield_now};
 
+use super::cold::offset_before_timestamp;
 use super::{Log, TimestampHit};
 use crate::error::{Corrupt, ReadError};
 
@@ -28,15 +29,14 @@ impl Log {
     ) -> LocalBoxFuture<'_, Result<Option<TimestampHit>, ReadError>> {
         Box::pin(async move {
             let first = {
-                let state = self.inner.state.borrow();
-                state
-                    .segments
+                let segments = self.inner.segments.borrow();
+                segments
                     .iter()
                     .find(|s| s.max_timestamp >= timestamp)
                     .map(|s| s.base)
             };
             let Some(base) = first else { return Ok(None) };
-            let from = Box::pin(self.offset_before_timestamp(base, timestamp)).await?;
+            let from = Box::pin(offset_before_timestamp(self, base, timestamp)).await?;
             let from = from.max(self.log_start());
             self.search(from, upto, timestamp).await
         })
@@ -52,12 +52,8 @@ impl Log {
     ) -> LocalBoxFuture<'_, Result<Option<TimestampHit>, ReadError>> {
         Box::pin(async move {
             let mut bounds: Vec<(i64, i64)> = {
-                let state = self.inner.state.borrow();
-                state
-                    .segments
-                    .iter()
-                    .map(|s| (s.max_timestamp, s.base))
-                    .collect()
+                let segments = self.inner.segments.borrow();
+                segments.iter().map(|s| (s.max_timestamp, s.base)).collect()
             };
             // Visit segments by descending maximum timestamp, earliest segment first on ties. A segment's maximum may
             // come from batches that are not readable yet. The largest readable timestamp in that segment is then
@@ -72,7 +68,7 @@ impl Log {
                 if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
                     continue;
                 }
-                let from = Box::pin(self.offset_before_timestamp(base, bound)).await?;
+                let from = Box::pin(offset_before_timestamp(self, base, bound)).await?;
                 let found = self.search(from.max(self.log_start()), upto, bound).await?;
                 let found = match found {
                     Some(hit) => Some(hit),

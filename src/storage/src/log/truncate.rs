@@ -12,8 +12,7 @@ use std::time::Duration;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{fatal, spawn};
 
-use super::compact::source;
-use super::{AbortedTransaction, CleanSource, Epochs, Log, ObsoleteSegment, Tail};
+use super::{AbortedTransaction, CleanSource, Log, ObsoleteSegment, Tail};
 use crate::background::pause;
 use crate::checkpoint::checkpointer::checkpoint;
 use crate::compaction::{self, CleanerError};
@@ -73,17 +72,10 @@ impl Log {
         on_cut: impl FnOnce(i64),
     ) -> Result<i64, StorageError> {
         assert!(offset >= 0, "offset must not be negative");
-        self.check_changeable()?;
-        let end = self.inner.appended.get();
-        let last_began = self
-            .inner
-            .state
-            .borrow()
-            .epochs
-            .entries()
-            .last()
-            .map(|(_, start)| *start);
-        if offset >= end && last_began.is_none_or(|start| start < offset) {
+        self.inner.health.check_writable()?;
+        let end = self.inner.offsets.end();
+        let latest_epoch = self.inner.epochs.latest();
+        if offset >= end && latest_epoch.is_none_or(|(_, start)| start < offset) {
             return Ok(end);
         }
         let target = match offset > self.log_start() {
@@ -107,18 +99,15 @@ impl Log {
         on_cut: impl FnOnce(i64),
     ) -> Result<i64, StorageError> {
         assert!(offset >= 0, "offset must not be negative");
-        self.check_changeable()?;
+        self.inner.health.check_writable()?;
         Box::pin(self.truncate_to_target(Target::EmptyAt(offset), Box::new(on_cut))).await
     }
 
     /// Returns an offset from which a scan sees the first batch of every transaction that is open at `offset`.
     #[must_use]
     pub fn replay_from(&self, offset: i64) -> i64 {
-        let state = self.inner.state.borrow();
-        let before = state
-            .segments
-            .iter()
-            .filter(|segment| segment.base < offset);
+        let segments = self.inner.segments.borrow();
+        let before = segments.iter().filter(|segment| segment.base < offset);
         before
             .map(|segment| segment.stable_end)
             .fold(self.log_start(), i64::max)
@@ -127,7 +116,7 @@ impl Log {
     /// Returns the log's current timeline, a counter that increases with every truncation.
     #[must_use]
     pub fn timeline(&self) -> Timeline {
-        self.inner.timeline.get()
+        self.inner.offsets.timeline()
     }
 
     /// Checks that the log has not been truncated since `timeline` was obtained, so that data read since then is still
@@ -146,7 +135,7 @@ impl Log {
     }
 
     pub(crate) fn is_truncating(&self) -> bool {
-        self.inner.truncating.get()
+        self.inner.health.is_truncating()
     }
 
     async fn truncate_to_target(
@@ -155,20 +144,20 @@ impl Log {
         on_cut: Box<dyn FnOnce(i64) + '_>,
     ) -> Result<i64, StorageError> {
         assert!(
-            !self.has_unread_producers(),
+            !self.inner.observer.needs_replay(),
             "recovered producer state must be replayed before truncation"
         );
         let shared = self.shared()?;
-        self.inner.truncating.set(true);
+        self.inner.health.begin_truncation();
         let remains = match self.prepare(&shared, target).await {
             Ok(remains) => remains,
             Err(cleaner_error) => {
-                self.inner.truncating.set(false);
+                self.inner.health.end_truncation();
                 return Err(cleaner_error.into_error(self));
             }
         };
         let obsolete = self.swap(remains);
-        let offset = self.inner.appended.get();
+        let offset = self.inner.offsets.end();
         on_cut(offset);
         if !mutant::is(Mutant::TruncationNotCheckpointed) {
             checkpoint_with_retry(&shared).await?;
@@ -182,7 +171,7 @@ impl Log {
                     .push(PendingEntry::Mark { log, mark, offset }, None),
             )
             .await?;
-        self.inner.truncating.set(false);
+        self.inner.health.end_truncation();
         let files = obsolete
             .into_iter()
             .map(|file| (self.clone(), file))
@@ -246,9 +235,8 @@ impl Log {
         }
         assert!(
             self.inner
-                .state
-                .borrow()
                 .segments
+                .borrow()
                 .iter()
                 .all(Segment::is_complete),
             "all segments must be flushed before truncation"
@@ -258,57 +246,40 @@ impl Log {
 
     /// Returns the segment that has offsets on both sides of the truncation point.
     fn segment_around(&self, offset: i64) -> Option<CleanSource> {
-        let segments = &self.inner.state.borrow().segments;
-        let after = segments.partition_point(|segment| segment.base < offset);
-        let end = segments
-            .get(after)
-            .map_or(self.inner.appended.get(), |next| next.base);
-        let segment = segments.get(after.checked_sub(1)?)?;
-        (offset < end).then(|| source(segment, end))
+        let segments = self.inner.segments.borrow();
+        let (segment, next) = segments.floor(offset - 1);
+        let (segment, end) = (segment?, next.unwrap_or(self.inner.offsets.end()));
+        (offset < end).then(|| CleanSource::new(segment, end))
     }
 
     /// Applies the truncation atomically in memory. Returns the obsolete segment files.
     fn swap(&self, remains: Remainder) -> Vec<ObsoleteSegment> {
         let inner = &self.inner;
-        let mut state = inner.state.borrow_mut();
-        let (whole_below, cut, end) = match remains {
+        let (whole_below, cut) = match remains {
             Remainder::Prefix {
                 whole_below,
                 cut,
                 end,
-            } => (whole_below, cut, end),
+            } => {
+                inner.offsets.truncate_to(end);
+                inner.epochs.truncate_to(end);
+                inner.cleaner.truncate_to(end);
+                (whole_below, cut)
+            }
             Remainder::Nothing { at } => {
-                state.epochs = Epochs::default();
-                inner.log_start.set(at);
-                inner.durable_log_start.set(at);
-                inner.cleaned_upto.set(0);
-                (0, None, at)
+                inner.offsets.restart_at(at);
+                inner.epochs.clear_history();
+                inner.cleaner.truncate_to(0);
+                (0, None)
             }
         };
-        let whole = state
-            .segments
-            .partition_point(|segment| segment.base < whole_below);
-        let obsolete = state
-            .segments
-            .drain(whole..)
-            .map(ObsoleteSegment::from)
-            .collect();
-        let mut aborted = inner.aborted.borrow_mut();
-        aborted.forget(whole_below..);
-        if let Some((segment, own)) = cut {
-            state.segments.push_back(segment);
-            aborted.listed.extend(own);
-        }
-        state.epochs.truncate_from_end(end);
-        state.tail = Tail::default();
-        for cell in [&inner.appended, &inner.written, &inner.durable] {
-            cell.set(end);
-        }
-        for cell in [&inner.cleaned_upto, &inner.gaps_upto] {
-            cell.set(cell.get().min(end));
-        }
-        self.forget_recovered_producers();
-        inner.timeline.set(self.timeline().next());
+        let (prefix, aborted) = cut.unzip();
+        let obsolete = inner.segments.borrow_mut().truncate(whole_below, prefix);
+        inner
+            .txn_index
+            .truncate(whole_below, aborted.unwrap_or_default());
+        inner.tail.replace(Tail::default());
+        inner.observer.clear_recovered_producers();
         self.mark_changed();
         obsolete
     }

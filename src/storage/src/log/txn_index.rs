@@ -8,24 +8,23 @@
 //! Limit: once [`LISTED_MAX`] transactions have aborted in the active segment, the next append rolls it. Entries of
 //! closed segments stay in the list until those are flushed, which the WAL size bounds.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ops::RangeBounds;
+use std::ops::{Range, RangeBounds};
 use std::path::Path;
 
 use bytes::Bytes;
-use futures_util::future::LocalBoxFuture;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_record::crc32c;
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, IoClass, SharedBuf, dir};
 use uuid::Uuid;
 
-use super::{Log, Read};
+use super::segments::SegmentList;
 use crate::config::blocks;
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::file_header::{FileHeader, FileKind};
-use crate::ids::Generation;
+use crate::ids::{Generation, TopicPartition};
 use crate::read_retry::ReadRetry;
-use crate::segment::cache::Key;
 use crate::segment::writer::write_small;
 use crate::segment::{SegmentName, aborted_path};
 use crate::storage::StorageShard;
@@ -44,6 +43,13 @@ pub struct AbortedTransaction {
     pub first_offset: i64,
     /// Offset of the abort marker.
     pub last_offset: i64,
+}
+
+impl AbortedTransaction {
+    /// Returns whether the transaction overlaps the offsets `from..upto`.
+    pub(super) fn overlaps(&self, from: i64, upto: i64) -> bool {
+        self.first_offset < upto && self.last_offset >= from
+    }
 }
 
 /// In-memory part of a log's transaction index.
@@ -78,76 +84,88 @@ impl Aborted {
     }
 
     /// Drops the entries below `first`, the base offset of the first remaining segment.
-    pub(super) fn trim(&mut self, first: i64) {
+    fn trim(&mut self, first: i64) {
         self.filed.retain(|base, _| *base >= first);
         self.listed.retain(|one| one.last_offset >= first);
     }
 
     /// Drops the transactions whose markers are in `ended`, which must span whole segments.
-    pub(super) fn forget(&mut self, ended: impl RangeBounds<i64>) {
+    fn forget(&mut self, ended: impl RangeBounds<i64>) {
         self.filed.retain(|base, _| !ended.contains(base));
         self.listed.retain(|one| !ended.contains(&one.last_offset));
     }
 }
 
 /// Result of an index lookup: the matches in memory, and the segments whose index files must be read.
-struct AbortedLookup {
-    listed: Vec<AbortedTransaction>,
-    filed: Vec<SegmentName>,
+pub(super) struct AbortedLookup {
+    pub(super) listed: Vec<AbortedTransaction>,
+    pub(super) filed: Vec<SegmentName>,
 }
 
-impl Log {
-    /// Records an aborted transaction whose marker was just appended or was found during recovery.
-    pub fn record_aborted(&self, aborted: AbortedTransaction) {
-        let mut state = self.inner.aborted.borrow_mut();
-        let after = state.listed.last().map_or(-1, |last| last.last_offset);
-        let is_filed = self.is_filed(&state, aborted.last_offset);
-        if aborted.last_offset > after && !is_filed {
-            state.listed.push(aborted);
-            drop(state);
-            self.mark_changed();
+/// The transaction index of an open log.
+///
+/// Invariant: the listed transactions are ordered by marker offset.
+pub(super) struct TxnIndex {
+    aborted: RefCell<Aborted>,
+    removals: Cell<u64>,
+}
+
+impl TxnIndex {
+    pub(super) fn new(aborted: Aborted) -> Self {
+        Self {
+            aborted: RefCell::new(aborted),
+            removals: Cell::new(0),
         }
     }
 
-    /// Returns whether the segment that contains the abort marker is complete and has a transaction index file.
-    /// Recovery may see an already indexed marker again in the WAL.
-    fn is_filed(&self, aborted: &Aborted, last_offset: i64) -> bool {
-        let state = self.inner.state.borrow();
-        let after = state
-            .segments
-            .partition_point(|segment| segment.base <= last_offset);
-        let segment = after.checked_sub(1).and_then(|at| state.segments.get(at));
-        segment.is_some_and(|segment| {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.aborted.borrow().is_empty()
+    }
+
+    /// Returns a copy of the in-memory part, for a checkpoint.
+    pub(super) fn snapshot(&self) -> Aborted {
+        self.aborted.borrow().clone()
+    }
+
+    /// Returns a counter that increases whenever retention or compaction removes entries together with their records.
+    pub(super) fn removals(&self) -> u64 {
+        self.removals.get()
+    }
+
+    /// Adds a transaction. Returns `false` if it is already indexed: recovery may see a marker again in the WAL.
+    pub(super) fn insert(&self, txn: AbortedTransaction, segments: &SegmentList) -> bool {
+        let mut aborted = self.aborted.borrow_mut();
+        let last_listed = aborted.listed.last().map_or(-1, |last| last.last_offset);
+        let (segment, _) = segments.floor(txn.last_offset);
+        let is_filed = segment.is_some_and(|segment| {
             segment.is_complete() && aborted.filed.contains_key(&segment.base)
-        })
+        });
+        let is_new = txn.last_offset > last_listed && !is_filed;
+        if is_new {
+            aborted.listed.push(txn);
+        }
+        is_new
     }
 
     /// Returns whether the active segment, with base offset `active`, has so many aborted transactions that it must be
     /// rolled.
-    pub(super) fn has_many_aborted(&self, active: i64) -> bool {
-        let aborted = self.inner.aborted.borrow();
+    #[inline]
+    pub(super) fn must_roll(&self, active: i64) -> bool {
+        let aborted = self.aborted.borrow();
         aborted.listed.len() >= LISTED_MAX && aborted.ended_in(active, i64::MAX).len() >= LISTED_MAX
     }
 
-    fn find_aborted(&self, from: i64, upto: i64) -> AbortedLookup {
-        let aborted = self.inner.aborted.borrow();
-        let reaches =
-            |one: &&AbortedTransaction| one.first_offset < upto && one.last_offset >= from;
-        let listed = aborted.listed.iter().filter(reaches).copied().collect();
-        let state = self.inner.state.borrow();
+    /// Looks up the transactions that overlap `from..upto`.
+    pub(super) fn lookup(&self, from: i64, upto: i64, segments: &SegmentList) -> AbortedLookup {
+        let aborted = self.aborted.borrow();
+        let listed = aborted.listed.iter().filter(|txn| txn.overlaps(from, upto));
+        let listed = listed.copied().collect();
         let mut filed = Vec::new();
         for (base, first) in &aborted.filed {
-            let at = state
-                .segments
-                .partition_point(|segment| segment.base < *base);
-            let end = state
-                .segments
-                .get(at + 1)
-                .map_or(i64::MAX, |next| next.base);
-            let segment = state.segments.get(at).filter(|found| found.base == *base);
-            if let Some(segment) = segment
+            if let Some((segment, next)) = segments.by_base(*base)
                 && *first < upto
-                && end > from
+                && next.unwrap_or(i64::MAX) > from
             {
                 filed.push(segment.name());
             }
@@ -155,93 +173,41 @@ impl Log {
         AbortedLookup { listed, filed }
     }
 
-    /// Returns the aborted transactions that overlap `from..upto`, or `None` if an index file would have to be read.
-    pub fn try_aborted(&self, from: i64, upto: i64) -> Option<Vec<AbortedTransaction>> {
-        if self.inner.aborted.borrow().is_empty() {
-            return Some(Vec::new());
-        }
-        let found = self.find_aborted(from, upto);
-        found.filed.is_empty().then_some(found.listed)
+    /// Drops the entries of the segments that retention removed: those below the base offset `first`.
+    pub(super) fn remove_below(&self, first: i64) {
+        self.aborted.borrow_mut().trim(first);
+        self.removals.update(|count| count + 1);
     }
 
-    /// Returns the aborted transactions that overlap `from..upto`.
-    ///
-    /// # Errors
-    /// Fails if a transaction index file is corrupt or unreadable.
-    pub fn aborted(
-        &self,
-        from: i64,
-        upto: i64,
-    ) -> LocalBoxFuture<'_, Result<Vec<AbortedTransaction>, ReadError>> {
-        Box::pin(async move {
-            let AbortedLookup { mut listed, filed } = self.find_aborted(from, upto);
-            for name in filed {
-                let shared = self.shared().map_err(|_| ReadError::Dropped)?;
-                let key = Key::Aborted(self.inner.tp, name);
-                let entries = match shared.cache.bytes(key, 0) {
-                    Some(entries) => entries,
-                    None => {
-                        let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
-                        let read = read(&path, name.base).await;
-                        // The segment may have been deleted during the read.
-                        if read.is_err() && !self.has_segment(name) {
-                            continue;
-                        }
-                        shared.cache.keep_bytes(key, read?)
-                    }
-                };
-                let reaches =
-                    |one: &AbortedTransaction| one.first_offset < upto && one.last_offset >= from;
-                listed.extend(entries_of(&entries).filter(reaches));
-            }
-            Ok(listed)
-        })
+    /// Drops the entries of the segments in `range`, which were compacted.
+    pub(super) fn remove_compacted(&self, range: Range<i64>) {
+        self.aborted.borrow_mut().forget(range);
+        self.removals.update(|count| count + 1);
     }
 
-    pub(super) fn count_aborted_trim(&self) {
-        let trims = &self.inner.aborted_trims;
-        trims.set(trims.get() + 1);
+    /// Replaces the entries of the segments at and above `base` with `surviving`, which is ordered by marker offset.
+    /// Readers detect this change by the log's timeline.
+    pub(super) fn truncate(&self, base: i64, surviving: Vec<AbortedTransaction>) {
+        let mut aborted = self.aborted.borrow_mut();
+        aborted.forget(base..);
+        aborted.listed.extend(surviving);
     }
 
-    /// Reads like [`Self::read`], and also returns the aborted transactions that overlap the returned batches.
-    ///
-    /// # Errors
-    /// Fails like [`Self::read`], or if a transaction index file is corrupt or unreadable.
-    pub async fn read_committed(
-        &self,
-        from: i64,
-        upto: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-    ) -> Result<(Read, Vec<AbortedTransaction>), ReadError> {
-        let timeline = self.timeline();
-        loop {
-            let trims = self.inner.aborted_trims.get();
-            let read = self.read(from, upto, max_bytes, at_least_one).await?;
-            let aborted = self.aborted(from, read.next).await?;
-            self.check_timeline(timeline)?;
-            // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
-            // them.
-            if self.inner.aborted_trims.get() == trims {
-                return Ok((read, aborted));
-            }
-        }
-    }
-
-    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions.
-    pub(crate) async fn write_aborted(
+    /// Writes the index file of a segment that ends at offset `end`, if it has aborted transactions.
+    pub(super) async fn write_file(
         &self,
         shared: &StorageShard,
+        tp: TopicPartition,
         name: SegmentName,
         end: i64,
     ) -> Result<(), StorageError> {
         let base = name.base;
-        let own = self.inner.aborted.borrow().ended_in(base, end).to_vec();
-        if own.is_empty() {
+        let txns = self.aborted.borrow().ended_in(base, end).to_vec();
+        if txns.is_empty() {
             return Ok(());
         }
-        let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
-        let file = encode(shared.cluster_id, shared.generation, base, &own);
+        let path = aborted_path(&shared.config.data_dir, tp, name);
+        let file = encode(shared.cluster_id, shared.generation, base, &txns);
         write_small(&path, &file, IoClass::SegmentFlush)
             .await
             .map_err(StorageError::io("cannot write", &path))?;
@@ -250,8 +216,18 @@ impl Log {
         dir::sync(parent)
             .await
             .map_err(StorageError::unsynced(parent))?;
-        self.inner.aborted.borrow_mut().file(base, end);
+        self.aborted.borrow_mut().file(base, end);
         Ok(())
+    }
+
+    pub(super) fn check_invariants(&self) {
+        assert!(
+            self.aborted
+                .borrow()
+                .listed
+                .is_sorted_by_key(|txn| txn.last_offset),
+            "aborted transactions must be ordered by marker offset"
+        );
     }
 }
 
@@ -314,7 +290,8 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
     Ok(entries)
 }
 
-fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransaction> {
+/// Iterates over the encoded entries that [`read`] returns.
+pub(super) fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransaction> {
     entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
         let mut r = Reader::new(entry);
         Some(AbortedTransaction {

@@ -1,0 +1,126 @@
+//! Tracks a log's data from the append to the WAL fsync, and from there to the segment flush. This module does no I/O.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::config::LogConfig;
+use crate::segment::SegmentName;
+use crate::segment::index::MemIndex;
+use crate::wal::WalSeq;
+
+/// The byte range `from..upto` of a segment, to be flushed to its file.
+pub(crate) struct FlushRange {
+    pub(crate) name: SegmentName,
+    pub(crate) from: u64,
+    pub(crate) upto: u64,
+    /// Whether `upto` is the end of a closed segment, so that the file is truncated to its exact length.
+    pub(crate) completes: bool,
+    /// Base offset of the next segment. Meaningful only if `completes` is set.
+    pub(crate) end: i64,
+    pub(crate) segment_bytes_max: u64,
+    pub(crate) index: Option<Rc<RefCell<MemIndex>>>,
+}
+
+/// A log's backlog: the appends that wait for a WAL fsync, and the durable bytes that wait for a segment flush.
+///
+/// Invariant: the pending appends cover exactly the offsets from the durable offset to the log end offset, and both
+/// their end offsets and their WAL sequence numbers are strictly increasing.
+pub(super) struct FlushState {
+    /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
+    pending: RefCell<VecDeque<(i64, WalSeq)>>,
+    /// Write-cached bytes appended since an fsync was last requested or completed.
+    cached_bytes: Cell<u64>,
+    unflushed_bytes: Cell<u64>,
+}
+
+impl FlushState {
+    /// Creates the state of a log without pending appends.
+    pub(super) fn new(unflushed_bytes: u64) -> Self {
+        Self {
+            pending: RefCell::default(),
+            cached_bytes: Cell::new(0),
+            unflushed_bytes: Cell::new(unflushed_bytes),
+        }
+    }
+
+    /// Returns the bytes that are durable in the WAL but not yet flushed to a segment.
+    #[inline]
+    pub(super) fn unflushed_bytes(&self) -> u64 {
+        self.unflushed_bytes.get()
+    }
+
+    /// Returns the WAL sequence number of the first pending append that ends above `offset`.
+    #[inline]
+    pub(super) fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
+        let pending = self.pending.borrow();
+        // Fast path: callers usually look up the most recently appended record.
+        if let Some((end, wal_seq)) = pending.back()
+            && *end == offset + 1
+        {
+            return Some(*wal_seq);
+        }
+        let index = pending.partition_point(|(end, _)| *end <= offset);
+        pending.get(index).map(|(_, wal_seq)| *wal_seq)
+    }
+
+    /// Counts a write-cached append of `len` bytes. Returns how long it may wait for an fsync: `flush.ms`, or zero once
+    /// `flush.bytes` is reached.
+    #[inline]
+    pub(super) fn add_cached(&self, len: u64, config: &LogConfig) -> Duration {
+        let unsynced = self.cached_bytes.get() + len;
+        if unsynced >= config.flush_bytes || config.flush_ms == 0 {
+            self.cached_bytes.set(0);
+            return Duration::ZERO;
+        }
+        self.cached_bytes.set(unsynced);
+        Duration::from_millis(config.flush_ms)
+    }
+
+    /// Records that an append that ends at offset `end` is queued for the WAL batch `wal_seq`.
+    #[inline]
+    pub(super) fn add_pending(&self, end: i64, wal_seq: WalSeq) {
+        let mut pending = self.pending.borrow_mut();
+        match pending.back_mut() {
+            Some((last_end, last)) if *last == wal_seq => *last_end = end,
+            _ => pending.push_back((end, wal_seq)),
+        }
+    }
+
+    /// Records that the WAL is durable up to the batch `wal_seq`, which made `bytes` of the log's data durable.
+    #[inline]
+    pub(super) fn mark_durable(&self, wal_seq: WalSeq, bytes: u64) {
+        self.cached_bytes.set(0);
+        self.unflushed_bytes.update(|before| before + bytes);
+        let mut pending = self.pending.borrow_mut();
+        while pending.pop_front_if(|(_, seq)| *seq <= wal_seq).is_some() {}
+        if pending.is_empty() && pending.capacity() > 8 {
+            pending.shrink_to(0);
+        }
+    }
+
+    /// Records that `bytes` no longer depend on the WAL, because they were flushed or deleted.
+    pub(super) fn release(&self, bytes: u64) {
+        self.unflushed_bytes
+            .update(|before| before.saturating_sub(bytes));
+    }
+
+    /// Asserts the invariant, given the log's durable offset and end offset.
+    pub(super) fn check_invariants(&self, durable: i64, log_end: i64) {
+        let pending = self.pending.borrow();
+        assert!(
+            pending.iter().is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1),
+            "pending appends must be in offset and WAL order"
+        );
+        assert!(
+            pending.front().is_none_or(|(end, _)| *end > durable),
+            "a durable append must not be pending"
+        );
+        assert_eq!(
+            pending.back().map_or(durable, |(end, _)| *end),
+            log_end,
+            "every append that is not durable must be pending"
+        );
+    }
+}

@@ -1,0 +1,132 @@
+//! Whether a log can be read and changed.
+
+use std::cell::{Cell, RefCell};
+
+use crate::error::{Corrupt, ReadError, StorageError};
+
+/// The conditions under which a log rejects operations.
+///
+/// | condition | reads | changes | ends |
+/// |---|---|---|---|
+/// | dropped | rejected | rejected | never |
+/// | truncating | allowed | rejected | when the truncation completes or fails |
+/// | offline | rejected | rejected | never; checkpoints persist it |
+///
+/// The conditions are independent, so every combination is valid. The first one in the table determines the error.
+pub(super) struct Health {
+    dropped: Cell<bool>,
+    truncating: Cell<bool>,
+    /// Why the log is offline. Boxed because it is rare and every partition pays for the field.
+    corruption: RefCell<Option<Box<Corrupt>>>,
+}
+
+impl Health {
+    /// Creates the health of a log that is offline if recovery found `corruption`.
+    pub(super) fn new(corruption: Option<Corrupt>) -> Self {
+        Self {
+            dropped: Cell::new(false),
+            truncating: Cell::new(false),
+            corruption: RefCell::new(corruption.map(Box::new)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_dropped(&self) -> bool {
+        self.dropped.get()
+    }
+
+    #[inline]
+    pub(super) fn is_truncating(&self) -> bool {
+        self.truncating.get()
+    }
+
+    /// Returns whether the log is neither dropped nor offline.
+    pub(super) fn is_available(&self) -> bool {
+        !self.is_dropped() && self.corruption.borrow().is_none()
+    }
+
+    /// Fails with the corruption that took the log offline.
+    #[inline]
+    pub(super) fn check_online(&self) -> Result<(), Corrupt> {
+        match self.corruption.borrow().as_deref() {
+            None => Ok(()),
+            Some(corruption) => Err(corruption.clone()),
+        }
+    }
+
+    /// Fails if the log is dropped or offline.
+    #[inline]
+    pub(super) fn check_readable(&self) -> Result<(), ReadError> {
+        if self.is_dropped() {
+            return Err(ReadError::Dropped);
+        }
+        self.check_online().map_err(ReadError::Corrupt)
+    }
+
+    /// Fails if the log is dropped, being truncated or offline.
+    #[inline]
+    pub(super) fn check_writable(&self) -> Result<(), StorageError> {
+        if self.is_dropped() {
+            return Err(StorageError::Dropped);
+        }
+        if self.is_truncating() {
+            return Err(StorageError::Truncating);
+        }
+        self.check_online().map_err(StorageError::Offline)
+    }
+
+    pub(super) fn set_dropped(&self) {
+        self.dropped.set(true);
+    }
+
+    pub(super) fn take_offline(&self, corruption: Corrupt) {
+        *self.corruption.borrow_mut() = Some(Box::new(corruption));
+    }
+
+    pub(super) fn begin_truncation(&self) {
+        let was_truncating = self.truncating.replace(true);
+        assert!(!was_truncating, "a log has only one truncation at a time");
+    }
+
+    pub(super) fn end_truncation(&self) {
+        let was_truncating = self.truncating.replace(false);
+        assert!(was_truncating, "no truncation is in progress");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncation_rejects_changes_but_not_reads() {
+        let health = Health::new(None);
+        health.begin_truncation();
+        assert!(matches!(
+            health.check_writable(),
+            Err(StorageError::Truncating)
+        ));
+        assert_eq!(health.check_readable(), Ok(()));
+        health.end_truncation();
+        assert!(health.check_writable().is_ok());
+    }
+
+    #[test]
+    fn dropped_takes_precedence_over_offline() {
+        let health = Health::new(Some(Corrupt {
+            file: "f".into(),
+            position: 0,
+            what: "checksum mismatch".to_owned(),
+        }));
+        assert!(matches!(
+            health.check_writable(),
+            Err(StorageError::Offline(_))
+        ));
+        health.set_dropped();
+        assert!(matches!(
+            health.check_writable(),
+            Err(StorageError::Dropped)
+        ));
+        assert_eq!(health.check_readable(), Err(ReadError::Dropped));
+    }
+}

@@ -1,0 +1,363 @@
+//! The operations that background tasks perform on a log: segment flush, relocation, retention, compaction and
+//! checkpoints.
+//!
+//! This module deletes no files. [`Log::trim`] returns only segments below the durable log start offset, which may be
+//! deleted at once. The files returned by [`Log::replace`] may be deleted once a checkpoint without them is durable.
+
+use std::collections::BTreeMap;
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use super::cleaner::DirtyStats;
+use super::{
+    CleanSource, FlushRange, Log, LogCheckpoint, ObsoleteSegment, SegmentMetadata, WalExtent,
+    retention,
+};
+use crate::config::{BLOCK, Compaction};
+use crate::error::StorageError;
+use crate::segment::{Segment, SegmentName};
+use crate::storage::StorageShard;
+use crate::wal::file::WalFile;
+
+/// Segment flush and relocation.
+impl Log {
+    /// Returns the bytes that are durable in the WAL but not yet flushed to a segment.
+    pub(crate) fn unflushed(&self) -> u64 {
+        self.inner.flush.unflushed_bytes()
+    }
+
+    /// Returns whether the log has enough unflushed data to justify a write and an fsync.
+    pub(crate) fn needs_flush(&self) -> bool {
+        let shared = self.inner.shared.upgrade();
+        shared.is_some_and(|shared| self.unflushed() >= shared.config.segment_flush_bytes)
+    }
+
+    /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at least one whole
+    /// block or the segment is closed.
+    pub(crate) fn next_flush(&self) -> Option<FlushRange> {
+        let inner = &self.inner;
+        if !inner.health.is_available() {
+            return None;
+        }
+        let (segments, tail) = (inner.segments.borrow(), inner.tail.borrow());
+        let (segment, next) = segments.by_base(tail.first_unflushed_segment()?)?;
+        let durable_bytes = tail.durable_position(segment.base, inner.offsets.durable())?;
+        // The segment's aborted transactions are unknown until the recovered producer state has been replayed.
+        let completes =
+            segment.closed && durable_bytes == segment.len && !inner.observer.needs_replay();
+        let upto = if completes {
+            durable_bytes
+        } else {
+            durable_bytes - durable_bytes % BLOCK
+        };
+        let due = upto > segment.durable_len || (completes && !segment.is_complete());
+        due.then(|| FlushRange {
+            name: segment.name(),
+            from: segment.durable_len,
+            upto,
+            completes,
+            end: next.unwrap_or(inner.offsets.end()),
+            segment_bytes_max: inner.config.borrow().segment_bytes,
+            index: segment.index.clone(),
+        })
+    }
+
+    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions.
+    pub(crate) async fn write_aborted(
+        &self,
+        shared: &StorageShard,
+        name: SegmentName,
+        end: i64,
+    ) -> Result<(), StorageError> {
+        let inner = &self.inner;
+        inner
+            .txn_index
+            .write_file(shared, inner.tp, name, end)
+            .await
+    }
+
+    /// Records that `range` is durable in the segment file.
+    pub(crate) fn complete_flush(&self, range: &FlushRange) {
+        let inner = &self.inner;
+        let base = range.name.base;
+        if !inner
+            .segments
+            .borrow_mut()
+            .mark_flushed(base, range.from..range.upto)
+        {
+            return;
+        }
+        let bytes = inner.tail.borrow_mut().mark_flushed(base, range.upto);
+        inner.flush.release(bytes);
+        self.mark_changed();
+    }
+
+    /// Returns the unflushed extent that contains this byte position of the segment.
+    pub(crate) fn extent_at_position(&self, base: i64, position: u64) -> Option<WalExtent> {
+        self.inner
+            .tail
+            .borrow()
+            .unflushed_at(base, position)
+            .cloned()
+    }
+
+    /// Returns whether any unflushed extent is in a WAL file that matches `is_old`.
+    pub(crate) fn has_extents_in(&self, is_old: impl Fn(&WalFile) -> bool) -> bool {
+        self.inner.tail.borrow().has_unflushed_in(is_old)
+    }
+
+    /// Returns the durable, unflushed extents in WAL files that match `is_old`, grouped for relocation in pieces of
+    /// about `bytes_max`.
+    pub(crate) fn extents_only_in(
+        &self,
+        is_old: impl Fn(&WalFile) -> bool,
+        bytes_max: u64,
+    ) -> Vec<Vec<WalExtent>> {
+        let tail = self.inner.tail.borrow();
+        tail.relocation_groups(is_old, self.inner.offsets.durable(), bytes_max)
+    }
+
+    /// Returns whether the oldest unflushed data belongs to a closed segment, which can be flushed completely instead
+    /// of relocated.
+    pub(crate) fn has_unflushed_closed_segment(&self) -> bool {
+        let first = self.inner.tail.borrow().first_unflushed_segment();
+        let segments = self.inner.segments.borrow();
+        first
+            .and_then(|base| segments.by_base(base))
+            .is_some_and(|(segment, _)| segment.closed)
+    }
+
+    /// Closes the active segment, so that the next append starts a new one.
+    pub(crate) fn close_active(&self) {
+        if self.inner.segments.borrow_mut().close_active() {
+            self.mark_changed();
+        }
+    }
+}
+
+/// Retention. The new log start offset first becomes durable in the WAL; only then are segments removed.
+impl Log {
+    /// See [`retention::retained_from`].
+    pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
+        let inner = &self.inner;
+        let (segments, config) = (inner.segments.borrow(), inner.config.borrow());
+        retention::retained_from(&segments, &inner.offsets, &config, now_ms)
+    }
+
+    /// Returns the first segment's newest timestamp if that timestamp is in the future and is the only reason why
+    /// `retention.ms` does not delete the segment. Reports each segment only once.
+    pub(crate) fn future_timestamp_blocking_retention(&self, now_ms: i64) -> Option<i64> {
+        let inner = &self.inner;
+        let (segments, config) = (inner.segments.borrow(), inner.config.borrow());
+        let first = segments.first()?;
+        let is_blocked = retention::is_blocked_by_future_timestamp(first, &config, now_ms);
+        (is_blocked && inner.cleaner.take_future_warning(first.base)).then(|| first.newest_ms())
+    }
+
+    /// Removes the segments that are entirely below the durable log start offset and have no writes in flight. Returns
+    /// their names so that the caller can delete the files.
+    pub(crate) fn trim(&self) -> Vec<SegmentName> {
+        let inner = &self.inner;
+        let offsets = &inner.offsets;
+        let log_start = mutant::mutate(
+            Mutant::TrimmedBeforeLogStartDurable,
+            offsets.durable_start(),
+            |_| offsets.start(),
+        );
+        let log_start = mutant::mutate(Mutant::TrimmedOneTooFar, log_start, |start| start + 1);
+        let mut segments = inner.segments.borrow_mut();
+        let removed = segments.remove_below(log_start.min(offsets.durable()), offsets.end());
+        if removed.is_empty() {
+            return removed;
+        }
+        let kept_from = segments.first().map_or(i64::MAX, |first| first.base);
+        drop(segments);
+        let bytes = inner.tail.borrow_mut().drop_below(kept_from);
+        inner.txn_index.remove_below(kept_from);
+        inner.flush.release(bytes);
+        self.mark_changed();
+        removed
+    }
+}
+
+/// Compaction.
+impl Log {
+    /// Returns the compaction settings, or `None` if the log is not compacted or cannot be.
+    pub(crate) fn compaction(&self) -> Option<Compaction> {
+        if !self.inner.health.is_available() || self.inner.cleaner.is_uncleanable() {
+            return None;
+        }
+        self.inner.config.borrow().compact.clone()
+    }
+
+    /// Returns the first dirty offset, at which the next offset map starts.
+    pub(crate) fn first_dirty(&self) -> i64 {
+        self.inner.cleaner.first_dirty(&self.inner.offsets)
+    }
+
+    /// Returns the offset below which compaction, including an interrupted one, may have removed records.
+    pub fn cleaned_end(&self) -> i64 {
+        let inner = &self.inner;
+        inner
+            .cleaner
+            .cleaned_end(&inner.segments.borrow(), inner.offsets.end())
+    }
+
+    /// Returns the offset below which compaction may run.
+    pub(super) fn cleanable_end(&self) -> i64 {
+        let durable = self.inner.offsets.durable();
+        let observer = self.inner.observer.get();
+        observer.map_or(durable, |observer| observer.stable_end().min(durable))
+    }
+
+    /// See [`LogObserver::last_batches`](super::LogObserver::last_batches).
+    pub(crate) fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+        self.inner.observer.get()?.last_batches()
+    }
+
+    /// Records that compaction has processed all records below `upto`.
+    pub(crate) fn set_cleaned(&self, upto: i64) {
+        self.inner.cleaner.advance(upto);
+        self.mark_changed();
+    }
+
+    /// Returns `segment.bytes`.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.inner.config.borrow().segment_bytes
+    }
+
+    /// Excludes the log from compaction until the next restart, because a segment is corrupt.
+    pub(crate) fn mark_uncleanable(&self) {
+        self.inner.cleaner.mark_uncleanable();
+    }
+
+    /// Returns whether the log still needs a sweep for orphan files left by a compaction or truncation. This also
+    /// applies if compaction has since been disabled.
+    pub(crate) fn wants_sweep(&self) -> bool {
+        let inner = &self.inner;
+        inner
+            .cleaner
+            .needs_sweep(&inner.config.borrow(), self.timeline())
+            && inner.health.is_available()
+    }
+
+    /// Marks the log as swept. Returns `true` on the first call only.
+    pub(crate) fn take_unswept(&self) -> bool {
+        self.inner.cleaner.take_unswept()
+    }
+
+    /// Returns the names of the segments that have durable data in a file.
+    pub(crate) fn names_with_file(&self) -> Vec<SegmentName> {
+        let segments = self.inner.segments.borrow();
+        let with_file = segments.iter().filter(|segment| segment.durable_len > 0);
+        with_file.map(Segment::name).collect()
+    }
+
+    pub(crate) fn has_segment(&self, name: SegmentName) -> bool {
+        self.inner.segments.borrow().by_name(name).is_some()
+    }
+
+    /// Returns the compaction backlog, or `None` if there is nothing to compact.
+    pub(crate) fn dirty_stats(&self, now_ms: i64) -> Option<DirtyStats> {
+        let compaction = self.compaction()?;
+        let end = self.cleanable_end();
+        let (segments, offsets) = (self.inner.segments.borrow(), &self.inner.offsets);
+        self.inner
+            .cleaner
+            .dirty_stats(&segments, offsets, end, &compaction, now_ms)
+    }
+
+    /// Returns the segments that may be compacted now, starting with the log's first segment.
+    pub(crate) fn clean_sources(&self, now_ms: i64) -> Vec<CleanSource> {
+        let Some(compaction) = self.compaction() else {
+            return Vec::new();
+        };
+        let end = self.cleanable_end();
+        let (segments, offsets) = (self.inner.segments.borrow(), &self.inner.offsets);
+        self.inner
+            .cleaner
+            .sources(&segments, offsets, end, &compaction, now_ms)
+    }
+
+    /// Replaces `sources` with `new`, their compacted version, whose file must be durable. With `None`, only removes
+    /// them. Returns the obsolete files, or `None` if the log changed concurrently and nothing was replaced.
+    pub(crate) fn replace(
+        &self,
+        sources: &[CleanSource],
+        new: Option<Segment>,
+    ) -> Option<Vec<ObsoleteSegment>> {
+        let inner = &self.inner;
+        if !inner.health.is_available() {
+            return None;
+        }
+        let names = sources.iter().map(|source| source.name);
+        let (replaced, obsolete) = inner.segments.borrow_mut().replace(names, new)?;
+        // Drop the cached batches of the replaced segments, because their byte positions differ in the new segment.
+        let unflushed = inner.tail.borrow_mut().drop_below(replaced.end);
+        if !mutant::is(Mutant::ActiveSegmentCleaned) {
+            assert_eq!(unflushed, 0, "only fully flushed segments are compacted");
+        }
+        inner.txn_index.remove_compacted(replaced);
+        inner.cleaner.mark_compacted();
+        self.mark_changed();
+        Some(obsolete)
+    }
+}
+
+/// Checkpoints.
+impl Log {
+    /// Marks the log for inclusion in the next checkpoint.
+    pub(crate) fn mark_changed(&self) {
+        if !self.inner.changed.replace(true)
+            && let Some(shared) = self.inner.shared.upgrade()
+        {
+            shared.checkpoints.changed.borrow_mut().push(self.inner.tp);
+        }
+    }
+
+    pub(crate) fn clear_changed(&self) {
+        self.inner.changed.set(false);
+    }
+
+    /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
+    /// because the entry holds the producer state as of the log end offset.
+    pub(crate) fn record(&self) -> LogCheckpoint {
+        let inner = &self.inner;
+        let (segments, offsets) = (inner.segments.borrow(), &inner.offsets);
+        let mut unflushed = inner
+            .tail
+            .borrow()
+            .unflushed()
+            .next()
+            .map(|extent| extent.span.base);
+        if mutant::is(Mutant::CheckpointPassesTail) {
+            unflushed = None;
+        }
+        // If every extent is flushed, the log's unflushed tail starts at the durable offset: data above that offset is
+        // not in a WAL batch yet.
+        let tail_offset = unflushed.unwrap_or(offsets.durable());
+        let log_start = mutant::mutate(Mutant::LogStartLostAtCheckpoint, offsets.start(), |_| {
+            segments.first().map_or(0, |first| first.base)
+        });
+        let entry = LogCheckpoint {
+            tp: inner.tp,
+            dropped: inner.health.is_dropped(),
+            log_start,
+            tail_offset,
+            end: offsets.end(),
+            segments: segments.iter().map(SegmentMetadata::of).collect(),
+            epochs: inner.epochs.to_vec(),
+            producers: inner.observer.producer_state(offsets.end()),
+            aborted: inner.txn_index.snapshot(),
+            corruption: inner.health.check_online().err(),
+            cleaned_upto: inner.cleaner.cleaned_upto(),
+            has_gaps: inner.cleaner.has_gaps(),
+            gaps_upto: offsets.gaps_upto(),
+            timeline: offsets.timeline(),
+        };
+        match entry.corruption {
+            None => entry,
+            Some(_) => entry.normalized(),
+        }
+    }
+}
