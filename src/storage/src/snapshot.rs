@@ -132,15 +132,21 @@ impl Log {
     /// records appended while it is written.
     ///
     /// # Errors
-    /// Fails on an I/O error or a full disk. No snapshot is created, and the log is unaffected.
+    /// Fails on an I/O error, a full disk, a dropped log or shutdown. No snapshot is created, and the log is unaffected.
     pub fn begin_snapshot(
         &self,
         from: i64,
     ) -> LocalBoxFuture<'_, Result<SnapshotWriter, StorageError>> {
         Box::pin(async move {
             let shared = self.shared()?;
-            if shared.is_full() || shared.stopping.get() || self.is_dropped() {
+            if self.is_dropped() {
+                return Err(StorageError::Dropped);
+            }
+            if shared.stopping.get() {
                 return Err(StorageError::ShuttingDown);
+            }
+            if shared.is_full() {
+                return Err(StorageError::DiskFull);
             }
             let file = self.create(&shared).await?;
             Ok(SnapshotWriter {
@@ -161,7 +167,7 @@ impl Log {
         // Dropping the log waits for this permit before it removes the directory.
         let _writing = shared.lock_all_flushes().await;
         if self.is_dropped() {
-            return Err(StorageError::ShuttingDown);
+            return Err(StorageError::Dropped);
         }
         create_all(&directory)
             .await
@@ -268,15 +274,19 @@ impl SnapshotWriter {
     /// Appends a piece, which must be non-empty and at most 64 MiB.
     ///
     /// # Errors
-    /// Fails on an I/O error or a full disk.
+    /// Fails on an I/O error or a dropped log, and with [`StorageError::DiskFull`] if the piece would take more than an
+    /// eighth of the space that is left for appends.
     pub async fn push(&mut self, piece: &[u8]) -> Result<(), StorageError> {
         assert!(
             !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX,
             "snapshot piece must be between 1 byte and 64 MiB"
         );
         let len = blocks(PIECE_HEADER_BYTES + piece.len());
-        if self.log.is_dropped() || !self.shared.disk_budget.try_take_optional(len as u64) {
-            return Err(StorageError::ShuttingDown);
+        if self.log.is_dropped() {
+            return Err(StorageError::Dropped);
+        }
+        if !self.shared.disk_budget.try_take_optional(len as u64) {
+            return Err(StorageError::DiskFull);
         }
         let sum = piece_crc(self.pieces, piece);
         let mut w = Writer::with_capacity(PIECE_HEADER_BYTES);
@@ -305,7 +315,7 @@ impl SnapshotWriter {
     /// Completes the snapshot at the current log end offset and makes it the current one. Returns its size in bytes.
     ///
     /// # Errors
-    /// Fails on an I/O error, in which case the previous snapshot remains in use.
+    /// Fails on an I/O error, a dropped log or shutdown, in which case the previous snapshot remains in use.
     pub fn finish(mut self) -> LocalBoxFuture<'static, Result<u64, StorageError>> {
         Box::pin(async move {
             let upto = self.log.log_end_offset().0;
@@ -344,7 +354,7 @@ impl SnapshotWriter {
                 .map_err(StorageError::unsynced(&new))?;
             self.file.close().await;
             if self.log.is_dropped() {
-                return Err(StorageError::ShuttingDown);
+                return Err(StorageError::Dropped);
             }
             dir::rename(&new, &path)
                 .await

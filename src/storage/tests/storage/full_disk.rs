@@ -110,6 +110,49 @@ async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> 
     acknowledged
 }
 
+#[test]
+fn snapshot_on_full_disk_fails_with_disk_full() {
+    let mut sim = Simulation::new(6);
+    let config = StorageConfig {
+        disk_reserve_bytes: 4 << 20,
+        ..small()
+    };
+    sim.faults().disk_bytes(64 << 20);
+    let faults = sim.faults();
+    solo(&mut sim, &config, move |started| async move {
+        let log = started.log(0);
+        let mut writer = log.begin_snapshot(0).await.unwrap();
+        let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
+        faults.disk_bytes(all - free);
+        sleep(Duration::from_secs(3)).await;
+        assert!(started.storage.is_full());
+        let errors = (
+            log.begin_snapshot(0).await.unwrap_err(),
+            writer.push(b"state").await.unwrap_err(),
+        );
+        assert!(
+            matches!(errors, (StorageError::DiskFull, StorageError::DiskFull)),
+            "{errors:?}"
+        );
+    });
+}
+
+#[test]
+fn snapshot_of_dropped_log_fails_with_dropped() {
+    solo(&mut Simulation::new(6), &small(), |started| async move {
+        let log = started.log(0);
+        let mut writer = log.begin_snapshot(0).await.unwrap();
+        started.storage.drop_log(tp(0)).await;
+        let errors = [
+            log.begin_snapshot(0).await.unwrap_err(),
+            writer.push(b"state").await.unwrap_err(),
+            writer.finish().await.unwrap_err(),
+        ];
+        let is_dropped = |error| matches!(error, &StorageError::Dropped);
+        assert!(errors.iter().all(is_dropped), "{errors:?}");
+    });
+}
+
 /// After `before` batches are acknowledged, another process fills the whole disk at once, during segment flushes,
 /// checkpoints and WAL file creation.
 fn fill_disk_externally(seed: u64, before: usize) {
