@@ -90,9 +90,9 @@ impl<T> PagedDeque<T> {
         }
     }
 
-    pub(crate) fn pop_front_if(&mut self, goes: impl FnOnce(&T) -> bool) -> Option<T> {
+    pub(crate) fn pop_front_if(&mut self, predicate: impl FnOnce(&T) -> bool) -> Option<T> {
         let first = self.pages.front_mut()?;
-        let item = first.pop_front_if(|item| goes(item))?;
+        let item = first.pop_front_if(|item| predicate(item))?;
         self.len -= 1;
         if self.len == 0 {
             self.pages = VecDeque::new();
@@ -113,18 +113,21 @@ impl<T> PagedDeque<T> {
     /// Replaces a non-empty range with one item, shifting the shorter side of the queue.
     pub(crate) fn replace(&mut self, range: Range<usize>, item: T) {
         assert!(!range.is_empty(), "range must not be empty");
-        let gone = range.len() - 1;
-        if gone == 0 {
+        let removed = range.len() - 1;
+        if removed == 0 {
             self[range.start] = item;
         } else if range.start <= self.len - range.end {
             let spare = std::mem::replace(&mut self[range.end - 1], item);
-            let moves = (0..range.start).rev().map(|from| (from, from + gone));
+            let moves = (0..range.start).rev().map(|from| (from, from + removed));
             self.shift(moves, spare);
-            self.drop_front(gone);
+            self.drop_front(removed);
         } else {
             let spare = std::mem::replace(&mut self[range.start], item);
-            self.shift((range.end..self.len).map(|from| (from, from - gone)), spare);
-            (0..gone).for_each(|_| self.drop_last());
+            self.shift(
+                (range.end..self.len).map(|from| (from, from - removed)),
+                spare,
+            );
+            (0..removed).for_each(|_| self.drop_last());
         }
     }
 

@@ -68,18 +68,18 @@ mod tests {
 
     #[test]
     fn rejects_reservations_beyond_budget() {
-        let room = DiskBudget::new(2);
+        let budget = DiskBudget::new(2);
         assert!(
-            room.take(1 << 40),
+            budget.take(1 << 40),
             "budget is unlimited before the first sample"
         );
-        room.refresh(1000, 100);
-        assert!(room.take(200));
-        assert!(room.take(1), "just above and just below half");
-        assert!(!room.try_take_optional(100));
-        assert!(room.try_take_optional(20));
-        assert!(!room.take(200));
-        assert!(room.take(179));
-        assert!(!room.take(1));
+        budget.refresh(1000, 100);
+        assert!(budget.take(200));
+        assert!(budget.take(1), "just above and just below half");
+        assert!(!budget.try_take_optional(100));
+        assert!(budget.try_take_optional(20));
+        assert!(!budget.take(200));
+        assert!(budget.take(179));
+        assert!(!budget.take(1));
     }
 }

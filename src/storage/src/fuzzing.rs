@@ -73,13 +73,13 @@ pub fn topics(bytes: &[u8], count_max: usize) -> BTreeSet<Uuid> {
 }
 
 fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
-    if let Some(place) = bytes.get_mut(at..at + field.len()) {
-        place.copy_from_slice(field);
+    if let Some(target) = bytes.get_mut(at..at + field.len()) {
+        target.copy_from_slice(field);
     }
 }
 
 /// Stores the checksum of `bytes[..at]` at position `at`.
-fn put_sum(bytes: &mut [u8], at: usize) {
+fn put_checksum(bytes: &mut [u8], at: usize) {
     let sum = bytes.get(..at).map(crc32c).unwrap_or_default();
     put(bytes, at, &sum.to_le_bytes());
 }
@@ -112,22 +112,22 @@ fn forge_header(
     if generation.is_some() {
         put(block, 36, rest.split_at(8).0);
     }
-    put_sum(block, BLOCK_BYTES - 4);
+    put_checksum(block, BLOCK_BYTES - 4);
 }
 
 /// Byte position of the kind-specific body in a file header.
 const BODY_POSITION: usize = 48;
 
 fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
-    let own = bytes.get(BODY_POSITION..).and_then(WalFileHeader::decode);
-    let Some(own) = own else { return };
+    let wal_header = bytes.get(BODY_POSITION..).and_then(WalFileHeader::decode);
+    let Some(wal_header) = wal_header else { return };
     let mut fields = Writer::default();
     fields.u32(26);
     fields.u16(name.shard);
     fields.u64(name.seq);
     put(bytes, BODY_POSITION - 4, fields.as_slice());
     if let Some(block) = bytes.get_mut(..BLOCK_BYTES) {
-        put_sum(block, BLOCK_BYTES - 4);
+        put_checksum(block, BLOCK_BYTES - 4);
     }
     let mut before = None;
     let mut at = BLOCK_BYTES;
@@ -135,7 +135,10 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
         if wal_batch.len() < WAL_BATCH_HEADER_BYTES {
             break;
         }
-        let lsn = own.start_lsn.wrapping_add(at as u64).wrapping_sub(BLOCK);
+        let lsn = wal_header
+            .start_lsn
+            .wrapping_add(at as u64)
+            .wrapping_sub(BLOCK);
         let found = forge_wal_batch(name, wal_batch, lsn, before, forgery.chain);
         at += BLOCK_BYTES;
         if let (Some((header, sum)), true) = (found, forgery.chain) {
@@ -154,7 +157,7 @@ fn forge_wal_batch(
 ) -> Option<(WalBatchHeader, u32)> {
     let sum_at = WAL_BATCH_HEADER_BYTES - 4;
     let mut read = wal_batch.to_vec();
-    put_sum(&mut read, sum_at);
+    put_checksum(&mut read, sum_at);
     let (mut header, _) = WalBatchHeader::decode(&read)?;
     header.generation = name.generation;
     header.shard = name.shard;
@@ -175,7 +178,7 @@ fn forge_wal_batch(
 /// Fixes the checksums of an entry's body and header, if the body lies within the WAL batch.
 fn forge_entry(wal_batch: &mut [u8], at: usize) -> Option<()> {
     let mut header = wal_batch.get(at..at + ENTRY_HEADER_BYTES)?.to_vec();
-    put_sum(&mut header, ENTRY_HEADER_BYTES - 4);
+    put_checksum(&mut header, ENTRY_HEADER_BYTES - 4);
     let mut entry = EntryHeader::decode(&header)?;
     let body = wal_batch.get(entry.body_offset as usize..)?;
     entry.body_crc = crc32c(body.get(..entry.body_len as usize)?);
@@ -189,8 +192,8 @@ fn forge_checkpoint(
     bytes: &mut [u8],
     forgery: Forgery,
 ) -> Option<()> {
-    let mut own = Reader::new(bytes.get(BODY_POSITION..)?);
-    let (_, counter) = (own.u16().ok()?, own.u62().ok()?);
+    let mut fields = Reader::new(bytes.get(BODY_POSITION..)?);
+    let (_, counter) = (fields.u16().ok()?, fields.u62().ok()?);
     put(bytes, BODY_POSITION - 4, &10_u32.to_le_bytes());
     put(bytes, BODY_POSITION, &shard.to_le_bytes());
     let id = Some(forgery.cluster_id);
@@ -212,7 +215,7 @@ fn forge_checkpoint(
         if let Some(sum) = body.map(crc32c) {
             put(checkpoint_record, 28, &sum.to_le_bytes());
         }
-        put_sum(checkpoint_record, CHECKPOINT_HEADER_BYTES - 4);
+        put_checksum(checkpoint_record, CHECKPOINT_HEADER_BYTES - 4);
         at += CheckpointHeader::decode(checkpoint_record)
             .map_or(BLOCK_BYTES, |header| header.total());
         seq += 1;
@@ -227,6 +230,6 @@ fn forge_index(bytes: &mut [u8]) -> Option<()> {
     let entries = bytes.get(BLOCK_BYTES..)?.get(..count.checked_mul(16)?)?;
     let sum = crc32c(entries);
     put(bytes, BODY_POSITION + 36, &sum.to_le_bytes());
-    put_sum(bytes.get_mut(..BLOCK_BYTES)?, BLOCK_BYTES - 4);
+    put_checksum(bytes.get_mut(..BLOCK_BYTES)?, BLOCK_BYTES - 4);
     Some(())
 }

@@ -25,38 +25,38 @@ const PAUSE_MIN: Duration = Duration::from_micros(250);
 const CATCH_UP: Duration = Duration::from_millis(64);
 
 /// WAL headroom below which pacing is disabled. A fast device fills this much in a few milliseconds.
-const AHEAD_BYTES_MIN: u64 = 2 << 20;
+const HEADROOM_BYTES_MIN: u64 = 2 << 20;
 
 /// Size of the next background write and the pause after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WriteStep {
     /// Size of the write in bytes, a multiple of the block size.
     pub(crate) bytes: u64,
-    rest: Duration,
+    pause: Duration,
 }
 
 impl WriteStep {
     /// The largest write, with no pause.
     pub(crate) const URGENT: Self = Self {
         bytes: STEP_BYTES_MAX,
-        rest: Duration::ZERO,
+        pause: Duration::ZERO,
     };
 
-    /// Returns the step for a backlog of `behind` bytes, when `ahead` more bytes can be appended before appends block.
-    pub(crate) fn of(behind: u64, ahead: u64) -> Self {
-        match ahead < AHEAD_BYTES_MIN {
+    /// Returns the step for `backlog` bytes, when `headroom` more bytes can be appended before appends block.
+    pub(crate) fn of(backlog: u64, headroom: u64) -> Self {
+        match headroom < HEADROOM_BYTES_MIN {
             true => Self::URGENT,
-            false => Self::at(behind / CATCH_UP.as_millis() as u64),
+            false => Self::at(backlog / CATCH_UP.as_millis() as u64),
         }
     }
 
-    /// Returns the step needed to write `left` bytes before appends use up the WAL's `ahead` bytes of headroom. `pace`
+    /// Returns the step needed to write `left` bytes before appends use up the WAL's `headroom` (in bytes). `append_rate`
     /// is the recent append rate in bytes per millisecond. Aims to finish in a quarter of the available time, because
     /// the writes themselves take time too.
-    pub(crate) fn for_deadline(left: u64, ahead: u64, pace: u64) -> Self {
-        match ahead < AHEAD_BYTES_MIN {
+    pub(crate) fn for_deadline(left: u64, headroom: u64, append_rate: u64) -> Self {
+        match headroom < HEADROOM_BYTES_MIN {
             true => Self::URGENT,
-            false => Self::at(left.saturating_mul(pace.saturating_mul(4)) / ahead),
+            false => Self::at(left.saturating_mul(append_rate.saturating_mul(4)) / headroom),
         }
     }
 
@@ -67,14 +67,14 @@ impl WriteStep {
         let bytes = (rate / times).clamp(STEP_BYTES, STEP_BYTES_MAX);
         Self {
             bytes: bytes.next_power_of_two(),
-            rest: PAUSE_MAX / u32::try_from(times).expect("divisor is small"),
+            pause: PAUSE_MAX / u32::try_from(times).expect("divisor is small"),
         }
     }
 
     /// Sleeps for the pause that follows the write.
-    pub(crate) async fn rest(self) {
-        if !self.rest.is_zero() {
-            sleep(self.rest).await;
+    pub(crate) async fn pause(self) {
+        if !self.pause.is_zero() {
+            sleep(self.pause).await;
         }
     }
 }
@@ -87,26 +87,29 @@ mod tests {
 
     #[test]
     fn pacing_scales_with_backlog() {
-        let calm = WriteStep::of(0, 9 * MIB);
-        assert_eq!((calm.bytes, calm.rest), (STEP_BYTES, PAUSE_MAX));
-        assert_eq!(WriteStep::of(2 * MIB, 9 * MIB), calm);
-        for behind in [4 * MIB, 9 * MIB, 20 * MIB, 60 * MIB] {
-            let step = WriteStep::of(behind, 9 * MIB);
-            let takes = step.rest * u32::try_from(behind / step.bytes).unwrap();
-            assert!(takes <= CATCH_UP, "{step:?}");
+        let slowest = WriteStep::of(0, 9 * MIB);
+        assert_eq!((slowest.bytes, slowest.pause), (STEP_BYTES, PAUSE_MAX));
+        assert_eq!(WriteStep::of(2 * MIB, 9 * MIB), slowest);
+        for backlog in [4 * MIB, 9 * MIB, 20 * MIB, 60 * MIB] {
+            let step = WriteStep::of(backlog, 9 * MIB);
+            let duration = step.pause * u32::try_from(backlog / step.bytes).unwrap();
+            assert!(duration <= CATCH_UP, "{step:?}");
         }
         assert_eq!(WriteStep::of(0, MIB), WriteStep::URGENT);
 
-        assert_eq!(WriteStep::for_deadline(32 * MIB, 30 * MIB, 7 << 10), calm);
+        assert_eq!(
+            WriteStep::for_deadline(32 * MIB, 30 * MIB, 7 << 10),
+            slowest
+        );
         assert_eq!(
             WriteStep::for_deadline(32 * MIB, 16 * MIB, 8 << 10),
             WriteStep {
-                rest: PAUSE_MAX / 2,
-                ..calm
+                pause: PAUSE_MAX / 2,
+                ..slowest
             }
         );
-        let hurried = WriteStep::for_deadline(32 * MIB, 16 * MIB, MIB);
-        assert_eq!((hurried.bytes, hurried.rest), (STEP_BYTES_MAX, PAUSE_MIN));
+        let fastest = WriteStep::for_deadline(32 * MIB, 16 * MIB, MIB);
+        assert_eq!((fastest.bytes, fastest.pause), (STEP_BYTES_MAX, PAUSE_MIN));
         assert_eq!(WriteStep::for_deadline(MIB, MIB, 1), WriteStep::URGENT);
     }
 }

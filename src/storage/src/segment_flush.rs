@@ -166,7 +166,7 @@ async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     for tp in wanted {
         let log = shared.logs.borrow().get(&tp).cloned();
         let Some(log) = log else { continue };
-        let _alone = shared.lock_all_flushes().await;
+        let _exclusive = shared.lock_all_flushes().await;
         for name in log.trim() {
             remove_segment(shared, &log, name).await?;
         }

@@ -84,14 +84,14 @@ impl StorageShard {
         }
     }
 
-    /// Returns the pacing for a segment flush with a backlog of `needs_segment_flush` bytes. Accounts for other logs that need a
+    /// Returns the pacing for a segment flush with a backlog of `backlog_bytes`. Accounts for other logs that need a
     /// flush, and disables pacing if a task is waiting for the flush permits.
-    pub(crate) fn next_step(&self, needs_segment_flush: u64) -> WriteStep {
+    pub(crate) fn next_step(&self, backlog_bytes: u64) -> WriteStep {
         let others =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
             WalPressure::Low if self.writers.waiters() == 0 => {
-                WriteStep::of(needs_segment_flush + others, self.wal.left_for_appends())
+                WriteStep::of(backlog_bytes + others, self.wal.left_for_appends())
             }
             WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteStep::URGENT,
         }

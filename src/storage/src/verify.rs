@@ -74,7 +74,7 @@ async fn verify_topics(
     let found = match Box::pin(inspect(&config, known_topics)).await {
         Ok(found) => found,
         Err(error) => {
-            report.problems.push(problem(dir_path, error));
+            report.problems.push(to_corruption(dir_path, error));
             return report;
         }
     };
@@ -98,7 +98,7 @@ async fn verify_topics(
     report
 }
 
-fn problem(path: &Path, error: StorageError) -> Corrupt {
+fn to_corruption(path: &Path, error: StorageError) -> Corrupt {
     match error {
         StorageError::Corrupt(corruption) => corruption,
         error => Corrupt {
@@ -118,10 +118,10 @@ async fn verify_log(
     report.problems.extend_from_slice(&log.harmless_corruption);
     report.problems.extend(log.corruption.clone());
     match Box::pin(snapshot::verify(dir_path, tp)).await {
-        Ok(there) => report.snapshots += u64::from(there),
+        Ok(exists) => report.snapshots += u64::from(exists),
         Err(error) => {
             let path = tp.directory(dir_path);
-            report.problems.push(problem(&path, error));
+            report.problems.push(to_corruption(&path, error));
         }
     }
     let ends = log.segments.iter().skip(1).map(|next| next.base);
@@ -148,7 +148,7 @@ async fn verify_log(
                 if complete {
                     let path = index_path(dir_path, tp, segment.name());
                     match verify_index(&path, segment, &index).await {
-                        Ok(there) => report.indexes += u64::from(there),
+                        Ok(exists) => report.indexes += u64::from(exists),
                         Err(corruption) => report.problems.push(corruption),
                     }
                 }
@@ -317,7 +317,7 @@ async fn verify_index(
     }
     let bytes = read_whole(path)
         .await
-        .map_err(|error| problem(path, error))?;
+        .map_err(|error| to_corruption(path, error))?;
     let index = MemIndex::decode(&bytes, segment.base, segment.len)
         .ok_or_else(|| corrupted("index is invalid; it will be rebuilt on demand"))?;
     let fits = index.entries().iter().all(|entry| {

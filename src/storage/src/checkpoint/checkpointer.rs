@@ -29,7 +29,7 @@ pub(crate) struct Checkpointer {
     retired_below: Cell<Generation>,
     writer: RefCell<Option<CheckpointWriter>>,
     /// Serializes checkpoints.
-    turn: Semaphore,
+    lock: Semaphore,
 }
 
 /// Checkpoint state of the cluster metadata (shard 0 only).
@@ -50,7 +50,7 @@ impl Checkpointer {
             seals: RefCell::new(seals),
             retired_below: Cell::new(Generation(0)),
             writer: RefCell::new(Some(writer)),
-            turn: Semaphore::new(1),
+            lock: Semaphore::new(1),
         }
     }
 }
@@ -58,7 +58,7 @@ impl Checkpointer {
 /// Returns whether the metadata entries below `end` are already in a snapshot or can be put in one.
 pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
     let metadata = shared.checkpoints.metadata.borrow();
-    end == 0 || metadata.snapshot.is_some() || metadata.covered.is_some_and(|had| had >= end)
+    end == 0 || metadata.snapshot.is_some() || metadata.covered.is_some_and(|upto| upto >= end)
 }
 
 /// Writes a checkpoint of the changes since the last one.
@@ -72,7 +72,7 @@ pub(crate) async fn checkpoint(
     replay_lsn: Option<u64>,
     retire: bool,
 ) -> Result<bool, StorageError> {
-    let _one = shared.checkpoints.turn.acquire(1).await;
+    let _permit = shared.checkpoints.lock.acquire(1).await;
     let taken = shared.checkpoints.writer.borrow_mut().take();
     // The writer is missing only if shutdown cancelled a checkpoint midway. The WAL still has all the data.
     let Some(mut writer) = taken else {
@@ -107,19 +107,19 @@ async fn write_checkpoint(
         for log in changed.iter().filter_map(|tp| logs.get(tp)) {
             log.clear_changed();
         }
-        let named: Vec<&Log> = if full {
+        let included: Vec<&Log> = if full {
             logs.values().collect()
         } else {
             changed.iter().filter_map(|tp| logs.get(tp)).collect()
         };
         checkpoint_record
             .partitions
-            .extend(named.into_iter().map(Log::record));
+            .extend(included.into_iter().map(Log::checkpoint_entry));
     }
     if full {
-        let buried = shared.checkpoints.tombstones.borrow();
-        let buried = buried.iter().map(|(tp, _)| LogCheckpoint::dropped(*tp));
-        checkpoint_record.partitions.extend(buried);
+        let tombstones = shared.checkpoints.tombstones.borrow();
+        let tombstones = tombstones.iter().map(|(tp, _)| LogCheckpoint::dropped(*tp));
+        checkpoint_record.partitions.extend(tombstones);
     }
     let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
     // Everything that the checkpoint and its snapshots refer to must be durable before the checkpoint is written.

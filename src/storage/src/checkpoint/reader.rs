@@ -142,7 +142,7 @@ pub(crate) async fn read_all(
         }
     }
     slots.reverse();
-    invalid_checkpoints.sort_by_key(|one| (one.generation, one.shard));
+    invalid_checkpoints.sort_by_key(|invalid| (invalid.generation, invalid.shard));
     Ok((slots, invalid_checkpoints))
 }
 
@@ -161,10 +161,10 @@ pub(crate) async fn read_slot(
         Err(HeaderProblem::Unsupported(error)) => return Err(error),
     };
     let mut r = Reader::new(&header.body);
-    let (Ok(own_shard), Ok(counter)) = (r.u16(), r.u62()) else {
+    let (Ok(header_shard), Ok(counter)) = (r.u16(), r.u62()) else {
         return Ok(Err(0));
     };
-    if header.cluster_id != cluster_id || header.generation != generation || own_shard != shard {
+    if header.cluster_id != cluster_id || header.generation != generation || header_shard != shard {
         let what =
             "checkpoint file belongs to another data directory, generation or shard".to_owned();
         return Err(StorageError::Foreign {

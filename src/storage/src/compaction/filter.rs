@@ -94,21 +94,22 @@ impl Filter {
 
     /// Registers aborted transactions, whose records will be removed.
     pub(super) fn add_aborted(&mut self, aborted: &[AbortedTransaction]) {
-        for one in aborted {
-            let own = self.aborted.entry(one.producer_id).or_default();
-            own.push((one.first_offset, one.last_offset));
+        for txn in aborted {
+            let ranges = self.aborted.entry(txn.producer_id).or_default();
+            ranges.push((txn.first_offset, txn.last_offset));
         }
         self.aborted
             .values_mut()
-            .for_each(|own| own.sort_unstable());
+            .for_each(|ranges| ranges.sort_unstable());
     }
 
     fn is_aborted(&self, header: &BatchHeader) -> bool {
-        let own = self.aborted.get(&header.producer_id);
-        own.filter(|_| header.attributes.is_transactional())
-            .is_some_and(|own| {
-                let after = own.partition_point(|(first, _)| *first <= header.base_offset);
-                let last = after.checked_sub(1).and_then(|at| own.get(at));
+        let ranges = self.aborted.get(&header.producer_id);
+        ranges
+            .filter(|_| header.attributes.is_transactional())
+            .is_some_and(|ranges| {
+                let after = ranges.partition_point(|(first, _)| *first <= header.base_offset);
+                let last = after.checked_sub(1).and_then(|at| ranges.get(at));
                 last.is_some_and(|(_, end)| header.base_offset <= *end)
             })
     }
@@ -119,10 +120,10 @@ impl Filter {
         header: &BatchHeader,
         batch: &[u8],
         from: i64,
-        pace: &mut YieldBudget<'_>,
+        yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<i64>, CleanerError> {
         let counts = !header.attributes.is_control() && !self.is_aborted(header);
-        if !counts || !self.is_readable(header, batch, pace).await? {
+        if !counts || !self.is_readable(header, batch, yield_budget).await? {
             return Ok(None);
         }
         let limits = self.limits_of(header);
@@ -139,7 +140,7 @@ impl Filter {
                 return Ok(Some(offset));
             }
             let cost = cost(&record);
-            pace.spend(cost).await?;
+            yield_budget.spend(cost).await?;
         }
         Ok(None)
     }
@@ -149,7 +150,7 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut YieldBudget<'_>,
+        yield_budget: &mut YieldBudget<'_>,
     ) -> Result<bool, CleanerError> {
         let limits = self.limits_of(header);
         let Ok(mut stream) = RecordStream::new(batch, header, &limits, &mut self.workspace) else {
@@ -163,7 +164,7 @@ impl Filter {
                 {
                     next = record.offset_delta + 1;
                     let cost = cost(&record);
-                    pace.spend(cost).await?;
+                    yield_budget.spend(cost).await?;
                 }
                 Ok(None) => return Ok(true),
                 Ok(Some(_)) | Err(_) => return Ok(false),
@@ -177,14 +178,14 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut YieldBudget<'_>,
+        yield_budget: &mut YieldBudget<'_>,
     ) -> Result<BatchRetention, CleanerError> {
         if header.attributes.is_control() {
-            return self.apply_to_marker(header, batch, pace).await;
+            return self.apply_to_marker(header, batch, yield_budget).await;
         }
         let found = match self.is_aborted(header) {
             true => Some(BatchScan::default()),
-            false => self.decide(header, batch, pace).await?,
+            false => self.decide(header, batch, yield_budget).await?,
         };
         if found.as_ref().is_none_or(|found| found.kept > 0) && header.attributes.is_transactional()
         {
@@ -204,7 +205,7 @@ impl Filter {
             true => Some(self.now_ms.saturating_add(self.delete_retention_ms)),
             false => None,
         };
-        let rewritten = self.rewrite(header, batch, horizon, pace).await?;
+        let rewritten = self.rewrite(header, batch, horizon, yield_budget).await?;
         // The batch was just decoded successfully. If rewriting it fails anyway, keep it unchanged.
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
@@ -227,7 +228,7 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut YieldBudget<'_>,
+        yield_budget: &mut YieldBudget<'_>,
     ) -> Result<BatchRetention, CleanerError> {
         if self.with_records.remove(&header.producer_id) || header.record_count == 0 {
             let is_needed = header.record_count > 0 || self.is_last_of_producer(header);
@@ -246,7 +247,9 @@ impl Filter {
         self.stays.clear();
         self.stays.push(true);
         let horizon = self.now_ms.saturating_add(self.delete_retention_ms);
-        let rewritten = self.rewrite(header, batch, Some(horizon), pace).await?;
+        let rewritten = self
+            .rewrite(header, batch, Some(horizon), yield_budget)
+            .await?;
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
 
@@ -277,7 +280,7 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
-        pace: &mut YieldBudget<'_>,
+        yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<BatchScan>, CleanerError> {
         let mut found = BatchScan::default();
         self.stays.clear();
@@ -305,7 +308,8 @@ impl Filter {
             let stays = match record.key {
                 Some(key) if covered => {
                     let newest = self.map.newest(key);
-                    let offset = mutant::mutate(Mutant::NewestRecordDropped, offset, |own| own - 1);
+                    let offset =
+                        mutant::mutate(Mutant::NewestRecordDropped, offset, |offset| offset - 1);
                     let expired =
                         mutant::mutate(Mutant::TombstoneRemovedTooEarly, expired, |_| true);
                     newest.is_none_or(|newest| offset >= newest) && !(is_tombstone && expired)
@@ -317,7 +321,7 @@ impl Filter {
             let is_new = is_tombstone && record.key.is_some() && covered && !horizon;
             found.starts_horizon |= stays && is_new;
             let cost = cost(&record);
-            pace.spend(cost).await?;
+            yield_budget.spend(cost).await?;
         }
     }
 
@@ -326,7 +330,7 @@ impl Filter {
         header: &BatchHeader,
         batch: &[u8],
         horizon: Option<i64>,
-        pace: &mut YieldBudget<'_>,
+        yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<BatchHeader>, CleanerError> {
         let retained = {
             let limits = self.limits_of(header);
@@ -340,9 +344,9 @@ impl Filter {
                 let Ok(bytes) = retain.next(*stays) else {
                     return Ok(None);
                 };
-                pace.spend(bytes).await?;
+                yield_budget.spend(bytes).await?;
                 while retain.compress_pending(STEP_BYTES) {
-                    pace.spend(STEP_BYTES).await?;
+                    yield_budget.spend(STEP_BYTES).await?;
                 }
             }
             retain.finish()

@@ -156,7 +156,7 @@ impl YieldBudget<'_> {
 
     /// Pauses compaction while appends are blocked on WAL space, so that it does not compete with them for the disk.
     /// Called between batches.
-    async fn rest(&mut self) -> Result<(), CleanerError> {
+    async fn pause_if_wal_starved(&mut self) -> Result<(), CleanerError> {
         self.check()?;
         while self.shared.wal.is_starved() && pause(self.shared, WAIT).await {}
         self.check()
@@ -293,10 +293,10 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let Ok(entries) = dir::list(&directory).await else {
         return Ok(());
     };
-    let there: BTreeSet<&str> = entries.iter().map(|entry| &*entry.name).collect();
+    let existing: BTreeSet<&str> = entries.iter().map(|entry| &*entry.name).collect();
     for name in with_file {
         let file = format!("{}.log", name.stem());
-        if !there.contains(&*file) && log.has_segment(name) && !log.is_dropped() {
+        if !existing.contains(&*file) && log.has_segment(name) && !log.is_dropped() {
             return Err(CleanerError::Corrupt(Corrupt {
                 file: directory.join(file),
                 position: 0,

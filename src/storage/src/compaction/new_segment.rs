@@ -72,7 +72,7 @@ impl<'a> NewSegment<'a> {
         self.pending.extend_from_slice(batch);
         while self.pending.len() >= PIECE_BYTES {
             self.write(PIECE_BYTES).await?;
-            self.shared.next_step(0).rest().await;
+            self.shared.next_step(0).pause().await;
         }
         Ok(())
     }

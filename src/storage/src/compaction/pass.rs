@@ -87,7 +87,7 @@ pub(super) async fn clean(
         if upto <= first_dirty {
             return Ok(());
         }
-        let mut pace = YieldBudget {
+        let mut yield_budget = YieldBudget {
             shared,
             log,
             timeline: log.timeline(),
@@ -107,7 +107,7 @@ pub(super) async fn clean(
             &mut filter,
             &sources,
             first_dirty,
-            &mut pace,
+            &mut yield_budget,
         ))
         .await?;
         assert!(
@@ -117,13 +117,20 @@ pub(super) async fn clean(
         filter.last_batches = log.last_batches();
         for group in groups(sources, filter.covered_upto, log.segment_bytes()) {
             let bytes: u64 = group.iter().map(|source| source.len).sum();
-            Box::pin(clean_group(shared, group, &mut filter, &mut pace, old)).await?;
+            Box::pin(clean_group(
+                shared,
+                group,
+                &mut filter,
+                &mut yield_budget,
+                old,
+            ))
+            .await?;
             old.bytes += bytes;
             if old.bytes >= OLD_BYTES_MAX {
                 retire_obsolete(shared, old).await;
             }
         }
-        pace.check()?;
+        yield_budget.check()?;
         log.set_cleaned(filter.covered_upto);
     }
 }
@@ -133,16 +140,19 @@ async fn build_offset_map(
     filter: &mut Filter,
     sources: &[CleanSource],
     first_dirty: i64,
-    pace: &mut YieldBudget<'_>,
+    yield_budget: &mut YieldBudget<'_>,
 ) -> Result<(), CleanerError> {
     for source in sources.iter().filter(|source| source.end > first_dirty) {
-        let mut reader = SegmentReader::open(pace.shared, pace.log, source).await?;
+        let mut reader = SegmentReader::open(yield_budget.shared, yield_budget.log, source).await?;
         while let Some((header, batch)) = reader.next().await? {
-            pace.rest().await?;
+            yield_budget.pause_if_wal_starved().await?;
             if header.next_offset() <= first_dirty {
                 continue;
             }
-            if let Some(unfit) = filter.note(&header, batch, first_dirty, pace).await? {
+            if let Some(unfit) = filter
+                .note(&header, batch, first_dirty, yield_budget)
+                .await?
+            {
                 filter.covered_upto = unfit;
                 reader.close().await;
                 return Ok(());
@@ -183,7 +193,7 @@ async fn clean_group(
     shared: &Rc<StorageShard>,
     group: Vec<CleanSource>,
     filter: &mut Filter,
-    pace: &mut YieldBudget<'_>,
+    yield_budget: &mut YieldBudget<'_>,
     old: &mut ObsoleteSegments,
 ) -> Result<(), CleanerError> {
     let Some(first) = group.first() else {
@@ -202,9 +212,9 @@ async fn clean_group(
         version,
         ..first.name
     };
-    let log = pace.log;
+    let log = yield_budget.log;
     let mut new = NewSegment::new(shared, log, name);
-    let made = match fill(&mut new, &group, filter, pace).await {
+    let made = match fill(&mut new, &group, filter, yield_budget).await {
         Ok(()) => new.finish(&group).await,
         Err(cleaner_error) => Err(cleaner_error),
     };
@@ -215,9 +225,12 @@ async fn clean_group(
             return Err(cleaner_error);
         }
     };
-    let one = shared.lock_all_flushes().await;
-    let replaced = pace.check().ok().and_then(|()| log.replace(&group, made));
-    drop(one);
+    let permit = shared.lock_all_flushes().await;
+    let replaced = yield_budget
+        .check()
+        .ok()
+        .and_then(|()| log.replace(&group, made));
+    drop(permit);
     match replaced {
         Some(obsolete) => {
             old.files
@@ -236,19 +249,19 @@ async fn fill(
     new: &mut NewSegment<'_>,
     group: &[CleanSource],
     filter: &mut Filter,
-    pace: &mut YieldBudget<'_>,
+    yield_budget: &mut YieldBudget<'_>,
 ) -> Result<(), CleanerError> {
     for source in group {
-        let mut reader = SegmentReader::open(pace.shared, pace.log, source).await?;
+        let mut reader = SegmentReader::open(yield_budget.shared, yield_budget.log, source).await?;
         while let Some((header, batch)) = reader.next().await? {
-            pace.rest().await?;
-            match filter.apply(&header, batch, pace).await? {
+            yield_budget.pause_if_wal_starved().await?;
+            match filter.apply(&header, batch, yield_budget).await? {
                 BatchRetention::Keep => new.push(&header, batch).await?,
                 BatchRetention::Discard => {}
                 BatchRetention::Emptied(header, batch) => new.push(&header, &batch).await?,
                 BatchRetention::Rewritten(header) => new.push(&header, &filter.out).await?,
             }
-            pace.spend(batch_cost(&header)).await?;
+            yield_budget.spend(batch_cost(&header)).await?;
         }
         reader.close().await;
     }

@@ -50,7 +50,7 @@ impl<'a> SegmentReader<'a> {
         };
         let index = match source.name.version {
             0 => None,
-            _ => match sums(shared, log, source).await {
+            _ => match load_chunk_checksums(shared, log, source).await {
                 Ok(index) => Some(index),
                 Err(cleaner_error) => {
                     file.close().await;
@@ -130,12 +130,12 @@ impl<'a> SegmentReader<'a> {
         };
         let len = header.total_bytes();
         self.fill(len).await?;
-        let in_place =
+        let in_order =
             self.source
                 .name
                 .follows(self.offset, header.base_offset, self.log.gaps_upto());
         let epoch = self.log.epoch_at(header.last_offset());
-        if !in_place || header.last_offset_delta < 0 || header.next_offset() > self.source.end {
+        if !in_order || header.last_offset_delta < 0 || header.next_offset() > self.source.end {
             return Err(self.corrupted("record batch has an unexpected base offset"));
         }
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
@@ -162,7 +162,7 @@ impl<'a> SegmentReader<'a> {
 
 /// Loads the index of a previously compacted segment. Without its chunk checksums, a corrupt base offset that falls
 /// into an offset gap would be copied and given a valid checksum.
-async fn sums(
+async fn load_chunk_checksums(
     shared: &StorageShard,
     log: &Log,
     source: &CleanSource,

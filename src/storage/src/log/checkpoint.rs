@@ -51,7 +51,7 @@ impl SegmentMetadata {
 
     /// Uses `now_ms` as the append time of a segment that has neither record timestamps nor a stored append time.
     /// Retention may then delete the segment late, but never early.
-    pub(crate) fn date(&mut self, now_ms: i64) {
+    pub(crate) fn set_default_append_time(&mut self, now_ms: i64) {
         if self.max_timestamp < 0 {
             self.modified_ms = self.modified_ms.or(Some(now_ms));
         }
@@ -133,7 +133,7 @@ const NO_TIMESTAMPS: u8 = 4;
 const TRANSACTIONS: u8 = 8;
 /// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines (truncation counts), the end
 /// of the last offset gap, and each segment's stable offset.
-const COPIED: u8 = 16;
+const FOLLOWER: u8 = 16;
 
 impl LogCheckpoint {
     pub(crate) fn dropped(tp: TopicPartition) -> Self {
@@ -158,7 +158,7 @@ impl LogCheckpoint {
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.uuid(self.tp.topic);
         w.i32(self.tp.partition);
-        let timeless = self
+        let has_append_times = self
             .segments
             .iter()
             .any(|segment| segment.modified_ms.is_some());
@@ -166,9 +166,9 @@ impl LogCheckpoint {
         let transactions = !self.aborted.is_empty() || batches.any(|batch| batch.is_transactional);
         w.u8(u8::from(self.dropped) * DROPPED
             + u8::from(self.has_gaps) * CLEANED
-            + u8::from(timeless) * NO_TIMESTAMPS
+            + u8::from(has_append_times) * NO_TIMESTAMPS
             + u8::from(transactions) * TRANSACTIONS
-            + u8::from(self.is_copied()) * COPIED);
+            + u8::from(self.has_follower_fields()) * FOLLOWER);
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
@@ -202,7 +202,7 @@ impl LogCheckpoint {
                 w.u32(segment.version);
             }
         }
-        if timeless {
+        if has_append_times {
             for segment in &self.segments {
                 w.i64(segment.modified_ms.unwrap_or(-1));
             }
@@ -210,18 +210,18 @@ impl LogCheckpoint {
         if transactions {
             encode_transactions(&self.aborted, &self.producers.batches, w);
         }
-        if self.is_copied() {
-            self.encode_copied(w);
+        if self.has_follower_fields() {
+            self.encode_follower_fields(w);
         }
     }
 
-    fn is_copied(&self) -> bool {
+    fn has_follower_fields(&self) -> bool {
         self.timeline > Timeline::FIRST
             || self.gaps_upto > 0
             || self.segments.iter().any(|segment| segment.stable_end > 0)
     }
 
-    fn encode_copied(&self, w: &mut Writer) {
+    fn encode_follower_fields(&self, w: &mut Writer) {
         w.u32(self.timeline.0);
         w.i64(self.gaps_upto);
         for segment in &self.segments {
@@ -230,7 +230,7 @@ impl LogCheckpoint {
         }
     }
 
-    fn decode_copied(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+    fn decode_follower_fields(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
         self.timeline = Timeline(r.u32()?);
         self.gaps_upto = r.i64()?;
         for segment in &mut self.segments {
@@ -246,7 +246,7 @@ impl LogCheckpoint {
             partition: r.i32()?,
         };
         let bits = r.u8()?;
-        if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | COPIED) != 0 {
+        if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | FOLLOWER) != 0 {
             return Err(r.error(MalformedReason::Invalid("log checkpoint flags")));
         }
         let log_start = r.i64()?;
@@ -303,8 +303,8 @@ impl LogCheckpoint {
             gaps_upto: 0,
             timeline: Timeline::FIRST,
         };
-        if bits & COPIED != 0 {
-            record.decode_copied(r)?;
+        if bits & FOLLOWER != 0 {
+            record.decode_follower_fields(r)?;
         }
         if !record.is_consistent() {
             return Err(r.error(MalformedReason::Invalid("log state")));
@@ -399,16 +399,16 @@ fn decode_producers(r: &mut Reader<'_>) -> Result<RecoveredProducers, DecodeErro
 }
 
 /// Codes for a batch's role in its transaction: data, abort marker or commit marker.
-const PART: u8 = 1;
-const ABORTS: u8 = 2;
-const COMMITS: u8 = 3;
+const TXN_DATA: u8 = 1;
+const TXN_ABORT: u8 = 2;
+const TXN_COMMIT: u8 = 3;
 
 fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writer) {
     w.count(aborted.listed.len());
-    for one in &aborted.listed {
-        w.i64(one.producer_id);
-        w.i64(one.first_offset);
-        w.i64(one.last_offset);
+    for txn in &aborted.listed {
+        w.i64(txn.producer_id);
+        w.i64(txn.first_offset);
+        w.i64(txn.last_offset);
     }
     w.count(aborted.filed.len());
     for (base, first) in &aborted.filed {
@@ -418,10 +418,14 @@ fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writ
     for batch in batches {
         match batch.marker {
             Some(marker) => {
-                w.u8(if marker.commits { COMMITS } else { ABORTS });
+                w.u8(if marker.commits {
+                    TXN_COMMIT
+                } else {
+                    TXN_ABORT
+                });
                 w.i32(marker.coordinator_epoch);
             }
-            None => w.u8(u8::from(batch.is_transactional) * PART),
+            None => w.u8(u8::from(batch.is_transactional) * TXN_DATA),
         }
     }
 }
@@ -445,15 +449,15 @@ fn decode_transactions(
         let kind = r.u8()?;
         batch.is_transactional = kind != 0;
         batch.marker = match kind {
-            0 | PART => None,
-            ABORTS | COMMITS => Some(EndTxnMarker {
-                commits: kind == COMMITS,
+            0 | TXN_DATA => None,
+            TXN_ABORT | TXN_COMMIT => Some(EndTxnMarker {
+                commits: kind == TXN_COMMIT,
                 coordinator_epoch: r.i32()?,
             }),
             _ => return Err(r.error(MalformedReason::Invalid("transactional batch type"))),
         };
     }
-    if !aborted.listed.is_sorted_by_key(|one| one.last_offset) {
+    if !aborted.listed.is_sorted_by_key(|txn| txn.last_offset) {
         return Err(r.error(MalformedReason::Invalid("order of aborted transactions")));
     }
     Ok(aborted)

@@ -21,7 +21,7 @@ use crate::storage::StorageShard;
 const CRC_FROM: usize = 21;
 
 /// A read handle for one segment file.
-struct Window {
+struct SegmentWindow {
     log: Log,
     shared: Rc<StorageShard>,
     path: PathBuf,
@@ -33,7 +33,7 @@ struct Window {
     index: OnceCell<Rc<MemIndex>>,
 }
 
-impl Window {
+impl SegmentWindow {
     fn new(log: &Log, source: &SegmentSource) -> Result<Self, ReadError> {
         let shared = log.shared().map_err(|_| ReadError::Dropped)?;
         let path = log_path(&shared.config.data_dir, log.topic_partition(), source.name);
@@ -48,7 +48,7 @@ impl Window {
         })
     }
 
-    fn failed(&self, error: &std::io::Error) -> ReadError {
+    fn io_error(&self, error: &std::io::Error) -> ReadError {
         ReadError::Io {
             path: self.path.clone(),
             what: error.to_string(),
@@ -84,10 +84,10 @@ impl Window {
             Err(loading) => loading,
         };
         let file = self.shared.cache.file(tp, self.name, &self.path).await;
-        let file = file.map_err(|error| self.failed(&error))?;
+        let file = file.map_err(|error| self.io_error(&error))?;
         let whole = len.next_multiple_of(tailwater_shards::BLOCK_BYTES);
         let bytes = file.read(IoClass::ColdRead, begin, whole).await;
-        let bytes = bytes.map_err(|error| self.failed(&error))?;
+        let bytes = bytes.map_err(|error| self.io_error(&error))?;
         if bytes.len() < len {
             return Err(self.corrupted(
                 begin + bytes.len() as u64,
@@ -179,7 +179,7 @@ impl Window {
     async fn find(
         &self,
         source: &SegmentSource,
-        pick: impl Fn(&MemIndex) -> Option<IndexEntry>,
+        select: impl Fn(&MemIndex) -> Option<IndexEntry>,
     ) -> Result<IndexEntry, ReadError> {
         let start = IndexEntry {
             relative: 0,
@@ -194,7 +194,7 @@ impl Window {
         };
         if let Some(index) = in_memory {
             let index = index.borrow();
-            let found = pick(&index);
+            let found = select(&index);
             if let Some(entry) = found.filter(|e| u64::from(e.position) < source.limit) {
                 return Ok(entry);
             }
@@ -225,7 +225,7 @@ impl Window {
             }
         };
         drop(self.index.set(Rc::clone(&index)));
-        Ok(pick(&index)
+        Ok(select(&index)
             .filter(|e| u64::from(e.position) < source.limit)
             .unwrap_or(start))
     }
@@ -251,15 +251,15 @@ impl Window {
     }
 }
 
-/// Adds batches from a segment to `read`, within the limits in `want`. Returns `false` if a limit was reached.
+/// Adds batches from a segment to `read`, within the limits in `limits`. Returns `false` if a limit was reached.
 pub(super) async fn read_segment(
     log: &Log,
     read: &mut Read,
     at: &mut i64,
     source: SegmentSource,
-    want: &ReadLimits,
+    limits: &ReadLimits,
 ) -> Result<bool, ReadError> {
-    let window = Window::new(log, &source)?;
+    let window = SegmentWindow::new(log, &source)?;
     let base = source.name.base;
     let entry = window
         .find(&source, |index| index.at_offset(*at - base))
@@ -276,10 +276,10 @@ pub(super) async fn read_segment(
         let header = window.header(position, Some(offset)).await?;
         let len = header.total_bytes();
         if header.next_offset() > *at {
-            if !want.takes(&taken, header.next_offset(), len) {
+            if !limits.admits(&taken, header.next_offset(), len) {
                 // Compaction may have removed every record up to the requested end offset.
-                if header.base_offset >= want.upto {
-                    *at = want.upto;
+                if header.base_offset >= limits.upto {
+                    *at = limits.upto;
                 }
                 more = false;
                 break;
@@ -340,7 +340,7 @@ pub(super) async fn offset_before_timestamp(
         });
         return Ok(base + entry.map_or(0, |entry| i64::from(entry.relative)));
     }
-    let window = Window::new(log, &source)?;
+    let window = SegmentWindow::new(log, &source)?;
     let entry = window
         .find(&source, |index| index.before_timestamp(timestamp))
         .await?;
@@ -348,7 +348,7 @@ pub(super) async fn offset_before_timestamp(
 }
 
 /// Rebuilds the index by scanning the whole segment.
-async fn rebuild(window: &Window) -> Result<MemIndex, ReadError> {
+async fn rebuild(window: &SegmentWindow) -> Result<MemIndex, ReadError> {
     let mut index = MemIndex::default();
     let mut position = 0;
     let mut offset = window.name.base;

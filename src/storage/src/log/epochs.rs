@@ -131,7 +131,7 @@ impl Epochs {
         while self
             .entries
             .last()
-            .is_some_and(|(_, began)| *began >= start)
+            .is_some_and(|(_, entry_start)| *entry_start >= start)
         {
             self.entries.pop();
         }
@@ -162,15 +162,17 @@ impl Epochs {
         if epoch < 0 {
             return None;
         }
-        let after = self.entries.partition_point(|(had, _)| *had <= epoch);
+        let after = self
+            .entries
+            .partition_point(|(entry_epoch, _)| *entry_epoch <= epoch);
         let floor = after
             .checked_sub(1)
             .and_then(|index| self.entries.get(index));
         match (floor, self.entries.get(after)) {
-            (Some((had, _)), None) => (*had == epoch).then_some((epoch, end)),
+            (Some((entry_epoch, _)), None) => (*entry_epoch == epoch).then_some((epoch, end)),
             (None, None) => None,
             (None, Some((_, start))) => Some((epoch, (*start).min(end))),
-            (Some((had, _)), Some((_, start))) => Some((*had, (*start).min(end))),
+            (Some((entry_epoch, _)), Some((_, start))) => Some((*entry_epoch, (*start).min(end))),
         }
     }
 

@@ -321,7 +321,7 @@ impl Log {
 
     /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
     /// because the entry holds the producer state as of the log end offset.
-    pub(crate) fn record(&self) -> LogCheckpoint {
+    pub(crate) fn checkpoint_entry(&self) -> LogCheckpoint {
         let inner = &self.inner;
         let (segments, offsets) = (inner.segments.borrow(), &inner.offsets);
         let mut unflushed = inner

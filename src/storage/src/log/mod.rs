@@ -106,43 +106,43 @@ struct LogInner {
 }
 
 impl Log {
-    /// Creates a log from the recovered state `found`, whose unflushed batches are in `old`, the WAL files of previous
+    /// Creates a log from its recovered state, whose unflushed batches are in `old`, the WAL files of previous
     /// broker runs. `config` applies until the log is opened.
     pub(crate) fn new(
         tp: TopicPartition,
         shared: Weak<StorageShard>,
         config: Rc<LogConfig>,
-        found: RecoveredLog,
+        recovered: RecoveredLog,
         old: &[Rc<WalFile>],
     ) -> Self {
         let mut tail = Tail::default();
         let mut unflushed = 0;
-        for extent in found.extents {
+        for extent in recovered.extents {
             let extent = extent.into_extent(old);
             unflushed += u64::from(extent.len);
-            extent.place.file.note(tp);
+            extent.location.file.note(tp);
             tail.push(extent);
         }
-        let segments = found.segments.iter().map(SegmentMetadata::segment);
+        let segments = recovered.segments.iter().map(SegmentMetadata::segment);
         Self {
             inner: Rc::new(LogInner {
                 tp,
                 shared,
                 config: RefCell::new(config),
                 offsets: LogOffsets::new(
-                    found.log_start,
-                    found.end,
-                    found.gaps_upto,
-                    found.timeline,
+                    recovered.log_start,
+                    recovered.end,
+                    recovered.gaps_upto,
+                    recovered.timeline,
                 ),
-                epochs: LeaderEpochs::new(found.epochs),
+                epochs: LeaderEpochs::new(recovered.epochs),
                 segments: RefCell::new(segments.collect()),
                 tail: RefCell::new(tail),
                 flush: FlushState::new(unflushed),
-                txn_index: TxnIndex::new(found.aborted),
-                cleaner: CleanerState::new(found.cleaned_upto, found.has_gaps),
-                health: Health::new(found.corruption),
-                observer: ObserverSlot::new(found.producers),
+                txn_index: TxnIndex::new(recovered.aborted),
+                cleaner: CleanerState::new(recovered.cleaned_upto, recovered.has_gaps),
+                health: Health::new(recovered.corruption),
+                observer: ObserverSlot::new(recovered.producers),
                 entry_in_plan: Cell::new(usize::MAX),
                 changed: Cell::new(false),
             }),

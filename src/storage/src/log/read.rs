@@ -25,7 +25,7 @@ pub(super) struct ReadLimits {
 
 impl ReadLimits {
     /// Returns whether a batch or extent of `len` bytes that ends at offset `end` may be added to `read`.
-    pub(super) fn takes(&self, read: &Read, end: i64, len: usize) -> bool {
+    pub(super) fn admits(&self, read: &Read, end: i64, len: usize) -> bool {
         let first = self.at_least_one && read.bytes == 0;
         end <= self.upto && (first || read.bytes + len <= self.max_bytes)
     }
@@ -71,7 +71,7 @@ impl Log {
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
             let upto = upto.min(self.inner.offsets.written());
-            let want = ReadLimits {
+            let limits = ReadLimits {
                 upto,
                 max_bytes,
                 at_least_one,
@@ -90,10 +90,12 @@ impl Log {
                 }
                 let step = match self.source(at) {
                     ReadSource::Memory(extent, mem) => {
-                        self.take(&mut read, &mut at, &extent, &mem, &want)
+                        self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
                     }
                     ReadSource::Wal(extent) => match self.read_extent(&extent).await {
-                        Ok(Some(mem)) => self.take(&mut read, &mut at, &extent, &mem, &want),
+                        Ok(Some(mem)) => {
+                            self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
+                        }
                         Ok(None) => continue,
                         Err(error) => Err(error),
                     },
@@ -102,7 +104,10 @@ impl Log {
                         continue;
                     }
                     ReadSource::Segment(source) => {
-                        Box::pin(cold::read_segment(self, &mut read, &mut at, source, &want)).await
+                        Box::pin(cold::read_segment(
+                            self, &mut read, &mut at, source, &limits,
+                        ))
+                        .await
                     }
                     ReadSource::Nowhere => break,
                 };
@@ -138,7 +143,7 @@ impl Log {
             return Some(Err(error));
         }
         let upto = upto.min(self.inner.offsets.written());
-        let want = ReadLimits {
+        let limits = ReadLimits {
             upto,
             max_bytes,
             at_least_one,
@@ -155,7 +160,7 @@ impl Log {
         }
         for extent in tail.from(from) {
             let Some(mem) = &extent.mem else { break };
-            match self.take(&mut read, &mut at, extent, mem, &want) {
+            match self.read_batches(&mut read, &mut at, extent, mem, &limits) {
                 Ok(true) => {}
                 Ok(false) => return found(read, at),
                 Err(error) => return Some(Err(error)),
@@ -289,16 +294,16 @@ impl Log {
         })
     }
 
-    /// Adds batches from an extent to `read`, within the limits in `want`. Returns `false` if a limit was reached.
-    fn take(
+    /// Adds batches from an extent to `read`, within the limits in `limits`. Returns `false` if a limit was reached.
+    fn read_batches(
         &self,
         read: &mut Read,
         at: &mut i64,
         extent: &WalExtent,
         mem: &Bytes,
-        want: &ReadLimits,
+        limits: &ReadLimits,
     ) -> Result<bool, ReadError> {
-        if extent.span.base >= *at && want.takes(read, extent.span.end, mem.len()) {
+        if extent.span.base >= *at && limits.admits(read, extent.span.end, mem.len()) {
             read.push(mem.clone());
             *at = extent.span.end;
             return Ok(true);
@@ -316,7 +321,7 @@ impl Log {
             if batch.header.next_offset() <= *at {
                 continue;
             }
-            if !want.takes(&taken, batch.header.next_offset(), batch.range.len()) {
+            if !limits.admits(&taken, batch.header.next_offset(), batch.range.len()) {
                 more = false;
                 break;
             }
@@ -333,8 +338,8 @@ impl Log {
 
     fn corrupt_extent(&self, extent: &WalExtent, what: &str) -> ReadError {
         let corruption = Corrupt {
-            file: extent.place.file.path.clone(),
-            position: extent.place.position,
+            file: extent.location.file.path.clone(),
+            position: extent.location.position,
             what: what.to_owned(),
         };
         self.take_offline(corruption.clone());
@@ -353,24 +358,24 @@ impl Log {
             return Ok(Some(bytes));
         }
         let result = extent
-            .place
+            .location
             .file
-            .read(IoClass::TailRead, extent.place.position, len)
+            .read(IoClass::TailRead, extent.location.position, len)
             .await;
         // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
         // unchanged, the file was not reused and the bytes just read are valid.
-        let unmoved = {
+        let is_unmoved = {
             let tail = self.inner.tail.borrow();
             tail.at(extent.span.base).is_some_and(|now| {
-                now.place.same(&extent.place) && now.span.timeline == extent.span.timeline
+                now.location.same(&extent.location) && now.span.timeline == extent.span.timeline
             })
         };
-        if !unmoved {
+        if !is_unmoved {
             self.check_range(self.inner.offsets.start())?;
             return Ok(None);
         }
         let bytes = result.map_err(|error| ReadError::Io {
-            path: extent.place.file.path.clone(),
+            path: extent.location.file.path.clone(),
             what: error.to_string(),
         })?;
         if !extent_is_valid(&bytes, extent, self) {

@@ -25,7 +25,7 @@ impl RecoveredExtent {
         WalExtent {
             span: self.span,
             len: self.len,
-            place: WalPosition {
+            location: WalPosition {
                 file: Rc::clone(&old[self.file]),
                 position: self.position,
             },

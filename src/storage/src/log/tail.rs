@@ -71,8 +71,8 @@ impl Tail {
             extent.in_segment || (extent.span.segment, extent.end_position()) <= (segment, position)
         };
         let extent = self.extents.get(self.extents.partition_point(is_before))?;
-        let holds = extent.span.segment == segment && extent.span.position <= position;
-        holds.then_some(extent)
+        let contains = extent.span.segment == segment && extent.span.position <= position;
+        contains.then_some(extent)
     }
 
     /// Returns the base offset of the segment that the oldest unflushed extent belongs to.
@@ -99,9 +99,9 @@ impl Tail {
     pub(crate) fn has_unflushed_in(&self, is_old: impl Fn(&WalFile) -> bool) -> bool {
         if mutant::is(Mutant::RelocationLost) {
             let last = self.unflushed().next_back();
-            return last.is_some_and(|extent| is_old(&extent.place.file));
+            return last.is_some_and(|extent| is_old(&extent.location.file));
         }
-        self.unflushed().any(|extent| is_old(&extent.place.file))
+        self.unflushed().any(|extent| is_old(&extent.location.file))
     }
 
     /// Returns the unflushed extents below the offset `durable` in WAL files that match `is_old`. Each group is
@@ -118,15 +118,15 @@ impl Tail {
             .unflushed()
             .take_while(|extent| extent.span.end <= durable)
         {
-            if !is_old(&extent.place.file) {
+            if !is_old(&extent.location.file) {
                 continue;
             }
             bytes += u64::from(extent.len);
             let group = groups.last_mut().filter(|group| {
-                let joins = group.last().is_some_and(|last| {
+                let is_contiguous = group.last().is_some_and(|last| {
                     last.span.end == extent.span.base && last.span.segment == extent.span.segment
                 });
-                joins && bytes <= bytes_max
+                is_contiguous && bytes <= bytes_max
             });
             match group {
                 Some(group) => group.push(extent.clone()),
@@ -146,12 +146,12 @@ impl Tail {
         let begin = self.extents.partition_point(|extent| extent.in_segment);
         for index in begin..self.extents.len() {
             let extent = &mut self.extents[index];
-            let reaches = mutant::mutate(
+            let end_position = mutant::mutate(
                 Mutant::PartialExtentInSegment,
                 extent.end_position(),
                 |_| extent.span.position,
             );
-            if extent.span.segment != segment || reaches > upto {
+            if extent.span.segment != segment || end_position > upto {
                 break;
             }
             extent.in_segment = true;
@@ -176,27 +176,27 @@ impl Tail {
         }
     }
 
-    /// Drops flushed extents that are not in memory. The scan starts at `newly`, the first newly flushed extent,
+    /// Drops flushed extents that are not in memory. The scan starts at `first_new`, the first newly flushed extent,
     /// because the extents before it are all in memory and there may be a million of them.
-    fn drop_evicted(&mut self, newly: usize) {
+    fn drop_evicted(&mut self, first_new: usize) {
         // The cache evicts oldest first, but an extent recovered from a previous run's WAL was never in memory, so
         // cached extents may precede it. Drop those too, to keep the remaining extents contiguous.
         let in_segments = self.extents.partition_point(|extent| extent.in_segment);
         let hole = self
             .extents
-            .range(newly..in_segments)
+            .range(first_new..in_segments)
             .rposition(|extent| extent.mem.is_none());
         if let Some(hole) = hole {
-            self.extents.drop_front(newly + hole + 1);
+            self.extents.drop_front(first_new + hole + 1);
         }
     }
 
-    /// Replaces the extents that exactly cover `span` with the single extent at `place`, their merged copy in a newer
+    /// Replaces the extents that exactly cover `span` with the single extent at `location`, their merged copy in a newer
     /// WAL file.
     pub(crate) fn relocated(
         &mut self,
         span: &LogSpan,
-        place: WalPosition,
+        location: WalPosition,
         lsn: u64,
         mem: Bytes,
     ) -> bool {
@@ -224,7 +224,7 @@ impl Tail {
         let extent = WalExtent {
             span: *span,
             len,
-            place,
+            location,
             lsn,
             mem: Some(mem),
             in_segment,

@@ -72,7 +72,10 @@ impl Log {
                 let found = self.search(from.max(self.log_start()), upto, bound).await?;
                 let found = match found {
                     Some(hit) => Some(hit),
-                    None => self.largest(base.max(self.log_start()), upto).await?,
+                    None => {
+                        self.scan_max_timestamp(base.max(self.log_start()), upto)
+                            .await?
+                    }
                 };
                 let order = |hit: TimestampHit| (hit.timestamp, std::cmp::Reverse(hit.offset));
                 if found.is_some_and(|found| best.is_none_or(|best| order(best) < order(found))) {
@@ -93,7 +96,7 @@ impl Log {
         let mut at = from;
         let log_start = self.log_start();
         while at < upto {
-            let bytes = self.step(at, upto).await?;
+            let bytes = self.read_chunk(at, upto).await?;
             if bytes.is_empty() {
                 break;
             }
@@ -116,11 +119,15 @@ impl Log {
     }
 
     /// Returns the first record with the largest timestamp at or after offset `from`, scanning every batch.
-    async fn largest(&self, from: i64, upto: i64) -> Result<Option<TimestampHit>, ReadError> {
+    async fn scan_max_timestamp(
+        &self,
+        from: i64,
+        upto: i64,
+    ) -> Result<Option<TimestampHit>, ReadError> {
         let mut at = from;
         let mut best = -1;
         while at < upto {
-            let bytes = self.step(at, upto).await?;
+            let bytes = self.read_chunk(at, upto).await?;
             if bytes.is_empty() {
                 break;
             }
@@ -140,7 +147,7 @@ impl Log {
     }
 
     /// Reads the next few batches into one contiguous buffer.
-    async fn step(&self, at: i64, upto: i64) -> Result<Bytes, ReadError> {
+    async fn read_chunk(&self, at: i64, upto: i64) -> Result<Bytes, ReadError> {
         let read = self.read(at, upto, STEP_BYTES, true).await?;
         Ok(match read.slices.as_slice() {
             [] => Bytes::new(),

@@ -42,9 +42,9 @@ enum Remainder {
     },
     Prefix {
         /// Segments with base offsets below this are kept unchanged.
-        whole_below: i64,
-        /// The surviving prefix of the segment at `whole_below`, with its aborted transactions.
-        cut: Option<(Segment, Vec<AbortedTransaction>)>,
+        keep_below: i64,
+        /// The surviving prefix of the segment at `keep_below`, with its aborted transactions.
+        partial: Option<(Segment, Vec<AbortedTransaction>)>,
         end: i64,
     },
 }
@@ -56,7 +56,7 @@ impl Log {
     /// Returns the new log end offset, which is below `offset` if `offset` was inside a batch or a gap. The log start
     /// offset is lowered if necessary.
     ///
-    /// If the log changes, `on_cut` is called with the new end offset at that moment. From then on, the log's
+    /// If the log changes, `on_truncated` is called with the new end offset at that moment. From then on, the log's
     /// [observer](super::LogObserver) must report the producer state as of that offset. Do not cancel the future except
     /// at shutdown, because the log rejects appends until it completes.
     ///
@@ -69,7 +69,7 @@ impl Log {
     pub async fn truncate_to(
         &self,
         offset: i64,
-        on_cut: impl FnOnce(i64),
+        on_truncated: impl FnOnce(i64),
     ) -> Result<i64, StorageError> {
         assert!(offset >= 0, "offset must not be negative");
         self.inner.health.check_writable()?;
@@ -82,7 +82,7 @@ impl Log {
             true => Target::Below(offset),
             false => Target::EmptyAt(offset),
         };
-        Box::pin(self.truncate_to_target(target, Box::new(on_cut))).await
+        Box::pin(self.truncate_to_target(target, Box::new(on_truncated))).await
     }
 
     /// Removes all records and epochs and restarts the log at `offset`, which may be below or above the old end offset.
@@ -96,11 +96,11 @@ impl Log {
     pub async fn restart_at(
         &self,
         offset: i64,
-        on_cut: impl FnOnce(i64),
+        on_truncated: impl FnOnce(i64),
     ) -> Result<i64, StorageError> {
         assert!(offset >= 0, "offset must not be negative");
         self.inner.health.check_writable()?;
-        Box::pin(self.truncate_to_target(Target::EmptyAt(offset), Box::new(on_cut))).await
+        Box::pin(self.truncate_to_target(Target::EmptyAt(offset), Box::new(on_truncated))).await
     }
 
     /// Returns an offset from which a scan sees the first batch of every transaction that is open at `offset`.
@@ -141,7 +141,7 @@ impl Log {
     async fn truncate_to_target(
         &self,
         target: Target,
-        on_cut: Box<dyn FnOnce(i64) + '_>,
+        on_truncated: Box<dyn FnOnce(i64) + '_>,
     ) -> Result<i64, StorageError> {
         assert!(
             !self.inner.observer.needs_replay(),
@@ -149,16 +149,16 @@ impl Log {
         );
         let shared = self.shared()?;
         self.inner.health.begin_truncation();
-        let remains = match self.prepare(&shared, target).await {
-            Ok(remains) => remains,
+        let remainder = match self.prepare(&shared, target).await {
+            Ok(remainder) => remainder,
             Err(cleaner_error) => {
                 self.inner.health.end_truncation();
                 return Err(cleaner_error.into_error(self));
             }
         };
-        let obsolete = self.swap(remains);
+        let obsolete = self.apply_truncation(remainder);
         let offset = self.inner.offsets.end();
-        on_cut(offset);
+        on_truncated(offset);
         if !mutant::is(Mutant::TruncationNotCheckpointed) {
             checkpoint_with_retry(&shared).await?;
         }
@@ -199,20 +199,20 @@ impl Log {
         };
         let Some(source) = self.segment_around(offset) else {
             return Ok(Remainder::Prefix {
-                whole_below: offset,
-                cut: None,
+                keep_below: offset,
+                partial: None,
                 end: offset,
             });
         };
         let base = source.name.base;
         let mut aborted = self.aborted(base, offset).await?;
-        aborted.retain(|one| (base..offset).contains(&one.last_offset));
-        aborted.sort_unstable_by_key(|one| one.last_offset);
+        aborted.retain(|txn| (base..offset).contains(&txn.last_offset));
+        aborted.sort_unstable_by_key(|txn| txn.last_offset);
         let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
         Ok(match end > self.log_start() {
             true => Remainder::Prefix {
-                whole_below: base,
-                cut: segment.map(|segment| (segment, aborted)),
+                keep_below: base,
+                partial: segment.map(|segment| (segment, aborted)),
                 end,
             },
             false => Remainder::Nothing { at: end },
@@ -221,7 +221,7 @@ impl Log {
 
     /// Flushes all of the log's data to segments, so that no flush can run during the truncation.
     async fn complete_segments(&self, shared: &Rc<StorageShard>) -> Result<(), CleanerError> {
-        let _alone = shared.lock_all_flushes().await;
+        let _exclusive = shared.lock_all_flushes().await;
         for name in self.trim() {
             remove_segment(shared, self, name).await?;
         }
@@ -253,18 +253,18 @@ impl Log {
     }
 
     /// Applies the truncation atomically in memory. Returns the obsolete segment files.
-    fn swap(&self, remains: Remainder) -> Vec<ObsoleteSegment> {
+    fn apply_truncation(&self, remainder: Remainder) -> Vec<ObsoleteSegment> {
         let inner = &self.inner;
-        let (whole_below, cut) = match remains {
+        let (keep_below, partial) = match remainder {
             Remainder::Prefix {
-                whole_below,
-                cut,
+                keep_below,
+                partial,
                 end,
             } => {
                 inner.offsets.truncate_to(end);
                 inner.epochs.truncate_to(end);
                 inner.cleaner.truncate_to(end);
-                (whole_below, cut)
+                (keep_below, partial)
             }
             Remainder::Nothing { at } => {
                 inner.offsets.restart_at(at);
@@ -273,11 +273,11 @@ impl Log {
                 (0, None)
             }
         };
-        let (prefix, aborted) = cut.unzip();
-        let obsolete = inner.segments.borrow_mut().truncate(whole_below, prefix);
+        let (prefix, aborted) = partial.unzip();
+        let obsolete = inner.segments.borrow_mut().truncate(keep_below, prefix);
         inner
             .txn_index
-            .truncate(whole_below, aborted.unwrap_or_default());
+            .truncate(keep_below, aborted.unwrap_or_default());
         inner.tail.replace(Tail::default());
         inner.observer.clear_recovered_producers();
         self.mark_changed();

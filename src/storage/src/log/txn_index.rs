@@ -68,31 +68,31 @@ impl Aborted {
 
     /// Returns the listed transactions whose markers are in `base..end`.
     fn ended_in(&self, base: i64, end: i64) -> &[AbortedTransaction] {
-        let from = self.listed.partition_point(|one| one.last_offset < base);
-        let upto = self.listed.partition_point(|one| one.last_offset < end);
+        let from = self.listed.partition_point(|txn| txn.last_offset < base);
+        let upto = self.listed.partition_point(|txn| txn.last_offset < end);
         self.listed.get(from..upto).unwrap_or_default()
     }
 
     /// Records that the transactions with markers in `base..end` are now in an index file.
     fn file(&mut self, base: i64, end: i64) {
-        let own = self.ended_in(base, end);
-        if let Some(from) = own.iter().map(|one| one.first_offset).min() {
+        let txns = self.ended_in(base, end);
+        if let Some(from) = txns.iter().map(|txn| txn.first_offset).min() {
             self.filed.insert(base, from);
             self.listed
-                .retain(|one| !(base..end).contains(&one.last_offset));
+                .retain(|txn| !(base..end).contains(&txn.last_offset));
         }
     }
 
     /// Drops the entries below `first`, the base offset of the first remaining segment.
     fn trim(&mut self, first: i64) {
         self.filed.retain(|base, _| *base >= first);
-        self.listed.retain(|one| one.last_offset >= first);
+        self.listed.retain(|txn| txn.last_offset >= first);
     }
 
     /// Drops the transactions whose markers are in `ended`, which must span whole segments.
     fn forget(&mut self, ended: impl RangeBounds<i64>) {
         self.filed.retain(|base, _| !ended.contains(base));
-        self.listed.retain(|one| !ended.contains(&one.last_offset));
+        self.listed.retain(|txn| !ended.contains(&txn.last_offset));
     }
 }
 
@@ -238,10 +238,10 @@ fn encode(
     aborted: &[AbortedTransaction],
 ) -> SharedBuf {
     let mut entries = Writer::with_capacity(aborted.len() * ENTRY_BYTES);
-    for one in aborted {
-        entries.i64(one.producer_id);
-        entries.i64(one.first_offset);
-        entries.i64(one.last_offset);
+    for txn in aborted {
+        entries.i64(txn.producer_id);
+        entries.i64(txn.first_offset);
+        entries.i64(txn.last_offset);
     }
     let mut body = Writer::default();
     body.i64(base);
@@ -276,7 +276,7 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
         return Err(corrupted("file belongs to another segment"));
     }
     let count = usize::try_from(r.u32().map_err(|_| short())?).unwrap_or(usize::MAX);
-    let sum = r.u32().map_err(|_| short())?;
+    let checksum = r.u32().map_err(|_| short())?;
     let end = count
         .saturating_mul(ENTRY_BYTES)
         .saturating_add(BLOCK_BYTES);
@@ -284,7 +284,7 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
         return Err(short());
     }
     let entries = bytes.slice(BLOCK_BYTES..end);
-    if crc32c(&entries) != sum {
+    if crc32c(&entries) != checksum {
         return Err(corrupted("checksum mismatch"));
     }
     Ok(entries)

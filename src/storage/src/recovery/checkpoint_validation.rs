@@ -41,11 +41,11 @@ pub(super) fn classify(
     let is_invalid = |key: &Key| {
         (checkpoints.invalid_checkpoints.iter()).any(|d| (d.generation, d.shard) == *key)
     };
-    let is_there = |key: &Key| is_invalid(key) || checkpoints.read.contains_key(key);
+    let exists = |key: &Key| is_invalid(key) || checkpoints.read.contains_key(key);
     let mut keys: Vec<Key> = keys.into_iter().collect();
     // Handle checkpoints that exist and are known to be corrupt before those that may only be torn. Handle the newest
     // first, because it may have allowed the older ones to be deleted.
-    keys.sort_by_key(|key| Reverse((is_corrupt(key) && is_there(key), *key)));
+    keys.sort_by_key(|key| Reverse((is_corrupt(key) && exists(key), *key)));
     let mut newest: Option<(Generation, PathBuf, u64)> = None;
     for key in keys
         .into_iter()
@@ -55,14 +55,14 @@ pub(super) fn classify(
         if !is_corrupt && !is_invalid(&key) {
             continue;
         }
-        let (file, position) = place(data_dir, checkpoints, key, referenced(&key));
+        let (file, position) = checkpoint_location(data_dir, checkpoints, key, referenced(&key));
         let is_needed =
             has_freed(wals, checkpoints, key) || is_previous_wal_missing(wals, checkpoints, key);
         let what = "a previously durable checkpoint is corrupt";
         match Classification::for_checkpoint(is_corrupt, is_needed) {
             Classification::Torn => {}
             Classification::Fatal => {
-                let retired_by = newest.filter(|newest| !is_there(&key) && newest.0 > key.0);
+                let retired_by = newest.filter(|newest| !exists(&key) && newest.0 > key.0);
                 let (file, position) =
                     retired_by.map_or((file, position), |(_, file, at)| (file, at));
                 return Err(StorageError::corrupt(file, position, what));
@@ -83,12 +83,12 @@ pub(super) fn classify(
     // The files of previous generations (broker runs) are retired only after every shard has written a checkpoint, so
     // each shard must have a checkpoint.
     let retired = checkpoints.retired_below;
-    let lacks = |wal: &&OldWal| {
+    let lacks_checkpoint = |wal: &&OldWal| {
         let key = (wal.generation, wal.shard);
         wal.generation == retired && !checkpoints.read.contains_key(&key)
     };
-    if let Some(wal) = wals.iter().find(lacks).filter(|_| retired.0 > 0) {
-        let (file, position) = place(data_dir, checkpoints, (retired, wal.shard), 0);
+    if let Some(wal) = wals.iter().find(lacks_checkpoint).filter(|_| retired.0 > 0) {
+        let (file, position) = checkpoint_location(data_dir, checkpoints, (retired, wal.shard), 0);
         let what = "a previously durable checkpoint is corrupt or missing";
         return Err(StorageError::corrupt(file, position, what));
     }
@@ -96,19 +96,25 @@ pub(super) fn classify(
 }
 
 /// Returns the file and position of every invalid checkpoint, whether torn or corrupt.
-pub(super) fn suspects(data_dir: &Path, checkpoints: &Checkpoints) -> Vec<(PathBuf, u64)> {
+pub(super) fn invalid_locations(data_dir: &Path, checkpoints: &Checkpoints) -> Vec<(PathBuf, u64)> {
     let invalid_checkpoints = checkpoints.invalid_checkpoints.iter();
     let invalid_checkpoints = invalid_checkpoints.map(|d| (d.path.clone(), d.position));
     let unread = checkpoints.referenced.iter().filter(|(key, referenced)| {
         checkpoints.read.get(key).copied().unwrap_or_default() < **referenced
     });
-    let unread = unread.map(|(key, number)| place(data_dir, checkpoints, *key, *number));
+    let unread =
+        unread.map(|(key, number)| checkpoint_location(data_dir, checkpoints, *key, *number));
     let all: BTreeSet<(PathBuf, u64)> = unread.chain(invalid_checkpoints).collect();
     all.into_iter().collect()
 }
 
 /// Returns the file and position where the checkpoint with this number is or should be.
-fn place(data_dir: &Path, checkpoints: &Checkpoints, key: Key, number: u64) -> (PathBuf, u64) {
+fn checkpoint_location(
+    data_dir: &Path,
+    checkpoints: &Checkpoints,
+    key: Key,
+    number: u64,
+) -> (PathBuf, u64) {
     let counter = (number >> 32).max(1);
     let expected = directory(data_dir).join(file_name(key.0, key.1, slot(counter)));
     let mut of_key = checkpoints
@@ -132,8 +138,8 @@ fn from_lsn(checkpoints: &Checkpoints, key: Key) -> u64 {
 /// Returns whether a WAL file that the last valid checkpoint still needs is missing. Files are created and recycled in
 /// LSN order, so a gap in the LSN ranges means that a later checkpoint freed a file.
 fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
-    let last = places(wals, key).last().map(|(start_lsn, _)| start_lsn);
-    last.is_some_and(|last| lacks(places(wals, key), from_lsn(checkpoints, key), last))
+    let last = lsn_ranges(wals, key).last().map(|(start_lsn, _)| start_lsn);
+    last.is_some_and(|last| has_gap(lsn_ranges(wals, key), from_lsn(checkpoints, key), last))
 }
 
 /// Returns whether the valid checkpoints still need an earlier generation's WAL that is missing, entirely or in part.
@@ -142,16 +148,20 @@ fn is_previous_wal_missing(wals: &[OldWal], checkpoints: &Checkpoints, key: Key)
     checkpoints.seals.iter().any(|(sealed, end)| {
         sealed.0 < key.0
             && sealed.0 >= checkpoints.retired_below
-            && lacks(places(wals, *sealed), from_lsn(checkpoints, *sealed), *end)
+            && has_gap(
+                lsn_ranges(wals, *sealed),
+                from_lsn(checkpoints, *sealed),
+                *end,
+            )
     })
 }
 
 /// Iterates over the LSN ranges of a WAL's files, in order.
-fn places(wals: &[OldWal], key: Key) -> impl Iterator<Item = (u64, u64)> {
-    let own = wals
+fn lsn_ranges(wals: &[OldWal], key: Key) -> impl Iterator<Item = (u64, u64)> {
+    let matching = wals
         .iter()
         .filter(move |wal| (wal.generation, wal.shard) == key);
-    own.flat_map(|wal| {
+    matching.flat_map(|wal| {
         wal.files
             .iter()
             .map(|file| (file.start_lsn, file.end_lsn()))
@@ -159,9 +169,9 @@ fn places(wals: &[OldWal], key: Key) -> impl Iterator<Item = (u64, u64)> {
 }
 
 /// Returns whether the LSN ranges leave a gap in `from..upto`.
-fn lacks(places: impl Iterator<Item = (u64, u64)>, from: u64, upto: u64) -> bool {
+fn has_gap(ranges: impl Iterator<Item = (u64, u64)>, from: u64, upto: u64) -> bool {
     let mut at = from;
-    for (start_lsn, end_lsn) in places {
+    for (start_lsn, end_lsn) in ranges {
         if start_lsn > at {
             break;
         }
@@ -177,24 +187,24 @@ mod tests {
     #[test]
     fn detects_missing_wal_file_at_any_position() {
         let files = [(0, 10), (10, 20), (20, 30)];
-        let without = |gone: usize| {
+        let without = |missing: usize| {
             let left = files
                 .iter()
                 .enumerate()
-                .filter(move |(index, _)| *index != gone);
-            left.map(|(_, place)| *place)
+                .filter(move |(index, _)| *index != missing);
+            left.map(|(_, range)| *range)
         };
-        assert!(!lacks(files.into_iter(), 0, 25));
-        assert!((0..3).all(|gone| lacks(without(gone), 0, 25)));
-        assert!(!lacks(without(0), 10, 25), "a freed file is not needed");
+        assert!(!has_gap(files.into_iter(), 0, 25));
+        assert!((0..3).all(|missing| has_gap(without(missing), 0, 25)));
+        assert!(!has_gap(without(0), 10, 25), "a freed file is not needed");
         assert!(
-            !lacks(without(2), 0, 20),
+            !has_gap(without(2), 0, 20),
             "a file past the end is not needed"
         );
         assert!(
-            !lacks(without(1), 0, 10),
+            !has_gap(without(1), 0, 10),
             "a gap past the end is ignored even if a file follows it"
         );
-        assert!(lacks(std::iter::empty(), 0, 1) && !lacks(std::iter::empty(), 1, 1));
+        assert!(has_gap(std::iter::empty(), 0, 1) && !has_gap(std::iter::empty(), 1, 1));
     }
 }

@@ -28,11 +28,11 @@ pub(super) enum Classification {
 }
 
 impl Classification {
-    /// Classifies the invalid WAL batch at `lsn`. `proofs` are three LSNs, and every batch that starts below any of
+    /// Classifies the invalid WAL batch at `lsn`. `durable_lsns` are three LSNs, and every batch that starts below any of
     /// them was durable. They come from later batches, from the checkpoint or end marker, and from the seal record that
     /// ends this WAL.
-    pub(super) fn for_wal_batch(lsn: u64, proofs: [u64; 3]) -> Self {
-        match proofs.iter().any(|durable| *durable > lsn) {
+    pub(super) fn for_wal_batch(lsn: u64, durable_lsns: [u64; 3]) -> Self {
+        match durable_lsns.iter().any(|durable| *durable > lsn) {
             true => Self::Corrupt,
             false => Self::Torn,
         }

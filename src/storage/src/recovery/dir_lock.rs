@@ -56,11 +56,11 @@ pub(super) async fn lock_and_load(
     Ok((dir_meta, held))
 }
 
-/// Awaits `waited_for` and adds the elapsed milliseconds to `sum_ms`.
-pub(super) async fn timed<T>(sum_ms: &mut u64, waited_for: impl Future<Output = T>) -> T {
-    let begun = now();
-    let outcome = waited_for.await;
-    *sum_ms += u64::try_from((now() - begun).as_millis()).unwrap_or(u64::MAX);
+/// Awaits `future` and adds the elapsed milliseconds to `sum_ms`.
+pub(super) async fn timed<T>(sum_ms: &mut u64, future: impl Future<Output = T>) -> T {
+    let started = now();
+    let outcome = future.await;
+    *sum_ms += u64::try_from((now() - started).as_millis()).unwrap_or(u64::MAX);
     outcome
 }
 

@@ -25,16 +25,16 @@ pub(super) async fn check_replaced_segments(
     logs: &[(TopicPartition, RecoveredLog)],
     unknown: &[Corrupt],
 ) -> Result<(), StorageError> {
-    let suspects = checkpoint_validation::suspects(&config.data_dir, checkpoints);
-    let Some((file, position)) = suspects.first() else {
+    let invalid_locations = checkpoint_validation::invalid_locations(&config.data_dir, checkpoints);
+    let Some((file, position)) = invalid_locations.first() else {
         return Ok(());
     };
     for (tp, log) in logs.iter().filter(|(_, log)| log.corruption.is_none()) {
         if let Some(name) = missing(config, *tp, log).await? {
-            let paths = suspects.iter().map(|(path, _)| path.as_path());
+            let paths = invalid_locations.iter().map(|(path, _)| path.as_path());
             let lost = unknown.iter().map(|corruption| corruption.file.as_path());
-            let why = reasons(paths.collect(), lost.collect());
-            let what = format!("{why}: segment {} of {tp} is missing", name.stem());
+            let causes = possible_causes(paths.collect(), lost.collect());
+            let what = format!("{causes}: segment {} of {tp} is missing", name.stem());
             return Err(StorageError::corrupt(file.clone(), *position, what));
         }
     }
@@ -42,16 +42,16 @@ pub(super) async fn check_replaced_segments(
 }
 
 /// Formats the possible reasons why a referenced segment file is missing.
-fn reasons(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
+fn possible_causes(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
     let or = |paths: Vec<String>| paths.join(" or ");
     let names = checkpoints.iter().map(|path| path.display().to_string());
     let corrupted = or(names.collect());
-    let mut why = format!("a previously durable checkpoint is corrupt ({corrupted})");
+    let mut causes = format!("a previously durable checkpoint is corrupt ({corrupted})");
     if !wals.is_empty() {
         let names = wals.iter().map(|path| path.display().to_string());
-        why += &format!(", or a topic deletion was lost ({})", or(names.collect()));
+        causes += &format!(", or a topic deletion was lost ({})", or(names.collect()));
     }
-    why
+    causes
 }
 
 /// Returns a segment that has records at or after the log start offset but no file, if there is one.
@@ -75,8 +75,8 @@ async fn missing(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         listed => listed.map_err(StorageError::io("cannot list", &directory))?,
     };
-    let there: BTreeSet<String> = entries.into_iter().map(|entry| entry.name).collect();
-    Ok(wanted.find(|name| !there.contains(&format!("{}.log", name.stem()))))
+    let existing: BTreeSet<String> = entries.into_iter().map(|entry| entry.name).collect();
+    Ok(wanted.find(|name| !existing.contains(&format!("{}.log", name.stem()))))
 }
 
 #[cfg(test)]
@@ -86,12 +86,12 @@ mod tests {
     #[test]
     fn error_lists_all_possible_causes() {
         let [one, two, wal] = ["/d/1.ckpt", "/d/2.ckpt", "/d/wal/1.wal"].map(Path::new);
-        let only = reasons(vec![one, two], BTreeSet::new());
+        let only = possible_causes(vec![one, two], BTreeSet::new());
         assert_eq!(
             only,
             "a previously durable checkpoint is corrupt (/d/1.ckpt or /d/2.ckpt)"
         );
-        let both = reasons(vec![one], BTreeSet::from([wal]));
+        let both = possible_causes(vec![one], BTreeSet::from([wal]));
         assert!(both.ends_with("(/d/1.ckpt), or a topic deletion was lost (/d/wal/1.wal)"));
     }
 }

@@ -169,7 +169,7 @@ async fn recover_all(
     dir_meta.node_id = node_id;
     let shards_before = begin_generation(config, &mut dir_meta, shards).await?;
     mark_kept(&uncertain).await?;
-    let relogged = rewrite_tail::rewrite_tail(
+    let rewriting = rewrite_tail::rewrite_tail(
         config,
         dir_meta.cluster_id,
         &wals,
@@ -178,7 +178,7 @@ async fn recover_all(
         &mut logs,
         &mut held,
     );
-    Box::pin(relogged).await?;
+    Box::pin(rewriting).await?;
     let stream = seal::seal_previous_wals(config, &dir_meta, &previous.seals, &mut held).await?;
 
     let handoff = StartupCoordination::new(shards);
@@ -242,8 +242,8 @@ async fn begin_generation(
     {
         staging.remove(shards_before).await;
     }
-    let place = |dir: &PathBuf| StagingLocation::new(&config.data_dir.join(dir), owner);
-    dir_meta.staging = config.staging_dir.as_ref().map(place);
+    let location = |dir: &PathBuf| StagingLocation::new(&config.data_dir.join(dir), owner);
+    dir_meta.staging = config.staging_dir.as_ref().map(location);
     // Create the directories first, so that a root file never exists without them.
     dir_lock::make_directories(config).await?;
     dir_meta.store(&config.data_dir).await?;
@@ -295,13 +295,13 @@ where
 }
 
 fn is_live_partition(topics: &BTreeMap<Uuid, RecoveryTopicInfo>, tp: TopicPartition) -> bool {
-    let era = topics.get(&tp.topic);
-    era.is_some_and(|era| (0..era.partitions).contains(&tp.partition))
+    let topic_info = topics.get(&tp.topic);
+    topic_info.is_some_and(|topic_info| (0..topic_info.partitions).contains(&tp.partition))
 }
 
 /// Injects the deliberate bug [`Mutant::DeletedTopicReplayed`] for mutation tests: reassigns a deleted log that exists
 /// only in the WALs to a topic that has no WAL entries.
-fn give_to_successors(
+fn reassign_deleted_log(
     partitions: &mut BTreeMap<TopicPartition, Partition>,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
 ) {
@@ -329,7 +329,7 @@ fn assemble(
     let mut partitions = std::mem::take(&mut replay.partitions);
     let mut logs = Vec::with_capacity(partitions.len());
     if mutant::is(Mutant::DeletedTopicReplayed) {
-        give_to_successors(&mut partitions, topics);
+        reassign_deleted_log(&mut partitions, topics);
     }
     for (tp, partition) in partitions {
         if !is_live_partition(topics, tp) {

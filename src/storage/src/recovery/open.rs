@@ -62,9 +62,9 @@ pub(super) async fn open_wals(
         }
     }
     for (name, path) in unplaced {
-        let is_own =
+        let is_same_wal =
             |wal: &&mut OldWal| (wal.generation, wal.shard) == (name.generation, name.shard);
-        if let Some(wal) = wals.iter_mut().find(is_own) {
+        if let Some(wal) = wals.iter_mut().find(is_same_wal) {
             wal.unplaced.push(path);
         }
     }
@@ -178,17 +178,27 @@ async fn open_old(
         let what = "WAL file belongs to another data directory or generation".to_owned();
         return Err(StorageError::Foreign { path, what });
     }
-    let own = WalFileHeader::decode(&header.body);
-    let own = own.filter(|own| {
-        let ends = own.start_lsn.checked_add(own.bytes).is_some();
-        own.shard == name.shard && own.seq == name.seq && own.bytes > BLOCK && ends
+    let wal_header = WalFileHeader::decode(&header.body);
+    let wal_header = wal_header.filter(|wal_header| {
+        let end_fits = wal_header.start_lsn.checked_add(wal_header.bytes).is_some();
+        wal_header.shard == name.shard
+            && wal_header.seq == name.seq
+            && wal_header.bytes > BLOCK
+            && end_fits
     });
-    let Some(own) = own else {
+    let Some(wal_header) = wal_header else {
         return Ok(Opened::Unused(path));
     };
     let size = file.size().await;
     let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
-    let old = OldFile::new(name, path, own.start_lsn, own.bytes, size, file);
+    let old = OldFile::new(
+        name,
+        path,
+        wal_header.start_lsn,
+        wal_header.bytes,
+        size,
+        file,
+    );
     Ok(Opened::Whole(old))
 }
 
@@ -216,8 +226,8 @@ async fn without_header(
         }
         return Ok(find_wal_batch(OldFile::new(name, path, 0, bytes, bytes, file)).await);
     };
-    let is_own = first.generation == name.generation && first.shard == name.shard;
-    if !is_own || first.lsn.checked_add(bytes).is_none() {
+    let is_same_wal = first.generation == name.generation && first.shard == name.shard;
+    if !is_same_wal || first.lsn.checked_add(bytes).is_none() {
         return Ok(Opened::Unused(path));
     }
     let mut old = OldFile::new(name, path, first.lsn, bytes, bytes, file);
@@ -232,10 +242,10 @@ async fn find_wal_batch(mut old: OldFile) -> Opened {
     while at < old.search_end() {
         let block = old.at(BLOCK + at, WAL_BATCH_HEADER_BYTES).await;
         let found = block.and_then(|block| WalBatchHeader::decode(&block));
-        let own = found.filter(|(found, _)| {
+        let matching = found.filter(|(found, _)| {
             found.generation == old.name.generation && found.shard == old.name.shard
         });
-        let start_lsn = own.and_then(|(found, _)| found.lsn.checked_sub(at));
+        let start_lsn = matching.and_then(|(found, _)| found.lsn.checked_sub(at));
         if let Some(start_lsn) = start_lsn {
             return Opened::HeaderlessFile(HeaderlessFile {
                 end_lsn: start_lsn.saturating_add(old.bytes - BLOCK),

@@ -120,7 +120,7 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
                 let newer = replay
                     .metadata_snapshot
                     .as_ref()
-                    .is_none_or(|(had, _)| *had <= upto);
+                    .is_none_or(|(previous_upto, _)| *previous_upto <= upto);
                 if newer {
                     replay.metadata_snapshot = Some((upto, bytes));
                 }
@@ -205,7 +205,7 @@ impl PreviousGenerations {
         let end_marker = checkpoints.end_markers.get(&key);
         if let Some(end_marker) = end_marker {
             known.durable_lsn = known.durable_lsn.max(end_marker.durable_lsn);
-            known.marker_coverage = Some(end_marker.reach());
+            known.marker_coverage = Some(end_marker.lsn_range());
         }
         let needed = wal.files.iter().filter(|f| f.end_lsn() > known.from_lsn);
         let corrupted = needed.filter_map(|file| {
@@ -257,8 +257,8 @@ fn report_missing_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut 
     for (key, end) in sealed.chain(checked).chain(marker_coverage) {
         let known = checkpoints.known.get(&key);
         let is_needed = end > known.map_or(0, |known| known.from_lsn);
-        let is_there = wals.iter().any(|wal| (wal.generation, wal.shard) == key);
-        if !is_needed || is_there || key.0 < checkpoints.retired_below {
+        let exists = wals.iter().any(|wal| (wal.generation, wal.shard) == key);
+        if !is_needed || exists || key.0 < checkpoints.retired_below {
             continue;
         }
         let (generation, shard) = key;

@@ -84,14 +84,14 @@ struct Unread {
 struct Gap {
     until: i64,
     before: Option<(usize, u64)>,
-    behind: (usize, u64),
+    after: (usize, u64),
 }
 
 impl Unread {
-    fn lies_in(&self, gap: &Gap) -> bool {
-        let place = self.file.map(|file| (file, self.position));
-        let follows = |place| gap.before.is_none_or(|before| before < place);
-        place.is_none_or(|place| follows(place) && place < gap.behind)
+    fn is_within(&self, gap: &Gap) -> bool {
+        let location = self.file.map(|file| (file, self.position));
+        let follows = |location| gap.before.is_none_or(|before| before < location);
+        location.is_none_or(|location| follows(location) && location < gap.after)
     }
 }
 
@@ -99,11 +99,11 @@ impl Unread {
 const LOCATIONS_MAX: usize = 4;
 
 /// Formats the other locations that may have held the lost data, listing at most [`LOCATIONS_MAX`].
-fn format_other_locations<'a>(places: impl Iterator<Item = &'a Corrupt>) -> String {
-    let places: Vec<&Corrupt> = places.collect();
-    let named = places.iter().take(LOCATIONS_MAX);
+fn format_other_locations<'a>(locations: impl Iterator<Item = &'a Corrupt>) -> String {
+    let locations: Vec<&Corrupt> = locations.collect();
+    let named = locations.iter().take(LOCATIONS_MAX);
     let named = named.map(|at| format!(", or at byte {} of {}", at.position, at.file.display()));
-    let more = places.len().saturating_sub(LOCATIONS_MAX);
+    let more = locations.len().saturating_sub(LOCATIONS_MAX);
     let more = (more > 0).then(|| format!(", or at one of {more} other locations"));
     named.chain(more).collect()
 }
@@ -277,7 +277,7 @@ impl Partition {
         let gap = self.join(&mut log, now_ms);
         log.segments
             .iter_mut()
-            .for_each(|segment| segment.date(now_ms));
+            .for_each(|segment| segment.set_default_append_time(now_ms));
         self.take_epochs_and_producers(&mut log, epochs);
         if log.corruption.is_none() {
             log.corruption = self.corruption(tp, &log, gap, expected_end, replay);
@@ -312,7 +312,7 @@ impl Partition {
             Some(Gap {
                 until: extent.span.base,
                 before: before.map(|before| (before.file, before.position)),
-                behind: (extent.file, extent.position),
+                after: (extent.file, extent.position),
             })
         };
         for extent in &self.extents {
@@ -396,13 +396,13 @@ impl Partition {
         let at_the_end = || Gap {
             until: expected_end,
             before: log.extents.last().map(|last| (last.file, last.position)),
-            behind: (usize::MAX, u64::MAX),
+            after: (usize::MAX, u64::MAX),
         };
         let is_between = gap.is_some();
         let is_short = log.end < expected_end;
         let gap = gap.or_else(|| is_short.then(at_the_end))?;
         let until = gap.until;
-        let mut unread = replay.unread_about(&gap).into_iter();
+        let mut unread = replay.unreadable_candidates(&gap).into_iter();
         // The WAL end marker has the LSN of the log's last records, so prefer that location when records are missing
         // from the end of the log.
         let marker_coverage = ended.and_then(|(_, lost)| lost.as_ref());
@@ -413,8 +413,8 @@ impl Partition {
                 format_other_locations(unread),
             ),
         };
-        let place = lost.map(|lost| (lost.file.clone(), lost.position));
-        let (file, position) = place.unwrap_or_else(|| replay.fallback_location());
+        let location = lost.map(|lost| (lost.file.clone(), lost.position));
+        let (file, position) = location.unwrap_or_else(|| replay.fallback_location());
         let end = log.end;
         Some(Corrupt {
             file,
@@ -433,7 +433,10 @@ impl Replay {
         if self.dropped.contains(&tp) {
             return false;
         }
-        let record = self.partitions.get(&tp).and_then(|own| own.record.as_ref());
+        let record = self
+            .partitions
+            .get(&tp)
+            .and_then(|partition| partition.record.as_ref());
         let known = record.map_or(Timeline::FIRST, |record| record.timeline);
         if timeline > known {
             self.partitions.entry(tp).or_default().lacks_truncation = true;
@@ -456,9 +459,9 @@ impl Replay {
             }
             // If the log's last WAL entry was lost, it was in the last unreadable range that starts at or before the
             // row's LSN.
-            let own = lost.iter().rev().find(|lost| lost.from <= row.lsn);
-            let own = own.map(|lost| &lost.corruption).or(last);
-            self.partitions.entry(row.tp).or_default().ended(row, own);
+            let cause = lost.iter().rev().find(|lost| lost.from <= row.lsn);
+            let cause = cause.map(|lost| &lost.corruption).or(last);
+            self.partitions.entry(row.tp).or_default().ended(row, cause);
         }
         if end_marker.metadata_end > self.metadata_end.0 {
             self.metadata_end = (end_marker.metadata_end, last.cloned());
@@ -468,9 +471,9 @@ impl Replay {
     /// Returns the unreadable WAL ranges that may have held the missing records. Ranges between the records before and
     /// after the gap come first. All other ranges follow, because freeing a WAL file copies old records to positions
     /// after newer ones.
-    fn unread_about(&self, gap: &Gap) -> Vec<&Corrupt> {
+    fn unreadable_candidates(&self, gap: &Gap) -> Vec<&Corrupt> {
         let mut unread: Vec<&Unread> = self.unread.iter().collect();
-        unread.sort_by_key(|unread| !unread.lies_in(gap));
+        unread.sort_by_key(|unread| !unread.is_within(gap));
         unread.iter().map(|unread| &unread.corruption).collect()
     }
 
@@ -516,20 +519,20 @@ impl Replay {
     /// Builds the error for the lost metadata entries `from..upto`. The error gives the entries' positions if their
     /// headers are valid, or else the unreadable ranges between the neighbouring entries.
     fn metadata_lost(&self, from: u64, upto: u64) -> StorageError {
-        let own = self.lost_metadata.range(from..upto).map(|(_, lost)| lost);
-        let mut places: Vec<&Corrupt> = own.collect();
-        if (places.len() as u64) < upto - from {
+        let candidates = self.lost_metadata.range(from..upto).map(|(_, lost)| lost);
+        let mut locations: Vec<&Corrupt> = candidates.collect();
+        if (locations.len() as u64) < upto - from {
             let is_between = |next| (from..upto).contains(&next);
             let unread = self.unread.iter();
             let unread = unread.filter(|unread| unread.metadata.is_some_and(is_between));
-            places.extend(unread.map(|unread| &unread.corruption));
+            locations.extend(unread.map(|unread| &unread.corruption));
         }
-        let place = places.first().copied();
-        let place = place.or(self.metadata_end.1.as_ref());
-        let place = place.or(self.unattributed_losses.first());
-        let place = place.map(|place| (place.file.clone(), place.position));
-        let (file, position) = place.unwrap_or_else(|| self.fallback_location());
-        let others = format_other_locations(places.into_iter().skip(1));
+        let location = locations.first().copied();
+        let location = location.or(self.metadata_end.1.as_ref());
+        let location = location.or(self.unattributed_losses.first());
+        let location = location.map(|location| (location.file.clone(), location.position));
+        let (file, position) = location.unwrap_or_else(|| self.fallback_location());
+        let others = format_other_locations(locations.into_iter().skip(1));
         let what = format!(
             "previously durable metadata entries {from}..{upto} were lost here{others}: \
              {METADATA_REMEDY}"
@@ -549,11 +552,11 @@ mod tests {
             position,
             what: String::new(),
         };
-        let places: Vec<Corrupt> = (1..8).map(at).collect();
+        let locations: Vec<Corrupt> = (1..8).map(at).collect();
         let named = ", or at byte 1 of a.wal, or at byte 2 of a.wal, or at byte 3 of a.wal, or at byte \
                      4 of a.wal";
-        assert_eq!(format_other_locations(places.iter().take(4)), named);
-        let all = format_other_locations(places.iter());
+        assert_eq!(format_other_locations(locations.iter().take(4)), named);
+        let all = format_other_locations(locations.iter());
         assert_eq!(all, format!("{named}, or at one of 3 other locations"));
     }
 }

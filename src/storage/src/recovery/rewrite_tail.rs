@@ -171,8 +171,10 @@ async fn copy(
     }
     let bytes = BLOCK + (file.end_lsn() - from);
     // Size the copy from the data actually present, because a header may declare an impossibly large file.
-    let there = BLOCK + (file.search_end().max(upto) - from);
-    to.truncate(there).await.map_err(failed("cannot resize"))?;
+    let file_len = BLOCK + (file.search_end().max(upto) - from);
+    to.truncate(file_len)
+        .await
+        .map_err(failed("cannot resize"))?;
     let mut read_retry = ReadRetry::default();
     let mut at = from;
     while at < upto {

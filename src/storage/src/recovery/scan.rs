@@ -219,13 +219,13 @@ impl OldWal {
         }
         seen.sort_unstable_by_key(|seen| seen.at);
         // Give each batch the highest durable LSN and checkpoint number found in it or any later batch.
-        let mut behind = (0, 0);
+        let mut highest = (0, 0);
         for seen in seen.iter_mut().rev() {
-            behind = (
-                behind.0.max(seen.durable_lsn),
-                behind.1.max(seen.checkpoint),
+            highest = (
+                highest.0.max(seen.durable_lsn),
+                highest.1.max(seen.checkpoint),
             );
-            (seen.durable_lsn, seen.checkpoint) = behind;
+            (seen.durable_lsn, seen.checkpoint) = highest;
         }
         seen
     }
@@ -250,8 +250,8 @@ impl OldWal {
         let upto = next.unwrap_or(durable);
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
-        let place = file.position_of(lsn);
-        let block = file.at(place, tailwater_shards::BLOCK_BYTES).await?;
+        let position = file.position_of(lsn);
+        let block = file.at(position, tailwater_shards::BLOCK_BYTES).await?;
         if WalBatchHeader::decode(&block).is_some() {
             // A valid header that belongs to another LSN is stale data, so the expected batch is gone.
             return None;
@@ -270,7 +270,7 @@ impl OldWal {
             if end > rest || WAL_BATCH_HEADER_BYTES + count * ENTRY_HEADER_BYTES != end {
                 return None;
             }
-            let headers = file.at(place, end).await?;
+            let headers = file.at(position, end).await?;
             let last = EntryHeader::decode(headers.get(end - ENTRY_HEADER_BYTES..)?)?;
             let bodies_end = usize_of(u64::from(last.body_offset) + u64::from(last.body_len));
             if bodies_end < end {
@@ -293,14 +293,14 @@ impl OldWal {
             entries: u32::try_from(count).ok()?,
             checkpoint: 0,
         };
-        let wal_batch = file.at(place, length).await?;
+        let wal_batch = file.at(position, length).await?;
         fits.then_some((header, wal_batch))
     }
 
     /// Returns the start LSN of the next file if that file's first batch header is invalid, since the corrupt batch may
     /// be there instead of at `lsn`. The flag is `true` if nothing was ever written at `lsn`, which confirms that the
     /// corruption is in the next file.
-    async fn next_file_is_damaged(&mut self, lsn: u64) -> Option<(u64, bool)> {
+    async fn find_corrupt_next_file(&mut self, lsn: u64) -> Option<(u64, bool)> {
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
         if file.start_lsn == lsn {
@@ -308,8 +308,8 @@ impl OldWal {
         }
         let is_unused = file.is_unused(lsn).await;
         let begin = file.end_lsn();
-        let is_there = self.files.iter().any(|file| file.start_lsn == begin);
-        (is_there && self.first_of(begin).await.is_none()).then_some((begin, is_unused))
+        let exists = self.files.iter().any(|file| file.start_lsn == begin);
+        (exists && self.first_of(begin).await.is_none()).then_some((begin, is_unused))
     }
 
     /// Scans the WAL and passes every entry to `sink`, in order.
@@ -351,14 +351,17 @@ impl OldWal {
         let evidence = Evidence::after(lsn, walk.ahead.as_deref().unwrap_or_default());
         walk.scanned.checkpoint = walk.scanned.checkpoint.max(evidence.checkpoint);
         walk.proven_lsn = walk.proven_lsn.max(evidence.durable_lsn);
-        let proofs = [
+        let durable_lsns = [
             evidence.durable_lsn,
             known.durable_lsn,
             known.seal.unwrap_or(0),
         ];
-        let durable = proofs.into_iter().fold(0, u64::max);
-        let proofs = mutant::mutate(Mutant::CorruptionTreatedAsTornTail, proofs, |_| [0; 3]);
-        if Classification::for_wal_batch(lsn, proofs) == Classification::Torn {
+        let durable = durable_lsns.into_iter().fold(0, u64::max);
+        let durable_lsns =
+            mutant::mutate(Mutant::CorruptionTreatedAsTornTail, durable_lsns, |_| {
+                [0; 3]
+            });
+        if Classification::for_wal_batch(lsn, durable_lsns) == Classification::Torn {
             walk.scanned.torn = evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
             return false;
         }
@@ -377,7 +380,7 @@ impl OldWal {
             return true;
         }
         let mut next = evidence.next.unwrap_or(durable);
-        let next_file = self.next_file_is_damaged(lsn).await;
+        let next_file = self.find_corrupt_next_file(lsn).await;
         if let Some((begin, is_unused)) = next_file.filter(|(begin, _)| *begin < durable) {
             if is_unused {
                 walk.advance_to(begin);
@@ -401,8 +404,8 @@ impl OldWal {
     }
 
     fn corruption_at(&self, lsn: u64, what: &str) -> Corrupt {
-        let place = self.index_of(lsn).and_then(|index| self.files.get(index));
-        match place {
+        let containing = self.index_of(lsn).and_then(|index| self.files.get(index));
+        match containing {
             Some(file) => Corrupt {
                 file: file.path.clone(),
                 position: file.position_of(lsn),

@@ -105,7 +105,11 @@ async fn has_served(
     checkpoints: &Checkpoints,
     generation: Generation,
 ) -> bool {
-    if checkpoints.known.keys().any(|(had, _)| *had == generation) {
+    if checkpoints
+        .known
+        .keys()
+        .any(|(known_generation, _)| *known_generation == generation)
+    {
         return true;
     }
     for wal in wals.iter_mut().filter(|wal| wal.generation == generation) {

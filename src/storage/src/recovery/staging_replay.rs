@@ -33,14 +33,14 @@ pub(super) async fn replay_staging_rings(
     dir_meta: &DataDirMeta,
     wals: &mut [OldWal],
 ) -> Result<u64, StorageError> {
-    let Some(place) = &dir_meta.staging else {
+    let Some(location) = &dir_meta.staging else {
         return Ok(0);
     };
     let mut bytes = 0;
     let last = |wal: &&mut OldWal| wal.generation == dir_meta.generation;
     for wal in wals.iter_mut().filter(last) {
-        let ring = place.path(wal.shard);
-        let staged = retain_chained(wal, read_staged(place, wal).await?).await;
+        let ring = location.path(wal.shard);
+        let staged = retain_chained(wal, read_staged(location, wal).await?).await;
         for file in &mut wal.files {
             bytes += replay_into_file(file, &staged, &ring).await?;
         }
@@ -48,11 +48,14 @@ pub(super) async fn replay_staging_rings(
     Ok(bytes)
 }
 
-async fn read_staged(place: &StagingLocation, wal: &OldWal) -> Result<Vec<Staged>, StorageError> {
+async fn read_staged(
+    location: &StagingLocation,
+    wal: &OldWal,
+) -> Result<Vec<Staged>, StorageError> {
     if mutant::is(Mutant::StagingNotReplayed) {
         return Ok(Vec::new());
     }
-    let path = place.path(wal.shard);
+    let path = location.path(wal.shard);
     match staging::read(&path, RING_BYTES_MAX).await {
         Ok(ring) => Ok(staged_batches(&ring, wal.generation, wal.shard)),
         // A missing ring file is normal: the machine has rebooted since the ring was created, or the process shut down
@@ -98,10 +101,10 @@ async fn replay_into_file(
     staged: &[Staged],
     ring: &Path,
 ) -> Result<u64, StorageError> {
-    let own = staged.iter().filter(|staged| {
+    let in_file = staged.iter().filter(|staged| {
         file.covers(staged.header.lsn) && staged.header.end_lsn() <= file.end_lsn()
     });
-    let blocks = own.flat_map(|staged| {
+    let blocks = in_file.flat_map(|staged| {
         let begin = file.position_of(staged.header.lsn);
         (begin..)
             .step_by(BLOCK_BYTES)
@@ -110,8 +113,8 @@ async fn replay_into_file(
     let blocks: Vec<Block<'_>> = blocks.collect();
     let mut missing = Vec::new();
     for (position, block) in blocks {
-        let there = file.at(position, BLOCK_BYTES).await;
-        if there.is_none_or(|there| *there != *block) {
+        let on_disk = file.at(position, BLOCK_BYTES).await;
+        if on_disk.is_none_or(|on_disk| *on_disk != *block) {
             missing.push((position, block));
         }
     }

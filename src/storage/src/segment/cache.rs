@@ -267,9 +267,9 @@ impl ReadCache {
     /// Closes the cached file handles of a deleted segment, or of the whole log if `name` is `None`.
     pub(crate) fn forget(&self, tp: TopicPartition, name: Option<SegmentName>) {
         let mut state = self.state.borrow_mut();
-        state
-            .files
-            .retain(|(had, segment), _| *had != tp || name.is_some_and(|name| name != *segment));
+        state.files.retain(|(cached_tp, segment), _| {
+            *cached_tp != tp || name.is_some_and(|name| name != *segment)
+        });
     }
 
     pub(crate) fn clear(&self) {
@@ -331,9 +331,9 @@ mod tests {
                 let read = DmaBuf::zeroed(8192).freeze().bytes().slice(4000..4170);
                 let kept = cache.keep_bytes(run(base), read.clone());
                 assert_eq!(kept, read);
-                let alone = kept.as_ptr() != read.as_ptr();
+                let is_copy = kept.as_ptr() != read.as_ptr();
                 assert!(
-                    alone,
+                    is_copy,
                     "small read was not copied: retains {:?}",
                     allocation_of(&kept)
                 );

@@ -114,7 +114,7 @@ async fn write_steps(
         file.write(IoClass::SegmentFlush, at, &buf.freeze())
             .await
             .map_err(StorageError::io("cannot write", path))?;
-        step.rest().await;
+        step.pause().await;
         at = end;
         // The last part is covered by the caller's final fsync.
         if step != WriteStep::URGENT && at - synced >= SYNC_BYTES && next.upto - at >= SYNC_BYTES {
@@ -215,7 +215,7 @@ pub(crate) async fn extent_bytes(
         Err(_) if log.is_dropped() => Ok(None),
         Err(error) => Err(StorageError::Io {
             doing: "cannot read unflushed records from",
-            path: extent.place.file.path.clone(),
+            path: extent.location.file.path.clone(),
             source: std::io::Error::other(error.to_string()),
         }),
     }
@@ -361,11 +361,11 @@ pub(crate) async fn remove_segment(
     let path = log_path(&shared.config.data_dir, tp, name);
     shrink_before_delete(&path).await;
     let data_dir = &shared.config.data_dir;
-    let beside = [
+    let indexes = [
         index_path(data_dir, tp, name),
         aborted_path(data_dir, tp, name),
     ];
-    for path in [path].into_iter().chain(beside) {
+    for path in [path].into_iter().chain(indexes) {
         match dir::remove_file(&path).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(StorageError::io("cannot remove", &path)(error));

@@ -225,9 +225,9 @@ pub(crate) fn build_append_batch(
         for item in &placed {
             let len = item.body().map_or(0, <[u8]>::len);
             if let PendingEntry::Batch { stamp, .. } = item {
-                let place = &mut buf[at..at + len];
-                set_base_offset(place, stamp.base_offset);
-                set_leader_epoch(place, stamp.epoch);
+                let batch = &mut buf[at..at + len];
+                set_base_offset(batch, stamp.base_offset);
+                set_leader_epoch(batch, stamp.epoch);
             }
             at += len;
         }

@@ -56,7 +56,7 @@ pub(crate) struct BatchMemory {
 #[derive(Clone)]
 enum Weight {
     /// A dedicated buffer of this size.
-    Own(usize),
+    Dedicated(usize),
     /// Part of a shared chunk.
     Shared(Rc<Chunk>),
 }
@@ -101,11 +101,11 @@ pub(crate) type CachedExtents = SmallVec<[(Rc<dyn WalListener>, i64); 1]>;
 impl CachedWalBatch {
     /// Returns the memory charged for this batch, excluding its shared chunk.
     fn bytes(&self) -> usize {
-        let own = match &self.weight {
-            Weight::Own(bytes) => *bytes,
+        let dedicated = match &self.weight {
+            Weight::Dedicated(bytes) => *bytes,
             Weight::Shared(_) => 0,
         };
-        own + WAL_BATCH_COST + self.extents.len() * EXTENT_COST
+        dedicated + WAL_BATCH_COST + self.extents.len() * EXTENT_COST
     }
 }
 
@@ -147,7 +147,7 @@ impl TailCache {
             return BatchMemory {
                 bytes: built.buf.bytes(),
                 begin: 0,
-                weight: Weight::Own(footprint(plan.length)),
+                weight: Weight::Dedicated(footprint(plan.length)),
             };
         };
         let packed = pack.put(&built.buf[extents]);
@@ -222,7 +222,7 @@ impl TailCache {
             .iter()
             .filter_map(|wal_batch| match &wal_batch.weight {
                 Weight::Shared(chunk) => Some(Rc::as_ptr(chunk)),
-                Weight::Own(_) => None,
+                Weight::Dedicated(_) => None,
             });
         let chunks = chunks.collect::<BTreeSet<_>>().len();
         let chunk = self.pack.as_ref().map_or(0, Arena::chunk_bytes);

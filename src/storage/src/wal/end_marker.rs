@@ -90,7 +90,7 @@ impl LsnRange {
 }
 
 impl WalEndMarker {
-    pub(crate) fn reach(&self) -> LsnRange {
+    pub(crate) fn lsn_range(&self) -> LsnRange {
         LsnRange {
             from: self.complete_from,
             upto: self.durable_lsn,
@@ -183,14 +183,14 @@ pub(crate) fn forge_slot(slot: &mut [u8], cluster_id: Uuid, key: (Generation, u1
     let (sum, covered) = slot.split_at_mut_checked(SUM_BYTES)?;
     let len = usize::try_from(Reader::new(sum).u32().ok()?).ok()?;
     let covered = covered.get_mut(..len)?;
-    let mut own = Writer::default();
-    own.u32(SLOT_MAGIC);
-    own.uuid(cluster_id);
-    own.u64(key.0.0);
-    own.u16(key.1);
+    let mut identity = Writer::default();
+    identity.u32(SLOT_MAGIC);
+    identity.uuid(cluster_id);
+    identity.u64(key.0.0);
+    identity.u16(key.1);
     covered
-        .get_mut(..own.len())?
-        .copy_from_slice(own.as_slice());
+        .get_mut(..identity.len())?
+        .copy_from_slice(identity.as_slice());
     let right = u64::from(crc32c(covered)) << 32 | len as u64;
     sum.copy_from_slice(&right.to_le_bytes());
     Some(())
@@ -248,24 +248,24 @@ struct LogEnds {
 }
 
 impl LogEnds {
-    fn note(&mut self, flight: &InFlightBatch) {
-        for log_updates in &flight.log_updates {
+    fn note(&mut self, batch: &InFlightBatch) {
+        for log_updates in &batch.log_updates {
             let tp = log_updates.log.topic_partition();
             self.note_log(
                 tp,
                 log_updates.log.timeline(),
                 log_updates.end,
                 log_updates.log_start,
-                flight.lsn,
+                batch.lsn,
             );
         }
-        for relocated in &flight.relocated {
+        for relocated in &batch.relocated {
             let tp = relocated.item.log.topic_partition();
             let span = &relocated.item.span;
-            self.note_log(tp, span.timeline, Some(span.end), None, flight.lsn);
+            self.note_log(tp, span.timeline, Some(span.end), None, batch.lsn);
         }
-        self.metadata_end = self.metadata_end.max(flight.metadata_end);
-        self.durable_lsn = self.durable_lsn.max(flight.end_lsn);
+        self.metadata_end = self.metadata_end.max(batch.metadata_end);
+        self.durable_lsn = self.durable_lsn.max(batch.end_lsn);
         if self.rows.len() > 2 * ROWS_MAX {
             self.drop_oldest_rows();
         }
@@ -379,13 +379,12 @@ impl EndMarkerFile {
     }
 
     /// Records that this WAL batch and all earlier ones are durable.
-    pub(super) fn note(&self, flight: &InFlightBatch) {
-        if flight.log_updates.is_empty() && flight.relocated.is_empty() && flight.metadata_end == 0
-        {
+    pub(super) fn note(&self, batch: &InFlightBatch) {
+        if batch.log_updates.is_empty() && batch.relocated.is_empty() && batch.metadata_end == 0 {
             // No-op batches need no proof of durability.
             return;
         }
-        self.ends.borrow_mut().note(flight);
+        self.ends.borrow_mut().note(batch);
         if self.since.get().is_none() {
             self.since.set(Some(now()));
             self.notified.notify_one();
@@ -419,8 +418,8 @@ impl EndMarkerFile {
     }
 
     async fn write(&self, replay_lsn: u64, durably: bool) -> Result<(), StorageError> {
-        let had = self.file.borrow().clone();
-        let file = match had {
+        let opened = self.file.borrow().clone();
+        let file = match opened {
             Some(file) => file,
             None => self.create().await?,
         };
@@ -503,9 +502,9 @@ mod tests {
     #[test]
     fn slot_round_trips_and_detects_bit_flips() {
         let id = Uuid::from_u128(9);
-        let said = ends(2).marker(0);
-        let slot = said.encode(id, KEY);
-        assert_eq!(WalEndMarker::decode(&slot, id, KEY), Some(said));
+        let marker = ends(2).marker(0);
+        let slot = marker.encode(id, KEY);
+        assert_eq!(WalEndMarker::decode(&slot, id, KEY), Some(marker));
         assert_eq!(WalEndMarker::decode(&slot, Uuid::nil(), KEY), None);
         assert_eq!(WalEndMarker::decode(&slot, id, (Generation(4), 1)), None);
         for at in 0..166 {
@@ -519,20 +518,24 @@ mod tests {
     fn full_slot_keeps_most_recently_changed_logs() {
         let most = i32::try_from(ROWS_MAX).unwrap();
         let all = ends(most).marker(0);
-        assert!(all.rows.len() == ROWS_MAX && all.reach().accounts_for(0, all.durable_lsn));
-        let said = ends(most + 1).marker(0);
-        assert_eq!(said.rows.len(), ROWS_MAX);
-        assert!(!said.reach().accounts_for(0, said.durable_lsn));
-        assert!(said.reach().accounts_for(4096, said.durable_lsn));
-        assert!(!said.reach().accounts_for(4096, said.durable_lsn + 1));
-        assert!(said.encode(Uuid::nil(), KEY).len() <= SLOT_BYTES);
+        assert!(all.rows.len() == ROWS_MAX && all.lsn_range().accounts_for(0, all.durable_lsn));
+        let marker = ends(most + 1).marker(0);
+        assert_eq!(marker.rows.len(), ROWS_MAX);
+        assert!(!marker.lsn_range().accounts_for(0, marker.durable_lsn));
+        assert!(marker.lsn_range().accounts_for(4096, marker.durable_lsn));
+        assert!(
+            !marker
+                .lsn_range()
+                .accounts_for(4096, marker.durable_lsn + 1)
+        );
+        assert!(marker.encode(Uuid::nil(), KEY).len() <= SLOT_BYTES);
     }
 
     #[test]
     fn omits_rows_below_replay_lsn() {
-        let said = ends(3).marker(4096);
-        assert_eq!(said.rows.len(), 2);
-        assert_eq!(said.complete_from, 0);
+        let marker = ends(3).marker(4096);
+        assert_eq!(marker.rows.len(), 2);
+        assert_eq!(marker.complete_from, 0);
     }
 
     #[test]
@@ -542,8 +545,8 @@ mod tests {
             ends.note_log(tp(partition), Timeline(2), Some(1), None, 8192);
         }
         ends.durable_lsn = 1 << 20;
-        let said = ends.marker(0);
-        assert!(said.rows.is_empty() && !said.reach().accounts_for(8192, 1 << 20));
+        let marker = ends.marker(0);
+        assert!(marker.rows.is_empty() && !marker.lsn_range().accounts_for(8192, 1 << 20));
     }
 
     #[test]

@@ -146,7 +146,7 @@ pub(crate) enum Fill<'a> {
     Whole(&'a dyn Fn(u64) -> WriteStep),
     /// Zero-fill only the first eighth, if the file system can preallocate the rest. [`WalFile::fill_next`] fills the
     /// rest later, so that startup need not wait.
-    Begun,
+    Prefix,
 }
 
 impl WalFile {
@@ -164,7 +164,7 @@ impl WalFile {
         );
         let (first, step): (_, &dyn Fn(u64) -> WriteStep) = match fill {
             Fill::Whole(step) => (bytes, step),
-            Fill::Begun => {
+            Fill::Prefix => {
                 let first = (bytes / 8).next_multiple_of(BLOCK).max(2 * BLOCK);
                 (first, &|_| WriteStep::URGENT)
             }
@@ -221,7 +221,7 @@ impl WalFile {
         position <= self.filled.get()
     }
 
-    /// Zero-fills the next range that [`Fill::Begun`] left out, paced by the WAL's write `position`. Returns `None`
+    /// Zero-fills the next range that [`Fill::Prefix`] left out, paced by the WAL's write `position`. Returns `None`
     /// when the file is completely filled. The range is usable on return, without waiting for the pause in the returned
     /// step.
     pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
@@ -404,7 +404,7 @@ async fn fill_with_zeros(
             None => zeros.insert(DmaBuf::zeroed(len).freeze()),
         };
         if at > range.start {
-            step.rest().await;
+            step.pause().await;
         }
         file.write(IoClass::Maintenance, at, zeros).await?;
         at += len as u64;

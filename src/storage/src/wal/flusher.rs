@@ -120,8 +120,8 @@ impl Wal {
     /// Applies the group commit delay, if it is active and a write is in flight. Batches that only need to reach the
     /// staging buffer are not delayed.
     async fn delay_for_group_commit(&self) {
-        let has_company = self.writes.in_flight.get() > 0 && !self.write_queue.borrow().is_empty();
-        if has_company
+        let can_coalesce = self.writes.in_flight.get() > 0 && !self.write_queue.borrow().is_empty();
+        if can_coalesce
             && let Some(next) = self.writes.group_commit_delay.next()
             && !self.stages_next()
         {
@@ -239,7 +239,7 @@ impl Wal {
             return None;
         }
         let purpose = self.purpose_of(list.seq);
-        let Some(placement) = self.ring.borrow_mut().place(plan.length as u64, purpose) else {
+        let Some(placement) = self.ring.borrow_mut().allocate(plan.length as u64, purpose) else {
             self.write_queue.borrow_mut().put_back(list);
             if !self.placement_state.starved.replace(true) {
                 count(Counter::BackpressureWalFile);
@@ -319,7 +319,7 @@ impl Wal {
             true => None,
             false => {
                 let mut ring = self.ring.borrow_mut();
-                ring.place(plan.length as u64, Purpose::Freeing)
+                ring.allocate(plan.length as u64, Purpose::Freeing)
             }
         };
         let Some(placement) = placement else {
@@ -329,7 +329,7 @@ impl Wal {
         self.placement_state.relocated_last.set(true);
         let built = build_relocation_batch(&mut plan, &items, self.chain_at(&placement));
         let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
-        let place = |(item, entry): (Relocation, &super::batch::PlannedEntry)| {
+        let to_extent = |(item, entry): (Relocation, &super::batch::PlannedEntry)| {
             placement.file.note(item.log.topic_partition());
             RelocatedExtent {
                 item,
@@ -338,7 +338,11 @@ impl Wal {
                 memory: memory.clone(),
             }
         };
-        let relocated = items.into_iter().zip(&plan.entries).map(place).collect();
+        let relocated = items
+            .into_iter()
+            .zip(&plan.entries)
+            .map(to_extent)
+            .collect();
         let content = BatchEffects {
             relocated,
             ..BatchEffects::none(self.chain.get().last_completes)
@@ -364,7 +368,7 @@ impl Wal {
         let placement = self
             .ring
             .borrow_mut()
-            .place(plan.length as u64, Purpose::Appends)?;
+            .allocate(plan.length as u64, Purpose::Appends)?;
         let built = build_header_only_batch(&mut plan, self.chain_at(&placement));
         let last_end_lsn = chain.last_end_lsn;
         let content = BatchEffects::none(chain.last_completes);
@@ -416,7 +420,7 @@ impl Wal {
             log.placed(WalExtent {
                 span: LogSpan::of(header),
                 len: header.body_len,
-                place: WalPosition {
+                location: WalPosition {
                     file: Rc::clone(&placement.file),
                     position: placement.position + u64::from(header.body_offset),
                 },
@@ -473,7 +477,7 @@ impl Wal {
         if urgent {
             progress.sync_wanted = id;
         }
-        let flight = InFlightBatch {
+        let batch = InFlightBatch {
             id,
             completes,
             lsn: placement.lsn,
@@ -490,9 +494,9 @@ impl Wal {
             durable: false,
         };
         if mutant::is(Mutant::EndMarkerAhead) {
-            self.end_marker.note(&flight);
+            self.end_marker.note(&batch);
         }
-        progress.push(flight);
+        progress.push(batch);
         InFlightWrite {
             ids: id..=id,
             placement,

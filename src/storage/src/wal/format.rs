@@ -65,11 +65,11 @@ impl WalBatchHeader {
         let header = Self::read(&mut Reader::new(bytes)).ok()?;
         let (covered, stored) = bytes.split_at_checked(WAL_BATCH_HEADER_BYTES - 4)?;
         let sum = crc32c(covered);
-        let sane = stored == sum.to_le_bytes()
+        let is_valid = stored == sum.to_le_bytes()
             && header.length > 0
             && u64::from(header.length) % crate::config::BLOCK == 0
             && u64::from(header.entries) * ENTRY_HEADER_BYTES as u64 <= u64::from(header.length);
-        sane.then_some((header, sum))
+        is_valid.then_some((header, sum))
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -252,8 +252,8 @@ impl EntryHeader {
         let begin = usize::try_from(self.body_offset).ok()?;
         let len = usize::try_from(self.body_len).ok()?;
         let body = wal_batch.get(begin..begin.checked_add(len)?)?;
-        let sound = crc32c(body) == self.body_crc;
-        mutant::mutate(Mutant::TornTailAccepted, sound, |_| true).then_some(body)
+        let is_valid = crc32c(body) == self.body_crc;
+        mutant::mutate(Mutant::TornTailAccepted, is_valid, |_| true).then_some(body)
     }
 }
 

@@ -61,7 +61,7 @@ impl WalPosition {
 pub(crate) struct WalExtent {
     pub(crate) span: LogSpan,
     pub(crate) len: u32,
-    pub(crate) place: WalPosition,
+    pub(crate) location: WalPosition,
     /// LSN of the WAL batch whose memory `mem` references.
     pub(crate) lsn: u64,
     pub(crate) mem: Option<Bytes>,

@@ -437,11 +437,11 @@ impl Wal {
 
     /// Returns whether all batches in `file` are durable. If not, starts an fsync of write-cached data.
     pub(crate) fn ensure_durable(&self, file: &Rc<WalFile>) -> bool {
-        let settled = self.progress.borrow().is_durable_in(file);
-        if !settled {
+        let is_durable = self.progress.borrow().is_durable_in(file);
+        if !is_durable {
             self.sync_everything();
         }
-        settled
+        is_durable
     }
 
     /// Allows or forbids new WAL files, according to the disk reserve.
@@ -524,8 +524,12 @@ impl Wal {
     }
 }
 
-async fn make_staging(place: Option<StagingLocation>, shard: u16, bytes: usize) -> Option<Staging> {
-    Staging::create(&place.filter(|_| bytes > 0)?, shard, bytes).await
+async fn make_staging(
+    location: Option<StagingLocation>,
+    shard: u16,
+    bytes: usize,
+) -> Option<Staging> {
+    Staging::create(&location.filter(|_| bytes > 0)?, shard, bytes).await
 }
 
 /// Minimum size of the first WAL file on a full disk, enough to log deletions.
@@ -542,7 +546,7 @@ async fn first_file(
     let dir = config.wal_path();
     let mut bytes = config.wal_first_bytes();
     loop {
-        match WalFile::create(&dir, name, cluster_id, (bytes, Fill::Begun), start_lsn).await {
+        match WalFile::create(&dir, name, cluster_id, (bytes, Fill::Prefix), start_lsn).await {
             Err(error) if error.is_no_space() && bytes > FIRST_FILE_BYTES_MIN => {
                 tracing::warn!(%error, bytes, "not enough disk space for the first WAL file; retrying with a smaller size");
                 bytes = (bytes / 2).next_multiple_of(crate::config::BLOCK);

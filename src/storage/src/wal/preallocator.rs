@@ -31,7 +31,7 @@ impl Wal {
             match first.fill_next(position).await {
                 Ok(Some(step)) => {
                     self.signals.work.notify_one();
-                    step.rest().await;
+                    step.pause().await;
                 }
                 Ok(None) => return,
                 Err(error) => fatal(&format!("failed to prepare the next WAL file: {error}")),

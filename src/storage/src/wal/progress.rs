@@ -95,17 +95,16 @@ pub(crate) struct Waiters {
 }
 
 struct Waiter {
-    place: (u64, u64),
+    key: (u64, u64),
     waker: Waker,
 }
 
 impl Waiters {
-    fn index_of(&self, place: (u64, u64)) -> Result<usize, usize> {
-        if self.waiting.back().is_none_or(|last| last.place < place) {
+    fn index_of(&self, key: (u64, u64)) -> Result<usize, usize> {
+        if self.waiting.back().is_none_or(|last| last.key < key) {
             return Err(self.waiting.len());
         }
-        self.waiting
-            .binary_search_by_key(&place, |waiter| waiter.place)
+        self.waiting.binary_search_by_key(&key, |waiter| waiter.key)
     }
 
     /// Registers a waker, or updates the one registered under `id`. Returns the waiter's ID.
@@ -114,8 +113,8 @@ impl Waiters {
             self.next_id += 1;
             self.next_id
         });
-        let place = (wal_seq, id);
-        match self.index_of(place) {
+        let key = (wal_seq, id);
+        match self.index_of(key) {
             Ok(at) => {
                 if let Some(waiter) = self.waiting.get_mut(at) {
                     waiter.waker.clone_from(waker);
@@ -124,8 +123,8 @@ impl Waiters {
             Err(at) => {
                 let waker = waker.clone();
                 match at == self.waiting.len() {
-                    true => self.waiting.push_back(Waiter { place, waker }),
-                    false => self.waiting.insert(at, Waiter { place, waker }),
+                    true => self.waiting.push_back(Waiter { key, waker }),
+                    false => self.waiting.insert(at, Waiter { key, waker }),
                 }
             }
         }
@@ -137,7 +136,7 @@ impl Waiters {
         if self
             .waiting
             .front()
-            .is_some_and(|first| first.place.0 <= wal_seq)
+            .is_some_and(|first| first.key.0 <= wal_seq)
             && let Ok(at) = self.index_of((wal_seq, id))
         {
             self.waiting.remove(at);
@@ -149,7 +148,7 @@ impl Waiters {
     }
 
     fn take_upto(&mut self, wal_seq: u64, into: &mut Wakers) {
-        while let Some(first) = self.waiting.pop_front_if(|first| first.place.0 <= wal_seq) {
+        while let Some(first) = self.waiting.pop_front_if(|first| first.key.0 <= wal_seq) {
             into.push(first.waker);
         }
     }
@@ -158,7 +157,7 @@ impl Waiters {
 #[derive(Default)]
 pub(crate) struct Progress {
     /// Batches in LSN order. They are removed from the front once durable.
-    flights: VecDeque<InFlightBatch>,
+    batches: VecDeque<InFlightBatch>,
     /// Number of leading batches that survive a process crash.
     kept_prefix: usize,
     /// Number of leading batches whose writes have completed. Never exceeds `kept_prefix`.
@@ -177,10 +176,10 @@ pub(crate) struct Progress {
 
 impl std::fmt::Debug for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let flight = |f: &InFlightBatch| (f.id, f.completes, f.written, f.covered, f.durable);
-        let flights: Vec<_> = self.flights.iter().map(flight).collect();
+        let batch = |f: &InFlightBatch| (f.id, f.completes, f.written, f.covered, f.durable);
+        let batches: Vec<_> = self.batches.iter().map(batch).collect();
         f.debug_struct("Progress")
-            .field("in_flight_batches", &flights)
+            .field("in_flight_batches", &batches)
             .field("written", &self.written_seq)
             .field("durable", &self.durable_seq)
             .field("durable_lsn", &self.durable_lsn)
@@ -207,42 +206,42 @@ impl Progress {
         self.next_id
     }
 
-    pub(crate) fn push(&mut self, flight: InFlightBatch) {
-        if let Some(last) = self.flights.back() {
+    pub(crate) fn push(&mut self, batch: InFlightBatch) {
+        if let Some(last) = self.batches.back() {
             assert!(
-                flight.id > last.id && flight.lsn >= last.end_lsn,
+                batch.id > last.id && batch.lsn >= last.end_lsn,
                 "WAL batches must be built in LSN order"
             );
         }
-        self.flights.push_back(flight);
+        self.batches.push_back(batch);
     }
 
     /// Returns whether all built batches are durable.
     pub(crate) fn is_all_durable(&self) -> bool {
-        self.flights.is_empty()
+        self.batches.is_empty()
     }
 
     /// Returns the LSN of the first batch whose write has not completed. Data from there on may exist only in memory.
     pub(crate) fn unwritten_lsn(&self) -> Option<u64> {
-        self.flights.get(self.written_prefix).map(|f| f.lsn)
+        self.batches.get(self.written_prefix).map(|f| f.lsn)
     }
 
     /// Returns the LSN distance from the first unwritten batch to the end of the last batch.
     pub(crate) fn unwritten_bytes(&self) -> u64 {
-        let last = self.flights.back().map(|f| f.end_lsn);
+        let last = self.batches.back().map(|f| f.end_lsn);
         let first = self.unwritten_lsn();
         last.zip(first).map_or(0, |(last, first)| last - first)
     }
 
     /// Returns whether a caller is waiting for a batch to survive a process crash.
     pub(crate) fn wants_staging(&self) -> bool {
-        let mut waiting = self.flights.range(self.kept_prefix..);
-        !self.written_waiters.is_empty() || waiting.any(|flight| flight.cached)
+        let mut waiting = self.batches.range(self.kept_prefix..);
+        !self.written_waiters.is_empty() || waiting.any(|batch| batch.cached)
     }
 
     /// Returns whether all batches from `id` on are staged and no fsync has been requested for them.
     pub(crate) fn is_only_staged_from(&self, id: u64) -> bool {
-        self.flights.back().is_some_and(|last| last.staged) && id > self.sync_wanted
+        self.batches.back().is_some_and(|last| last.staged) && id > self.sync_wanted
     }
 
     /// Copies batches to the staging buffer with `put`, in order, until one does not fit. `put` receives the LSN of the
@@ -251,14 +250,14 @@ impl Progress {
         let Some(unwritten_lsn) = self.unwritten_lsn() else {
             return Advance::default();
         };
-        for flight in self.flights.range_mut(self.kept_prefix..) {
-            let Some(bytes) = &flight.unwritten else {
+        for batch in self.batches.range_mut(self.kept_prefix..) {
+            let Some(bytes) = &batch.unwritten else {
                 continue;
             };
-            if !put(unwritten_lsn, flight.lsn, bytes) {
+            if !put(unwritten_lsn, batch.lsn, bytes) {
                 break;
             }
-            flight.staged = true;
+            batch.staged = true;
         }
         self.advance()
     }
@@ -266,9 +265,9 @@ impl Progress {
     /// Returns whether all batches in `file` are durable.
     pub(crate) fn is_durable_in(&self, file: &Rc<WalFile>) -> bool {
         !self
-            .flights
+            .batches
             .iter()
-            .any(|flight| Rc::ptr_eq(&flight.file, file))
+            .any(|batch| Rc::ptr_eq(&batch.file, file))
     }
 
     /// Returns whether the durable prefix extends into `file`, or the file has no batch in flight.
@@ -278,22 +277,20 @@ impl Progress {
 
     /// Returns whether some batch has no fsync requested yet.
     pub(crate) fn has_deferred_fsync(&self) -> bool {
-        self.flights
-            .iter()
-            .any(|flight| flight.id > self.sync_wanted)
+        self.batches.iter().any(|batch| batch.id > self.sync_wanted)
     }
 
     /// Records that the write of these batches has completed, and with `durable` their fsync too.
     pub(crate) fn written(&mut self, ids: RangeInclusive<u64>, durable: bool) -> Advance {
         let first = self
-            .flights
-            .partition_point(|flight| flight.id < *ids.start());
-        let own = self.flights.range_mut(first..);
-        for flight in own.take_while(|flight| flight.id <= *ids.end()) {
-            flight.written = true;
-            flight.unwritten = None;
-            flight.covered |= durable;
-            flight.durable |= durable;
+            .batches
+            .partition_point(|batch| batch.id < *ids.start());
+        let candidates = self.batches.range_mut(first..);
+        for batch in candidates.take_while(|batch| batch.id <= *ids.end()) {
+            batch.written = true;
+            batch.unwritten = None;
+            batch.covered |= durable;
+            batch.durable |= durable;
         }
         self.advance()
     }
@@ -301,25 +298,24 @@ impl Progress {
     /// Marks the written batches that an fsync submitted now covers. Returns their IDs and the files to fsync.
     pub(crate) fn begin_sync(&mut self, for_id: u64) -> Option<(Vec<u64>, Vec<Rc<WalFile>>)> {
         let mut files: Vec<Rc<WalFile>> = Vec::new();
-        let wanted =
-            |flight: &&InFlightBatch| flight.id <= for_id && flight.written && !flight.covered;
-        for flight in self.flights.iter().filter(wanted) {
-            if !files.iter().any(|file| Rc::ptr_eq(file, &flight.file)) {
-                files.push(Rc::clone(&flight.file));
+        let wanted = |batch: &&InFlightBatch| batch.id <= for_id && batch.written && !batch.covered;
+        for batch in self.batches.iter().filter(wanted) {
+            if !files.iter().any(|file| Rc::ptr_eq(file, &batch.file)) {
+                files.push(Rc::clone(&batch.file));
             }
         }
         if files.is_empty() {
             return None;
         }
         let mut ids = Vec::new();
-        for flight in self
-            .flights
+        for batch in self
+            .batches
             .iter_mut()
-            .filter(|flight| flight.written && !flight.covered)
+            .filter(|batch| batch.written && !batch.covered)
         {
-            if files.iter().any(|file| Rc::ptr_eq(file, &flight.file)) {
-                flight.covered = true;
-                ids.push(flight.id);
+            if files.iter().any(|file| Rc::ptr_eq(file, &batch.file)) {
+                batch.covered = true;
+                ids.push(batch.id);
             }
         }
         Some((ids, files))
@@ -328,35 +324,35 @@ impl Progress {
     /// Records that the fsync for these batches has completed.
     pub(crate) fn end_sync(&mut self, ids: &[u64]) -> Advance {
         if mutant::is(Mutant::SyncCoversLaterWrites) {
-            self.flights
+            self.batches
                 .iter_mut()
-                .for_each(|flight| flight.durable |= flight.written);
+                .for_each(|batch| batch.durable |= batch.written);
         }
-        let flights = self.flights.iter_mut();
-        for flight in flights.filter(|flight| ids.binary_search(&flight.id).is_ok()) {
-            assert!(flight.written && flight.covered);
-            flight.durable = true;
+        let batches = self.batches.iter_mut();
+        for batch in batches.filter(|batch| ids.binary_search(&batch.id).is_ok()) {
+            assert!(batch.written && batch.covered);
+            batch.durable = true;
         }
         self.advance()
     }
 
     fn advance(&mut self) -> Advance {
         let mut advance = Advance::default();
-        while let Some(flight) = self.flights.get_mut(self.kept_prefix) {
-            if !flight.outlives_process() {
+        while let Some(batch) = self.batches.get_mut(self.kept_prefix) {
+            if !batch.outlives_process() {
                 break;
             }
             self.kept_prefix += 1;
-            self.written_seq = flight.completes;
-            advance.written.extend(flight.log_updates.iter().cloned());
+            self.written_seq = batch.completes;
+            advance.written.extend(batch.log_updates.iter().cloned());
         }
-        let on_disk = |flight: &InFlightBatch| flight.written;
-        while self.flights.get(self.written_prefix).is_some_and(on_disk) {
+        let on_disk = |batch: &InFlightBatch| batch.written;
+        while self.batches.get(self.written_prefix).is_some_and(on_disk) {
             self.written_prefix += 1;
         }
-        while self.flights.front().is_some_and(|flight| flight.durable) {
-            let flight = self
-                .flights
+        while self.batches.front().is_some_and(|batch| batch.durable) {
+            let batch = self
+                .batches
                 .pop_front()
                 .expect("front element was just checked");
             assert!(
@@ -365,10 +361,10 @@ impl Progress {
             );
             self.written_prefix -= 1;
             self.kept_prefix -= 1;
-            self.durable_seq = flight.completes;
-            self.durable_lsn = flight.end_lsn;
-            self.durable_metadata_end = self.durable_metadata_end.max(flight.metadata_end);
-            advance.durable.push(flight);
+            self.durable_seq = batch.completes;
+            self.durable_lsn = batch.end_lsn;
+            self.durable_metadata_end = self.durable_metadata_end.max(batch.metadata_end);
+            advance.durable.push(batch);
         }
         self.written_waiters
             .take_upto(self.written_seq, &mut advance.wakers);
@@ -380,18 +376,18 @@ impl Progress {
 
     /// Requests an fsync of the batch that completes this sequence number, if it is built. Returns the batch's ID.
     pub(crate) fn want_sync_of(&mut self, wal_seq: u64) -> Option<u64> {
-        let flight = self
-            .flights
+        let batch = self
+            .batches
             .iter()
-            .find(|flight| flight.completes >= wal_seq)?;
-        let id = flight.id;
+            .find(|batch| batch.completes >= wal_seq)?;
+        let id = batch.id;
         self.sync_wanted = self.sync_wanted.max(id);
         Some(id)
     }
 
     /// Drops all batches at shutdown, and returns the wakers of the remaining waiters.
     pub(crate) fn clear(&mut self) -> Vec<Waker> {
-        self.flights.clear();
+        self.batches.clear();
         self.written_prefix = 0;
         self.kept_prefix = 0;
         self.wakers().collect()
@@ -409,13 +405,13 @@ impl Progress {
 
     pub(crate) fn check_invariants(&self) {
         assert!(self.durable_seq <= self.written_seq);
-        assert!(self.written_prefix <= self.kept_prefix && self.kept_prefix <= self.flights.len());
-        for (index, flight) in self.flights.iter().enumerate() {
-            assert!(flight.written || !flight.durable);
-            assert!(flight.written != flight.unwritten.is_some());
-            assert!(index >= self.written_prefix || flight.written);
-            assert!(index >= self.kept_prefix || flight.outlives_process());
+        assert!(self.written_prefix <= self.kept_prefix && self.kept_prefix <= self.batches.len());
+        for (index, batch) in self.batches.iter().enumerate() {
+            assert!(batch.written || !batch.durable);
+            assert!(batch.written != batch.unwritten.is_some());
+            assert!(index >= self.written_prefix || batch.written);
+            assert!(index >= self.kept_prefix || batch.outlives_process());
         }
-        assert!(self.flights.front().is_none_or(|flight| !flight.durable));
+        assert!(self.batches.front().is_none_or(|batch| !batch.durable));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct OldFile {
     /// File size according to the header. The actual file may be shorter.
     pub(crate) bytes: u64,
     /// The lesser of `bytes` and the actual file size. Nothing beyond it is read.
-    there: u64,
+    readable_bytes: u64,
     pub(crate) file: File,
     /// Why the header is invalid, if it is. The LSN range was then derived from the first batch.
     pub(crate) header_corruption: Option<&'static str>,
@@ -45,7 +45,7 @@ impl OldFile {
             path,
             start_lsn,
             bytes,
-            there: bytes.min(size),
+            readable_bytes: bytes.min(size),
             file,
             header_corruption: None,
             window: None,
@@ -68,7 +68,7 @@ impl OldFile {
     /// Returns the LSN at which the search for batches stops. It is based on the actual size, because a header may
     /// declare an impossibly large file.
     pub(crate) fn search_end(&self) -> u64 {
-        self.start_lsn + self.there.saturating_sub(BLOCK)
+        self.start_lsn + self.readable_bytes.saturating_sub(BLOCK)
     }
 
     pub(crate) fn position_of(&self, lsn: u64) -> u64 {
@@ -89,7 +89,7 @@ impl OldFile {
                 return Some(bytes.slice(from..from + len));
             }
         }
-        let rest = self.there.checked_sub(position)?;
+        let rest = self.readable_bytes.checked_sub(position)?;
         if rest < len as u64 {
             return None;
         }

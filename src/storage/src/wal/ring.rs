@@ -158,7 +158,7 @@ impl Ring {
     }
 
     /// Allocates `len` bytes. Returns `None` if the caller must wait for a file to be freed, prepared or zero-filled.
-    pub(crate) fn place(&mut self, len: u64, purpose: Purpose) -> Option<Placement> {
+    pub(crate) fn allocate(&mut self, len: u64, purpose: Purpose) -> Option<Placement> {
         if !self.leaves_reserve(len, purpose) {
             return None;
         }
@@ -225,8 +225,8 @@ impl Ring {
     fn can_grow(&self) -> bool {
         // If the WAL has only one file, a second may be created from the disk reserve, because the first could
         // otherwise never be freed.
-        let alone = self.in_use.len() == 1 && self.freed.is_empty();
-        (!self.growth_stopped || (alone && !self.growth_failed))
+        let is_only_file = self.in_use.len() == 1 && self.freed.is_empty();
+        (!self.growth_stopped || (is_only_file && !self.growth_failed))
             && self.bytes + self.file_bytes <= self.bytes_max
     }
 

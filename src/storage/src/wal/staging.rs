@@ -105,8 +105,12 @@ pub(crate) struct Staging {
 
 impl Staging {
     /// Creates a shard's ring. Logs a warning and returns `None` on failure.
-    pub(crate) async fn create(place: &StagingLocation, shard: u16, bytes: usize) -> Option<Self> {
-        let path = place.path(shard);
+    pub(crate) async fn create(
+        location: &StagingLocation,
+        shard: u16,
+        bytes: usize,
+    ) -> Option<Self> {
+        let path = location.path(shard);
         match StagingMemory::create(&path, bytes + table_bytes(bytes)).await {
             Ok(memory) => Some(Self {
                 memory,

@@ -255,7 +255,7 @@ impl Wal {
     /// Fsyncs these batches, along with everything else written to their files. Does nothing unless one of the batches
     /// has been requested to be durable and is not covered by an in-flight fsync issued after its write.
     async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) {
-        let begun = {
+        let sync = {
             let mut progress = self.progress.borrow_mut();
             let last_wanted = progress.sync_wanted.min(*ids.end());
             if last_wanted < *ids.start() {
@@ -264,7 +264,7 @@ impl Wal {
                 progress.begin_sync(last_wanted)
             }
         };
-        let Some((ids, files)) = begun else { return };
+        let Some((ids, files)) = sync else { return };
         for file in files {
             if let Err(error) = file.handle().sync(IoClass::Wal).await {
                 fatal(&format!("cannot sync {}: {error}", file.path.display()));
@@ -283,10 +283,10 @@ impl Wal {
                 log_updates.log.written(end);
             }
         }
-        for flight in &advance.durable {
-            self.times.durable(flight.id);
-            self.end_marker.note(flight);
-            for log_updates in &flight.log_updates {
+        for batch in &advance.durable {
+            self.times.durable(batch.id);
+            self.end_marker.note(batch);
+            for log_updates in &batch.log_updates {
                 if let Some(end) = log_updates.end {
                     log_updates
                         .log
@@ -303,29 +303,29 @@ impl Wal {
         // Shrink the tail cache after writes too: write-cached batches may not become durable for a long time.
         let any_written = !advance.written.is_empty();
         let mut any_durable = false;
-        for flight in advance.durable {
+        for batch in advance.durable {
             any_durable = true;
-            for log_updates in flight.log_updates {
+            for log_updates in batch.log_updates {
                 log_updates.log.observe();
             }
-            let extents = flight
+            let extents = batch
                 .relocated
                 .iter()
                 .map(|c| (c.item.log.clone(), c.item.span.base));
-            if let Some(first) = flight.relocated.first() {
+            if let Some(first) = batch.relocated.first() {
                 self.tail_cache
                     .borrow_mut()
-                    .insert(flight.lsn, &first.memory, extents.collect());
+                    .insert(batch.lsn, &first.memory, extents.collect());
             }
-            for relocated in flight.relocated {
-                let place = WalPosition {
-                    file: Rc::clone(&flight.file),
+            for relocated in batch.relocated {
+                let location = WalPosition {
+                    file: Rc::clone(&batch.file),
                     position: relocated.position,
                 };
                 relocated.item.log.relocated(
                     &relocated.item.span,
-                    place,
-                    flight.lsn,
+                    location,
+                    batch.lsn,
                     relocated.mem,
                 );
                 relocated.item.group.finish_one();

@@ -73,7 +73,11 @@ fn last_wal_batches(world: &mut World) -> Option<WalBatches> {
             at += length as usize;
         }
         let order = (generation, start_lsn);
-        if !wal_batches.is_empty() && best.as_ref().is_none_or(|(had, _)| *had < order) {
+        if !wal_batches.is_empty()
+            && best
+                .as_ref()
+                .is_none_or(|(best_order, _)| *best_order < order)
+        {
             best = Some((order, (path.clone(), wal_batches)));
         }
     }
@@ -128,8 +132,8 @@ fn corrupted(seed: u64, corruption: impl FnOnce(&mut World, u64) -> bool) {
     } else {
         world.sim.kill(process);
     }
-    let ending = world.ended(process);
-    drop(ending);
+    let exit = world.ended(process);
+    drop(exit);
     world.sim.run_until_idle();
     let chance = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8;
     if !corruption(&mut world, chance) {
@@ -141,7 +145,7 @@ fn corrupted(seed: u64, corruption: impl FnOnce(&mut World, u64) -> bool) {
     for shards in [1, 3] {
         let process = world.boot(shards);
         world.ended(process);
-        if world.model.borrow().refused {
+        if world.model.borrow().startup_failed {
             break;
         }
     }

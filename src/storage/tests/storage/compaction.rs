@@ -86,17 +86,17 @@ impl World {
         let process = self
             .sim
             .boot(shards, move |shard| Rc::clone(&boot).main(shard));
-        let ending = self.sim.run_until_ended(process);
-        if let ProcessExit::Fatal(reason) = &ending {
+        let exit = self.sim.run_until_ended(process);
+        if let ProcessExit::Fatal(reason) = &exit {
             panic!("the process hit a fatal error: {reason}");
         }
-        ending
+        exit
     }
 
     fn stop_cleanly(&mut self, shards: u16, steps: u64, rest: Duration) {
         (self.steps, self.rest) = (steps, rest);
-        let ending = self.run(shards);
-        assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
+        let exit = self.run(shards);
+        assert!(matches!(exit, ProcessExit::Returned), "{exit:?}");
     }
 
     fn verify(&mut self) {
@@ -340,10 +340,10 @@ pub fn history(seed: u64) {
             _ => next(4000) + 1,
         };
         world.sim.cut_at_io(nth, moment, kind);
-        let ending = world.run(u16::try_from(next(2) + 1).unwrap());
+        let exit = world.run(u16::try_from(next(2) + 1).unwrap());
         assert!(
-            matches!(ending, ProcessExit::Killed | ProcessExit::PowerCut),
-            "{ending:?}"
+            matches!(exit, ProcessExit::Killed | ProcessExit::PowerCut),
+            "{exit:?}"
         );
         if next(2) == 0 {
             world.sim.run_for(Duration::from_millis(next(2000)));
@@ -386,7 +386,7 @@ fn compaction_removes_superseded_records_and_tombstones() {
     world.verify();
     let model = world.model.borrow();
     assert!(
-        model.tombstones_gone > 0,
+        model.tombstones_removed > 0,
         "expired tombstones must be removed"
     );
     assert!(

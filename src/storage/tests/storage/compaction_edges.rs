@@ -247,9 +247,9 @@ fn corrupt_segment_is_neither_compacted_nor_served() {
         let log = started.log_with(0, compacted());
         sleep(Duration::from_secs(3)).await;
         let names = dir::list(&directory).await.unwrap();
-        let is_there = |name: &str| names.iter().any(|entry| entry.name == name);
-        assert!(is_there("00000000000000000075.log"), "{names:?}");
-        assert!(!is_there("00000000000000000075.1.log"), "{names:?}");
+        let exists = |name: &str| names.iter().any(|entry| entry.name == name);
+        assert!(exists("00000000000000000075.log"), "{names:?}");
+        assert!(!exists("00000000000000000075.1.log"), "{names:?}");
         let end = log.durable_offset().0;
         let read = log.read(75, end, 1 << 20, true).await;
         assert!(
@@ -325,9 +325,9 @@ fn compacted_segment_without_index_is_not_recompacted() {
         fill(&started, &log, 60, |number| Some((number % 50) as u8)).await;
         sleep(Duration::from_secs(3)).await;
         let names = dir::list(&directory).await.unwrap();
-        let is_there = |name: String| names.iter().any(|entry| entry.name == name);
-        assert!(is_there(index.replace(".1.index", ".1.log")), "{names:?}");
-        assert!(!is_there(index.replace(".1.index", ".2.log")), "{names:?}");
+        let exists = |name: String| names.iter().any(|entry| entry.name == name);
+        assert!(exists(index.replace(".1.index", ".1.log")), "{names:?}");
+        assert!(!exists(index.replace(".1.index", ".2.log")), "{names:?}");
     });
 }
 
@@ -399,8 +399,8 @@ fn with_orphans(sim: &mut Simulation) -> PathBuf {
 
 async fn orphans_in(directory: &Path) -> usize {
     let names = dir::list(directory).await.unwrap();
-    let is_there = |name: &&&str| names.iter().any(|entry| entry.name == **name);
-    ORPHANS.iter().filter(is_there).count()
+    let exists = |name: &&&str| names.iter().any(|entry| entry.name == **name);
+    ORPHANS.iter().filter(exists).count()
 }
 
 #[test]

@@ -44,7 +44,7 @@ pub struct Model {
     pub generation: u64,
     /// Number of records that compaction removed.
     pub compacted: u64,
-    pub tombstones_gone: u64,
+    pub tombstones_removed: u64,
     pub emptied: u64,
 }
 
@@ -180,7 +180,7 @@ pub async fn check(model: &Rc<RefCell<Model>>, log: &Log) {
 fn check_retained(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end: i64) {
     let now_ms = wall_clock_ms();
     let found: BTreeMap<i64, i64> = held.records.iter().copied().collect();
-    let mut gone_tombstones = 0;
+    let mut removed_tombstones = 0;
     let mut model_ref = model.borrow_mut();
     let known = &model_ref.partitions[&log.topic_partition().partition];
     let mut newest = BTreeMap::new();
@@ -205,7 +205,7 @@ fn check_retained(model: &RefCell<Model>, log: &Log, held: &Held, start_before: 
             "{key}: the tombstone at {offset} was removed after {} ms",
             now_ms - appended_ms
         );
-        gone_tombstones += 1;
+        removed_tombstones += 1;
     }
     let mut last = BTreeMap::new();
     for (base, batch) in known.batches.range(..end) {
@@ -233,7 +233,7 @@ fn check_retained(model: &RefCell<Model>, log: &Log, held: &Held, start_before: 
     let with_records = |(base, last): &&(i64, i64)| found.range(*base..=*last).next().is_some();
     let emptied = held.batches.len() - held.batches.iter().filter(with_records).count();
     model_ref.compacted = compacted;
-    model_ref.tombstones_gone += gone_tombstones;
+    model_ref.tombstones_removed += removed_tombstones;
     model_ref.emptied += emptied as u64;
 }
 
@@ -249,7 +249,7 @@ async fn check_times(log: &Log, held: &Held, end: i64) {
     let greatest = log.max_timestamp(end).await;
     // Skip the comparison if compaction or deletion changed the log in the meantime.
     let probe = Rc::new(RefCell::new(Vec::new()));
-    let still = still_there(log, end, &probe).await;
+    let still = still_present(log, end, &probe).await;
     if !still || *probe.borrow() != held.records {
         return;
     }
@@ -260,7 +260,7 @@ async fn check_times(log: &Log, held: &Held, end: i64) {
     assert_eq!(greatest, first, "the greatest timestamp");
 }
 
-async fn still_there(log: &Log, end: i64, found: &RefCell<Vec<(i64, i64)>>) -> bool {
+async fn still_present(log: &Log, end: i64, found: &RefCell<Vec<(i64, i64)>>) -> bool {
     let (from, mut at) = (log.log_start(), log.log_start());
     while at < end {
         let Ok(read) = log.read(at, end, 30_000, true).await else {

@@ -47,8 +47,8 @@ fn corrupt_record_takes_only_its_partition_offline() {
     write_three(&mut sim);
     // Block 0 is the file header, followed by WAL batches of one block each. The fifth holds the second record batch of
     // partition 1, whose body starts after the two headers.
-    let place = 4096 * 5 + 96 + 96 + 80;
-    sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
+    let position = 4096 * 5 + 96 + 96 + 80;
+    sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
     for start in 0..3 {
         solo(&mut sim, &large_wal(), move |started| async move {
             if start == 0 {
@@ -92,12 +92,12 @@ pub fn check_replay_continues_after_corrupt_record(seed: u64) {
     let mut sim = Simulation::new(seed);
     write_three(&mut sim);
     let block = 1 + seed % 8;
-    let rotten = i32::try_from((block - 1) % 3).unwrap();
-    let place = 4096 * block + 96 + 96 + 80;
-    sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
+    let corrupt_partition = i32::try_from((block - 1) % 3).unwrap();
+    let position = 4096 * block + 96 + 96 + 80;
+    sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
     solo(&mut sim, &large_wal(), move |started| async move {
-        assert_eq!(started.report.offline_partitions, [tp(rotten)]);
-        for partition in (0..3).filter(|partition| *partition != rotten) {
+        assert_eq!(started.report.offline_partitions, [tp(corrupt_partition)]);
+        for partition in (0..3).filter(|partition| *partition != corrupt_partition) {
             assert_eq!(read_all(&started.log(partition)).await.len(), 3);
         }
     });
@@ -144,9 +144,9 @@ fn corrupt_batch_header_is_reported_and_entries_are_recovered() {
 fn batch_without_valid_headers_is_detected_by_offset_gap() {
     let mut sim = Simulation::new(2);
     write_three(&mut sim);
-    for place in [20, 96 + 20] {
+    for position in [20, 96 + 20] {
         sim.faults()
-            .corrupt(&wal(1, 1), 4096 * 5 + place, 0x20)
+            .corrupt(&wal(1, 1), 4096 * 5 + position, 0x20)
             .unwrap();
     }
     solo(&mut sim, &large_wal(), |started| async move {
@@ -285,12 +285,12 @@ fn reports_corrupt_record_before_unsynced_files() {
         }
         left += 1;
         // Find the second WAL batch, which follows one of 148 blocks.
-        let rotten = (1..).map(|block| 4096 * block).find(|at| {
+        let batch_position = (1..).map(|block| 4096 * block).find(|at| {
             let bytes = sim.read_file(&wal(1, 1)).unwrap();
             *at > 600_000 && bytes[*at..].starts_with(b"MCWT")
         });
-        let place = rotten.unwrap() as u64 + 96 + 96 + 80;
-        sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
+        let position = batch_position.unwrap() as u64 + 96 + 96 + 80;
+        sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
         solo(&mut sim, &large_wal(), move |started| async move {
             let is_named = started.report.offline_partitions == [tp(1)];
             // The record may already be in its segment.
@@ -312,8 +312,8 @@ fn next_file_reveals_corruption_of_single_batch_file() {
             fill(&started, &started.log(2), 1, 900_000).await;
         });
         sim.power_cut();
-        let place = 4096 + byte;
-        sim.faults().corrupt(&wal(1, 2), place, 0b111).unwrap();
+        let position = 4096 + byte;
+        sim.faults().corrupt(&wal(1, 2), position, 0b111).unwrap();
         solo(&mut sim, &large_wal(), move |started| async move {
             let report = &started.report;
             assert!(!report.corruption.is_empty(), "byte {byte}: {report:?}");
@@ -359,8 +359,8 @@ pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
         fill(&started, &log, 2, 100).await;
     });
     sim.run_until_idle();
-    let place = 4096 * 3 + 96 + 96 + 80;
-    sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
+    let position = 4096 * 3 + 96 + 96 + 80;
+    sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
     let second = solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
         assert_eq!(log.durable_offset().0, 2);
@@ -370,7 +370,7 @@ pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
     sim.power_cut();
     // Undo the injected corruption. The old WAL batch is valid again, but it lies beyond the WAL's recorded end (its
     // seal) and must not be replayed.
-    sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
+    sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
     let third = solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
         read_all(&log).await
@@ -422,7 +422,7 @@ pub fn groups(sim: &mut Simulation, path: &Path) -> Vec<u64> {
         .collect()
 }
 
-async fn segments_are_there(log: &tailwater_storage::Log) -> bool {
+async fn segments_exist(log: &tailwater_storage::Log) -> bool {
     let tp = log.topic_partition();
     let path = format!(
         "{DATA}/{}/{}/00000000000000000000.log",
@@ -442,24 +442,24 @@ fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
                 let log = started.log(0);
                 fill(&started, &log, 300, 8_000).await;
                 sleep(Duration::from_secs(10)).await;
-                assert!(segments_are_there(&log).await);
+                assert!(segments_exist(&log).await);
             });
             sim.run_until_idle();
         }
         let path = checkpoint(generation);
         let first = groups(&mut sim, &path)[0];
         assert_eq!(first, 4096);
-        for place in [20, first + 20, first + 60] {
-            sim.faults().corrupt(&path, place, 1).unwrap();
+        for position in [20, first + 20, first + 60] {
+            sim.faults().corrupt(&path, position, 1).unwrap();
             let before = sim.read_file(Path::new("/data/root")).unwrap();
             let error = rejected(&mut sim, &small(), 1);
             let StorageError::Corrupt(corruption) = error else {
                 panic!("{error}");
             };
             assert_eq!(corruption.file, path, "{corruption}");
-            assert_eq!(corruption.position, if place < 4096 { 0 } else { 4096 });
+            assert_eq!(corruption.position, if position < 4096 { 0 } else { 4096 });
             assert_eq!(before, sim.read_file(Path::new("/data/root")).unwrap());
-            sim.faults().corrupt(&path, place, 1).unwrap();
+            sim.faults().corrupt(&path, position, 1).unwrap();
         }
         solo(&mut sim, &small(), move |started| async move {
             let records = 300 * generation as usize;
@@ -491,11 +491,11 @@ fn reports_corrupt_checkpoint_instead_of_the_one_it_retired() {
         .iter()
         .filter(|(path, _)| path.starts_with("/data/wal"))
     {
-        let (there, len) = (path.clone(), bytes.len() as u64);
+        let (target, len) = (path.clone(), bytes.len() as u64);
         sim.run(async move {
-            let create_new = !dir::exists(&there).await.unwrap();
+            let create_new = !dir::exists(&target).await.unwrap();
             let write = true;
-            let file = File::open(&there, OpenOptions { create_new, write }).await;
+            let file = File::open(&target, OpenOptions { create_new, write }).await;
             file.unwrap().truncate(len).await.unwrap();
         });
         restore(&mut sim, path, bytes);

@@ -19,7 +19,7 @@ fn vary(world: &mut World, seed: u64) -> bool {
         }
         _ => {
             world.load.log.retention_ms = HOUR_MS as i64;
-            world.load.rests = 10;
+            world.load.idle_per_mille = 10;
         }
     }
     seed / 4 % 3 == 2
@@ -56,16 +56,16 @@ fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
         }
         let shards = u16::try_from(next(3) + 1).unwrap();
         let process = world.boot(shards);
-        let ending = world.ended(process);
+        let exit = world.ended(process);
         assert!(
-            matches!(ending, ProcessExit::Killed | ProcessExit::PowerCut),
-            "{ending:?}"
+            matches!(exit, ProcessExit::Killed | ProcessExit::PowerCut),
+            "{exit:?}"
         );
         if next(2) == 0 {
             world.sim.run_for(Duration::from_millis(next(3000)));
         }
         if next(3) == 0 {
-            world.verify_if_begun();
+            world.verify_if_initialized();
         }
     }
     world.check(1);
@@ -78,8 +78,8 @@ fn clean_shutdown_loses_no_data() {
         for shards in [2, 3, 1] {
             world.load.steps = Some(300);
             let process = world.boot(shards);
-            let ending = world.ended(process);
-            assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
+            let exit = world.ended(process);
+            assert!(matches!(exit, ProcessExit::Returned), "{exit:?}");
         }
         world.check(2);
     }

@@ -127,9 +127,9 @@ fn repairs_single_bit_error_in_entry_header() {
     for bit in (0..96 * 8).step_by(5) {
         let mut sim = Simulation::new(5);
         write_three(&mut sim);
-        let place = 4096 * 9 + 96 + bit / 8;
+        let position = 4096 * 9 + 96 + bit / 8;
         sim.faults()
-            .corrupt(&wal(1, 1), place, 1 << (bit % 8))
+            .corrupt(&wal(1, 1), position, 1 << (bit % 8))
             .unwrap();
         solo(&mut sim, &large_wal(), move |started| async move {
             let report = &started.report;
@@ -249,7 +249,7 @@ fn lost_first_batch_of_file_is_detected_by_later_batches() {
         end_marker_interval_ms: 60_000,
         ..large_wal()
     };
-    for harm in 0..3 {
+    for fault in 0..3 {
         let mut sim = Simulation::new(12);
         solo(&mut sim, &config, |started| async move {
             // Seventeen batches fill the first file.
@@ -262,7 +262,7 @@ fn lost_first_batch_of_file_is_detected_by_later_batches() {
         });
         sim.power_cut();
         let file = wal(1, 2);
-        match harm {
+        match fault {
             0 => {
                 sim.faults().corrupt(&file, 4096 + 20, 3).unwrap();
                 sim.faults().corrupt(&file, 4096 + 100, 3).unwrap();
@@ -298,11 +298,11 @@ fn with_relocations(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>)
         }
     });
     sim.power_cut();
-    let folder = Path::new(DATA).join("wal");
+    let wal_dir = Path::new(DATA).join("wal");
     let listed = sim.run(async { dir::list(&Path::new(DATA).join("wal")).await.unwrap() });
     let mut found = Vec::new();
     for entry in listed.iter().filter(|entry| entry.name.ends_with(".wal")) {
-        let path = folder.join(&entry.name);
+        let path = wal_dir.join(&entry.name);
         let bytes = sim.read_file(&path).unwrap();
         for (at, block) in (0..).step_by(4096).zip(bytes.chunks(4096)) {
             if block.starts_with(b"MCWT") && block[ENTRY] == RELOCATED {
@@ -319,9 +319,9 @@ fn missing_relocated_records_are_attributed_to_lost_batch() {
         end_marker_interval_ms: 60_000,
         ..crate::harness::small()
     };
-    let (_, places) = with_relocations(&config);
+    let (_, locations) = with_relocations(&config);
     let mut missed = 0;
-    for (path, at) in places {
+    for (path, at) in locations {
         let (mut sim, _) = with_relocations(&config);
         sim.faults().unreadable(&path, at).unwrap();
         missed += solo(&mut sim, &config, move |started| async move {

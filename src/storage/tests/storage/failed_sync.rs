@@ -34,8 +34,8 @@ fn data_served_after_failed_fsync_is_durable() {
             let last = append(&log, one(100, 0), Durability::Durable).unwrap();
             drop(log.wait_durable(last.end_offset()).await);
         });
-        let ending = sim.run_until_ended(process);
-        assert!(matches!(ending, ProcessExit::Fatal(_)), "{ending:?}");
+        let exit = sim.run_until_ended(process);
+        assert!(matches!(exit, ProcessExit::Fatal(_)), "{exit:?}");
         // Read the records after each of two restarts, as a consumer would.
         let mut seen = Vec::new();
         for start in 0..2 {
@@ -78,8 +78,8 @@ fn segment_rewritten_after_failed_fsync_is_durable() {
             fill(&started, &started.log(0), batches, 900).await;
             sleep(Duration::from_secs(10)).await;
         });
-        let ending = sim.run_until_ended(process);
-        assert!(matches!(ending, ProcessExit::Fatal(_)), "{ending:?}");
+        let exit = sim.run_until_ended(process);
+        assert!(matches!(exit, ProcessExit::Fatal(_)), "{exit:?}");
         let mut before = None;
         for start in 0..4 {
             let read = solo(&mut sim, &small(), move |started| async move {
@@ -127,10 +127,10 @@ fn fail_fsyncs_repeatedly(seed: u64) {
         if world.sim.is_running(process) {
             world.sim.kill(process);
         }
-        let ending = world.sim.run_until_ended(process);
+        let exit = world.sim.run_until_ended(process);
         assert!(
-            matches!(ending, ProcessExit::Fatal(_) | ProcessExit::Killed),
-            "{ending:?}"
+            matches!(exit, ProcessExit::Fatal(_) | ProcessExit::Killed),
+            "{exit:?}"
         );
         world.storages.borrow_mut().clear();
         world.sim.faults().clear();

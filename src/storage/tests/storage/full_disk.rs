@@ -212,9 +212,14 @@ fn fill_disk_externally(seed: u64, before: usize) {
     solo(&mut sim, &config, move |started| async move {
         for partition in 0..10 {
             let log = started.log(partition);
-            let had = i64::try_from(acknowledged[usize::try_from(partition).unwrap()]).unwrap();
-            assert_eq!(log.log_end_offset().0, had + 40, "partition {partition}");
-            let kept = usize::try_from(had + 40 - log.log_start()).unwrap();
+            let expected =
+                i64::try_from(acknowledged[usize::try_from(partition).unwrap()]).unwrap();
+            assert_eq!(
+                log.log_end_offset().0,
+                expected + 40,
+                "partition {partition}"
+            );
+            let kept = usize::try_from(expected + 40 - log.log_start()).unwrap();
             assert_eq!(read_all(&log).await.len(), kept);
         }
     });
@@ -380,10 +385,10 @@ fn fail_nth_write_with_enospc(nth: u64, seed: u64) {
             }
         }
     });
-    let ending = sim.run_until_ended(process);
+    let exit = sim.run_until_ended(process);
     assert!(
-        matches!(ending, ProcessExit::Returned | ProcessExit::Fatal(_)),
-        "{ending:?}"
+        matches!(exit, ProcessExit::Returned | ProcessExit::Fatal(_)),
+        "{exit:?}"
     );
     if seed == 0 {
         sim.power_cut();
@@ -394,11 +399,11 @@ fn fail_nth_write_with_enospc(nth: u64, seed: u64) {
             corruption.is_empty(),
             "write {nth}, seed {seed}: {corruption:?}"
         );
-        let there = read_all(&started.log(0)).await.len();
-        let had = acknowledged.get();
+        let recovered = read_all(&started.log(0)).await.len();
+        let expected = acknowledged.get();
         assert!(
-            there >= had,
-            "write {nth}, seed {seed}: recovered only {there} of {had} acknowledged batches"
+            recovered >= expected,
+            "write {nth}, seed {seed}: recovered only {recovered} of {expected} acknowledged batches"
         );
     });
 }

@@ -81,7 +81,7 @@ pub struct Model {
     /// Whether the corruption only affects files that can be rebuilt, so that no log may lose data.
     pub corruption_is_recoverable: bool,
     /// Whether startup failed because of corrupt metadata.
-    pub refused: bool,
+    pub startup_failed: bool,
     pub starts: u32,
 }
 
@@ -98,7 +98,7 @@ pub struct Load {
     /// Number of steps per shard after which the process shuts down.
     pub steps: Option<u64>,
     /// Idle periods per thousand steps.
-    pub rests: u64,
+    pub idle_per_mille: u64,
     /// Idle time before shutdown.
     pub stays: Duration,
 }
@@ -118,7 +118,7 @@ impl Default for Load {
             metadata: 10,
             pause_us_max: 300,
             steps: None,
-            rests: 0,
+            idle_per_mille: 0,
             stays: Duration::ZERO,
         }
     }
@@ -169,9 +169,10 @@ impl World {
         self.storages.borrow_mut().clear();
         let starts = self.model.borrow().starts;
         // Vary the staging buffer location between startups. Each must find the previous one's rings.
-        let places = [None, Some("/memory"), Some(STAGING_DIR_NAME)];
-        let place = places[(self.sim.seed() / 4 + u64::from(starts)) as usize % places.len()];
-        self.config.staging_dir = place.map(PathBuf::from);
+        let staging_dirs = [None, Some("/memory"), Some(STAGING_DIR_NAME)];
+        let staging_dir =
+            staging_dirs[(self.sim.seed() / 4 + u64::from(starts)) as usize % staging_dirs.len()];
+        self.config.staging_dir = staging_dir.map(PathBuf::from);
         self.model.borrow_mut().starts = starts + 1;
         let boot = Rc::new(Boot {
             shards,
@@ -189,15 +190,15 @@ impl World {
 
     /// Runs until the process exits, and records how it ended.
     pub fn ended(&mut self, process: Process) -> ProcessExit {
-        let ending = self.sim.run_until_ended(process);
-        self.note(&ending);
-        ending
+        let exit = self.sim.run_until_ended(process);
+        self.note(&exit);
+        exit
     }
 
-    pub fn note(&mut self, ending: &ProcessExit) {
+    pub fn note(&mut self, exit: &ProcessExit) {
         self.storages.borrow_mut().clear();
-        self.model.borrow_mut().power_was_cut |= matches!(ending, ProcessExit::PowerCut);
-        if let ProcessExit::Fatal(reason) = ending {
+        self.model.borrow_mut().power_was_cut |= matches!(exit, ProcessExit::PowerCut);
+        if let ProcessExit::Fatal(reason) = exit {
             panic!("the process hit a fatal error: {reason}");
         }
     }
@@ -217,7 +218,7 @@ impl World {
     }
 
     /// Runs [`Self::verify`], unless the crash happened before the `root` file was created.
-    pub fn verify_if_begun(&mut self) {
+    pub fn verify_if_initialized(&mut self) {
         if self.model.borrow().generation > 0 {
             self.verify();
         }
@@ -233,8 +234,8 @@ impl World {
             },
         );
         let process = self.boot(shards);
-        let ending = self.ended(process);
-        assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
+        let exit = self.ended(process);
+        assert!(matches!(exit, ProcessExit::Returned), "{exit:?}");
         self.load = load;
         self.verify();
     }
@@ -260,7 +261,7 @@ impl Boot {
             let seed = self.seeds.borrow_mut().remove(&shard.0);
             match seed {
                 Some(seed) => break seed,
-                None if self.model.borrow().refused => return,
+                None if self.model.borrow().startup_failed => return,
                 None => sleep(Duration::from_micros(200)).await,
             }
         };
@@ -297,16 +298,16 @@ impl Boot {
 
     async fn recover(&self) {
         let model = Rc::clone(&self.model);
-        let settled = Cell::new(0);
+        let recovered_entries = Cell::new(0);
         let recovered = recover(&self.config, 7, self.shards, |metadata| {
             let model = model.borrow();
-            settled.set(check_metadata(metadata, &model));
-            let era = |partitions: &i32| RecoveryTopicInfo {
+            recovered_entries.set(check_metadata(metadata, &model));
+            let topic_info = |partitions: &i32| RecoveryTopicInfo {
                 partitions: *partitions,
             };
             let topics = model.topics.iter();
             Ok(topics
-                .map(|(id, (partitions, _))| (*id, era(partitions)))
+                .map(|(id, (partitions, _))| (*id, topic_info(partitions)))
                 .collect())
         })
         .await;
@@ -317,7 +318,7 @@ impl Boot {
                     corruption.what.contains("metadata"),
                     "unexpected startup failure: {corruption}"
                 );
-                self.model.borrow_mut().refused = true;
+                self.model.borrow_mut().startup_failed = true;
                 return;
             }
             recovered => recovered.unwrap(),
@@ -328,8 +329,8 @@ impl Boot {
             "a generation must not be reused"
         );
         model.generation = recovered.generation.0;
-        model.metadata.truncate(settled.get());
-        model.metadata_durable = settled.get();
+        model.metadata.truncate(recovered_entries.get());
+        model.metadata_durable = recovered_entries.get();
         if !model.corruption_expected {
             let report = &recovered.report;
             assert!(
@@ -384,7 +385,7 @@ impl Boot {
             if below(3) > 0 {
                 sleep(Duration::from_micros(below(self.load.pause_us_max) + 1)).await;
             }
-            if below(1000) < self.load.rests {
+            if below(1000) < self.load.idle_per_mille {
                 sleep(2 * CACHED_MAX).await;
             }
             if step % 64 == 0 {

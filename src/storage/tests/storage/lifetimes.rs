@@ -207,9 +207,9 @@ fn retries_directory_creation_on_enoent() {
         fill(&started, &log, 1, 100).await;
         append(&log, one(9000, 0), Durability::Durable).unwrap();
     });
-    let makings = Matching::kind(IoKind::CreateDirs).on(&TOPIC.as_hyphenated().to_string());
+    let creations = Matching::kind(IoKind::CreateDirs).on(&TOPIC.as_hyphenated().to_string());
     for skip in 0..3 {
-        sim.faults().fail(makings.clone(), skip, ENOENT);
+        sim.faults().fail(creations.clone(), skip, ENOENT);
     }
     solo(&mut sim, &small(), |started| async move {
         fill(&started, &started.log(0), 60, 1000).await;
@@ -257,8 +257,8 @@ fn verify_ignores_missing_files_of_deleted_topic() {
     });
     let mut problems = |topics: Option<i32>| {
         let known = move |_: &MetadataReplay| {
-            let era = |partitions| (TOPIC, RecoveryTopicInfo { partitions });
-            Ok(topics.map(era).into_iter().collect())
+            let topic_info = |partitions| (TOPIC, RecoveryTopicInfo { partitions });
+            Ok(topics.map(topic_info).into_iter().collect())
         };
         let report = sim.run(verify_known(Path::new(DATA), None, known));
         (report.partitions, report.problems.len())

@@ -57,8 +57,8 @@ fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
             sleep(Duration::from_millis(100)).await;
         }
     });
-    let ending = sim.run_until_ended(process);
-    assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
+    let exit = sim.run_until_ended(process);
+    assert!(matches!(exit, ProcessExit::Returned), "{exit:?}");
     sim.run_until_idle();
 }
 
@@ -71,25 +71,25 @@ fn two_generations(seed: u64) -> Simulation {
 }
 
 /// Returns the number, file and WAL batch position of each metadata entry.
-fn places(sim: &mut Simulation) -> Vec<(u64, PathBuf, u64)> {
-    let folder = Path::new(DATA).join("wal");
+fn entry_locations(sim: &mut Simulation) -> Vec<(u64, PathBuf, u64)> {
+    let wal_dir = Path::new(DATA).join("wal");
     let listed = sim.run({
-        let folder = folder.clone();
-        async move { dir::list(&folder).await.unwrap() }
+        let wal_dir = wal_dir.clone();
+        async move { dir::list(&wal_dir).await.unwrap() }
     });
-    let mut places = Vec::new();
+    let mut entry_locations = Vec::new();
     for entry in listed.iter().filter(|entry| entry.name.ends_with(".wal")) {
-        let path = folder.join(&entry.name);
+        let path = wal_dir.join(&entry.name);
         let bytes = sim.read_file(&path).unwrap();
         for (at, block) in (0..).step_by(4096).zip(bytes.chunks(4096)) {
             if block.starts_with(b"MCWT") && block[ENTRY] == METADATA {
                 let number = block[NUMBER..NUMBER + 8].try_into().unwrap();
-                places.push((u64::from_le_bytes(number), path.clone(), at));
+                entry_locations.push((u64::from_le_bytes(number), path.clone(), at));
             }
         }
     }
-    places.sort();
-    places
+    entry_locations.sort();
+    entry_locations
 }
 
 /// Runs recovery and returns the recovered metadata entries.
@@ -114,9 +114,9 @@ fn start(
 
 fn startup_error(sim: &mut Simulation, config: &StorageConfig) -> Corrupt {
     let root = sim.read_file(Path::new("/data/root")).unwrap();
-    let refused = start(sim, config).map(drop).unwrap_err();
-    let StorageError::Corrupt(corruption) = refused else {
-        panic!("{refused}");
+    let error = start(sim, config).map(drop).unwrap_err();
+    let StorageError::Corrupt(corruption) = error else {
+        panic!("{error}");
     };
     assert_eq!(root, sim.read_file(Path::new("/data/root")).unwrap());
     assert!(
@@ -133,10 +133,10 @@ fn startup_error(sim: &mut Simulation, config: &StorageConfig) -> Corrupt {
 fn lost_metadata_fails_startup_with_file_and_position() {
     for index in 0..6 {
         let mut sim = two_generations(index);
-        let places = places(&mut sim);
-        let numbers: Vec<u64> = places.iter().map(|(number, ..)| *number).collect();
+        let entry_locations = entry_locations(&mut sim);
+        let numbers: Vec<u64> = entry_locations.iter().map(|(number, ..)| *number).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 4, 5]);
-        let (number, path, at) = places[usize::try_from(index).unwrap()].clone();
+        let (number, path, at) = entry_locations[usize::try_from(index).unwrap()].clone();
         sim.faults().unreadable(&path, at).unwrap();
         let corruption = startup_error(&mut sim, &large_wal());
         assert_eq!(
@@ -152,7 +152,7 @@ fn lost_metadata_fails_startup_with_file_and_position() {
 #[test]
 fn multi_bit_metadata_corruption_is_reported_at_entry_position() {
     let mut sim = two_generations(7);
-    let (_, path, at) = places(&mut sim)[4].clone();
+    let (_, path, at) = entry_locations(&mut sim)[4].clone();
     sim.faults().corrupt(&path, at + BODY + 3, 0x11).unwrap();
     let corruption = startup_error(&mut sim, &large_wal());
     assert_eq!((corruption.file, corruption.position), (path, at + BODY));
@@ -163,9 +163,9 @@ fn multi_bit_metadata_corruption_is_reported_at_entry_position() {
 fn repairs_single_bit_error_in_metadata() {
     for index in 0..6 {
         let mut sim = two_generations(20 + index);
-        let (_, path, at) = places(&mut sim)[usize::try_from(index).unwrap()].clone();
-        let place = at + BODY + 5 * index;
-        sim.faults().corrupt(&path, place, 1 << index).unwrap();
+        let (_, path, at) = entry_locations(&mut sim)[usize::try_from(index).unwrap()].clone();
+        let position = at + BODY + 5 * index;
+        sim.faults().corrupt(&path, position, 1 << index).unwrap();
         let (entries, report) = start(&mut sim, &large_wal()).unwrap();
         let expected: Vec<Bytes> = (0..6).map(|entry| Bytes::from(vec![entry; 40])).collect();
         assert_eq!(entries, expected);

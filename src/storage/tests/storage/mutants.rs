@@ -109,9 +109,11 @@ fn capture_panic_messages() {
         if !SEARCHING.get() {
             return before(info);
         }
-        let said = info.payload_as_str().unwrap_or("panic without a message");
-        PANIC_MESSAGE
-            .with_borrow_mut(|kept| kept.get_or_insert_with(|| said.to_owned()).truncate(4000));
+        let message = info.payload_as_str().unwrap_or("panic without a message");
+        PANIC_MESSAGE.with_borrow_mut(|kept| {
+            kept.get_or_insert_with(|| message.to_owned())
+                .truncate(4000)
+        });
     }));
 }
 
@@ -126,8 +128,10 @@ fn caught(bug: Mutant, first: u64) -> Option<(u64, String)> {
 
 fn first_line(text: &str) -> String {
     let line = text.lines().next().unwrap_or_default();
-    let said = line.split_once(" ns: ").map_or(line, |(_, said)| said);
-    said.chars().take(110).collect()
+    let message = line
+        .split_once(" ns: ")
+        .map_or(line, |(_, message)| message);
+    message.chars().take(110).collect()
 }
 
 /// `MUTANT_FROM=SEED` sets the first seed, and `MUTANT=NAME` selects a single mutant.
@@ -158,7 +162,9 @@ fn every_mutant_is_caught() {
     let mut missed = Vec::new();
     for (bug, found) in rows {
         match found {
-            Some((seeds, said)) => println!("{:<30} {seeds:>5} {}", bug.name(), first_line(&said)),
+            Some((seeds, message)) => {
+                println!("{:<30} {seeds:>5} {}", bug.name(), first_line(&message))
+            }
             None => missed.push(bug),
         }
     }

@@ -51,8 +51,8 @@ async fn start(shard: ShardId, config: StorageConfig, seeds: Seeds, before: i64,
     };
     let storage = Storage::start(seed, &config).await.unwrap();
     storage.set_metadata_snapshot(std::rc::Rc::new(Bytes::new));
-    let mine = (0..PARTITIONS).filter(|partition| owner(tp(*partition), 2) == shard);
-    let logs: Vec<_> = mine
+    let local = (0..PARTITIONS).filter(|partition| owner(tp(*partition), 2) == shard);
+    let logs: Vec<_> = local
         .map(|partition| {
             storage
                 .open_log(tp(partition), LogConfig::default(), 1)

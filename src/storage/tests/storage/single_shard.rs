@@ -26,10 +26,10 @@ pub fn tp(partition: i32) -> TopicPartition {
 }
 
 pub fn both() -> BTreeMap<Uuid, RecoveryTopicInfo> {
-    let era = RecoveryTopicInfo {
+    let topic_info = RecoveryTopicInfo {
         partitions: i32::MAX,
     };
-    BTreeMap::from([(TOPIC, era), (OTHER, era)])
+    BTreeMap::from([(TOPIC, topic_info), (OTHER, topic_info)])
 }
 
 /// The started storage that a test body receives.
@@ -131,8 +131,8 @@ where
     Fut: Future<Output = T> + 'static,
 {
     let (process, output) = boot(sim, config, both(), body);
-    let ending = sim.run_until_ended(process);
-    assert!(matches!(ending, ProcessExit::Returned), "{ending:?}");
+    let exit = sim.run_until_ended(process);
+    assert!(matches!(exit, ProcessExit::Returned), "{exit:?}");
     let value = output.borrow_mut().take();
     value.unwrap()
 }

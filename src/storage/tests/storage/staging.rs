@@ -41,7 +41,7 @@ fn acknowledge_and_exit(seed: u64, config: &StorageConfig) -> Simulation {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, config, |started| async move {
         let log = started.log(0);
-        let begun = now();
+        let start = now();
         for at in 0..RECORDS {
             let sync = match at % 2 {
                 0 => Durability::Durable,
@@ -50,7 +50,7 @@ fn acknowledge_and_exit(seed: u64, config: &StorageConfig) -> Simulation {
             let appended = append(&log, one(700, 0), sync).unwrap();
             log.wait_written(appended.end_offset()).await.unwrap();
         }
-        assert_eq!(begun, now(), "acknowledgement must not wait for the disk");
+        assert_eq!(start, now(), "acknowledgement must not wait for the disk");
         assert_eq!(log.written_offset().0, RECORDS);
         assert_eq!(log.durable_offset().0, 0);
         assert_eq!(read_all(&log).await.len() as i64, RECORDS);
@@ -130,15 +130,18 @@ fn lingering_batches_are_coalesced_into_one_write() {
         let log = started.log(0);
         sleep(Duration::from_millis(100)).await;
         let before = io_stats().class(IoClass::Wal).writes;
-        let begun = now();
+        let start = now();
         for _ in 0..200 {
             let appended = append(&log, one(700, 0), Durability::Cached).unwrap();
             log.wait_written(appended.end_offset()).await.unwrap();
             sleep(Duration::from_micros(50)).await;
         }
-        let lasted = (now() - begun).as_millis() as u64;
+        let elapsed_ms = (now() - start).as_millis() as u64;
         let writes = io_stats().class(IoClass::Wal).writes - before;
-        assert!(writes <= lasted + 2, "{writes} writes in {lasted} ms");
+        assert!(
+            writes <= elapsed_ms + 2,
+            "{writes} writes in {elapsed_ms} ms"
+        );
     });
 }
 
@@ -151,11 +154,11 @@ fn batch_that_does_not_fit_staging_ring_waits_for_write() {
     let mut sim = Simulation::new(2);
     let read = solo(&mut sim, &config, |started| async move {
         let log = started.log(0);
-        let begun = now();
+        let start = now();
         let large = append(&log, one(20_000, 0), Durability::Cached).unwrap();
         log.wait_written(large.end_offset()).await.unwrap();
         assert!(
-            now() > begun,
+            now() > start,
             "a batch larger than the ring must wait for its write"
         );
         for _ in 0..100 {
@@ -175,14 +178,14 @@ fn batch_that_does_not_fit_staging_ring_waits_for_write() {
 #[test]
 fn restored_older_wal_ignores_staging_ring() {
     let mut sim = Simulation::new(3);
-    let (is_saved, goes_on) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(false)));
-    let (saved, go_on) = (Rc::clone(&is_saved), Rc::clone(&goes_on));
+    let (is_saved, may_resume) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(false)));
+    let (saved, resume) = (Rc::clone(&is_saved), Rc::clone(&may_resume));
     let (process, _) = boot(&mut sim, &staged(), both(), move |started| async move {
         let log = started.log(0);
         fill(&started, &log, 20, 900).await;
         sleep(Duration::from_millis(100)).await;
         saved.set(true);
-        while !go_on.get() {
+        while !resume.get() {
             sleep(Duration::from_millis(1)).await;
         }
         fill(&started, &log, 10, 900).await;
@@ -191,7 +194,7 @@ fn restored_older_wal_ignores_staging_ring() {
     });
     sim.run_until(|| is_saved.get());
     let before = logged(&mut sim);
-    goes_on.set(true);
+    may_resume.set(true);
     sim.run_until_ended(process);
     sim.run_until_idle();
     assert_ne!(logged(&mut sim), before);

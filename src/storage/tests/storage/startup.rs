@@ -139,10 +139,10 @@ fn second_process_times_out_on_directory_lock() {
         }
     });
     sim.run_for(Duration::from_secs(1));
-    let began = sim.now();
+    let start = sim.now();
     let error = rejected(&mut sim, &small(), 1);
     assert!(matches!(error, StorageError::Locked { .. }), "{error}");
-    let waited = sim.now() - began;
+    let waited = sim.now() - start;
     assert!(
         (Duration::from_secs(5)..Duration::from_secs(6)).contains(&waited),
         "{waited:?}"
@@ -158,23 +158,23 @@ fn second_process_times_out_on_directory_lock() {
 
 #[test]
 fn rejects_mismatched_wal_directory() {
-    let own = |path: &str| StorageConfig {
+    let with_wal_dir = |path: &str| StorageConfig {
         wal_dir: Some(path.into()),
         ..small()
     };
-    let mut sim = prepared(6, &own("/fast"));
+    let mut sim = prepared(6, &with_wal_dir("/fast"));
     let message = startup_error_without_changes(&mut sim, &small(), 1);
     assert!(
         message.contains("uses a separate WAL directory"),
         "{message}"
     );
-    let message = startup_error_without_changes(&mut sim, &own("/slow"), 1);
+    let message = startup_error_without_changes(&mut sim, &with_wal_dir("/slow"), 1);
     assert!(
         message.contains("the WAL directory is missing"),
         "{message}"
     );
     sim.run(async { dir::create_all(Path::new("/slow")).await.unwrap() });
-    let message = startup_error_without_changes(&mut sim, &own("/slow"), 1);
+    let message = startup_error_without_changes(&mut sim, &with_wal_dir("/slow"), 1);
     assert!(
         message.contains("not the WAL directory of this data directory"),
         "{message}"
@@ -182,7 +182,7 @@ fn rejects_mismatched_wal_directory() {
     // Another data directory must not use this WAL directory either.
     let other = StorageConfig {
         data_dir: "/other".into(),
-        ..own("/fast")
+        ..with_wal_dir("/fast")
     };
     let error = rejected(&mut sim, &other, 1);
     assert!(
@@ -191,7 +191,7 @@ fn rejects_mismatched_wal_directory() {
             .contains("belongs to another data directory"),
         "{error}"
     );
-    solo(&mut sim, &own("/fast"), |started| async move {
+    solo(&mut sim, &with_wal_dir("/fast"), |started| async move {
         assert_eq!(read_all(&started.log(0)).await.len(), 5);
     });
 }
@@ -199,11 +199,11 @@ fn rejects_mismatched_wal_directory() {
 #[test]
 fn rejects_wal_directory_when_wal_is_internal() {
     let mut sim = prepared(7, &small());
-    let own = StorageConfig {
+    let external = StorageConfig {
         wal_dir: Some("/fast".into()),
         ..small()
     };
-    let message = startup_error_without_changes(&mut sim, &own, 1);
+    let message = startup_error_without_changes(&mut sim, &external, 1);
     assert!(
         message.contains("is stored inside the data directory"),
         "{message}"
@@ -213,15 +213,15 @@ fn rejects_wal_directory_when_wal_is_internal() {
 #[test]
 fn clean_shutdown_is_fast_and_completes_segments() {
     let mut sim = Simulation::new(8);
-    let took = solo(&mut sim, &small(), |started| async move {
+    let elapsed = solo(&mut sim, &small(), |started| async move {
         for partition in 0..200 {
             fill(&started, &started.log(partition), 3, 500).await;
         }
-        let began = now();
+        let start = now();
         started.storage.shutdown().await;
-        now() - began
+        now() - start
     });
-    assert!(took < Duration::from_secs(1), "{took:?}");
+    assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
     sim.run_until_idle();
     let report = sim.run(async { verify(Path::new(DATA), None).await });
     assert!(report.problems.is_empty(), "{report:?}");

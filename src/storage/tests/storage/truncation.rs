@@ -234,16 +234,16 @@ fn run(sim: &mut Simulation, models: &Models, steps: u32) -> ProcessExit {
         assert_eq!(started.report.corruption, []);
         join_all((0..LOGS).map(|partition| work(&started, &models, partition, steps))).await;
     });
-    let ending = sim.run_until_ended(process);
+    let exit = sim.run_until_ended(process);
     assert!(
         matches!(
-            ending,
+            exit,
             ProcessExit::Returned | ProcessExit::Killed | ProcessExit::PowerCut
         ),
-        "{ending:?}"
+        "{exit:?}"
     );
     sim.cancel_cut();
-    ending
+    exit
 }
 
 fn check_at_last(sim: &mut Simulation, models: &Models) {
@@ -292,9 +292,9 @@ fn truncation_survives_crash_at_every_io() {
             let (mut sim, models) = (Simulation::new(7), Models::default());
             run(&mut sim, &models, 15);
             sim.cut_at_io(*nth, moment, kind);
-            let ending = run(&mut sim, &models, 20);
+            let exit = run(&mut sim, &models, 20);
             check_at_last(&mut sim, &models);
-            !matches!(ending, ProcessExit::Returned)
+            !matches!(exit, ProcessExit::Returned)
         };
         let operations = (1..).take_while(is_cut).count();
         assert!(

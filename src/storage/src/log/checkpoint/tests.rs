@@ -53,10 +53,10 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
     cleaned.segments[0].version = 2;
     let mut whole = record.clone();
     (whole.cleaned_upto, whole.has_gaps) = (0, false);
-    let mut timeless = cleaned.clone();
-    timeless.segments[0].max_timestamp = -1;
-    timeless.segments[0].modified_ms = Some(7);
-    let mut transactions = timeless.clone();
+    let mut no_timestamps = cleaned.clone();
+    no_timestamps.segments[0].max_timestamp = -1;
+    no_timestamps.segments[0].modified_ms = Some(7);
+    let mut transactions = no_timestamps.clone();
     transactions.producers.batches = [None, Some(true), Some(false)]
         .map(|commits| BatchSummary {
             is_transactional: true,
@@ -73,7 +73,7 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
         first_offset: 5,
         last_offset: 8,
     });
-    for record in [record, cleaned, whole, timeless, transactions] {
+    for record in [record, cleaned, whole, no_timestamps, transactions] {
         assert_round_trips(&record);
     }
 }
@@ -106,7 +106,7 @@ fn rejects_inconsistent_log_checkpoint() {
         timeline: Timeline::FIRST,
         stable_end: 0,
     };
-    let sound = LogCheckpoint {
+    let valid = LogCheckpoint {
         dropped: false,
         log_start: 2,
         tail_offset: 11,
@@ -131,7 +131,7 @@ fn rejects_inconsistent_log_checkpoint() {
         |record| (record.segments[1].version, record.segments[1].closed) = (1, false),
     ];
     for (number, change) in changes.into_iter().enumerate() {
-        let mut record = sound.clone();
+        let mut record = valid.clone();
         change(&mut record);
         let mut w = Writer::default();
         record.encode(&mut w);
