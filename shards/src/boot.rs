@@ -312,8 +312,8 @@ where
     for &engine in candidates {
         // Falling back to glommio helps only if the kernel lacks a feature that `uring` needs. Any other io_uring
         // failure affects both engines.
-        let is_kept_too = |why: &BootError| !matches!(why, BootError::UringLacks { .. });
-        if engine == Engine::Glommio && fallback_reason.as_ref().is_some_and(is_kept_too) {
+        let affects_glommio = |error: &BootError| !matches!(error, BootError::UringLacks { .. });
+        if engine == Engine::Glommio && fallback_reason.as_ref().is_some_and(affects_glommio) {
             continue;
         }
         let is_last = Some(&engine) == candidates.last();

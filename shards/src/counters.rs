@@ -227,8 +227,8 @@ mod tests {
 
     #[test]
     fn counter_names_are_unique_and_indexed_in_order() {
-        for (place, counter) in Counter::ALL.iter().enumerate() {
-            assert_eq!(*counter as usize, place);
+        for (index, counter) in Counter::ALL.iter().enumerate() {
+            assert_eq!(*counter as usize, index);
             let same = |other: &&Counter| other.name() == counter.name();
             assert_eq!(Counter::ALL.iter().filter(same).count(), 1);
         }
@@ -237,14 +237,14 @@ mod tests {
     #[test]
     fn sums_per_shard_counters_and_omits_zeros() {
         let mut simulation = Simulation::new(1);
-        simulation.boot(3, |me| async move {
+        simulation.boot(3, |shard| async move {
             count(Counter::BackpressureWalSpace);
-            count_many(Counter::WalWrites, u64::from(me.0) * 10);
+            count_many(Counter::WalWrites, u64::from(shard.0) * 10);
             crate::sleep(std::time::Duration::from_secs(1)).await;
             let counters = counters();
             assert_eq!(
-                counters.of_shard(me, Counter::WalWrites),
-                u64::from(me.0) * 10
+                counters.of_shard(shard, Counter::WalWrites),
+                u64::from(shard.0) * 10
             );
             assert_eq!(counters.total(Counter::BackpressureWalSpace), 3);
             assert_eq!(

@@ -27,8 +27,8 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
 /// least one.
 pub fn default_shards() -> io::Result<u16> {
     let usable = usable_cpus()?.len();
-    let paid = quota_cpus(Path::new("/sys/fs/cgroup"), Path::new("/proc/self/cgroup"));
-    let shards = paid.unwrap_or(usable).min(usable).max(1);
+    let quota_limit = quota_cpus(Path::new("/sys/fs/cgroup"), Path::new("/proc/self/cgroup"));
+    let shards = quota_limit.unwrap_or(usable).min(usable).max(1);
     Ok(u16::try_from(shards).unwrap_or(u16::MAX))
 }
 

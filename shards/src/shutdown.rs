@@ -48,7 +48,7 @@ impl Shutdown {
 
     /// Waits until the signal is triggered. Returns immediately if it already is.
     pub async fn triggered(&self) {
-        let mut place = Registration {
+        let mut registration = Registration {
             inner: &self.inner,
             id: None,
         };
@@ -56,7 +56,7 @@ impl Shutdown {
             if self.is_triggered() {
                 return Poll::Ready(());
             }
-            place.register(cx.waker());
+            registration.register(cx.waker());
             // Check again, because the signal may have been triggered before the waker was registered.
             if self.is_triggered() {
                 return Poll::Ready(());

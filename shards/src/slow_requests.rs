@@ -107,12 +107,12 @@ impl Row {
             self.over_ns.store(over, Ordering::Relaxed);
         }
         let total = slow.times.total();
-        let place = kept
+        let index = kept
             .minute
             .partition_point(|other| other.times.total() >= total);
         kept.minute.truncate(KEPT_MAX - 1);
-        let place = place.min(kept.minute.len());
-        kept.minute.insert(place, slow);
+        let index = index.min(kept.minute.len());
+        kept.minute.insert(index, slow);
         let last = kept.minute.get(KEPT_MAX - 1);
         let least = last.map_or(0, |last| last.times.total());
         self.least_ns.store(least, Ordering::Relaxed);

@@ -19,7 +19,7 @@ const TOTAL: usize = 24 << 20;
 const NOISE: usize = 5 << 20;
 /// The size of a small, long-lived allocation made with each buffer, like the metadata that the broker keeps for cached
 /// WAL data.
-const BESIDE: usize = 100;
+const INTERLEAVED_BYTES: usize = 100;
 
 fn resident() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
@@ -37,10 +37,13 @@ fn kept(len: usize) -> (usize, usize) {
         if number >= count {
             let _oldest = buffers.pop_front();
         }
-        buffers.push_back((DmaBuf::zeroed(len).freeze(), vec![1; BESIDE]));
+        buffers.push_back((DmaBuf::zeroed(len).freeze(), vec![1; INTERLEAVED_BYTES]));
     }
-    let took = resident() - before;
-    (took, (footprint(len) + BESIDE + 16) * buffers.len())
+    let used = resident() - before;
+    (
+        used,
+        (footprint(len) + INTERLEAVED_BYTES + 16) * buffers.len(),
+    )
 }
 
 /// Like `kept`, for arena entries that are each copied from a block-aligned buffer.
@@ -59,13 +62,13 @@ fn packed(len: usize) -> (usize, usize) {
             }
         }
         let open = chunks.back_mut().unwrap();
-        open.push((part.bytes, vec![1; BESIDE]));
+        open.push((part.bytes, vec![1; INTERLEAVED_BYTES]));
         (parts, kept) = (parts + 1, kept + 1);
     }
-    let took = resident() - before;
+    let used = resident() - before;
     // Add each entry's `Bytes` owner and its slot in the vector, which may be half empty.
-    let beside = BESIDE + 16 + 96 + 2 * size_of::<(Bytes, Vec<u8>)>();
-    (took, chunks.len() * pack.chunk_bytes() + kept * beside)
+    let overhead = INTERLEAVED_BYTES + 16 + 96 + 2 * size_of::<(Bytes, Vec<u8>)>();
+    (used, chunks.len() * pack.chunk_bytes() + kept * overhead)
 }
 
 /// The environment variable that selects a child process's case.
@@ -93,16 +96,16 @@ fn one_case() {
     let running = run(RunConfig::new(cpus[..1].to_vec()), move |_| {
         let how = how.clone();
         async move {
-            let (took, counted) = match how.as_str() {
+            let (used, counted) = match how.as_str() {
                 "packed" => packed(len),
                 _ => kept(len),
             };
-            println!("took {} of {} KiB", took >> 10, counted >> 10);
+            println!("took {} of {} KiB", used >> 10, counted >> 10);
             assert!(
-                took > TOTAL / 2,
-                "{took} resident bytes is less than the retained data"
+                used > TOTAL / 2,
+                "{used} resident bytes is less than the retained data"
             );
-            assert!(took <= counted + NOISE, "{took} of {counted}");
+            assert!(used <= counted + NOISE, "{used} of {counted}");
         }
     });
     running.unwrap().join().unwrap();
@@ -114,10 +117,10 @@ fn resident_memory_stays_within_accounted_size() {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "one_case", "--nocapture"]);
         let done = command.env(CASE, case).output().unwrap();
-        let said = String::from_utf8_lossy(&done.stdout);
-        println!("{case}: {said}");
-        let reported = said.contains("took ") && done.status.success();
-        let why = String::from_utf8_lossy(&done.stderr);
-        assert!(reported, "{case}: {said} {why}");
+        let stdout = String::from_utf8_lossy(&done.stdout);
+        println!("{case}: {stdout}");
+        let reported = stdout.contains("took ") && done.status.success();
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        assert!(reported, "{case}: {stdout} {stderr}");
     }
 }

@@ -94,8 +94,8 @@ impl Arena {
             bytes.len(),
             self.chunk_bytes
         );
-        let has_room = |chunk: &Chunk| chunk.rest.capacity() - chunk.rest.len() >= bytes.len();
-        let open = self.open.take().filter(has_room);
+        let has_capacity = |chunk: &Chunk| chunk.rest.capacity() - chunk.rest.len() >= bytes.len();
+        let open = self.open.take().filter(has_capacity);
         let is_first = open.is_none();
         let mut chunk = open.unwrap_or_else(|| Chunk::new(self.chunk_bytes));
         for step in bytes.chunks(COPY_STEP_BYTES) {

@@ -137,8 +137,9 @@ impl Shard {
         // This task forwards wakeups from other threads to the shard's tasks. It is not in the task table and uses
         // glommio's own waker. Other threads may safely use that waker, because this task lives until the table is
         // empty.
-        let hub = glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
-            .expect("the default queue is always there");
+        let forwarder =
+            glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
+                .expect("the default queue is always there");
         let free_list = Arc::clone(&self.inner.free_list);
         self.spawn("home", async move {
             loop {
@@ -147,11 +148,13 @@ impl Shard {
             }
         })
         .detach();
-        TaskHandle { task: Some(hub) }
+        TaskHandle {
+            task: Some(forwarder),
+        }
     }
 
     /// Drops every task's future and gives the kernel time to cancel their operations.
-    async fn end(&self, hub: TaskHandle<()>) {
+    async fn end(&self, forwarder: TaskHandle<()>) {
         // Dropping a future may spawn another task. Give up after 64 rounds.
         for _ in 0..64 {
             if self.inner.tasks.cancel_all() == 0 {
@@ -162,7 +165,7 @@ impl Shard {
         self.end_blocking_calls().await;
         self.inner.io_poll_waker.end();
         self.inner.tasks.close();
-        drop(hub);
+        drop(forwarder);
         // Cancellations are submitted in the executor's next iteration.
         Timer::new(Duration::from_millis(1)).await;
         self.inner.free_list.free();

@@ -109,8 +109,8 @@ pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
             .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
         let file = options.open(&path)?;
         let found = file.metadata()?;
-        let is_own = found.uid() == rustix::process::geteuid().as_raw();
-        if !is_own || !found.is_file() || found.len() > bytes_max {
+        let is_owner = found.uid() == rustix::process::geteuid().as_raw();
+        if !is_owner || !found.is_file() || found.len() > bytes_max {
             tracing::warn!(path = %path.display(), "ignoring staging file with unexpected owner, type or size");
             return Err(io::ErrorKind::NotFound.into());
         }

@@ -106,13 +106,13 @@ impl Shard {
             flow,
         };
         let queue = Arc::clone(&inner.queue);
-        let beside = TaskMeta {
+        let meta = TaskMeta {
             name,
             queue,
             flow,
             ready_nanos: AtomicU64::new(0),
         };
-        let (runnable, task) = async_task::Builder::new().metadata(beside).spawn_local(
+        let (runnable, task) = async_task::Builder::new().metadata(meta).spawn_local(
             move |_| RegisteredTask { future, alive },
             RunQueue::schedule,
         );

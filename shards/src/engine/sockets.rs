@@ -68,9 +68,9 @@ impl Descriptor<'_> {
 
     pub(crate) fn unsent_bytes(self) -> io::Result<usize> {
         // SAFETY: the opcode (SIOCOUTQ) writes one int, which matches the getter's type.
-        let ask = unsafe { rustix::ioctl::Getter::<TIOCOUTQ, c_int>::new() };
+        let request = unsafe { rustix::ioctl::Getter::<TIOCOUTQ, c_int>::new() };
         // SAFETY: the ioctl has no side effects, and the descriptor is a TCP socket.
-        let count = unsafe { rustix::ioctl::ioctl(self.0, ask) }?;
+        let count = unsafe { rustix::ioctl::ioctl(self.0, request) }?;
         Ok(usize::try_from(count).unwrap_or(0))
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct StallDetector {
     /// The start of the current one-second log rate limit window.
     second_nanos: Cell<Option<u64>>,
     /// Stalls logged in the current window.
-    lines: Cell<u32>,
+    logged: Cell<u32>,
     /// Stalls not logged since the last log line.
     suppressed: Cell<u64>,
     /// The accumulator for poll times. Set only on busy-polling shards.
@@ -69,11 +69,11 @@ impl StallDetector {
     /// Marks the start of task polling after an I/O poll or a sleep. Returns the current time.
     pub(super) fn begin_polling(&self) -> u64 {
         let now = host::now_nanos();
-        let rested = now.saturating_sub(self.last_poll_end_nanos.replace(now));
+        let idle = now.saturating_sub(self.last_poll_end_nanos.replace(now));
         let mut sample = self.sample.get();
-        sample.idle_nanos += rested;
+        sample.idle_nanos += idle;
         if self.busy_time.is_none() {
-            sample.slept_nanos += rested.saturating_sub(KERNEL_WORK_NANOS);
+            sample.slept_nanos += idle.saturating_sub(KERNEL_WORK_NANOS);
         }
         self.sample.set(sample);
         if now.saturating_sub(sample.at_nanos) >= SAMPLE_INTERVAL_NANOS {
@@ -94,13 +94,13 @@ impl StallDetector {
     pub(crate) fn watch(&self, name: &'static str, poll: impl FnOnce()) -> u64 {
         poll();
         let now = host::now_nanos();
-        let took = now.saturating_sub(self.last_poll_end_nanos.replace(now));
-        let ran = match took < SAMPLE_INTERVAL_NANOS {
-            true => took,
-            false => self.handle_long_poll(name, now, took),
+        let elapsed = now.saturating_sub(self.last_poll_end_nanos.replace(now));
+        let ran = match elapsed < SAMPLE_INTERVAL_NANOS {
+            true => elapsed,
+            false => self.handle_long_poll(name, now, elapsed),
         };
         if !self.mark_idle_poll.take() {
-            self.add_busy_time(took);
+            self.add_busy_time(elapsed);
         }
         ran
     }
@@ -131,29 +131,29 @@ impl StallDetector {
     }
 
     #[cold]
-    fn handle_long_poll(&self, name: &'static str, now: u64, took: u64) -> u64 {
-        let ran = took - self.sample_cpu_time(now).min(took);
-        if Duration::from_nanos(took) > STALL_THRESHOLD {
-            self.report_stall(name, now, took, ran);
+    fn handle_long_poll(&self, name: &'static str, now: u64, elapsed: u64) -> u64 {
+        let ran = elapsed - self.sample_cpu_time(now).min(elapsed);
+        if Duration::from_nanos(elapsed) > STALL_THRESHOLD {
+            self.report_stall(name, now, elapsed, ran);
         }
         ran
     }
 
-    fn report_stall(&self, name: &'static str, now: u64, took: u64, ran: u64) {
+    fn report_stall(&self, name: &'static str, now: u64, elapsed: u64, ran: u64) {
         count(Counter::ReactorStalls);
         let second = self.second_nanos.get();
         if second.is_none_or(|began| now.saturating_sub(began) >= 1_000_000_000) {
             self.second_nanos.set(Some(now));
-            self.lines.set(0);
+            self.logged.set(0);
         }
-        if self.lines.get() == LOGS_PER_SECOND_MAX {
+        if self.logged.get() == LOGS_PER_SECOND_MAX {
             return self.suppressed.set(self.suppressed.get() + 1);
         }
-        self.lines.set(self.lines.get() + 1);
+        self.logged.set(self.logged.get() + 1);
         tracing::warn!(
             task = name,
             shard = crate::context::shard().0,
-            stall_ms = millis(took),
+            stall_ms = millis(elapsed),
             cpu_ms = millis(ran),
             suppressed = self.suppressed.take(),
             "task stalled the shard's event loop"

@@ -134,20 +134,23 @@ fn check(cfg: &RunConfig) -> Result<(), BootError> {
 /// A barrier that holds the shards until all are ready or one has failed.
 #[derive(Default)]
 struct StartBarrier {
-    go: Mutex<Option<bool>>,
+    proceed: Mutex<Option<bool>>,
     decided: Condvar,
 }
 
 impl StartBarrier {
-    fn decide(&self, go: bool) {
-        *self.go.lock().unwrap_or_else(PoisonError::into_inner) = Some(go);
+    fn decide(&self, proceed: bool) {
+        *self.proceed.lock().unwrap_or_else(PoisonError::into_inner) = Some(proceed);
         self.decided.notify_all();
     }
 
     fn wait(&self) -> bool {
-        let go = self.go.lock().unwrap_or_else(PoisonError::into_inner);
-        let go = self.decided.wait_while(go, |go| go.is_none());
-        go.unwrap_or_else(PoisonError::into_inner)
+        let proceed = self.proceed.lock().unwrap_or_else(PoisonError::into_inner);
+        let proceed = self
+            .decided
+            .wait_while(proceed, |proceed| proceed.is_none());
+        proceed
+            .unwrap_or_else(PoisonError::into_inner)
             .expect("waited until decided")
     }
 }
@@ -199,8 +202,8 @@ impl ShardThread {
     }
 
     /// Reports a startup failure. Has no effect once the shard has reported readiness.
-    pub(crate) fn report_failure(&self, why: BootError) {
-        self.started.report(Err(why));
+    pub(crate) fn report_failure(&self, error: BootError) {
+        self.started.report(Err(error));
     }
 
     /// Builds the error for an executor that failed to start with `message`.

@@ -24,7 +24,7 @@ pub(super) struct ColdReadGate {
     wal_writes: Cell<u32>,
     last_wal_write_began: Cell<Option<Instant>>,
     opened: Notify,
-    read_took: Cell<Duration>,
+    read_duration: Cell<Duration>,
 }
 
 /// A guard that marks an operation as in flight until it is dropped.
@@ -55,7 +55,7 @@ impl ColdReadGate {
                 self.opened.notified().await;
             }
         };
-        let _found_one = timeout(self.read_took.get().min(WAIT_MAX), gap).await;
+        let _found_one = timeout(self.read_duration.get().min(WAIT_MAX), gap).await;
         GateGuard::Read(self, now())
     }
 }
@@ -69,7 +69,7 @@ impl Drop for GateGuard<'_> {
                     gate.opened.notify_all();
                 }
             }
-            GateGuard::Read(gate, began) if in_shard() => gate.read_took.set(now() - began),
+            GateGuard::Read(gate, began) if in_shard() => gate.read_duration.set(now() - began),
             // The shard has exited and its tasks are being dropped, so there is no clock.
             GateGuard::Read(..) => {}
         }

@@ -83,10 +83,10 @@ impl Drop for DutyCycleGuard<'_> {
     }
 }
 
-/// Returns the pause after an operation that took `took`.
-fn pause_after(took: Duration, share: u32, concurrency: u32) -> Duration {
+/// Returns the pause after an operation that took `elapsed`.
+fn pause_after(elapsed: Duration, share: u32, concurrency: u32) -> Duration {
     let share = share.clamp(1, FULL_SHARE);
-    let rest = took * (FULL_SHARE - share) / share / concurrency.max(1);
+    let rest = elapsed * (FULL_SHARE - share) / share / concurrency.max(1);
     rest.min(PAUSE_MAX)
 }
 

@@ -210,11 +210,11 @@ impl Latencies {
             cells.map(|cell| cell.load(Ordering::Relaxed)).collect()
         };
         let stages_of_totals: Vec<_> = kind.stages_of_totals.iter().map(|row| read(row)).collect();
-        let stage = |place: usize| Histogram {
-            counts: read(&kind.stages[place]),
+        let stage = |index: usize| Histogram {
+            counts: read(&kind.stages[index]),
             sum_ns: stages_of_totals
                 .iter()
-                .fold(0, |sum, row| row[place].wrapping_add(sum)),
+                .fold(0, |sum, row| row[index].wrapping_add(sum)),
         };
         Some(Snapshot {
             totals: read(&kind.totals),
@@ -247,12 +247,12 @@ impl Histogram {
 
     /// Returns the lower bound, upper bound (both in nanoseconds) and count of each non-empty bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
-        let met = self
+        let nonempty = self
             .counts
             .iter()
             .enumerate()
             .filter(|(_, count)| **count > 0);
-        met.map(|(bucket, count)| {
+        nonempty.map(|(bucket, count)| {
             let from = bucket.checked_sub(1).map_or(0, bucket_ends_at);
             (from, bucket_ends_at(bucket), *count)
         })

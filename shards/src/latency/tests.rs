@@ -56,17 +56,17 @@ fn recorded() -> Latencies {
     let mut simulation = Simulation::new(1);
     let seen = Rc::new(RefCell::new(None));
     let of_the_process = Rc::clone(&seen);
-    simulation.boot(2, move |me| {
+    simulation.boot(2, move |shard| {
         *of_the_process.borrow_mut() = Some(crate::metrics().latencies);
-        record_on(me)
+        record_on(shard)
     });
     simulation.run(crate::sleep(std::time::Duration::from_secs(1)));
     let all = seen.borrow_mut().take();
     all.expect("the process has started")
 }
 
-async fn record_on(me: ShardId) {
-    if me.0 == 0 {
+async fn record_on(shard: ShardId) {
+    if shard.0 == 0 {
         for _ in 0..100 {
             record_latency(
                 3,
@@ -120,8 +120,8 @@ fn percentile_reports_time_per_stage() {
 
 #[test]
 fn stage_names_are_unique_and_indexed_in_order() {
-    for (place, stage) in Stage::ALL.iter().enumerate() {
-        assert_eq!(*stage as usize, place);
+    for (index, stage) in Stage::ALL.iter().enumerate() {
+        assert_eq!(*stage as usize, index);
         let same = |other: &&Stage| other.name() == stage.name();
         assert_eq!(Stage::ALL.iter().filter(same).count(), 1);
     }

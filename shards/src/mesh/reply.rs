@@ -114,11 +114,15 @@ impl<A> Replies<A> {
     /// gets exactly one reply.
     pub(super) fn arrive(&self, from: ShardId, slot: ReplySlot, reply: Result<A, MeshClosed>) {
         let mut table = self.table.borrow_mut();
-        let owes = match table.at(slot) {
+        let expected_from = match table.at(slot) {
             Entry::Awaited { from, .. } | Entry::Forgotten { from } => Some(*from),
             Entry::Free(_) | Entry::Arrived(_) => None,
         };
-        assert_eq!(owes, Some(from), "reply without a matching request");
+        assert_eq!(
+            expected_from,
+            Some(from),
+            "reply without a matching request"
+        );
         if matches!(table.at(slot), Entry::Forgotten { .. }) {
             table.remove(slot);
             // Drop the reply last, with nothing borrowed, because its destructor may send.
@@ -141,14 +145,14 @@ impl<A> Replies<A> {
         let mut index = 0;
         loop {
             let slot = ReplySlot(index);
-            let owed = match self.table.borrow().entries.get(index as usize) {
+            let is_expected = match self.table.borrow().entries.get(index as usize) {
                 None => return,
                 Some(Entry::Awaited { from: by, .. } | Entry::Forgotten { from: by }) => {
                     *by == from
                 }
                 Some(Entry::Free(_) | Entry::Arrived(_)) => false,
             };
-            if owed {
+            if is_expected {
                 self.arrive(from, slot, Err(MeshClosed));
             }
             index += 1;

@@ -79,7 +79,7 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
 }
 
 /// Runs all ready tasks.
-async fn settle() {
+async fn run_ready_tasks() {
     sleep(Duration::from_millis(1)).await;
 }
 
@@ -101,7 +101,7 @@ fn every_shard_calls_every_shard_including_itself() {
             assert_eq!(mesh.call(to, q).await, Ok(q * 100 + me * 10 + q % 4));
         });
         join_all(calls).await;
-        settle().await;
+        run_ready_tasks().await;
     });
 }
 
@@ -157,7 +157,7 @@ fn mutually_full_rings_do_not_deadlock() {
                 .zip(replies)
                 .all(|(q, reply)| reply == Ok(q + 1 - me))
         );
-        settle().await;
+        run_ready_tasks().await;
     });
 }
 
@@ -231,7 +231,7 @@ fn dropped_reply_releases_credit() {
         assert_eq!(mesh.call(ONE, 50).await, Ok(150));
         // A reply that arrived but was never read also releases its credit.
         let unread = mesh.send(ONE, 51).await;
-        settle().await;
+        run_ready_tasks().await;
         assert_eq!(mesh.call(ONE, 52).await, Ok(152));
         drop(unread);
         assert_eq!(mesh.handle.replies_in_use(), 0);
@@ -247,10 +247,10 @@ fn without_credit_try_send_fails_and_send_queues() {
         let first = mesh.send(ONE, 1).await;
         assert_eq!(mesh.try_send(ONE, 2).expect_err("no credit"), 2);
         let mut second = Box::pin(mesh.send(ONE, 2));
-        let mut given_up = Box::pin(mesh.send(ONE, 3));
+        let mut cancelled = Box::pin(mesh.send(ONE, 3));
         let mut fourth = Box::pin(mesh.send(ONE, 4));
         assert!(poll_once(&mut second).await.is_pending());
-        assert!(poll_once(&mut given_up).await.is_pending());
+        assert!(poll_once(&mut cancelled).await.is_pending());
         assert!(poll_once(&mut fourth).await.is_pending());
         assert_eq!(first.await, Ok(101));
         // The credit is free, but other senders are waiting for it.
@@ -260,7 +260,7 @@ fn without_credit_try_send_fails_and_send_queues() {
             5
         );
         assert!(poll_once(&mut fourth).await.is_pending());
-        drop(given_up);
+        drop(cancelled);
         assert_eq!(second.await.await, Ok(102));
         assert_eq!(fourth.await.await, Ok(104));
         assert_eq!(mesh.stats().credit_waits, 3);
@@ -280,7 +280,7 @@ fn cancelled_sender_wakes_next_waiter() {
             let mesh = mesh.clone();
             async move { mesh.call(ONE, 3).await }
         });
-        settle().await;
+        run_ready_tasks().await;
         assert_eq!(first.await, Ok(101));
         assert!(
             poll_once(&mut third).await.is_pending(),
@@ -347,7 +347,7 @@ fn calls_fail_when_peer_leaves() {
             ZERO
         };
         assert_eq!(mesh.call(other, 1).await, Ok(101));
-        settle().await;
+        run_ready_tasks().await;
     });
 }
 
@@ -379,7 +379,7 @@ fn close_fails_calls_and_drops_handler() {
             }
         });
         if mesh.shard() == ONE {
-            return settle().await;
+            return run_ready_tasks().await;
         }
         let from_peer = mesh.send(ONE, 1).await;
         let from_self = mesh.send(ZERO, 1).await;
@@ -431,18 +431,18 @@ fn burst_needs_one_wakeup_and_yields_to_other_tasks() {
                 count.set(count.get() + 1);
                 MeshReply::Now(q)
             });
-            let mut turns = 0;
+            let mut polls = 0;
             while handled.get() < BURST {
-                turns += u32::from(handled.get() > 0);
+                polls += u32::from(handled.get() > 0);
                 yield_now().await;
             }
             assert!(
-                turns >= 3,
-                "this task ran only {turns} times during the burst"
+                polls >= 3,
+                "this task ran only {polls} times during the burst"
             );
             return;
         }
-        settle().await;
+        run_ready_tasks().await;
         let replies = join_all((0..BURST).map(|q| mesh.call(ONE, q))).await;
         assert!((0..BURST).zip(replies).all(|(q, reply)| reply == Ok(q)));
         let stats = mesh.stats();
@@ -463,7 +463,7 @@ fn remote_marks_coalesce_and_wake_at_threshold() {
                 let marker = markers.borrow()[usize::from(mesh.shard().0)].clone();
                 for _ in 0..5 {
                     marker.mark(10);
-                    settle().await;
+                    run_ready_tasks().await;
                 }
                 return;
             }

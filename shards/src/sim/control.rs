@@ -104,8 +104,8 @@ impl Simulation {
     pub fn run_until_ended(&mut self, process: Process) -> ProcessExit {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
-            if let Some(ending) = self.ending(process) {
-                return ending;
+            if let Some(exit) = self.exit_reason(process) {
+                return exit;
             }
             if self.now().as_nanos() >= end || !self.step(end) {
                 self.fail_waiting_for(&format!("process {} to exit", process.id()));
@@ -122,18 +122,18 @@ impl Simulation {
     }
 
     /// Returns why the process exited, or `None` while it is running.
-    pub fn ending(&self, process: Process) -> Option<ProcessExit> {
+    pub fn exit_reason(&self, process: Process) -> Option<ProcessExit> {
         self.shared.world(|world| {
             world
                 .processes
                 .get(&process.id())
-                .and_then(|p| p.ending.clone())
+                .and_then(|p| p.exit.clone())
         })
     }
 
     /// Returns whether the process is still running.
     pub fn is_running(&self, process: Process) -> bool {
-        self.ending(process).is_none()
+        self.exit_reason(process).is_none()
     }
 
     /// Simulates `kill -9`. Completed writes remain. In-flight writes complete later (possibly after a restart) or

@@ -45,7 +45,7 @@ pub(crate) struct Ready {
     queues: BTreeMap<ShardKey, ShardQueue>,
     rng: Rng,
     next_task: u64,
-    next_place: u64,
+    next_position: u64,
 }
 
 impl Ready {
@@ -54,13 +54,13 @@ impl Ready {
             queues: BTreeMap::new(),
             rng,
             next_task: 0,
-            next_place: 0,
+            next_position: 0,
         }
     }
 
     fn push(&mut self, key: ShardKey, runnable: Runnable<TaskMeta>, yielded: bool) {
-        let place = self.next_place;
-        self.next_place += 1;
+        let position = self.next_position;
+        self.next_position += 1;
         let later = if yielded {
             OVERTAKEN_MAX
         } else {
@@ -70,7 +70,7 @@ impl Ready {
             .entry(key)
             .or_default()
             .ready
-            .insert((place + later, place), runnable);
+            .insert((position + later, position), runnable);
     }
 
     /// Picks the next task to run.

@@ -217,8 +217,8 @@ impl Faults {
 
     /// Injects a fault: syncs report success without making anything durable. A durability test that still passes with
     /// this fault is ineffective.
-    pub fn fake_syncs(&self, lie: bool) {
-        self.shared.world(|world| world.faults.fake_syncs = lie);
+    pub fn fake_syncs(&self, enabled: bool) {
+        self.shared.world(|world| world.faults.fake_syncs = enabled);
     }
 
     /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all earlier writes to the

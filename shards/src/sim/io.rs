@@ -349,22 +349,25 @@ impl World {
 
     /// Decides for each in-flight operation of an exiting process whether it takes effect later or never.
     pub(crate) fn io_process_ends(&mut self, process: ProcessId) {
-        let mine = |in_flight: &InFlight| in_flight.process == process && !in_flight.orphaned;
+        let is_owned = |in_flight: &InFlight| in_flight.process == process && !in_flight.orphaned;
         let all = self.ios.in_flight.iter();
-        let ids: Vec<u64> = all.filter(|(_, io)| mine(io)).map(|(id, _)| *id).collect();
+        let ids: Vec<u64> = all
+            .filter(|(_, io)| is_owned(io))
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
             let mut in_flight = self.ios.in_flight.remove(&id).expect("listed above");
             self.cancel(in_flight.event);
             in_flight.waker = None;
             in_flight.orphaned = true;
-            let lands = in_flight.op.changes_the_disk() && self.rng.disk.coin();
-            if lands && in_flight.op.fd().is_none() {
+            let is_applied = in_flight.op.changes_the_disk() && self.rng.disk.coin();
+            if is_applied && in_flight.op.fd().is_none() {
                 // A directory operation is a synchronous system call, so it finishes before the process releases its
                 // descriptors and locks.
                 self.disk
                     .perform_orphaned(&in_flight.op, &mut self.rng.disk);
                 self.io_release(&in_flight.op);
-            } else if lands {
+            } else if is_applied {
                 let delay = orphan_delay(&mut self.rng.disk);
                 in_flight.event = self.after(delay, Event::Io(id));
                 self.ios.in_flight.insert(id, in_flight);

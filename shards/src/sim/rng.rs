@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_kept_and_both_ends_are_met() {
+    fn ranges_are_inclusive_and_never_exceeded() {
         let mut rng = Rng::new(7, 0);
         let mut seen = [false; 5];
         for _ in 0..1000 {

@@ -228,11 +228,11 @@ impl Simulation {
         let (key, runnable) = self.shared.ready().next().expect("there is a ready task");
         let task = *runnable.metadata();
         self.polls_this_instant += 1;
-        let whom = (u64::from(key.process) << 48) | (u64::from(key.shard) << 32) | task.id;
+        let subject = (u64::from(key.process) << 48) | (u64::from(key.shard) << 32) | task.id;
         let moves_on = self.polls_this_instant > POLLS_PER_INSTANT_MAX;
         self.shared.world(|world| {
             let now = world.now();
-            world.trace.step(1, now, whom);
+            world.trace.step(1, now, subject);
             if moves_on {
                 world.advance_to(now + 1000);
             }
@@ -289,12 +289,12 @@ impl Simulation {
     /// Fails the test because of a task's panic.
     fn fail_on_panic(&self, key: ShardKey, task: &'static str, message: &str) -> ! {
         let ShardKey { process, shard } = key;
-        let whose = if process == CLIENTS {
+        let owner = if process == CLIENTS {
             "client".to_owned()
         } else {
             format!("process {process}, shard {shard}")
         };
-        self.fail(&format!("task {task} ({whose}) panicked: {message}"))
+        self.fail(&format!("task {task} ({owner}) panicked: {message}"))
     }
 
     /// Fails the test, reporting the seed and the virtual time.
@@ -337,12 +337,11 @@ impl Simulation {
 
     /// Terminates a process. It is marked as dead before its tasks are dropped, so that their destructors have no
     /// effect.
-    pub(super) fn end(&mut self, process: ProcessId, ending: ProcessExit) {
+    pub(super) fn end(&mut self, process: ProcessId, exit: ProcessExit) {
         if self.mains.remove(&process).is_none() {
             return;
         }
-        self.shared
-            .world(|world| world.process_ends(process, ending));
+        self.shared.world(|world| world.process_ends(process, exit));
         let first = ShardKey { process, shard: 0 };
         let last = ShardKey {
             process,

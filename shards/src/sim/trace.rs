@@ -29,11 +29,11 @@ impl Trace {
     }
 
     /// Records the start of a step: its kind, its time and the id of its subject.
-    pub(crate) fn step(&mut self, kind: u64, at: u64, whom: u64) {
+    pub(crate) fn step(&mut self, kind: u64, at: u64, subject: u64) {
         self.steps += 1;
         self.word(kind);
         self.word(at);
-        self.word(whom);
+        self.word(subject);
     }
 
     pub(crate) fn steps(&self) -> u64 {

@@ -54,7 +54,7 @@ pub enum ProcessExit {
 
 #[derive(Debug, Default)]
 pub(crate) struct ProcessState {
-    pub(crate) ending: Option<ProcessExit>,
+    pub(crate) exit: Option<ProcessExit>,
 }
 
 pub(crate) struct World {
@@ -188,7 +188,7 @@ impl World {
     pub(crate) fn is_alive(&self, process: ProcessId) -> bool {
         self.processes
             .get(&process)
-            .is_some_and(|state| state.ending.is_none())
+            .is_some_and(|state| state.exit.is_none())
     }
 
     pub(crate) fn add_timer(&mut self, at: u64, waker: Waker) -> u64 {
@@ -218,17 +218,17 @@ impl World {
 
     /// Marks the process as exited and releases its disk and network resources. The executor drops its tasks
     /// separately.
-    pub(crate) fn process_ends(&mut self, process: ProcessId, ending: ProcessExit) {
-        let power_fails = ending == ProcessExit::PowerCut;
+    pub(crate) fn process_ends(&mut self, process: ProcessId, exit: ProcessExit) {
+        let power_fails = exit == ProcessExit::PowerCut;
         let state = self
             .processes
             .get_mut(&process)
             .expect("a process that was booted");
-        if state.ending.is_some() {
+        if state.exit.is_some() {
             return;
         }
         self.trace.step(5, self.clock, u64::from(process));
-        state.ending = Some(ending);
+        state.exit = Some(exit);
         self.io_process_ends(process);
         self.net_process_ends(process, power_fails);
     }

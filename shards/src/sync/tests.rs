@@ -196,12 +196,12 @@ fn shutdown_wakes_each_live_waiter_once() {
     let shutdown = Shutdown::new();
     let (waker, woken) = waker();
     let other = shutdown.clone();
-    let mut gives_up = Box::pin(other.triggered());
-    assert!(poll!(gives_up, waker).is_pending());
+    let mut cancelled = Box::pin(other.triggered());
+    assert!(poll!(cancelled, waker).is_pending());
     let mut waits = pin!(other.triggered());
     assert!(poll!(waits, waker).is_pending());
     assert!(poll!(waits, waker).is_pending());
-    drop(gives_up);
+    drop(cancelled);
     shutdown.trigger();
     shutdown.trigger();
     assert_eq!(woken(), 1);

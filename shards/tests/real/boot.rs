@@ -5,7 +5,7 @@ use std::path::Path;
 use tailwater_shards::{self as shards, BootError, Engine, RunConfig};
 
 use super::support::{
-    ALONE, alone, assert_passed, config, is_empty, on_shards_with_files, scratch,
+    CHILD_ENV, assert_passed, config, is_empty, on_shards_with_files, run_in_child, scratch,
 };
 
 fn boot_error(config: RunConfig) -> BootError {
@@ -51,7 +51,7 @@ fn startup_leaves_no_probe_files() {
 
 #[test]
 fn rejects_file_system_without_direct_io() {
-    if let Ok(dir) = std::env::var(ALONE) {
+    if let Ok(dir) = std::env::var(CHILD_ENV) {
         let mut config = config(1);
         config.probe_dirs = vec![dir.clone().into()];
         let message = boot_error(config).to_string();
@@ -65,7 +65,7 @@ fn rejects_file_system_without_direct_io() {
     let scratch = scratch();
     let dir = scratch.path().to_str().unwrap();
     // Use private user and mount namespaces, so that mounting needs no privileges.
-    assert_passed(&alone(
+    assert_passed(&run_in_child(
         "boot::rejects_file_system_without_direct_io",
         dir,
         &format!(
@@ -76,13 +76,13 @@ fn rejects_file_system_without_direct_io() {
 
 #[test]
 fn fatal_prints_reason_and_exits_with_code_74() {
-    if std::env::var_os(ALONE).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         let main = |_| async { shards::fatal("the log cannot be written") };
         shards::run(config(2), main).unwrap().join().unwrap();
         unreachable!("fatal exits the process");
     }
     let name = "fatal_prints_reason_and_exits_with_code_74";
-    let output = alone(&format!("boot::{name}"), "", "exec $TEST");
+    let output = run_in_child(&format!("boot::{name}"), "", "exec $TEST");
     assert_eq!(output.status.code(), Some(74));
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(message.contains("the log cannot be written"), "{message}");
@@ -90,7 +90,7 @@ fn fatal_prints_reason_and_exits_with_code_74() {
 
 #[test]
 fn two_idle_shards_use_less_than_30_mb() {
-    if std::env::var_os(ALONE).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         let scratch = scratch();
         on_shards_with_files(2, scratch.path(), |_| async {
             let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -106,5 +106,5 @@ fn two_idle_shards_use_less_than_30_mb() {
         return;
     }
     let name = "two_idle_shards_use_less_than_30_mb";
-    assert_passed(&alone(&format!("boot::{name}"), "", "exec $TEST"));
+    assert_passed(&run_in_child(&format!("boot::{name}"), "", "exec $TEST"));
 }

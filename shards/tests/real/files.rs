@@ -60,9 +60,13 @@ fn reads_back_writes_and_counts_by_class() {
             (commit.writes, commit.syncs, commit.bytes_written),
             (1, 1, 65536)
         );
-        let behind = stats.class(IoClass::SegmentFlush);
+        let flush_stats = stats.class(IoClass::SegmentFlush);
         assert_eq!(
-            (behind.writes, behind.syncs, behind.bytes_written),
+            (
+                flush_stats.writes,
+                flush_stats.syncs,
+                flush_stats.bytes_written
+            ),
             (1, 1, 4096)
         );
         assert_eq!(stats.class(IoClass::ColdRead).bytes_read, 65536);
@@ -120,8 +124,8 @@ fn open_reports_missing_and_existing_files() {
         let missing = File::open(&name, WRITE).await.unwrap_err();
         assert_eq!(missing.kind(), ErrorKind::NotFound);
         drop(File::open(&name, CREATE).await.unwrap());
-        let there = File::open(&name, CREATE).await.unwrap_err();
-        assert_eq!(there.kind(), ErrorKind::AlreadyExists);
+        let exists = File::open(&name, CREATE).await.unwrap_err();
+        assert_eq!(exists.kind(), ErrorKind::AlreadyExists);
         let reader = File::open(&name, READ).await.unwrap();
         let buf = DmaBuf::zeroed(4096).freeze();
         assert!(reader.write(IoClass::Wal, 0, &buf).await.is_err());
@@ -200,8 +204,8 @@ fn creates_lists_and_removes_directories() {
         assert!(!dir::exists(&path.join("a/e")).await.unwrap());
         dir::remove_dir_all(&path.join("a")).await.unwrap();
         assert!(!dir::exists(&path.join("a")).await.unwrap());
-        let gone = dir::list(&path.join("a")).await.unwrap_err();
-        assert_eq!(gone.kind(), ErrorKind::NotFound);
+        let missing = dir::list(&path.join("a")).await.unwrap_err();
+        assert_eq!(missing.kind(), ErrorKind::NotFound);
         let (free, total) = dir::free_bytes(&path).await.unwrap();
         assert!(free > 0 && free <= total);
     });
@@ -210,12 +214,12 @@ fn creates_lists_and_removes_directories() {
 #[test]
 fn abandoned_directory_call_finishes_before_shard_exits() {
     let scratch = scratch();
-    let doomed = scratch.path().join("doomed");
-    std::fs::create_dir(&doomed).unwrap();
+    let to_remove = scratch.path().join("doomed");
+    std::fs::create_dir(&to_remove).unwrap();
     for number in 0..400 {
-        std::fs::write(doomed.join(number.to_string()), b"").unwrap();
+        std::fs::write(to_remove.join(number.to_string()), b"").unwrap();
     }
-    let path = doomed.clone();
+    let path = to_remove.clone();
     on_shards_with_files(1, scratch.path(), move |_| {
         let path = path.clone();
         async move {
@@ -228,5 +232,5 @@ fn abandoned_directory_call_finishes_before_shard_exits() {
     })
     .unwrap();
     // Shard shutdown must wait for the abandoned blocking call, or glommio's blocking thread would panic.
-    assert!(!doomed.exists());
+    assert!(!to_remove.exists());
 }

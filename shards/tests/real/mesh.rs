@@ -95,14 +95,14 @@ fn slow_messages_yield_to_other_tasks() {
                 let requested = (0..MESSAGES).map(|q| mesh.call(ShardId(1), q));
                 assert!(join_all(requested).await.iter().all(Result::is_ok));
             } else {
-                let mut turns = 0;
+                let mut polls = 0;
                 while handled.get() < MESSAGES {
                     // Count how often this task runs between messages. Without yielding, it would run once for all of
                     // them.
                     shards::yield_now().await;
-                    turns += u64::from(handled.get() > 0);
+                    polls += u64::from(handled.get() > 0);
                 }
-                assert!(turns > MESSAGES / 2, "this task ran only {turns} times");
+                assert!(polls > MESSAGES / 2, "this task ran only {polls} times");
             }
             mesh.close();
         }

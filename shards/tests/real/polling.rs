@@ -10,12 +10,12 @@ use super::support::on_polling_shards;
 /// Has two shards wake each other alternately. A lost wakeup would hang the test.
 fn shards_wake_each_other(poll: PollMode) {
     const ROUNDS: usize = 300;
-    let balls: Arc<Vec<Shutdown>> = Arc::new((0..2 * ROUNDS).map(|_| Shutdown::new()).collect());
+    let signals: Arc<Vec<Shutdown>> = Arc::new((0..2 * ROUNDS).map(|_| Shutdown::new()).collect());
     on_polling_shards(2, poll, move |id| {
-        let balls = Arc::clone(&balls);
+        let signals = Arc::clone(&signals);
         async move {
             for round in 0..ROUNDS {
-                let (ping, pong) = (&balls[2 * round], &balls[2 * round + 1]);
+                let (ping, pong) = (&signals[2 * round], &signals[2 * round + 1]);
                 if id == ShardId(0) {
                     ping.trigger();
                     pong.triggered().await;

@@ -2,7 +2,9 @@
 
 use tailwater_shards::{self as shards, BootError, RunConfig};
 
-use super::support::{ALONE, alone, assert_passed, config, forbid_io_uring, is_empty, scratch};
+use super::support::{
+    CHILD_ENV, assert_passed, config, forbid_io_uring, is_empty, run_in_child, scratch,
+};
 
 fn boot_error(config: RunConfig) -> BootError {
     shards::run(config, |_| async {}).unwrap_err()
@@ -29,7 +31,7 @@ fn reports_seccomp_filter_for_eperm_and_enosys() {
 
 #[test]
 fn low_memlock_error_reports_limit_in_bytes() {
-    if std::env::var_os(ALONE).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         let message = boot_error(config(1)).to_string();
         assert!(
             message.contains("65536") && message.contains("RLIMIT_MEMLOCK"),
@@ -38,7 +40,7 @@ fn low_memlock_error_reports_limit_in_bytes() {
         return;
     }
     // Inside a user namespace, not even root can raise the hard limit.
-    assert_passed(&alone(
+    assert_passed(&run_in_child(
         "rings::low_memlock_error_reports_limit_in_bytes",
         "",
         "ulimit -l 64 && exec unshare --map-root-user $TEST",
@@ -47,14 +49,14 @@ fn low_memlock_error_reports_limit_in_bytes() {
 
 #[test]
 fn raises_soft_memlock_limit() {
-    if std::env::var_os(ALONE).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         shards::run(config(1), |_| async {})
             .unwrap()
             .join()
             .unwrap();
         return;
     }
-    assert_passed(&alone(
+    assert_passed(&run_in_child(
         "rings::raises_soft_memlock_limit",
         "",
         "ulimit -S -l 64 && exec unshare --map-root-user $TEST",

@@ -26,8 +26,8 @@ fn staging_data_survives_unmapping() {
             let left = staging::read(&path, BYTES_MAX).await.unwrap();
             assert_eq!((&left[..5], &left[8189..]), (&b"first"[..], &b"end"[..]));
             staging::remove(&path).await.unwrap();
-            let gone = staging::read(&path, BYTES_MAX).await.unwrap_err();
-            assert_eq!(gone.kind(), ErrorKind::NotFound);
+            let missing = staging::read(&path, BYTES_MAX).await.unwrap_err();
+            assert_eq!(missing.kind(), ErrorKind::NotFound);
         }
     })
     .unwrap();

@@ -33,9 +33,9 @@ fn stalls_of<F>(name: &'static str, task: fn() -> F) -> (u64, String)
 where
     F: Future<Output = ()> + 'static,
 {
-    let said = LogCapture::default();
+    let output = LogCapture::default();
     let counted = Arc::new(Mutex::new(0));
-    let (log, count) = (said.clone(), Arc::clone(&counted));
+    let (log, count) = (output.clone(), Arc::clone(&counted));
     on_shards(1, move |_| {
         let (log, count) = (log.clone(), Arc::clone(&count));
         async move {
@@ -50,7 +50,7 @@ where
     })
     .unwrap();
     let counted = *counted.lock().unwrap();
-    (counted, said.text())
+    (counted, output.text())
 }
 
 fn block_event_loop(duration: Duration) {
@@ -64,12 +64,12 @@ fn block_event_loop(duration: Duration) {
 fn stall_is_counted_and_logged_with_task_and_duration() {
     // Retry, because concurrent tests install and remove subscribers, which can drop a log line here.
     let line = (0..20).find_map(|_| {
-        let (counted, said) = stalls_of("hog", || async {
+        let (counted, output) = stalls_of("hog", || async {
             shards::yield_now().await;
             block_event_loop(Duration::from_millis(30));
         });
         assert!(counted >= 1);
-        let line = said.lines().find(|line| line.contains("task=\"hog\""));
+        let line = output.lines().find(|line| line.contains("task=\"hog\""));
         line.map(str::to_owned)
     });
     let line = line.expect("the log names the task");
@@ -81,27 +81,27 @@ fn stall_is_counted_and_logged_with_task_and_duration() {
 
 #[test]
 fn stall_logs_are_rate_limited_but_all_counted() {
-    let (counted, said) = stalls_of("hog", || async {
+    let (counted, output) = stalls_of("hog", || async {
         for _ in 0..60 {
             block_event_loop(Duration::from_millis(11));
             shards::yield_now().await;
         }
     });
     assert!(counted >= 60, "{counted}");
-    let logged = said.lines().count() as u64;
-    assert!((1..counted).contains(&logged), "{said}");
+    let logged = output.lines().count() as u64;
+    assert!((1..counted).contains(&logged), "{output}");
 }
 
 #[test]
 fn waiting_task_is_not_a_stall() {
     // Preemption by another process during a poll counts as a stall. Retry, because that does not happen every time.
     let quiet = (0..20).any(|_| {
-        let (counted, said) = stalls_of("waits", || async {
+        let (counted, output) = stalls_of("waits", || async {
             for _ in 0..3 {
                 shards::sleep(Duration::from_millis(15)).await;
             }
         });
-        counted == 0 && said.is_empty()
+        counted == 0 && output.is_empty()
     });
     assert!(quiet, "a task that only waits was counted each time");
 }

@@ -119,16 +119,16 @@ pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
 }
 
 /// The environment variable that is set when a test reruns itself in a child process. Its value is the argument.
-pub(crate) const ALONE: &str = "TAILWATER_TEST_ALONE";
+pub(crate) const CHILD_ENV: &str = "TAILWATER_TEST_CHILD";
 
 /// Reruns the test `name` (including its module) in a child process, using the shell command `script`, in which `$TEST`
 /// stands for the test's command line.
-pub(crate) fn alone(name: &str, argument: &str, script: &str) -> Output {
+pub(crate) fn run_in_child(name: &str, argument: &str, script: &str) -> Output {
     let test = std::env::current_exe().unwrap();
     let test = format!("'{}' --exact real::{name} --nocapture", test.display());
     Command::new("sh")
         .args(["-c", &script.replace("$TEST", &test)])
-        .env(ALONE, argument)
+        .env(CHILD_ENV, argument)
         .output()
         .unwrap()
 }
@@ -136,8 +136,8 @@ pub(crate) fn alone(name: &str, argument: &str, script: &str) -> Output {
 /// Asserts that the child process ran one test and that it passed.
 #[track_caller]
 pub(crate) fn assert_passed(output: &Output) {
-    let said = String::from_utf8_lossy(&output.stdout);
-    let also = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}{also}");
-    assert!(said.contains("1 passed"), "{said}{also}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}{stderr}");
+    assert!(stdout.contains("1 passed"), "{stdout}{stderr}");
 }

@@ -43,15 +43,15 @@ fn panic_ends_only_its_task_and_is_reported() {
 
 #[test]
 fn catches_panic_in_cancelled_task_destructor() {
-    struct Bomb;
-    impl Drop for Bomb {
+    struct PanicOnDrop;
+    impl Drop for PanicOnDrop {
         fn drop(&mut self) {
             panic!("dropped");
         }
     }
     on_shards(1, |_| async {
         let task = shards::spawn("bomb", async {
-            let _bomb = Bomb;
+            let _guard = PanicOnDrop;
             std::future::pending::<()>().await;
         });
         shards::yield_now().await;

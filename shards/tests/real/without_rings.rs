@@ -2,17 +2,17 @@
 
 use tailwater_shards::{self as shards, BootError, Engine, RunConfig};
 
-use super::support::{ALONE, alone, assert_passed, config, forbid_io_uring};
+use super::support::{CHILD_ENV, assert_passed, config, forbid_io_uring, run_in_child};
 
 /// Asserts that automatic engine selection falls back to epoll and reports the expected reason.
-fn assert_falls_back_to_epoll(mut config: RunConfig, is_why: fn(&BootError) -> bool) {
+fn assert_falls_back_to_epoll(mut config: RunConfig, is_expected: fn(&BootError) -> bool) {
     config.engine = None;
     let running = shards::run(config, |_| async {}).unwrap();
     assert_eq!(running.engine(), Engine::Epoll);
-    let why = running
+    let reason = running
         .fallback_reason()
         .expect("a fallback reason is reported");
-    assert!(is_why(why), "{why}");
+    assert!(is_expected(reason), "{reason}");
     running.join().unwrap();
 }
 
@@ -25,7 +25,9 @@ fn falls_back_to_epoll_when_seccomp_blocks_io_uring() {
                 .unwrap()
                 .join()
                 .unwrap();
-            assert_falls_back_to_epoll(config(2), |why| matches!(why, BootError::IoUringForbidden));
+            assert_falls_back_to_epoll(config(2), |reason| {
+                matches!(reason, BootError::IoUringForbidden)
+            });
         });
         thread.join().unwrap();
     }
@@ -33,14 +35,14 @@ fn falls_back_to_epoll_when_seccomp_blocks_io_uring() {
 
 #[test]
 fn falls_back_to_epoll_when_memlock_is_too_low() {
-    if std::env::var_os(ALONE).is_some() {
-        assert_falls_back_to_epoll(config(1), |why| {
-            matches!(why, BootError::LockedMemory { .. })
+    if std::env::var_os(CHILD_ENV).is_some() {
+        assert_falls_back_to_epoll(config(1), |reason| {
+            matches!(reason, BootError::LockedMemory { .. })
         });
         return;
     }
     // Inside a user namespace, not even root can raise the hard limit.
-    assert_passed(&alone(
+    assert_passed(&run_in_child(
         "without_rings::falls_back_to_epoll_when_memlock_is_too_low",
         "",
         "ulimit -l 64 && exec unshare --map-root-user $TEST",

@@ -341,7 +341,7 @@ impl Runner {
     }
 
     fn note_end(&mut self) {
-        let ending = self.sim.ending(self.process);
+        let ending = self.sim.exit_reason(self.process);
         if matches!(ending, Some(ProcessExit::Killed | ProcessExit::PowerCut)) {
             self.stats.cuts += 1;
         }

@@ -94,25 +94,25 @@ async fn run(
     if !thread.wait_until_all_ready() {
         return Ok(());
     }
-    let hub = shard.begin();
+    let forwarder = shard.begin();
     let id = thread.id;
     let main = Arc::clone(main);
     let main = CatchPanic::new("main", async move { main(id).await });
     let result = shard.spawn("main", main).await;
-    shard.end(hub).await;
+    shard.end(forwarder).await;
     result.map_err(|panicked| panicked.message)
 }
 
 fn make_executor(cpu: usize, poll: PollMode) -> io::Result<LocalExecutor> {
     // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in part. `Fenced` with one
     // CPU also pins the thread, and reads nothing.
-    let place = CpuLocation {
+    let location = CpuLocation {
         cpu,
         core: 0,
         package: 0,
         numa_node: 0,
     };
-    let builder = LocalExecutorBuilder::new(Placement::Fenced(CpuSet::from_iter([place])))
+    let builder = LocalExecutorBuilder::new(Placement::Fenced(CpuSet::from_iter([location])))
         .io_memory(IO_MEMORY_BYTES)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1));
     let builder = match poll {

@@ -33,7 +33,7 @@ struct Inbox {
     /// The tasks woken by other threads. Each appears at most once, which bounds the list.
     woken: Vec<Arc<TaskWaker>>,
     /// glommio's waker for the forwarding task. `None` before its first poll and after the shard exits.
-    hub: Option<Waker>,
+    forwarder: Option<Waker>,
 }
 
 impl RemoteWakeQueue {
@@ -54,16 +54,16 @@ impl RemoteWakeQueue {
         let mut inbox = self.lock();
         let was_empty = inbox.woken.is_empty();
         inbox.woken.push(task);
-        if was_empty && let Some(hub) = &inbox.hub {
+        if was_empty && let Some(forwarder) = &inbox.forwarder {
             // Wake by reference under the lock, so that the last reference is never dropped on this thread.
-            hub.wake_by_ref();
+            forwarder.wake_by_ref();
         }
     }
 }
 
 /// The waker of one task.
 pub(super) struct TaskWaker {
-    hub: Arc<RemoteWakeQueue>,
+    remote_queue: Arc<RemoteWakeQueue>,
     /// Whether this waker is in the inbox.
     queued: AtomicBool,
     state: UnsafeCell<Wakes>,
@@ -86,7 +86,7 @@ unsafe impl Sync for TaskWaker {}
 
 impl TaskWaker {
     fn is_owner_thread(&self) -> bool {
-        self.hub.owner_thread.is_current()
+        self.remote_queue.owner_thread.is_current()
     }
 
     /// Runs `f` on the state. `f` must not wake, poll or drop anything that would reenter this function.
@@ -119,7 +119,7 @@ impl Wake for TaskWaker {
         if self.is_owner_thread() {
             self.wake_local();
         } else if !self.queued.swap(true, Ordering::AcqRel) {
-            self.hub.wake_remote(Arc::clone(self));
+            self.remote_queue.wake_remote(Arc::clone(self));
         }
     }
 }
@@ -127,7 +127,7 @@ impl Wake for TaskWaker {
 /// The table of a shard's live tasks. Clones share the table.
 #[derive(Clone)]
 pub(super) struct Tasks {
-    hub: Arc<RemoteWakeQueue>,
+    remote_queue: Arc<RemoteWakeQueue>,
     table: Rc<RefCell<Table>>,
     watch: Rc<StallDetector>,
 }
@@ -140,11 +140,11 @@ struct Table {
 
 impl Tasks {
     pub(super) fn new(
-        hub: Arc<RemoteWakeQueue>,
+        remote_queue: Arc<RemoteWakeQueue>,
         busy_time: Option<crate::busy_time::BusyTime>,
     ) -> Tasks {
         Tasks {
-            hub,
+            remote_queue,
             table: Rc::default(),
             watch: Rc::new(StallDetector::new(busy_time)),
         }
@@ -157,16 +157,16 @@ impl Tasks {
 
     /// Returns the task that forwards wakeups from other threads. It never completes.
     pub(super) fn serve(&self) -> impl Future<Output = ()> + 'static {
-        let hub = Arc::clone(&self.hub);
+        let remote_queue = Arc::clone(&self.remote_queue);
         let mut batch = Vec::new();
         std::future::poll_fn(move |cx| {
             let old = {
-                let mut inbox = hub.lock();
+                let mut inbox = remote_queue.lock();
                 std::mem::swap(&mut batch, &mut inbox.woken);
                 // Keep the stored waker if it is unchanged, as it is after the first poll.
-                match &inbox.hub {
+                match &inbox.forwarder {
                     Some(known) if known.will_wake(cx.waker()) => None,
-                    _ => inbox.hub.replace(cx.waker().clone()),
+                    _ => inbox.forwarder.replace(cx.waker().clone()),
                 }
             };
             drop(old);
@@ -191,11 +191,11 @@ impl Tasks {
 
     /// Drops the forwarding task's waker. Later remote wakeups have no effect.
     pub(super) fn close(&self) {
-        let (hub, woken) = {
-            let mut inbox = self.hub.lock();
-            (inbox.hub.take(), std::mem::take(&mut inbox.woken))
+        let (forwarder, woken) = {
+            let mut inbox = self.remote_queue.lock();
+            (inbox.forwarder.take(), std::mem::take(&mut inbox.woken))
         };
-        drop(hub);
+        drop(forwarder);
         drop(woken);
     }
 
@@ -226,7 +226,7 @@ pub(super) struct WithWaker<F> {
     future: Option<F>,
     task: Arc<TaskWaker>,
     waker: Waker,
-    place: TableEntry,
+    entry: TableEntry,
 }
 
 /// A task's entry in the table.
@@ -247,7 +247,7 @@ impl TableEntry {
 impl<F> WithWaker<F> {
     pub(super) fn new(tasks: &Tasks, name: &'static str, future: F) -> WithWaker<F> {
         let task = Arc::new(TaskWaker {
-            hub: Arc::clone(&tasks.hub),
+            remote_queue: Arc::clone(&tasks.remote_queue),
             queued: AtomicBool::new(false),
             state: UnsafeCell::default(),
         });
@@ -255,7 +255,7 @@ impl<F> WithWaker<F> {
             name,
             future: Some(future),
             waker: Waker::from(Arc::clone(&task)),
-            place: TableEntry {
+            entry: TableEntry {
                 index: Some(tasks.add(&task)),
                 tasks: tasks.clone(),
             },
@@ -264,10 +264,10 @@ impl<F> WithWaker<F> {
     }
 
     /// Drops the task's waker and table entry, because its future is being dropped.
-    fn release_task(task: &TaskWaker, place: &mut TableEntry) {
+    fn release_task(task: &TaskWaker, entry: &mut TableEntry) {
         let inner = task.with_state(|state| state.inner.take());
         drop(inner);
-        place.leave();
+        entry.leave();
     }
 }
 
@@ -287,18 +287,18 @@ impl<F: Future> Future for WithWaker<F> {
         drop(old);
         if cancelled {
             slot.set(None);
-            Self::release_task(&this.task, &mut this.place);
+            Self::release_task(&this.task, &mut this.entry);
             return Poll::Pending;
         }
         let future = slot.as_mut().as_pin_mut().expect("polled after completion");
         let cx = &mut Context::from_waker(&this.waker);
-        let watch = &this.place.tasks.watch;
+        let watch = &this.entry.tasks.watch;
         let mut polled = Poll::Pending;
         watch.begin_polling();
         watch.watch(this.name, || polled = future.poll(cx));
         if polled.is_ready() {
             slot.set(None);
-            Self::release_task(&this.task, &mut this.place);
+            Self::release_task(&this.task, &mut this.entry);
         }
         polled
     }
@@ -309,6 +309,6 @@ impl<F> Drop for WithWaker<F> {
         // SAFETY: `self` is not used after `drop`, and `set` drops the pinned value in place.
         let mut slot = unsafe { Pin::new_unchecked(&mut self.future) };
         slot.set(None);
-        Self::release_task(&self.task, &mut self.place);
+        Self::release_task(&self.task, &mut self.entry);
     }
 }

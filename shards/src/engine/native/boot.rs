@@ -87,8 +87,8 @@ impl ThreadEngine for Epoll {
         // does for io_uring's workers.
         let shares = thread.poll != PollMode::Park;
         let cpus = match shares {
-            true => set_of([thread.cpu]),
-            false => set_of(prepared.usable.iter().copied()),
+            true => cpu_set([thread.cpu]),
+            false => cpu_set(prepared.usable.iter().copied()),
         };
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let epoll = epoll::Epoll::new(Arc::clone(queue), cpus)?;
@@ -149,7 +149,7 @@ impl Shard {
                 timers: Timers::default(),
                 after_io_poll: RefCell::default(),
                 defers_until_nanos: Cell::new(None),
-                blocking: Rc::new(Blocking::new(set_of(prepared.usable.iter().copied()))),
+                blocking: Rc::new(Blocking::new(cpu_set(prepared.usable.iter().copied()))),
                 free_list: RemoteFreeList::for_current_thread(),
                 watch: StallDetector::new(thread.metrics.busy_time.poll_accounting()),
                 scheduling_delay_nanos: Cell::new(0),
@@ -171,11 +171,15 @@ impl Shard {
         })
         .detach();
         let ended = Rc::new(Cell::new(None));
-        let tells = Rc::clone(&ended);
+        let result_slot = Rc::clone(&ended);
         let main = Arc::clone(main);
         let main = CatchPanic::new("main", async move { main(id).await });
-        self.spawn("main", None, async move { tells.set(Some(main.await)) })
-            .detach();
+        self.spawn(
+            "main",
+            None,
+            async move { result_slot.set(Some(main.await)) },
+        )
+        .detach();
         let is_over = || {
             let result = ended.take();
             let is_some = result.is_some();
@@ -188,7 +192,7 @@ impl Shard {
     }
 }
 
-fn set_of(cpus: impl IntoIterator<Item = usize>) -> CpuSet {
+fn cpu_set(cpus: impl IntoIterator<Item = usize>) -> CpuSet {
     let mut set = CpuSet::new();
     cpus.into_iter().for_each(|cpu| set.set(cpu));
     set

@@ -146,17 +146,17 @@ impl Shard {
             let delay = self.inner.watch.last_poll_end_nanos().saturating_sub(ready);
             self.inner.scheduling_delay_nanos.set(delay);
             late += u64::from(delay > CLIENT_SLICE_NANOS);
-            let took = self.poll_task(runnable);
+            let elapsed = self.poll_task(runnable);
             self.inner.scheduling_delay_nanos.set(0);
             let now = self.inner.watch.last_poll_end_nanos();
-            left = left.saturating_sub(took);
+            left = left.saturating_sub(elapsed);
             let has_more = left > 0 && self.inner.operations.kernel().sends() < SENDS_MAX;
             next = queue.with_local(|local| {
                 local.now_nanos = now;
                 if has_more {
-                    return local.scheduler.pop_after(took);
+                    return local.scheduler.pop_after(elapsed);
                 }
-                local.scheduler.charge(took);
+                local.scheduler.charge(elapsed);
                 None
             });
         }
@@ -179,7 +179,7 @@ impl Shard {
     fn poll_task(&self, runnable: Runnable) -> u64 {
         let name = runnable.metadata().name;
         let inner = &self.inner;
-        let took = inner.watch.watch(name, || _ = runnable.run());
+        let elapsed = inner.watch.watch(name, || _ = runnable.run());
         if inner
             .defers_until_nanos
             .get()
@@ -191,7 +191,7 @@ impl Shard {
                 inner.watch.begin_polling();
             }
         }
-        took
+        elapsed
     }
 
     /// Submits pending operations and processes completions, without blocking.
@@ -225,12 +225,12 @@ impl Shard {
             return;
         }
         let mut woken = inner.after_io_poll.take();
-        let had_more = |had_more| inner.queue.with_local(|local| local.had_more = had_more);
-        had_more(true);
+        let set_yielded = |yielded| inner.queue.with_local(|local| local.yielded = yielded);
+        set_yielded(true);
         for waker in woken.drain(..) {
             waker.wake();
         }
-        had_more(false);
+        set_yielded(false);
         if inner.after_io_poll.borrow().is_empty() {
             // Reuse the allocation.
             inner.after_io_poll.replace(woken);
@@ -267,7 +267,7 @@ impl Shard {
     /// Returns false while an I/O worker bound to this CPU may need to run. It would wait milliseconds behind a
     /// spinning thread, even one that yields.
     pub(super) fn may_busy_poll_at(&self, now_nanos: u64) -> bool {
-        !(self.inner.shares_with_workers && self.inner.operations.need_a_worker(now_nanos))
+        !(self.inner.shares_with_workers && self.inner.operations.need_worker(now_nanos))
     }
 
     /// Busy-polls until a task is ready. Returns false if the shard should sleep instead, because `until` has passed or
@@ -374,7 +374,7 @@ impl Shard {
                 return false;
             }
             // Ignore tasks woken by other threads: during shutdown they must not keep the shard from sleeping.
-            let _has_no_mail = inner.queue.prepare_sleep();
+            let _is_inbox_empty = inner.queue.prepare_sleep();
             if !kernel.has_completions() {
                 kernel.enter_and_wait(Some(left));
             }

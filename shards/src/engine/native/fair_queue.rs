@@ -25,7 +25,7 @@ pub(super) struct FairQueue<T> {
     clock: Nanos,
     /// The latest virtual finish time of any flow.
     furthest: Nanos,
-    places: u64,
+    arrivals: u64,
 }
 
 /// The queue's state for one flow.
@@ -55,7 +55,7 @@ impl<T> Default for FairQueue<T> {
             order: BinaryHeap::new(),
             clock: 0,
             furthest: 0,
-            places: 0,
+            arrivals: 0,
         }
     }
 }
@@ -81,21 +81,21 @@ impl<T> FairQueue<T> {
         if flow >= self.flows.len() {
             self.flows.resize_with(flow + 1, FlowState::default);
         }
-        let party = &mut self.flows[flow];
-        party.ready.push_back(task);
-        if party.ready.len() == 1 && !party.is_served {
+        let state = &mut self.flows[flow];
+        state.ready.push_back(task);
+        if state.ready.len() == 1 && !state.is_served {
             self.enqueue(flow);
         }
     }
 
     fn enqueue(&mut self, flow: usize) {
-        let party = &mut self.flows[flow];
-        party.upto = party.upto.max(self.clock);
-        self.places += 1;
+        let state = &mut self.flows[flow];
+        state.upto = state.upto.max(self.clock);
+        self.arrivals += 1;
         self.order.push(Reverse(Rank {
-            finish_tag: party.upto + party.last.max(POLL_NANOS_MIN),
-            number: self.places,
-            start_tag: party.upto,
+            finish_tag: state.upto + state.last.max(POLL_NANOS_MIN),
+            number: self.arrivals,
+            start_tag: state.upto,
             flow,
         }));
     }
@@ -104,28 +104,28 @@ impl<T> FairQueue<T> {
     pub(super) fn pop(&mut self) -> Option<(usize, T)> {
         let Reverse(next) = self.order.pop()?;
         self.clock = self.clock.max(next.start_tag);
-        let party = &mut self.flows[next.flow];
-        party.is_served = true;
-        let task = party.ready.pop_front();
+        let state = &mut self.flows[next.flow];
+        state.is_served = true;
+        let task = state.ready.pop_front();
         Some((next.flow, task.expect("a queued flow has a ready task")))
     }
 
     /// Returns another ready task of the flow being served.
-    pub(super) fn pop_of(&mut self, flow: usize) -> Option<T> {
+    pub(super) fn pop_from_flow(&mut self, flow: usize) -> Option<T> {
         self.flows[flow].ready.pop_front()
     }
 
-    /// Charges the flow (a client IP address) for a task poll that took `took`. The charge is capped, so that the other
+    /// Charges the flow (a client IP address) for a task poll that took `elapsed`. The charge is capped, so that the other
     /// flows run for at most [`DEBT_NANOS_MAX`] in total, or one short poll each, before this flow runs again.
-    pub(super) fn charge(&mut self, flow: usize, took: Nanos) {
+    pub(super) fn charge(&mut self, flow: usize, elapsed: Nanos) {
         let others = self.order.len() as u64 + 1;
-        let cost = took.min((DEBT_NANOS_MAX / others).max(POLL_NANOS_MIN));
-        let party = &mut self.flows[flow];
-        party.is_served = false;
-        party.upto += cost;
-        party.last = cost;
-        let has_more = !party.ready.is_empty();
-        self.furthest = self.furthest.max(party.upto);
+        let cost = elapsed.min((DEBT_NANOS_MAX / others).max(POLL_NANOS_MIN));
+        let state = &mut self.flows[flow];
+        state.is_served = false;
+        state.upto += cost;
+        state.last = cost;
+        let has_more = !state.ready.is_empty();
+        self.furthest = self.furthest.max(state.upto);
         if self.order.is_empty() {
             self.clock = self.furthest;
         }
@@ -136,12 +136,12 @@ impl<T> FairQueue<T> {
 
     /// Removes the state of a flow that has no tasks left.
     pub(super) fn forget(&mut self, flow: usize) {
-        let party = self.flows.get_mut(flow).map(std::mem::take);
-        let party = party.unwrap_or_default();
-        assert!(party.ready.is_empty(), "a task that has ended is not ready");
+        let state = self.flows.get_mut(flow).map(std::mem::take);
+        let state = state.unwrap_or_default();
+        assert!(state.ready.is_empty(), "a task that has ended is not ready");
         // Advance the virtual clock. Otherwise a flow that is recreated for every poll would always start ahead of
         // long-lived flows.
-        self.clock = self.clock.max(party.upto);
+        self.clock = self.clock.max(state.upto);
     }
 
     /// Removes all ready tasks, at shard shutdown.
@@ -149,7 +149,7 @@ impl<T> FairQueue<T> {
         self.order.clear();
         self.flows
             .iter_mut()
-            .flat_map(|party| party.ready.drain(..))
+            .flat_map(|state| state.ready.drain(..))
     }
 }
 
@@ -187,10 +187,15 @@ mod tests {
         let mut queue = with_tasks(&[2_000, 1, 3]);
         let costs = [10 * US, 200 * US, 50 * US];
         let served = serve(&mut queue, &costs, 20_000);
-        let had = |flow| served.iter().filter(|(of, _)| *of == flow).count() as u64 * costs[flow];
-        let all = had(0) + had(1) + had(2);
+        let served_time =
+            |flow| served.iter().filter(|(of, _)| *of == flow).count() as u64 * costs[flow];
+        let all = served_time(0) + served_time(1) + served_time(2);
         for flow in 0..3 {
-            assert!(had(flow).abs_diff(all / 3) <= 400 * US, "{}", had(flow));
+            assert!(
+                served_time(flow).abs_diff(all / 3) <= 400 * US,
+                "{}",
+                served_time(flow)
+            );
         }
     }
 

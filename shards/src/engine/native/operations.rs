@@ -30,7 +30,7 @@ const WORKER_SUSPECT_NANOS: u64 = 300_000;
 struct InFlightFileOps {
     all: Cell<usize>,
     for_workers: Cell<usize>,
-    /// When `need_a_worker` first ran after the last file operation completed. Used to measure how long none has
+    /// When `need_worker` first ran after the last file operation completed. Used to measure how long none has
     /// completed.
     moved_nanos: Cell<Option<u64>>,
 }
@@ -55,7 +55,7 @@ impl InFlightFileOps {
         self.for_workers.set(self.for_workers.get() - by_worker);
     }
 
-    fn need_a_worker(&self, now_nanos: u64) -> bool {
+    fn need_worker(&self, now_nanos: u64) -> bool {
         if self.all.get() == 0 {
             return false;
         }
@@ -122,8 +122,8 @@ impl OpTable {
     }
 
     /// Returns whether a worker thread may need a CPU to make progress on this shard's file operations.
-    pub(super) fn need_a_worker(&self, now_nanos: u64) -> bool {
-        self.files.need_a_worker(now_nanos)
+    pub(super) fn need_worker(&self, now_nanos: u64) -> bool {
+        self.files.need_worker(now_nanos)
     }
 
     /// Submits an operation.

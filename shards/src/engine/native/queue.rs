@@ -58,18 +58,18 @@ pub(super) struct Local {
     /// The clock reading at the end of the last task poll or I/O poll.
     pub(super) now_nanos: u64,
     /// Whether the tasks now being woken had yielded with work left.
-    pub(super) had_more: bool,
+    pub(super) yielded: bool,
     is_closed: bool,
 }
 
 impl Local {
     fn push(&mut self, runnable: Runnable) {
-        let beside = runnable.metadata();
-        let Some(flow) = beside.flow else {
+        let meta = runnable.metadata();
+        let Some(flow) = meta.flow else {
             return self.ready.push_back(runnable);
         };
-        beside.ready_nanos.store(self.now_nanos, Ordering::Relaxed);
-        self.scheduler.push(flow, runnable, self.had_more);
+        meta.ready_nanos.store(self.now_nanos, Ordering::Relaxed);
+        self.scheduler.push(flow, runnable, self.yielded);
     }
 }
 
@@ -207,13 +207,13 @@ impl RunQueue {
 
     /// Closes the queue and returns the ready tasks for the caller to drop.
     pub(super) fn close(&self) -> Vec<Runnable> {
-        let mail = self.lock().take();
+        let remote = self.lock().take();
         let mut left: Vec<_> = self.with_local(|local| {
             local.is_closed = true;
             local.ready.drain(..).collect()
         });
         left.extend(self.with_local(|local| local.scheduler.drain()));
-        left.extend(mail.into_iter().flatten());
+        left.extend(remote.into_iter().flatten());
         left
     }
 }

@@ -73,11 +73,11 @@ impl<T> FairScheduler<T> {
         self.flows[id].tasks -= 1;
         // A flow that is being served is removed only after its poll has been charged.
         if self.served.is_none_or(|served| served.flow != id) {
-            self.forget_if_gone(id);
+            self.remove_if_unused(id);
         }
     }
 
-    fn forget_if_gone(&mut self, id: usize) {
+    fn remove_if_unused(&mut self, id: usize) {
         if self.flows[id].tasks == 0 {
             let flow = self.flows.remove(id);
             self.ids.remove(&flow.address);
@@ -103,11 +103,11 @@ impl<T> FairScheduler<T> {
     pub(super) fn pop(&mut self) -> Option<T> {
         let is_interactive =
             !self.interactive.is_empty() && (self.interactive_credit > 0 || self.bulk.is_empty());
-        let line = match is_interactive {
+        let queue = match is_interactive {
             true => &mut self.interactive,
             false => &mut self.bulk,
         };
-        let (flow, task) = line.pop()?;
+        let (flow, task) = queue.pop()?;
         self.served = Some(Served {
             flow,
             is_interactive,
@@ -117,20 +117,20 @@ impl<T> FairScheduler<T> {
 
     /// Calls [`FairScheduler::charge`] and then [`FairScheduler::pop`]. As a shortcut, if the flow being served is in
     /// the interactive queue and no other flow is waiting, returns that flow's next ready task without charging it.
-    pub(super) fn pop_after(&mut self, took: Nanos) -> Option<T> {
-        let alone = self
+    pub(super) fn pop_after(&mut self, elapsed: Nanos) -> Option<T> {
+        let only_flow = self
             .served
             .filter(|served| served.is_interactive && self.is_empty());
-        alone
-            .and_then(|served| self.interactive.pop_of(served.flow))
+        only_flow
+            .and_then(|served| self.interactive.pop_from_flow(served.flow))
             .or_else(|| {
-                self.charge(took);
+                self.charge(elapsed);
                 self.pop()
             })
     }
 
-    /// Charges the most recently popped task's flow for a poll that took `took`.
-    pub(super) fn charge(&mut self, took: Nanos) {
+    /// Charges the most recently popped task's flow for a poll that took `elapsed`.
+    pub(super) fn charge(&mut self, elapsed: Nanos) {
         let Some(Served {
             flow,
             is_interactive,
@@ -139,16 +139,17 @@ impl<T> FairScheduler<T> {
             return;
         };
         if is_interactive {
-            self.interactive.charge(flow, took);
-            self.interactive_credit = self.interactive_credit.saturating_sub(took);
+            self.interactive.charge(flow, elapsed);
+            self.interactive_credit = self.interactive_credit.saturating_sub(elapsed);
         } else {
-            self.bulk.charge(flow, took);
+            self.bulk.charge(flow, elapsed);
             if !self.interactive.is_empty() {
-                self.interactive_credit =
-                    took.saturating_mul(INTERACTIVE_WEIGHT).min(DEBT_NANOS_MAX);
+                self.interactive_credit = elapsed
+                    .saturating_mul(INTERACTIVE_WEIGHT)
+                    .min(DEBT_NANOS_MAX);
             }
         }
-        self.forget_if_gone(flow);
+        self.remove_if_unused(flow);
     }
 
     /// Removes all ready tasks, at shard shutdown.

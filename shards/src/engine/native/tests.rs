@@ -45,7 +45,7 @@ fn operations() -> usize {
 }
 
 /// Waits until no operation is in flight.
-async fn settled() {
+async fn wait_until_idle() {
     while operations() > 0 {
         yield_now().await;
     }
@@ -86,7 +86,7 @@ fn dropped_wait_is_cancelled_and_releases_socket() {
                 yield_now().await;
             }
             drop(wait);
-            settled().await;
+            wait_until_idle().await;
             assert_eq!(Rc::strong_count(&socket), 1);
         }
     });
@@ -96,8 +96,8 @@ fn dropped_wait_is_cancelled_and_releases_socket() {
 fn multishot_poll_reports_each_event_and_releases_socket_on_drop() {
     on_a_shard(|| async {
         let flags = rustix::event::EventfdFlags::NONBLOCK;
-        let rung = Rc::new(rustix::event::eventfd(0, flags).unwrap());
-        let socket = Rc::clone(&rung);
+        let eventfd = Rc::new(rustix::event::eventfd(0, flags).unwrap());
+        let socket = Rc::clone(&eventfd);
         let mut watch = this_shard().inner.operations.begin(Op::Watch {
             socket,
             events: libc::POLLIN as u32,
@@ -107,12 +107,12 @@ fn multishot_poll_reports_each_event_and_releases_socket_on_drop() {
             assert!(poll!(&mut next).is_pending());
             // Yield, so that the operation is submitted.
             yield_now().await;
-            rustix::io::write(&rung, &1u64.to_ne_bytes()).unwrap();
+            rustix::io::write(&eventfd, &1u64.to_ne_bytes()).unwrap();
             assert!(matches!(next.await, OpEvent::Events(events) if events & 1 != 0));
         }
         drop(watch);
-        settled().await;
-        assert_eq!(Rc::strong_count(&rung), 1);
+        wait_until_idle().await;
+        assert_eq!(Rc::strong_count(&eventfd), 1);
     });
 }
 
@@ -140,7 +140,7 @@ fn late_cancellation_does_not_affect_reused_slot() {
                 "a stale cancellation hit the new operation"
             );
             drop(next);
-            settled().await;
+            wait_until_idle().await;
         }
     });
 }
@@ -173,7 +173,7 @@ fn dropped_operation_keeps_buffer_until_completion() {
             assert!(poll!(&mut read).is_pending());
             drop(read);
             assert_eq!(operations(), 1, "the read is still in flight");
-            settled().await;
+            wait_until_idle().await;
         }
         let mut write = Box::pin(file.write(IoClass::Wal, 0, &buf));
         assert!(poll!(&mut write).is_pending());
@@ -183,7 +183,7 @@ fn dropped_operation_keeps_buffer_until_completion() {
             2,
             "the in-flight write holds a reference"
         );
-        settled().await;
+        wait_until_idle().await;
         assert_eq!(buf.strong_refs(), 1);
     });
 }
@@ -199,7 +199,7 @@ fn dropped_open_leaks_no_descriptor() {
             assert!(poll!(&mut open).is_pending());
             drop(open);
         }
-        settled().await;
+        wait_until_idle().await;
         let open = std::fs::read_dir("/proc/self/fd").unwrap();
         let names = open.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
         assert_eq!(names.filter(|name| name.starts_with(dir.path())).count(), 0);
@@ -231,9 +231,9 @@ fn backlog_is_submitted_before_sleeping() {
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         on_a_shard(|| async {
-            let nobody = silent();
+            let never_ready = silent();
             let others: Vec<_> = (0..1_000)
-                .map(|_| wait_for(&nobody, libc::POLLIN))
+                .map(|_| wait_for(&never_ready, libc::POLLIN))
                 .collect();
             let (near, far) = std::os::unix::net::UnixStream::pair().unwrap();
             drop(far);

@@ -131,8 +131,8 @@ impl FileImage {
         if from >= end {
             return 0;
         }
-        let there = self.view.range(from..end).count() as u64;
-        (end - from - there) * BLOCK_BYTES as u64
+        let present = self.view.range(from..end).count() as u64;
+        (end - from - present) * BLOCK_BYTES as u64
     }
 
     /// Reads the visible contents. The result is short only at the end of the file, and `None` if a block is
@@ -296,12 +296,12 @@ impl FileImage {
     /// a range.
     pub(crate) fn durable_extents(&self) -> Vec<Vec<u8>> {
         let mut end = self.durable_bytes.div_ceil(BLOCK_BYTES as u64);
-        let mut unsure: Vec<(u64, u64, u64)> = Vec::new();
+        let mut unsynced_ranges: Vec<(u64, u64, u64)> = Vec::new();
         for unsynced in &self.unsynced {
             let seq = unsynced.seq;
             match &unsynced.change {
                 Change::Write { first, blocks, .. } => {
-                    unsure.push((*first, *first + blocks.len() as u64, seq));
+                    unsynced_ranges.push((*first, *first + blocks.len() as u64, seq));
                 }
                 Change::Truncate { bytes } if seq >= self.durable_bytes_seq => {
                     end = end.min(bytes / BLOCK_BYTES as u64);
@@ -312,7 +312,7 @@ impl FileImage {
         let mut runs: Vec<Vec<u8>> = Vec::new();
         let mut next = None;
         for (index, durable) in self.durable.range(..end) {
-            let touched = unsure
+            let touched = unsynced_ranges
                 .iter()
                 .any(|(from, upto, seq)| (*from..*upto).contains(index) && *seq > durable.seq);
             let Block::Data(bytes) = &durable.block else {
@@ -337,7 +337,7 @@ impl FileImage {
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.recover_weak_blocks(rng);
         for unsynced in std::mem::take(&mut self.unsynced) {
-            let fate = CrashOutcome::draw(rng);
+            let outcome = CrashOutcome::draw(rng);
             match unsynced.change {
                 Change::Write {
                     first,
@@ -345,7 +345,7 @@ impl FileImage {
                     grows_to,
                 } => {
                     for (index, block) in (first..).zip(blocks) {
-                        self.cut_block(index, block, unsynced.seq, fate, rng);
+                        self.cut_block(index, block, unsynced.seq, outcome, rng);
                     }
                     if let Some(bytes) = grows_to {
                         self.cut_growth(bytes, unsynced.seq, rng);
@@ -371,8 +371,15 @@ impl FileImage {
         self.allocated_blocks = self.reserved_blocks + beyond;
     }
 
-    fn cut_block(&mut self, index: u64, block: Block, seq: u64, fate: CrashOutcome, rng: &mut Rng) {
-        match fate {
+    fn cut_block(
+        &mut self,
+        index: u64,
+        block: Block,
+        seq: u64,
+        outcome: CrashOutcome,
+        rng: &mut Rng,
+    ) {
+        match outcome {
             CrashOutcome::Lost => {}
             CrashOutcome::Kept => self.persist_block(index, block, seq),
             CrashOutcome::TornByBlock => {

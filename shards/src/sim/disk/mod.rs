@@ -406,11 +406,11 @@ impl Disk {
 
     /// Closes all descriptors of an exiting process, each as soon as it has no operation in flight.
     pub(crate) fn close_all(&mut self, owner: ProcessId) {
-        let mine = self
+        let owned = self
             .descriptors
             .iter()
             .filter(|(_, descriptor)| descriptor.owner == owner);
-        let fds: Vec<Fd> = mine.map(|(fd, _)| *fd).collect();
+        let fds: Vec<Fd> = owned.map(|(fd, _)| *fd).collect();
         for fd in fds {
             self.close(fd);
         }
@@ -480,8 +480,8 @@ impl Disk {
 
     /// Returns whether `visit` accepts any contiguous byte range that would survive a power loss now.
     pub(crate) fn any_durable_extent(&self, mut visit: impl FnMut(&[u8]) -> bool) -> bool {
-        let sure = self.names.durable_files().into_iter();
-        let mut files = sure.filter_map(|ino| self.files.get(&ino));
+        let durable = self.names.durable_files().into_iter();
+        let mut files = durable.filter_map(|ino| self.files.get(&ino));
         files.any(|file| file.image.durable_extents().iter().any(|run| visit(run)))
     }
 

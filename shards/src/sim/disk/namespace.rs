@@ -53,8 +53,8 @@ impl Change {
             }
             Change::Rename { from, to, .. } => vec![(from.0, &from.1), (to.0, &to.1)],
         };
-        let here = all.into_iter().filter(|(there, _)| *there == dir);
-        here.map(|(_, name)| name.as_str()).collect()
+        let in_dir = all.into_iter().filter(|(entry_dir, _)| *entry_dir == dir);
+        in_dir.map(|(_, name)| name.as_str()).collect()
     }
 }
 
@@ -159,13 +159,14 @@ impl Namespace {
                 continue;
             };
             let pending = self.by_dir.get(&dir).into_iter().flatten();
-            let unsure: BTreeSet<&str> = pending
+            let unsynced_names: BTreeSet<&str> = pending
                 .filter_map(|seq| self.unsynced.get(seq))
                 .flat_map(|unsynced| unsynced.change.names_in(dir))
                 .collect();
-            let sure = directory.durable.iter();
+            let durable_entries = directory.durable.iter();
             open.extend(
-                sure.filter(|(name, _)| !unsure.contains(name.as_str()))
+                durable_entries
+                    .filter(|(name, _)| !unsynced_names.contains(name.as_str()))
                     .map(|(_, ino)| *ino),
             );
         }
@@ -249,11 +250,11 @@ impl Namespace {
     /// Makes the changes to `dir` up to and including `covered` durable. Earlier changes to the same name become
     /// durable too, because a journal never holds a later change without the earlier one.
     pub(crate) fn sync(&mut self, dir: Ino, covered: u64) {
-        let Some(mine) = self.by_dir.get_mut(&dir) else {
+        let Some(dir_changes) = self.by_dir.get_mut(&dir) else {
             return;
         };
-        let later = mine.split_off(&(covered + 1));
-        let seqs = std::mem::replace(mine, later);
+        let later = dir_changes.split_off(&(covered + 1));
+        let seqs = std::mem::replace(dir_changes, later);
         let mut durable: BTreeMap<String, u64> = BTreeMap::new();
         for seq in &seqs {
             let unsynced = self.unsynced.get_mut(seq).expect("indexed");

@@ -85,7 +85,7 @@ impl SocketEnd {
     }
 
     /// Drops a random suffix of the outgoing segments: those that had not left the machine when it lost power.
-    pub(super) fn lose_some_out(&mut self, rng: &mut Rng) {
+    pub(super) fn drop_unsent_suffix(&mut self, rng: &mut Rng) {
         let kept = rng.index(self.out.len() + 1);
         self.out.truncate(kept);
         self.out_bytes = self.out.iter().map(Segment::bytes).sum();

@@ -45,8 +45,8 @@ pub(crate) enum NetEvent {
     ConnectResult { conn: ConnId, refused: bool },
     /// A connection attempt times out.
     OpenTimeout { conn: ConnId },
-    /// The peer of side `gone` discovers that the connection no longer exists, because that side's machine lost power.
-    Forgotten { conn: ConnId, gone: Side },
+    /// The peer of `lost_side` discovers that the connection no longer exists, because that side's machine lost power.
+    Forgotten { conn: ConnId, lost_side: Side },
 }
 
 #[derive(Debug)]
@@ -150,9 +150,9 @@ impl World {
             NetEvent::OpenTimeout { conn } => {
                 self.net_opening_ends(conn, Some(Errno::TIMEDOUT));
             }
-            NetEvent::Forgotten { conn, gone } => {
+            NetEvent::Forgotten { conn, lost_side } => {
                 self.trace.step(10, now, conn);
-                self.net_send(conn, gone, Segment::Reset);
+                self.net_send(conn, lost_side, Segment::Reset);
             }
         }
     }
@@ -275,8 +275,8 @@ impl World {
         if end.shut {
             return Poll::Ready(Err(error(Errno::PIPE)));
         }
-        let room = BUFFERED_BYTES_MAX.saturating_sub(buffered).min(bytes.len());
-        if room == 0 {
+        let capacity = BUFFERED_BYTES_MAX.saturating_sub(buffered).min(bytes.len());
+        if capacity == 0 {
             end.write_waker = Some(waker.clone());
             return Poll::Pending;
         }
@@ -286,8 +286,8 @@ impl World {
             _ => 65536,
         };
         let taken = match self.rng.net.range(0..3) {
-            0 => self.rng.net.index(room.min(largest)) + 1,
-            _ => room.min(largest),
+            0 => self.rng.net.index(capacity.min(largest)) + 1,
+            _ => capacity.min(largest),
         };
         let data = Bytes::copy_from_slice(&bytes[..taken]);
         self.net_send(conn, side, Segment::Data(data));
@@ -369,12 +369,12 @@ impl World {
                 self.net_unlisten(id);
             }
         }
-        let mut mine = Vec::new();
+        let mut owned = Vec::new();
         for (id, conn) in &self.net.conns {
             let sides = (0..2).filter(|side| conn.ends[*side].process == process);
-            mine.extend(sides.map(|side| (*id, side)));
+            owned.extend(sides.map(|side| (*id, side)));
         }
-        for (conn, side) in mine {
+        for (conn, side) in owned {
             if power_fails {
                 self.net_loses_power(conn, side);
             } else {
@@ -391,11 +391,14 @@ impl World {
         end.closed = true;
         end.without_power = true;
         drop(end.take_wakers());
-        end.lose_some_out(&mut self.rng.net);
+        end.drop_unsent_suffix(&mut self.rng.net);
         let found_out = Duration::from_millis(self.rng.net.range(1_000..10_000));
         self.after(
             found_out,
-            Event::Net(NetEvent::Forgotten { conn, gone: side }),
+            Event::Net(NetEvent::Forgotten {
+                conn,
+                lost_side: side,
+            }),
         );
         self.net.forget_if_closed(conn);
     }

@@ -116,19 +116,19 @@ async fn recovered(file: &File) -> u8 {
 
 /// Runs the log with a crash at the `nth` operation. Returns the numbers of acknowledged and surviving blocks, or
 /// `None` if the log finished before the crash.
-fn acknowledged_and_left(
+fn acknowledged_and_surviving(
     seed: u64,
     nth: u64,
     moment: CutMoment,
     kind: CutKind,
-    lie: bool,
+    fake_syncs: bool,
 ) -> Option<(u8, u8)> {
     let mut sim = Simulation::new(seed);
     sim.run(async {
         dir::create_all(Path::new("/d")).await.expect("made");
         dir::sync(Path::new("/")).await.expect("synced");
     });
-    sim.faults().fake_syncs(lie);
+    sim.faults().fake_syncs(fake_syncs);
     sim.cut_at_io(nth, moment, kind);
     let acknowledged = Rc::new(Cell::new(0));
     let process = boot(&mut sim, append_all(Rc::clone(&acknowledged)));
@@ -160,7 +160,7 @@ fn log_keeps_acknowledged_writes_at_every_crash_point() {
             for seed in 0..10 {
                 for nth in 1.. {
                     let Some((acknowledged, left)) =
-                        acknowledged_and_left(seed, nth, moment, kind, false)
+                        acknowledged_and_surviving(seed, nth, moment, kind, false)
                     else {
                         break;
                     };
@@ -180,7 +180,7 @@ fn log_keeps_acknowledged_writes_at_every_crash_point() {
 #[test]
 fn fake_syncs_lose_acknowledged_writes() {
     let lost = (0..20).any(|seed| {
-        acknowledged_and_left(seed, 10, CutMoment::Submitted, CutKind::PowerCut, true)
+        acknowledged_and_surviving(seed, 10, CutMoment::Submitted, CutKind::PowerCut, true)
             .is_some_and(|(acknowledged, left)| left < acknowledged)
     });
     assert!(lost);

@@ -72,15 +72,15 @@ async fn main(shard: ShardId, generation: u8, stop: Shutdown) {
 async fn client(shard: u16) -> Vec<u8> {
     let mut heard = Vec::new();
     for _ in 0..20 {
-        let talk = async {
+        let exchange = async {
             let stream = Stream::connect(([127, 0, 0, 1], 9000 + shard).into()).await?;
-            let question = vec![1; usize::try_from(random_u64() % 2000 + 1).expect("small")];
-            stream.write_vectored_all(&[Bytes::from(question)]).await?;
+            let request = vec![1; usize::try_from(random_u64() % 2000 + 1).expect("small")];
+            stream.write_vectored_all(&[Bytes::from(request)]).await?;
             let mut buf = [0; 100];
             let n = stream.read(&mut buf).await?;
             std::io::Result::Ok(buf[..n].to_vec())
         };
-        match timeout(Duration::from_millis(20), talk).await {
+        match timeout(Duration::from_millis(20), exchange).await {
             Ok(Ok(response)) => heard.extend(response),
             Ok(Err(error)) => heard.extend(format!("{:?}", error.kind()).bytes()),
             Err(_) => heard.extend(b"late"),
@@ -171,8 +171,8 @@ fn two_processes_give_the_same_hash() {
             .env(PRINT_HASH, "1")
             .output()
             .expect("it runs");
-        let said = String::from_utf8(output.stdout).expect("text");
-        let hash = said.lines().find(|line| line.starts_with("hash "));
+        let stdout = String::from_utf8(output.stdout).expect("text");
+        let hash = stdout.lines().find(|line| line.starts_with("hash "));
         hash.expect("the child prints its hash").to_owned()
     };
     let first = hash_of_a_process();

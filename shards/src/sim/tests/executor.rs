@@ -154,7 +154,7 @@ fn kill_stops_process_and_drops_futures_in_shard_context() {
     sim.run_for(Duration::from_secs(1));
     sim.kill(process);
     assert_eq!(dropped.get(), 10);
-    assert_eq!(sim.ending(process), Some(ProcessExit::Killed));
+    assert_eq!(sim.exit_reason(process), Some(ProcessExit::Killed));
     sim.run_for(Duration::from_secs(2000));
 }
 

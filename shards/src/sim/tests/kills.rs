@@ -203,7 +203,7 @@ fn power_cut_resolves_in_flight_and_orphaned_writes() {
             std::future::pending().await
         });
         sim.power_cut();
-        assert_eq!(sim.ending(process), Some(ProcessExit::PowerCut));
+        assert_eq!(sim.exit_reason(process), Some(ProcessExit::PowerCut));
         let at_cut = sim.read_file(Path::new("/f")).ok().map(|bytes| bytes[0]);
         sim.run_for(Duration::from_secs(100));
         let later = sim.read_file(Path::new("/f")).ok().map(|bytes| bytes[0]);

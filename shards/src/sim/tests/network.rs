@@ -92,11 +92,11 @@ where
     process
 }
 
-async fn ask(stream: &Stream, question: &'static [u8]) -> io::Result<Vec<u8>> {
+async fn round_trip(stream: &Stream, request: &'static [u8]) -> io::Result<Vec<u8>> {
     stream
-        .write_vectored_all(&[Bytes::from_static(question)])
+        .write_vectored_all(&[Bytes::from_static(request)])
         .await?;
-    read_exact(stream, question.len()).await
+    read_exact(stream, request.len()).await
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn address_is_in_use_until_listener_or_process_exits() {
     boot_echo(&mut sim);
     sim.run_until_idle();
     assert_eq!(
-        sim.run(async { ask(&Stream::connect(addr()).await?, b"hello").await })
+        sim.run(async { round_trip(&Stream::connect(addr()).await?, b"hello").await })
             .ok(),
         Some(b"hello".to_vec())
     );
@@ -353,8 +353,8 @@ fn accepted_socket_can_move_to_another_shard() {
         }
     });
     sim.run_for(Duration::from_millis(1));
-    let said = sim.run(async { read_to_end(&Stream::connect(addr()).await?).await });
-    assert_eq!(said.expect("an end"), b"shard 1");
+    let received = sim.run(async { read_to_end(&Stream::connect(addr()).await?).await });
+    assert_eq!(received.expect("an end"), b"shard 1");
 }
 
 #[test]
@@ -382,11 +382,10 @@ fn partition_holds_data_until_healed() {
         let stream = Rc::new(sim.run(async { Stream::connect(addr()).await.expect("connected") }));
         sim.network()
             .partition(Party::Clients, Party::Process(process));
-        let asking = Rc::clone(&stream);
-        let response = sim.spawn(
-            "asking",
-            async move { ask(&asking, b"anyone there?").await },
-        );
+        let client_stream = Rc::clone(&stream);
+        let response = sim.spawn("asking", async move {
+            round_trip(&client_stream, b"anyone there?").await
+        });
         sim.run_for(Duration::from_secs(30));
         assert!(!response.is_done());
         sim.network().heal(Party::Clients, Party::Process(process));
@@ -412,8 +411,11 @@ fn partition_can_be_one_way() {
     });
     let stream = Rc::new(sim.run(async { Stream::connect(addr()).await.expect("connected") }));
     sim.network().split(Party::Process(process), Party::Clients);
-    let asking = Rc::clone(&stream);
-    let response = sim.spawn("asking", async move { ask(&asking, b"hi").await });
+    let client_stream = Rc::clone(&stream);
+    let response = sim.spawn(
+        "asking",
+        async move { round_trip(&client_stream, b"hi").await },
+    );
     sim.run_for(Duration::from_secs(5));
     assert!(is_heard.get() && !response.is_done());
     sim.network().heal(Party::Clients, Party::Process(process));
@@ -449,7 +451,7 @@ fn connect_into_partition_waits_and_times_out() {
     sim.run_until_idle();
     sim.network().split(Party::Clients, Party::Process(process));
     let late = sim.spawn("late", async {
-        ask(&Stream::connect(addr()).await?, b"hi").await
+        round_trip(&Stream::connect(addr()).await?, b"hi").await
     });
     sim.run_for(Duration::from_secs(30));
     assert!(!late.is_done());

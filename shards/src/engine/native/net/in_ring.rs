@@ -151,9 +151,10 @@ impl RingSocket {
     }
 
     async fn send_rest(self: Rc<Self>, mut rest: Bytes) {
-        let room = Wait::default();
+        let writable = Wait::default();
         while !rest.is_empty() {
-            match poll_fn(|cx| room.poll_send(&self.socket, cx, std::slice::from_ref(&rest))).await
+            match poll_fn(|cx| writable.poll_send(&self.socket, cx, std::slice::from_ref(&rest)))
+                .await
             {
                 Ok(count) => rest.advance(count),
                 Err(error) => {
