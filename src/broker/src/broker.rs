@@ -3,9 +3,10 @@
 use crate::controller_service::ControllerService;
 use crate::coordinator::{self, CoordinatorKind, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::fetch::{FetchOutcome, FetchRequest, Fetches, ResponseMemory, ResponseReservation};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::{ProducerIds, allocate_producer_id};
+use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
 use crate::{BrokerError, admin, fetch};
 use crate::{ConfigOutcome, CreateTopicOutcome};

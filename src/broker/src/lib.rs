@@ -22,6 +22,7 @@ pub mod offsets;
 pub mod produce;
 mod producer_ids;
 mod response_budget;
+pub mod response_memory;
 mod routing;
 mod security;
 mod serve;

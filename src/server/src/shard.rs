@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_broker::fetch::ResponseMemory;
+use tailwater_broker::response_memory::ResponseMemory;
 use tailwater_security::Principal;
 use tailwater_shadow::Shadow;
 use tailwater_shards::{Counter, Stream, count, now, timeout};

@@ -6,14 +6,12 @@
 //!
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
-use super::memory::{FETCH_BYTES_FREE, ResponseMemory, ResponseReservation, SLACK_BYTES};
-use super::partitions::{FetchPartitions, SlotIndexes};
-use super::read::ReadOutcome;
-use super::read_partitions::{ReadMode, read_partitions};
-use super::read_results::ReadResults;
+use super::read::{ReadMode, ReadOutcome, ReadResults, read_partitions};
+use super::session::{FetchPartitions, SlotIndexes};
 use super::{FetchRequest, FetchedPartition};
 use crate::Parts;
 use crate::broker::BrokerShard;
+use crate::response_memory::{FETCH_BYTES_FREE, ResponseMemory, ResponseReservation, SLACK_BYTES};
 use crate::routing::Routing;
 use bytes::Bytes;
 use futures_util::future::select;

@@ -1,13 +1,12 @@
 //! The entry point for Fetch requests, and the state shared by all fetches of a shard.
 
 use super::delayed_fetch::{FetchParams, build_response, read_until_complete};
-use super::memory::{ResponseMemory, ResponseReservation};
-use super::scope::FetchScope;
-use super::session::SessionCache;
+use super::session::{FetchScope, SessionCache};
 use super::{FetchOutcome, FetchRequest};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
+use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};

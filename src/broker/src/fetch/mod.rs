@@ -2,12 +2,7 @@
 
 mod delayed_fetch;
 mod fetches;
-mod memory;
-mod partitions;
 mod read;
-mod read_partitions;
-mod read_results;
-mod scope;
 mod session;
 
 use crate::{BrokerError, Parts};
@@ -131,7 +126,6 @@ impl From<BrokerError> for FetchOutcome {
 #[cfg(test)]
 pub(crate) use fetches::FORWARDED_FETCHES_MAX;
 pub(crate) use fetches::{Fetches, fetch};
-pub use memory::{FETCH_BYTES_FREE, Queued, ResponseMemory, ResponseReservation};
 pub(crate) use read::{ReadOutcome, ReadRequest, read};
 #[cfg(test)]
 pub(crate) use session::SessionCache;

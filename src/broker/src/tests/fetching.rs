@@ -1,5 +1,6 @@
 use super::harness::*;
-use crate::fetch::{FETCH_BYTES_FREE, FetchRequest};
+use crate::fetch::FetchRequest;
+use crate::response_memory::FETCH_BYTES_FREE;
 use std::time::Duration;
 use tailwater_metadata::error_code as code;
 use tailwater_shards::sim::{IoKind, Matching};

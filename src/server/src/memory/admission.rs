@@ -6,7 +6,7 @@
 //! | a permit, if the request is large and its client lags | [`LargeResponses`](crate::request::large_responses::LargeResponses) | the response is encoded |
 //! | working memory, if the request is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
 //! | the permit to build a large response | [`LargeResponses`](crate::request::large_responses::LargeResponses) | memory for the response is reserved |
-//! | response bytes | [`ResponseMemory`](tailwater_broker::fetch::ResponseMemory) | they are written to the socket |
+//! | response bytes | [`ResponseMemory`](tailwater_broker::response_memory::ResponseMemory) | they are written to the socket |
 //!
 //! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A
 //! request can therefore always finish, or be closed by the slow client evictor. Dropping a request at any point
@@ -15,7 +15,7 @@
 //! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts until the other shard
 //! replies, even if the request was dropped. The same applies to the broker's limits on such messages.
 
-use tailwater_broker::fetch::ResponseReservation;
+use tailwater_broker::response_memory::ResponseReservation;
 use tailwater_shards::sync::Permit;
 use tailwater_shards::{Counter, count};
 
@@ -101,7 +101,7 @@ impl Admission {
 mod tests {
     use std::rc::Rc;
 
-    use tailwater_broker::fetch::ResponseMemory;
+    use tailwater_broker::response_memory::ResponseMemory;
     use tailwater_shards::sim::Simulation;
     use tailwater_shards::sync::Semaphore;
 

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use tailwater_broker::fetch::ResponseMemory;
+use tailwater_broker::response_memory::ResponseMemory;
 use tailwater_shards::{Counter, Instant, count, now, sleep, yield_now};
 
 use crate::constants::{

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tailwater_broker::fetch::ResponseReservation;
+use tailwater_broker::response_memory::ResponseReservation;
 use tailwater_wire::{Encoded, RequestHeader};
 
 use super::Session;

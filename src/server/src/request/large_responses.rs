@@ -16,7 +16,7 @@
 use std::cell::Cell;
 
 use tailwater_broker::ResponseBudget;
-use tailwater_broker::fetch::{ResponseMemory, ResponseReservation};
+use tailwater_broker::response_memory::{ResponseMemory, ResponseReservation};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, count, now, spawn_blocking};
 use tailwater_wire::{Encoded, MeasuredResponse, Response};

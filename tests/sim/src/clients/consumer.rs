@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::fetch::{
-    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ResponseReservation,
-};
+use tailwater_broker::fetch::{FetchOutcome, FetchPartition, FetchRequest, FetchedPartition};
+use tailwater_broker::response_memory::ResponseReservation;
 use tailwater_metadata::{Topic, TopicKey, error_code as code};
 use tailwater_partition::Isolation;
 use tailwater_record::{

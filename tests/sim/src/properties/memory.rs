@@ -5,7 +5,7 @@
 use super::Property;
 use crate::event::Event;
 use crate::model::Model;
-use tailwater_broker::fetch::FETCH_BYTES_FREE;
+use tailwater_broker::response_memory::FETCH_BYTES_FREE;
 
 #[derive(Default)]
 pub(crate) struct Memory;

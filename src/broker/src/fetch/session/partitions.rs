@@ -4,8 +4,8 @@
 //! data. Invariant: for a partition that is not ready, a watch (a request for that signal) was registered on the owning
 //! shard before the last read, so any later append marks the partition ready.
 
-use super::FetchPartition;
 use crate::Parts;
+use crate::fetch::FetchPartition;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,26 +17,26 @@ use tailwater_storage::TopicPartition;
 
 /// The fetch state of one partition.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(crate) struct Slot {
     /// The most recent request for the partition.
-    pub(super) wanted: FetchPartition,
+    pub(crate) wanted: FetchPartition,
     /// The offsets in the last response (-1 if none). An incremental response includes only changes.
-    pub(super) sent_high_watermark: i64,
-    pub(super) sent_log_start: i64,
+    pub(crate) sent_high_watermark: i64,
+    pub(crate) sent_log_start: i64,
     /// The partition that this slot watches for new records, if any.
-    pub(super) watched: Option<TopicPartition>,
+    pub(crate) watched: Option<TopicPartition>,
     /// The watched partition's tail snapshot (a shared copy of its offsets and newest batches), if another shard owns
     /// the partition.
-    pub(super) tail_snapshot: Option<Arc<TailSnapshotCell>>,
+    pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
     /// The topic's name, saved when its ID is first resolved, because a session can outlive the topic.
-    pub(super) topic_name: Option<Arc<str>>,
+    pub(crate) topic_name: Option<Arc<str>>,
     ready: bool,
 }
 
 /// The partitions of a fetch and their readiness.
-pub(super) struct FetchPartitions {
+pub(crate) struct FetchPartitions {
     /// The watch set ID, which identifies this fetch's watches on the owning shards.
-    pub(super) id: u64,
+    pub(crate) id: u64,
     /// The ready set through which owning shards signal new data. Allocated on the first watch, because most fetches
     /// find enough data immediately.
     set: Option<Rc<ReadySet>>,
@@ -51,14 +51,14 @@ pub(super) struct FetchPartitions {
 }
 
 /// An ordered list of slot indexes.
-pub(super) type SlotIndexes = SmallVec<[usize; 4]>;
+pub(crate) type SlotIndexes = SmallVec<[usize; 4]>;
 
 /// Up to this many slots, partitions are looked up by linear search.
 const LINEAR_SEARCH_MAX: usize = 8;
 
 impl FetchPartitions {
     /// Creates the set with all partitions ready. As in Kafka, the last entry of a repeated partition wins.
-    pub(super) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
+    pub(crate) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
         let mut interest = Self {
             id,
             set: None,
@@ -74,12 +74,12 @@ impl FetchPartitions {
         interest
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
     /// Returns the ready set through which owning shards signal new data.
-    pub(super) fn set(&mut self) -> Rc<ReadySet> {
+    pub(crate) fn set(&mut self) -> Rc<ReadySet> {
         let slots = self.set_slots;
         let set = self
             .set
@@ -97,16 +97,16 @@ impl FetchPartitions {
         self.slots().find(is_it).map(|(slot_index, _)| slot_index)
     }
 
-    pub(super) fn slot(&self, slot_index: usize) -> Option<&Slot> {
+    pub(crate) fn slot(&self, slot_index: usize) -> Option<&Slot> {
         self.slots.get(slot_index).and_then(Option::as_ref)
     }
 
-    pub(super) fn slot_mut(&mut self, slot_index: usize) -> Option<&mut Slot> {
+    pub(crate) fn slot_mut(&mut self, slot_index: usize) -> Option<&mut Slot> {
         self.slots.get_mut(slot_index).and_then(Option::as_mut)
     }
 
     /// Returns all partitions with their slot indexes, in slot order.
-    pub(super) fn slots(&self) -> impl Iterator<Item = (usize, &Slot)> {
+    pub(crate) fn slots(&self) -> impl Iterator<Item = (usize, &Slot)> {
         self.slots
             .iter()
             .enumerate()
@@ -114,12 +114,12 @@ impl FetchPartitions {
     }
 
     /// Returns the partitions that have a registered watch.
-    pub(super) fn watched(&self) -> Vec<TopicPartition> {
+    pub(crate) fn watched(&self) -> Vec<TopicPartition> {
         self.slots().filter_map(|(_, slot)| slot.watched).collect()
     }
 
     /// Adds a partition or updates its request, and marks it ready.
-    pub(super) fn put(&mut self, wanted: FetchPartition) {
+    pub(crate) fn put(&mut self, wanted: FetchPartition) {
         let slot_index = match self.index_of(&wanted.topic, wanted.partition) {
             Some(slot_index) => {
                 let slot = self.slots[slot_index].as_mut();
@@ -160,7 +160,7 @@ impl FetchPartitions {
     }
 
     /// Removes a partition. Returns it if it has a watch, which the caller must unregister.
-    pub(super) fn forget(&mut self, topic: &TopicKey, partition: i32) -> Option<TopicPartition> {
+    pub(crate) fn forget(&mut self, topic: &TopicKey, partition: i32) -> Option<TopicPartition> {
         let slot_index = self.index_of(topic, partition)?;
         self.slot_indexes.remove(&(topic.clone(), partition));
         let slot = self.slots[slot_index].take();
@@ -169,7 +169,7 @@ impl FetchPartitions {
         slot.watched
     }
 
-    pub(super) fn make_ready(&mut self, slot_index: usize) {
+    pub(crate) fn make_ready(&mut self, slot_index: usize) {
         let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) else {
             return;
         };
@@ -180,7 +180,7 @@ impl FetchPartitions {
     }
 
     /// Marks a partition as having nothing to return until its owning shard signals a change.
-    pub(super) fn make_idle(&mut self, slot_index: usize) {
+    pub(crate) fn make_idle(&mut self, slot_index: usize) {
         if let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) {
             slot.ready = false;
         }
@@ -191,7 +191,7 @@ impl FetchPartitions {
     }
 
     /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for fairness.
-    pub(super) fn serve_last(&mut self, served: &[usize]) {
+    pub(crate) fn serve_last(&mut self, served: &[usize]) {
         if self.slots.len() == 1 {
             return served
                 .iter()
@@ -211,7 +211,7 @@ impl FetchPartitions {
     }
 
     /// Collects the signals from the owning shards and returns all ready slots in serving order.
-    pub(super) fn take_ready(&mut self) -> SlotIndexes {
+    pub(crate) fn take_ready(&mut self) -> SlotIndexes {
         self.fit_set();
         if let Some(set) = self.set.clone() {
             set.take(|slot_index| self.make_ready(slot_index));
@@ -231,7 +231,7 @@ impl FetchPartitions {
 
     /// Returns the `ReadyMarker` with which the owning shard signals new data for this slot, or `None` if the slot
     /// already watches `tp`.
-    pub(super) fn watch(&mut self, slot_index: usize, tp: TopicPartition) -> Option<ReadyMarker> {
+    pub(crate) fn watch(&mut self, slot_index: usize, tp: TopicPartition) -> Option<ReadyMarker> {
         let slot = self.slots.get_mut(slot_index).and_then(Option::as_mut)?;
         if slot.watched == Some(tp) {
             return None;

@@ -23,7 +23,7 @@ pub(super) const FINAL_EPOCH: i32 = -1;
 pub(super) const INITIAL_EPOCH: i32 = 0;
 
 /// A fetch session.
-pub(super) struct Session {
+pub(crate) struct Session {
     pub(super) id: i32,
     /// The fetch session epoch that the next request must have.
     epoch: Cell<i32>,
@@ -39,7 +39,7 @@ pub(super) struct Session {
 
 /// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be used again, because
 /// a cancelled fetch may have left watches unregistered.
-pub(super) struct SessionGuard {
+pub(crate) struct SessionGuard {
     session: Rc<Session>,
     finished: Cell<bool>,
 }

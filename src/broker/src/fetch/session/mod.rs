@@ -1,16 +1,21 @@
 //! Resolves the partitions of a fetch: those in the request, or those of its fetch session (KIP-227).
 
+mod cache;
+mod partitions;
+
 use super::FetchRequest;
-use super::partitions::FetchPartitions;
-use super::session::{FINAL_EPOCH, INITIAL_EPOCH, SessionGuard};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
+use cache::{FINAL_EPOCH, INITIAL_EPOCH, SessionGuard};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tailwater_shards::{ShardId, now, random_u64, spawn};
 use tailwater_storage::TopicPartition;
+
+pub(crate) use cache::SessionCache;
+pub(super) use partitions::{FetchPartitions, Slot, SlotIndexes};
 
 #[allow(
     clippy::large_enum_variant,

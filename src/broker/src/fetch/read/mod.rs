@@ -1,20 +1,25 @@
 //! One read pass over the ready partitions of a fetch, across their owning shards.
 
+mod local;
+mod results;
+
 use super::delayed_fetch::FetchParams;
-use super::memory::SLACK_BYTES;
-use super::partitions::{FetchPartitions, Slot};
-use super::read::{PendingReads, ReadOutcome, ReadPart, ReadRequest, read};
-use super::read_results::ReadResults;
+use super::session::{FetchPartitions, Slot};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
+use crate::response_memory::SLACK_BYTES;
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
+use local::{PendingReads, ReadPart};
 use std::cell::RefCell;
 use std::rc::Rc;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicKey};
 use tailwater_partition::FetchPosition;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
+
+pub(crate) use local::{ReadOutcome, ReadRequest, read};
+pub(super) use results::ReadResults;
 
 /// The mode of a read pass, which decides how much it may return and whether it may read from disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,22 +1,22 @@
 //! The read results of a fetch's partitions, keyed by slot index.
 
-use super::read::ReadOutcome;
+use super::ReadOutcome;
 use crate::Parts;
 
 /// One read result per slot, sorted by slot index.
 #[derive(Default)]
-pub(super) struct ReadResults {
+pub(crate) struct ReadResults {
     found: Parts<(usize, ReadOutcome)>,
 }
 
 impl ReadResults {
     /// Collects results given in any order. Each slot must occur at most once.
-    pub(super) fn new(mut found: Parts<(usize, ReadOutcome)>) -> Self {
+    pub(crate) fn new(mut found: Parts<(usize, ReadOutcome)>) -> Self {
         found.sort_unstable_by_key(|(slot_index, _)| *slot_index);
         Self { found }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.found.len()
     }
 
@@ -26,34 +26,34 @@ impl ReadResults {
             .ok()
     }
 
-    pub(super) fn get(&self, slot_index: usize) -> Option<&ReadOutcome> {
+    pub(crate) fn get(&self, slot_index: usize) -> Option<&ReadOutcome> {
         self.index_of(slot_index).map(|index| &self.found[index].1)
     }
 
-    pub(super) fn get_mut(&mut self, slot_index: usize) -> Option<&mut ReadOutcome> {
+    pub(crate) fn get_mut(&mut self, slot_index: usize) -> Option<&mut ReadOutcome> {
         self.index_of(slot_index)
             .map(|index| &mut self.found[index].1)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &(usize, ReadOutcome)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(usize, ReadOutcome)> {
         self.found.iter()
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &ReadOutcome> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &ReadOutcome> {
         self.found.iter().map(|(_, outcome)| outcome)
     }
 
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut ReadOutcome> {
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut ReadOutcome> {
         self.found.iter_mut().map(|(_, outcome)| outcome)
     }
 
     /// Returns the total record bytes.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.values().map(|outcome| outcome.bytes).sum()
     }
 
     /// Drops the records; the next read pass reads them again.
-    pub(super) fn forget_records(&mut self) {
+    pub(crate) fn forget_records(&mut self) {
         for outcome in self.values_mut() {
             outcome.records = Parts::new();
             outcome.bytes = 0;
@@ -61,7 +61,7 @@ impl ReadResults {
     }
 
     /// Merges the results of a later read pass, which replace earlier results for the same slot.
-    pub(super) fn update(&mut self, later: ReadResults) {
+    pub(crate) fn update(&mut self, later: ReadResults) {
         if self
             .iter()
             .all(|(slot_index, _)| later.get(*slot_index).is_some())

@@ -1,7 +1,7 @@
 //! The owning shard's side of a fetch: registers watches, and reads the partitions within the fetch's byte limit.
 
-use super::memory::RetainedBuffers;
 use crate::broker::BrokerShard;
+use crate::response_memory::RetainedBuffers;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};

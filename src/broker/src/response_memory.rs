@@ -177,7 +177,7 @@ impl ResponseReservation {
     }
 
     /// Returns the part of the reservation that records may use.
-    pub(super) fn record_bytes(&self) -> usize {
+    pub(crate) fn record_bytes(&self) -> usize {
         let bytes = usize::try_from(self.bytes()).unwrap_or(usize::MAX);
         bytes.saturating_sub(SLACK_BYTES)
     }
