@@ -8,38 +8,22 @@
 
 use super::read::{ReadMode, ReadOutcome, ReadResults, read_partitions};
 use super::session::{FetchPartitions, SlotIndexes};
-use super::{FetchRequest, FetchedPartition};
+use super::{FetchParams, FetchedPartition};
 use crate::Parts;
 use crate::broker::BrokerShard;
 use crate::response_memory::{FETCH_BYTES_FREE, ResponseMemory, ResponseReservation, SLACK_BYTES};
-use crate::routing::Routing;
 use bytes::Bytes;
 use futures_util::future::select;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
-use tailwater_partition::Isolation;
-use tailwater_shards::{Instant, now, timeout};
-
-/// The parameters of a fetch, apart from its partitions.
-pub(super) struct FetchParams {
-    pub(super) routing: Routing,
-    pub(super) isolation: Isolation,
-    bytes_max: usize,
-    bytes_min: u64,
-    deadline: Instant,
-    /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
-    pub(super) in_session: bool,
-    /// The time spent waiting for other shards so far.
-    pub(super) cross_shard_time: Cell<Duration>,
-}
+use tailwater_shards::{now, timeout};
 
 /// The read mode, byte limit and memory reservation of one round.
 struct ReadPlan {
     mode: ReadMode,
     bytes_max: usize,
     /// The reserved response memory; `None` for [`ReadMode::SmallCached`].
-    held: Option<ResponseReservation>,
+    reservation: Option<ResponseReservation>,
 }
 
 /// The next action after a read round.
@@ -56,7 +40,7 @@ enum FetchDecision {
 /// memory reserved for the records. `lags` reports whether the client has yet to read earlier responses.
 pub(super) async fn read_until_complete(
     broker: &Rc<BrokerShard>,
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
     lags: &dyn Fn() -> bool,
 ) -> (ReadResults, Option<ResponseReservation>) {
@@ -64,34 +48,35 @@ pub(super) async fn read_until_complete(
     // Without a session, the first round does not watch the partitions for new records, because most fetches find
     // enough data immediately.
     let mut watch = params.in_session;
-    let mut needs = None;
+    let mut needed = None;
     let mut results = ReadResults::default();
     loop {
-        let plan = ReadPlan::new(&memory, params, needs.take(), lags()).await;
-        let verdict =
-            match read_partitions(broker, interest, params, plan.bytes_max, watch, plan.mode).await
+        let plan = ReadPlan::new(&memory, params, needed.take(), lags()).await;
+        let decision =
+            match read_partitions(broker, partitions, params, plan.bytes_max, watch, plan.mode)
+                .await
             {
                 // The first batch is too large to read without a reservation, or is on disk.
                 None => FetchDecision::Reserve(memory.reservation(params.bytes_max)),
                 Some(found) => {
                     results.update(found);
-                    let may_wait = interest.borrow().len() > 0 && !broker.is_stopping();
+                    let may_wait = partitions.borrow().len() > 0 && !broker.is_stopping();
                     try_complete(&results, params, plan.record_bytes_max(&memory), may_wait)
                 }
             };
-        match verdict {
+        match decision {
             FetchDecision::Respond => {
-                let held = plan.keep(&mut results);
-                return (results, held);
+                let reservation = plan.into_reservation(&mut results);
+                return (results, reservation);
             }
-            FetchDecision::Reserve(bytes) => needs = Some(bytes),
+            FetchDecision::Reserve(bytes) => needed = Some(bytes),
             FetchDecision::Wait(_) if !watch => watch = true,
             FetchDecision::Wait(bytes) => {
-                mark_idle(interest, &results);
+                mark_idle(partitions, &results);
                 // Release the records and the reservation before waiting.
                 results.forget_records();
                 drop(plan);
-                park(broker, interest, params, bytes).await;
+                park(broker, partitions, params, bytes).await;
             }
         }
         results.forget_records();
@@ -99,41 +84,44 @@ pub(super) async fn read_until_complete(
 }
 
 impl ReadPlan {
-    /// Plans a read round. Reserves the response memory that the previous round asked for (`needs`), or else the
+    /// Plans a read round. Reserves the response memory that the previous round asked for (`needed`), or else the
     /// default amount. If the default amount is not available and the client has read its earlier responses, plans a
     /// small read without a reservation instead of waiting.
     async fn new(
         memory: &ResponseMemory,
         params: &FetchParams,
-        needs: Option<u64>,
+        needed: Option<u64>,
         lags: bool,
     ) -> Self {
-        let wanted = needs.unwrap_or_else(|| memory.reservation(params.bytes_max));
-        let held = match needs.is_some() || lags {
-            true => Some(memory.reserve(wanted, lags).await),
-            false => memory.try_reserve(wanted, lags),
+        let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
+        let reservation = match needed.is_some() || lags {
+            true => Some(memory.reserve(bytes, lags).await),
+            false => memory.try_reserve(bytes, lags),
         };
-        let (mode, record_bytes_max) = match &held {
-            Some(held) => (ReadMode::Reserved, held.record_bytes()),
+        let (mode, record_bytes_max) = match &reservation {
+            Some(reservation) => (ReadMode::Reserved, reservation.record_bytes()),
             None => (ReadMode::SmallCached, FETCH_BYTES_FREE),
         };
         Self {
             mode,
             bytes_max: params.bytes_max.min(record_bytes_max),
-            held,
+            reservation,
         }
     }
 
     /// Returns how many record bytes the reservation covers. Only an oversized first batch can exceed this, and it then
     /// needs a larger reservation.
     fn record_bytes_max(&self, memory: &ResponseMemory) -> usize {
-        let part = self.held.as_ref().filter(|held| !memory.is_all(held));
+        let part = self
+            .reservation
+            .as_ref()
+            .filter(|reservation| !memory.is_all(reservation));
         part.map_or(usize::MAX, ResponseReservation::record_bytes)
     }
 
     /// Shrinks the reservation to fit the response's records and returns it. Without a reservation, copies the records.
-    fn keep(self, results: &mut ReadResults) -> Option<ResponseReservation> {
-        let Some(mut held) = self.held else {
+    fn into_reservation(self, results: &mut ReadResults) -> Option<ResponseReservation> {
+        let Some(mut reservation) = self.reservation else {
             let records = results
                 .values_mut()
                 .flat_map(|outcome| &mut outcome.records);
@@ -141,8 +129,8 @@ impl ReadPlan {
             return None;
         };
         let bytes = results.bytes();
-        held.shrink_to((bytes + SLACK_BYTES) as u64);
-        (bytes > 0).then_some(held)
+        reservation.shrink_to((bytes + SLACK_BYTES) as u64);
+        (bytes > 0).then_some(reservation)
     }
 }
 
@@ -168,37 +156,37 @@ fn try_complete(
 }
 
 /// Marks partitions with nothing to read as idle, so that they are skipped until their owning shard signals a change.
-fn mark_idle(interest: &RefCell<FetchPartitions>, results: &ReadResults) {
-    let mut interest = interest.borrow_mut();
+fn mark_idle(partitions: &RefCell<FetchPartitions>, results: &ReadResults) {
+    let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
         if let (Some(tail_snapshot), Some(slot)) =
-            (&outcome.tail_snapshot, interest.slot_mut(*slot_index))
+            (&outcome.tail_snapshot, partitions.slot_mut(*slot_index))
         {
             slot.tail_snapshot = Some(tail_snapshot.clone());
         }
         if outcome.bytes == 0
             && outcome.error.is_none()
-            && has_no_more(&interest, *slot_index, outcome)
+            && has_no_more(&partitions, *slot_index, outcome)
         {
-            interest.make_idle(*slot_index);
+            partitions.make_idle(*slot_index);
         }
     }
 }
 
-fn has_no_more(interest: &FetchPartitions, slot_index: usize, outcome: &ReadOutcome) -> bool {
-    interest
+fn has_no_more(partitions: &FetchPartitions, slot_index: usize, outcome: &ReadOutcome) -> bool {
+    partitions
         .slot(slot_index)
-        .is_none_or(|slot| slot.wanted.fetch_offset >= outcome.high_watermark)
+        .is_none_or(|slot| slot.request.fetch_offset >= outcome.high_watermark)
 }
 
 /// Waits for `needed` bytes, an urgent signal, the deadline or shutdown.
 async fn park(
     broker: &Rc<BrokerShard>,
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
     needed: u64,
 ) {
-    let set = interest.borrow_mut().set();
+    let set = partitions.borrow_mut().set();
     set.set_needed(needed);
     let marked = set.wait();
     let stopped = broker.stopping.notified();
@@ -211,31 +199,31 @@ async fn park(
 /// Builds the response and records the offsets that it reports. An incremental response includes only partitions with
 /// records, an error, or a changed high watermark or log start offset.
 pub(super) fn build_response(
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     results: ReadResults,
     changes_only: bool,
 ) -> Parts<FetchedPartition> {
-    mark_idle(interest, &results);
-    let mut interest = interest.borrow_mut();
-    let mut partitions = Parts::with_capacity(results.len());
+    mark_idle(partitions, &results);
+    let mut partitions = partitions.borrow_mut();
+    let mut response = Parts::with_capacity(results.len());
     let mut served = SlotIndexes::new();
     for (slot_index, outcome) in results {
-        let Some(slot) = interest.slot_mut(slot_index) else {
+        let Some(slot) = partitions.slot_mut(slot_index) else {
             continue;
         };
-        let news = outcome.high_watermark != slot.sent_high_watermark
+        let changed = outcome.high_watermark != slot.sent_high_watermark
             || outcome.log_start_offset != slot.sent_log_start;
-        let special = outcome.error.is_some() || outcome.diverging_epoch.is_some();
+        let is_error = outcome.error.is_some() || outcome.diverging_epoch.is_some();
         // An error is repeated in every response until it clears.
-        slot.sent_high_watermark = if special { -1 } else { outcome.high_watermark };
+        slot.sent_high_watermark = if is_error { -1 } else { outcome.high_watermark };
         slot.sent_log_start = outcome.log_start_offset;
         if outcome.bytes > 0 {
             served.push(slot_index);
         }
-        if !changes_only || news || special || outcome.bytes > 0 {
-            partitions.push(FetchedPartition {
-                topic: slot.wanted.topic.clone(),
-                partition: slot.wanted.partition,
+        if !changes_only || changed || is_error || outcome.bytes > 0 {
+            response.push(FetchedPartition {
+                topic: slot.request.topic.clone(),
+                partition: slot.request.partition,
                 error: outcome.error,
                 high_watermark: outcome.high_watermark,
                 last_stable_offset: outcome.last_stable_offset,
@@ -247,42 +235,6 @@ pub(super) fn build_response(
             });
         }
     }
-    interest.serve_last(&served);
-    partitions
-}
-
-impl FetchParams {
-    pub(super) fn of(
-        broker: &Rc<BrokerShard>,
-        routing: Routing,
-        request: &FetchRequest,
-        in_session: bool,
-    ) -> Self {
-        let limit = broker.image().settings().fetch_bytes_max;
-        Self {
-            routing,
-            isolation: request.isolation,
-            bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(limit),
-            bytes_min: u64::try_from(request.min_bytes).unwrap_or(0),
-            deadline: now() + request.max_wait,
-            in_session,
-            cross_shard_time: Cell::default(),
-        }
-    }
-
-    /// Awaits read results, and counts the wait as cross-shard time if any read is remote.
-    pub(super) async fn await_reads<T>(
-        &self,
-        is_remote: bool,
-        responses: impl Future<Output = T>,
-    ) -> T {
-        if !is_remote {
-            return responses.await;
-        }
-        let sent = now();
-        let responses = responses.await;
-        self.cross_shard_time
-            .set(self.cross_shard_time.get() + (now() - sent));
-        responses
-    }
+    partitions.serve_last(&served);
+    response
 }

@@ -1,16 +1,41 @@
-//! Fetch handling: fetch sessions, reads across shards, and long polling.
+//! Fetch requests. A fetch passes through three modules:
+//!
+//! - `session` resolves its partitions, from the request or from a fetch session (KIP-227).
+//! - `delayed_fetch` reserves response memory, and decides after each read whether to respond or to wait.
+//! - `read` reads the ready partitions on the shards that own them.
 
 mod delayed_fetch;
-mod fetches;
 mod read;
 mod session;
 
+use crate::broker::BrokerShard;
+use crate::cross_shard::CallKind;
+use crate::response_memory::{ResponseMemory, ResponseReservation};
+use crate::routing::Routing;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
+use delayed_fetch::{build_response, read_until_complete};
+use session::FetchScope;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 use tailwater_metadata::TopicKey;
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_partition::Isolation;
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Instant, ShardId, YieldBudget, now};
 use tailwater_storage::AbortedTransaction;
+
+pub(crate) use read::{ReadOutcome, ReadRequest, read};
+pub(crate) use session::SessionCache;
+
+/// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each may long-poll
+/// there, and meanwhile holds a mesh credit (a slot for one cross-shard request). Further fetches get
+/// FETCH_SESSION_ID_NOT_FOUND, so that the client creates a new session on this shard.
+pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
+
+/// A shard's response memory limit until one is configured.
+const RESPONSE_BYTES_DEFAULT: u64 = 256 << 20;
 
 /// A Fetch request of a consumer.
 #[derive(Clone, Debug)]
@@ -92,7 +117,7 @@ pub struct FetchedPartition {
 
 impl FetchedPartition {
     /// Creates the result for a partition that failed with `error`.
-    pub fn refused(topic: TopicKey, partition: i32, error: BrokerError) -> Self {
+    pub fn failed(topic: TopicKey, partition: i32, error: BrokerError) -> Self {
         Self {
             topic,
             partition,
@@ -123,9 +148,173 @@ impl From<BrokerError> for FetchOutcome {
     }
 }
 
-#[cfg(test)]
-pub(crate) use fetches::FORWARDED_FETCHES_MAX;
-pub(crate) use fetches::{Fetches, fetch};
-pub(crate) use read::{ReadOutcome, ReadRequest, read};
-#[cfg(test)]
-pub(crate) use session::SessionCache;
+/// The state shared by all fetches of a shard.
+pub(crate) struct Fetches {
+    sessions: RefCell<SessionCache>,
+    forwarded: Semaphore,
+    memory: RefCell<ResponseMemory>,
+    watch_set_last: Cell<u64>,
+}
+
+impl Fetches {
+    pub(crate) fn new(sessions_max: usize, shard: ShardId, shards: u16) -> Self {
+        Self {
+            sessions: RefCell::new(SessionCache::new(sessions_max, shard, shards)),
+            forwarded: Semaphore::new(FORWARDED_FETCHES_MAX),
+            memory: RefCell::new(ResponseMemory::new(RESPONSE_BYTES_DEFAULT)),
+            watch_set_last: Cell::new(u64::from(shard.0) << 48),
+        }
+    }
+
+    /// Divides `bytes_max` between fetch sessions (a sixteenth) and response memory.
+    pub(crate) fn set_limit(&self, bytes_max: u64) {
+        let sessions = bytes_max / 16;
+        self.sessions.borrow_mut().set_limit(sessions);
+        self.memory
+            .replace(ResponseMemory::new(bytes_max - sessions));
+    }
+
+    /// Returns the memory budget for fetched records.
+    pub(crate) fn memory(&self) -> ResponseMemory {
+        self.memory.borrow().clone()
+    }
+
+    /// Returns a new watch set ID, which identifies one fetch's partition watches and is unique across all shards.
+    fn next_watch_set(&self) -> u64 {
+        self.watch_set_last.update(|last| last + 1);
+        self.watch_set_last.get()
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        self.sessions.borrow().check_invariants();
+    }
+}
+
+/// The parameters of a fetch, apart from its partitions.
+struct FetchParams {
+    routing: Routing,
+    isolation: Isolation,
+    bytes_max: usize,
+    bytes_min: u64,
+    deadline: Instant,
+    /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
+    in_session: bool,
+    /// The time spent waiting for other shards so far.
+    cross_shard_time: Cell<Duration>,
+}
+
+impl FetchParams {
+    fn new(
+        settings: &BrokerSettings,
+        routing: Routing,
+        request: &FetchRequest,
+        in_session: bool,
+    ) -> Self {
+        let limit = settings.fetch_bytes_max;
+        Self {
+            routing,
+            isolation: request.isolation,
+            bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(limit),
+            bytes_min: u64::try_from(request.min_bytes).unwrap_or(0),
+            deadline: now() + request.max_wait,
+            in_session,
+            cross_shard_time: Cell::default(),
+        }
+    }
+
+    /// Awaits read results, and counts the wait as cross-shard time if any read is remote.
+    async fn await_reads<T>(&self, is_remote: bool, responses: impl Future<Output = T>) -> T {
+        if !is_remote {
+            return responses.await;
+        }
+        let sent = now();
+        let responses = responses.await;
+        self.cross_shard_time
+            .set(self.cross_shard_time.get() + (now() - sent));
+        responses
+    }
+}
+
+/// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose session is on
+/// another shard is forwarded there if `routing` allows; otherwise its session is not found.
+pub(crate) async fn fetch(
+    broker: &Rc<BrokerShard>,
+    routing: Routing,
+    mut request: FetchRequest,
+    lags: &dyn Fn() -> bool,
+) -> (FetchOutcome, Option<ResponseReservation>) {
+    let session_shard = SessionCache::shard_of(request.session_id, broker.shards);
+    if request.session_id != 0
+        && session_shard != broker.shard
+        && routing.covers(broker, session_shard)
+    {
+        let mut outcome = forward(broker, session_shard, request).await;
+        // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds the memory of
+        // these copies.
+        let bytes = copy_records(&mut outcome);
+        let reservation = broker.fetches.memory().reserve(bytes, lags()).await;
+        return (outcome, Some(reservation));
+    }
+    let (partition_count, mut work) = (request.partitions.len(), YieldBudget::default());
+    let scope = match FetchScope::open(broker, &mut request).await {
+        Ok(scope) => scope,
+        Err(error) => return (error.into(), None),
+    };
+    let params = FetchParams::new(
+        broker.image().settings(),
+        routing,
+        &request,
+        scope.is_in_session(),
+    );
+    work.spend(partition_count).await;
+    let (results, reservation) =
+        read_until_complete(broker, scope.partitions(), &params, lags).await;
+    work.spend(partition_count).await;
+    let changes_only = matches!(scope, FetchScope::Incremental(_));
+    let outcome = FetchOutcome {
+        error: None,
+        partitions: build_response(scope.partitions(), results, changes_only),
+        session_id: scope.close(broker, request.uses_topic_ids),
+        cross_shard_time: params.cross_shard_time.get(),
+    };
+    (outcome, reservation)
+}
+
+async fn forward(
+    broker: &Rc<BrokerShard>,
+    session_shard: ShardId,
+    request: FetchRequest,
+) -> FetchOutcome {
+    let Some(_permit) = broker.fetches.forwarded.try_acquire(1) else {
+        let id = request.session_id;
+        return BrokerError::FetchSessionIdNotFound { id }.into();
+    };
+    let sent = now();
+    let timed_fetch = async move |broker: &Rc<BrokerShard>| {
+        let started = now();
+        let (outcome, _) = fetch(broker, Routing::AnyShard, request, &|| false).await;
+        (outcome, now() - started)
+    };
+    let reply = broker
+        .submit_to(session_shard, CallKind::Client, timed_fetch)
+        .await;
+    match reply.await {
+        // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
+        Ok((outcome, elapsed)) => FetchOutcome {
+            cross_shard_time: (now() - sent).saturating_sub(elapsed) + outcome.cross_shard_time,
+            ..outcome
+        },
+        Err(stopped) => BrokerError::from(stopped).into(),
+    }
+}
+
+fn copy_records(outcome: &mut FetchOutcome) -> u64 {
+    let mut bytes = 0;
+    for fetched in &mut outcome.partitions {
+        for slice in &mut fetched.records {
+            bytes += slice.len() as u64;
+            *slice = Bytes::copy_from_slice(slice);
+        }
+    }
+    bytes
+}

@@ -173,7 +173,7 @@ fn a_session_is_served_from_every_shard() {
     machine.create("t", 4, &[]);
     for home in 0..3 {
         let (mut consumer, _) = Consumer::begin(&mut machine, home, &ALL);
-        assert_eq!(SessionCache::home(consumer.id, 3).0, home);
+        assert_eq!(SessionCache::shard_of(consumer.id, 3).0, home);
         for shard in 0..3 {
             consumer.shard = shard;
             assert_eq!(consumer.fetch(&mut machine, &[]).session_id, consumer.id);

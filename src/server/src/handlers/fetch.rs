@@ -125,7 +125,7 @@ fn admit(
     }
     let denied = denied.into_iter();
     let rejected = |requested: FetchPartition| {
-        FetchedPartition::refused(
+        FetchedPartition::failed(
             requested.topic,
             requested.partition,
             BrokerError::TopicDenied,

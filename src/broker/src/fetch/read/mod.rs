@@ -3,7 +3,7 @@
 mod local;
 mod results;
 
-use super::delayed_fetch::FetchParams;
+use super::FetchParams;
 use super::session::{FetchPartitions, Slot};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
@@ -51,20 +51,20 @@ fn reads_of(by_shard: &mut ReadsByShard, owner: ShardId) -> &mut ShardRead {
 /// partition that has data. That partition has waited longest and must not be starved by the others.
 pub(super) async fn read_partitions(
     broker: &Rc<BrokerShard>,
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
     bytes_max: usize,
     watch: bool,
     mode: ReadMode,
 ) -> Option<ReadResults> {
     let image = broker.image();
-    let ready = interest.borrow_mut().take_ready();
+    let ready = partitions.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
     // Reads from tail snapshots may use half of the byte limit; the rest is left for partitions whose consumer is
     // further behind.
     let by_shard = group_by_shard(
         broker,
-        interest,
+        partitions,
         params,
         &ready,
         watch,
@@ -72,7 +72,7 @@ pub(super) async fn read_partitions(
         &mut found,
     );
     let snapshot_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
-    let set = interest.borrow().id;
+    let set = partitions.borrow().id;
     let (first_batch, memory_only) = (mode == ReadMode::Reserved, mode == ReadMode::SmallCached);
     let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
         isolation: params.isolation,
@@ -110,16 +110,16 @@ pub(super) async fn read_partitions(
     // first one alone, so that the fetch makes progress. If it has been deleted meanwhile, move on to the next
     // such partition. Each is reread at most once.
     while first_batch && let Some(slot_index) = starved_first(&ready, &results) {
-        let part = part_of(broker, params, &image, interest, slot_index, false);
+        let part = part_of(broker, params, &image, partitions, slot_index, false);
         let outcome = match part {
             Err(rejected) => Some(*rejected),
             Ok(part) => {
                 let owner = broker.owner(part.tp);
                 let left = bytes_max.saturating_sub(found);
                 let request = request(Parts::from_iter([part]), left, true, slack_max);
-                let requested = start_read(broker, owner, request).await;
+                let pending = start_read(broker, owner, request).await;
                 params
-                    .await_reads(owner != broker.shard, requested)
+                    .await_reads(owner != broker.shard, pending)
                     .await
                     .pop()
             }
@@ -138,7 +138,7 @@ pub(super) async fn read_partitions(
 /// `snapshot_bytes_max`, are added to `found` instead.
 fn group_by_shard(
     broker: &BrokerShard,
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
     ready: &[usize],
     watch: bool,
@@ -147,10 +147,11 @@ fn group_by_shard(
 ) -> ReadsByShard {
     let (image, mut by_shard) = (broker.image(), ReadsByShard::new());
     for &slot_index in ready {
-        match part_of(broker, params, &image, interest, slot_index, watch) {
+        match part_of(broker, params, &image, partitions, slot_index, watch) {
             Err(rejected) => found.push((slot_index, *rejected)),
             Ok(part) => {
-                match read_tail_snapshot(interest, slot_index, &part, params, snapshot_bytes_max) {
+                match read_tail_snapshot(partitions, slot_index, &part, params, snapshot_bytes_max)
+                {
                     Some(outcome) => {
                         snapshot_bytes_max -= outcome.bytes;
                         found.push((slot_index, outcome));
@@ -165,14 +166,14 @@ fn group_by_shard(
 
 /// Serves a read from the partition's tail snapshot, if possible.
 fn read_tail_snapshot(
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     slot_index: usize,
     part: &ReadPart,
     params: &FetchParams,
     bytes_max: usize,
 ) -> Option<ReadOutcome> {
-    let interest = interest.borrow();
-    interest
+    let partitions = partitions.borrow();
+    partitions
         .slot(slot_index)?
         .tail_snapshot
         .as_ref()?
@@ -207,16 +208,16 @@ async fn read_all(
     let is_remote = by_shard
         .first()
         .is_some_and(|(owner, _)| *owner != broker.shard);
-    let mut requested: Parts<(Parts<usize>, PendingReads)> = Parts::new();
-    for (owner, share) in by_shard {
-        let (slot_indexes, parts): (Parts<usize>, Parts<ReadPart>) = share.into_iter().unzip();
-        requested.push((
+    let mut pending: Parts<(Parts<usize>, PendingReads)> = Parts::new();
+    for (owner, reads) in by_shard {
+        let (slot_indexes, parts): (Parts<usize>, Parts<ReadPart>) = reads.into_iter().unzip();
+        pending.push((
             slot_indexes,
             start_read(broker, owner, request(parts)).await,
         ));
     }
     let responses = async {
-        while let Some((slot_indexes, reading)) = requested.pop() {
+        while let Some((slot_indexes, reading)) = pending.pop() {
             found.extend(slot_indexes.into_iter().zip(reading.await));
         }
     };
@@ -251,26 +252,26 @@ fn part_of(
     broker: &BrokerShard,
     params: &FetchParams,
     image: &MetadataImage,
-    interest: &RefCell<FetchPartitions>,
+    partitions: &RefCell<FetchPartitions>,
     slot_index: usize,
     watch: bool,
 ) -> Result<ReadPart, Box<ReadOutcome>> {
-    let mut interest = interest.borrow_mut();
-    let slot = interest
+    let mut partitions = partitions.borrow_mut();
+    let slot = partitions
         .slot_mut(slot_index)
         .expect("ready slot is occupied");
     let rejected = |error| Box::new(ReadOutcome::failed(error));
-    let topic = image.topic_by_key(&slot.wanted.topic);
+    let topic = image.topic_by_key(&slot.request.topic);
     let topic = topic.ok_or_else(|| rejected(missing_topic_error(image, slot)))?;
     if slot.topic_name.is_none() {
         slot.topic_name = Some(topic.name.clone());
     }
-    if !(0..topic.partitions).contains(&slot.wanted.partition) {
+    if !(0..topic.partitions).contains(&slot.request.partition) {
         return Err(rejected(BrokerError::Metadata(
             MetadataError::UnknownTopicOrPartition,
         )));
     }
-    let tp = TopicPartition::new(topic.id, slot.wanted.partition);
+    let tp = TopicPartition::new(topic.id, slot.request.partition);
     if !params.routing.covers_partition(broker, tp) {
         // No watch is registered, so the error repeats until the client removes the partition.
         return Err(Box::new(ReadOutcome {
@@ -281,30 +282,30 @@ fn part_of(
     let part = ReadPart {
         tp,
         position: FetchPosition {
-            offset: slot.wanted.fetch_offset,
-            current_leader_epoch: slot.wanted.current_leader_epoch,
-            last_fetched_epoch: slot.wanted.last_fetched_epoch,
+            offset: slot.request.fetch_offset,
+            current_leader_epoch: slot.request.current_leader_epoch,
+            last_fetched_epoch: slot.request.last_fetched_epoch,
         },
-        bytes_max: usize::try_from(slot.wanted.max_bytes).unwrap_or(0),
+        bytes_max: usize::try_from(slot.request.max_bytes).unwrap_or(0),
         watch: None,
         wants_tail_snapshot: watch
             && slot.tail_snapshot.is_none()
             && broker.owner(tp) != broker.shard,
     };
-    let watch = watch.then(|| interest.watch(slot_index, tp)).flatten();
+    let watch = watch.then(|| partitions.watch(slot_index, tp)).flatten();
     Ok(ReadPart { watch, ..part })
 }
 
 /// Returns the error for a missing topic. As in Kafka, a topic ID that resolved earlier gives INCONSISTENT_TOPIC_ID if
 /// another topic now has its name.
 fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
-    let successor = match (&slot.wanted.topic, &slot.topic_name) {
+    let successor = match (&slot.request.topic, &slot.topic_name) {
         (TopicKey::Name(_), _) => None,
         (TopicKey::Id(_), None) => return BrokerError::Metadata(MetadataError::UnknownTopicId),
         (TopicKey::Id(_), Some(name)) => image.topic(name),
     };
     match successor {
-        Some(successor) if (0..successor.partitions).contains(&slot.wanted.partition) => {
+        Some(successor) if (0..successor.partitions).contains(&slot.request.partition) => {
             BrokerError::InconsistentTopicId
         }
         _ => BrokerError::Metadata(MetadataError::UnknownTopicOrPartition),

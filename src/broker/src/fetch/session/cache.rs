@@ -34,7 +34,7 @@ pub(crate) struct Session {
     busy: Cell<bool>,
     /// Whether a fetch of this session was cancelled before it completed.
     cancelled: Cell<bool>,
-    pub(super) interest: RefCell<FetchPartitions>,
+    pub(super) partitions: RefCell<FetchPartitions>,
 }
 
 /// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be used again, because
@@ -98,15 +98,15 @@ impl SessionCache {
 
     /// Returns whether `partitions` more partitions fit within the limit.
     pub(super) fn has_capacity_for(&self, partitions: usize) -> bool {
-        let held = self
+        let sizes = self
             .sessions
             .values()
-            .map(|session| session.interest.borrow().len());
-        held.sum::<usize>() + partitions <= self.partitions_max
+            .map(|session| session.partitions.borrow().len());
+        sizes.sum::<usize>() + partitions <= self.partitions_max
     }
 
     /// Returns the shard that holds session `id`.
-    pub(crate) fn home(id: i32, shards: u16) -> ShardId {
+    pub(crate) fn shard_of(id: i32, shards: u16) -> ShardId {
         let index = id.unsigned_abs() % u32::from(shards);
         ShardId(u16::try_from(index).expect("a remainder of a u16 fits"))
     }
@@ -147,17 +147,17 @@ impl SessionCache {
         })
     }
 
-    /// Creates a session for the partitions in `interest`, evicting other sessions if allowed. Gives `interest` back if
+    /// Creates a session for `partitions`, evicting other sessions if allowed. Returns `partitions` as the error if
     /// the session does not fit in the cache. `random` is used for the session ID.
     pub(super) fn create(
         &mut self,
-        interest: FetchPartitions,
+        partitions: FetchPartitions,
         uses_topic_ids: bool,
         now: Instant,
         mut random: impl FnMut() -> u64,
     ) -> Result<Rc<Session>, Box<FetchPartitions>> {
-        if !self.make_room(interest.len(), now) {
-            return Err(Box::new(interest));
+        if !self.make_room(partitions.len(), now) {
+            return Err(Box::new(partitions));
         }
         let id = loop {
             let id = self.candidate(random());
@@ -173,7 +173,7 @@ impl SessionCache {
             last_used: Cell::new(now),
             busy: Cell::new(false),
             cancelled: Cell::new(false),
-            interest: RefCell::new(interest),
+            partitions: RefCell::new(partitions),
         });
         self.sessions.insert(id, session.clone());
         Ok(session)
@@ -219,7 +219,7 @@ impl SessionCache {
             old_enough
                 .map(|session| {
                     (
-                        session.interest.borrow().len(),
+                        session.partitions.borrow().len(),
                         session.last_used.get(),
                         session.id,
                     )
@@ -240,7 +240,7 @@ impl SessionCache {
         for (id, session) in &self.sessions {
             assert_eq!(*id, session.id, "session is stored under the wrong ID");
             assert_eq!(
-                Self::home(*id, self.shards),
+                Self::shard_of(*id, self.shards),
                 self.shard,
                 "session ID maps to another shard"
             );

@@ -1,4 +1,4 @@
-//! Resolves the partitions of a fetch: those in the request, or those of its fetch session (KIP-227).
+//! Fetch sessions (KIP-227). Resolves the partitions of a fetch: those in the request, or those of its session.
 
 mod cache;
 mod partitions;
@@ -17,6 +17,7 @@ use tailwater_storage::TopicPartition;
 pub(crate) use cache::SessionCache;
 pub(super) use partitions::{FetchPartitions, Slot, SlotIndexes};
 
+/// The partitions that one fetch covers.
 #[allow(
     clippy::large_enum_variant,
     reason = "only one exists per fetch, inside its future"
@@ -24,7 +25,7 @@ pub(super) use partitions::{FetchPartitions, Slot, SlotIndexes};
 pub(super) enum FetchScope {
     /// The partitions of the request.
     Full {
-        interest: RefCell<FetchPartitions>,
+        partitions: RefCell<FetchPartitions>,
         wants_session: bool,
     },
     /// The partitions of a session, updated with the request's changes.
@@ -46,9 +47,9 @@ impl FetchScope {
             let session = sessions
                 .borrow_mut()
                 .resume(id, epoch, request.uses_topic_ids, now())?;
-            let before = session.interest.borrow().len();
+            let before = session.partitions.borrow().len();
             update(broker, &session, request).await;
-            let after = session.interest.borrow().len();
+            let after = session.partitions.borrow().len();
             if after > before && !sessions.borrow().has_capacity_for(0) {
                 end_session(broker, id);
                 return Err(BrokerError::FetchSessionIdNotFound { id });
@@ -59,20 +60,20 @@ impl FetchScope {
             }
         }
         end_session(broker, id);
-        let partitions = std::mem::take(&mut request.partitions);
+        let requested = std::mem::take(&mut request.partitions);
         Ok(Self::Full {
-            wants_session: epoch == INITIAL_EPOCH && !partitions.is_empty(),
-            interest: RefCell::new(FetchPartitions::new(
+            wants_session: epoch == INITIAL_EPOCH && !requested.is_empty(),
+            partitions: RefCell::new(FetchPartitions::new(
                 broker.fetches.next_watch_set(),
-                partitions,
+                requested,
             )),
         })
     }
 
-    pub(super) fn interest(&self) -> &RefCell<FetchPartitions> {
+    pub(super) fn partitions(&self) -> &RefCell<FetchPartitions> {
         match self {
-            Self::Full { interest, .. } => interest,
-            Self::Incremental(session) => &session.interest,
+            Self::Full { partitions, .. } => partitions,
+            Self::Incremental(session) => &session.partitions,
         }
     }
 
@@ -92,13 +93,14 @@ impl FetchScope {
                 session.id
             }
             Self::Full {
-                interest,
+                partitions,
                 wants_session: true,
             } => {
                 let mut sessions = broker.fetches.sessions.borrow_mut();
-                let made =
-                    sessions.create(interest.into_inner(), uses_topic_ids, now(), random_u64);
-                made.inspect_err(|given_back| abandon(broker, given_back))
+                let created =
+                    sessions.create(partitions.into_inner(), uses_topic_ids, now(), random_u64);
+                created
+                    .inspect_err(|partitions| abandon(broker, partitions))
                     .map_or(0, |session| session.id)
             }
             Self::Full { .. } => 0,
@@ -108,16 +110,16 @@ impl FetchScope {
 
 fn end_session(broker: &Rc<BrokerShard>, id: i32) {
     if let Some(session) = broker.fetches.sessions.borrow_mut().remove(id) {
-        abandon(broker, &session.interest.borrow());
+        abandon(broker, &session.partitions.borrow());
     }
 }
 
 /// Unregisters a session's partition watches in a background task. Otherwise they would stay on each partition until a
 /// later fetch registers a watch there and sweeps the stale ones.
-fn abandon(broker: &Rc<BrokerShard>, interest: &FetchPartitions) {
+fn abandon(broker: &Rc<BrokerShard>, partitions: &FetchPartitions) {
     spawn(
         "unwatch",
-        unwatch(Rc::clone(broker), interest.id, interest.watched()),
+        unwatch(Rc::clone(broker), partitions.id, partitions.watched()),
     )
     .detach();
 }
@@ -126,15 +128,15 @@ fn abandon(broker: &Rc<BrokerShard>, interest: &FetchPartitions) {
 /// because a later request may watch them again.
 async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &FetchRequest) {
     let (set, watched) = {
-        let mut interest = session.interest.borrow_mut();
-        for wanted in &request.partitions {
-            interest.put(wanted.clone());
+        let mut partitions = session.partitions.borrow_mut();
+        for requested in &request.partitions {
+            partitions.put(requested.clone());
         }
         let mut watched = Vec::new();
         for (topic, partition) in &request.forgotten {
-            watched.extend(interest.forget(topic, *partition));
+            watched.extend(partitions.forget(topic, *partition));
         }
-        (interest.id, watched)
+        (partitions.id, watched)
     };
     if !watched.is_empty() {
         Box::pin(unwatch(Rc::clone(broker), set, watched)).await;

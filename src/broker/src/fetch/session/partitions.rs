@@ -19,7 +19,7 @@ use tailwater_storage::TopicPartition;
 #[derive(Debug)]
 pub(crate) struct Slot {
     /// The most recent request for the partition.
-    pub(crate) wanted: FetchPartition,
+    pub(crate) request: FetchPartition,
     /// The offsets in the last response (-1 if none). An incremental response includes only changes.
     pub(crate) sent_high_watermark: i64,
     pub(crate) sent_log_start: i64,
@@ -59,7 +59,7 @@ const LINEAR_SEARCH_MAX: usize = 8;
 impl FetchPartitions {
     /// Creates the set with all partitions ready. As in Kafka, the last entry of a repeated partition wins.
     pub(crate) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
-        let mut interest = Self {
+        let mut all = Self {
             id,
             set: None,
             set_slots: partitions.len().max(1),
@@ -69,9 +69,9 @@ impl FetchPartitions {
             ready: SlotIndexes::with_capacity(partitions.len()),
         };
         for partition in partitions {
-            interest.put(partition);
+            all.put(partition);
         }
-        interest
+        all
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -91,10 +91,10 @@ impl FetchPartitions {
         if self.slots.len() > LINEAR_SEARCH_MAX {
             return self.slot_indexes.get(&(topic.clone(), partition)).copied();
         }
-        let is_it = |(_, slot): &(usize, &Slot)| {
-            slot.wanted.partition == partition && slot.wanted.topic == *topic
+        let matches = |(_, slot): &(usize, &Slot)| {
+            slot.request.partition == partition && slot.request.topic == *topic
         };
-        self.slots().find(is_it).map(|(slot_index, _)| slot_index)
+        self.slots().find(matches).map(|(slot_index, _)| slot_index)
     }
 
     pub(crate) fn slot(&self, slot_index: usize) -> Option<&Slot> {
@@ -119,26 +119,26 @@ impl FetchPartitions {
     }
 
     /// Adds a partition or updates its request, and marks it ready.
-    pub(crate) fn put(&mut self, wanted: FetchPartition) {
-        let slot_index = match self.index_of(&wanted.topic, wanted.partition) {
+    pub(crate) fn put(&mut self, request: FetchPartition) {
+        let slot_index = match self.index_of(&request.topic, request.partition) {
             Some(slot_index) => {
                 let slot = self.slots[slot_index].as_mut();
-                slot.expect("indexed slot is occupied").wanted = wanted;
+                slot.expect("indexed slot is occupied").request = request;
                 slot_index
             }
-            None => self.insert_slot(wanted),
+            None => self.insert_slot(request),
         };
         self.make_ready(slot_index);
     }
 
-    fn insert_slot(&mut self, wanted: FetchPartition) -> usize {
+    fn insert_slot(&mut self, request: FetchPartition) -> usize {
         let slot_index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        let key = |slot: &Slot| (slot.wanted.topic.clone(), slot.wanted.partition);
+        let key = |slot: &Slot| (slot.request.topic.clone(), slot.request.partition);
         let slot = Slot {
-            wanted,
+            request,
             sent_high_watermark: -1,
             sent_log_start: -1,
             watched: None,

@@ -4,7 +4,7 @@ use tailwater_metadata::TopicKey;
 
 const SHARD: ShardId = ShardId(1);
 
-fn interest(partitions: i32) -> FetchPartitions {
+fn fetch_partitions(partitions: i32) -> FetchPartitions {
     let partition = |partition| FetchPartition {
         topic: TopicKey::Name("t".into()),
         partition,
@@ -35,7 +35,7 @@ fn cache(slots: usize) -> SessionCache {
 
 fn create(cache: &mut SessionCache, partitions: i32, seconds: u64) -> Option<i32> {
     let created = cache.create(
-        interest(partitions),
+        fetch_partitions(partitions),
         false,
         at(seconds),
         counter(seconds * 1000),
@@ -121,7 +121,7 @@ fn session_id_is_positive_and_maps_to_its_shard() {
     for _ in 0..100 {
         let id = create(&mut cache, 1, 0).unwrap();
         assert!(id > 0);
-        assert_eq!(SessionCache::home(id, 2), SHARD);
+        assert_eq!(SessionCache::shard_of(id, 2), SHARD);
     }
 }
 
