@@ -1,26 +1,24 @@
 //! The per-shard broker: its state and its public entry points.
 
 use crate::controller_service::ControllerService;
-use crate::coordinator::{self, CoordinatorKind, CoordinatorMemory, Coordinators};
+use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
 use crate::produce::{Produce, ProduceParams};
-use crate::producer_ids::{ProducerIds, allocate_producer_id};
+use crate::producer_ids::ProducerIds;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
-use crate::{BrokerError, admin, fetch};
-use crate::{ConfigOutcome, CreateTopicOutcome};
+use crate::{BrokerError, fetch};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 use tailwater_group::GroupCoordinatorShard;
-use tailwater_metadata::config::{BrokerSettings, ConfigChange};
+use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::request::AllocateProducerIdsRequest;
 use tailwater_metadata::{
-    Controller, CreateTopic, MetadataImage, MetadataState, Nodes, PartitionState, Topic,
-    TopicTarget,
+    Controller, MetadataImage, MetadataState, Nodes, PartitionState, Topic, TopicTarget,
 };
 use tailwater_partition::{PartitionStats, PartitionTable};
 use tailwater_record::Workspace;
@@ -278,34 +276,11 @@ impl Broker {
         self.inner.coordinator_memory.bytes()
     }
 
-    /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request
-    /// gets one result.
-    pub async fn create_topics(
-        &self,
-        topics: Vec<CreateTopic>,
-        validate_only: bool,
-        timeout: Duration,
-    ) -> Vec<CreateTopicOutcome> {
-        admin::create_topics(&self.inner, topics, validate_only, timeout).await
-    }
-
-    /// Changes configuration overrides. A resource that is repeated in the request gets one result.
-    pub async fn alter_configs(
-        &self,
-        changes: Vec<ConfigChange>,
-        validate_only: bool,
-    ) -> Vec<ConfigOutcome> {
-        admin::alter_configs(&self.inner, changes, validate_only).await
-    }
-
     /// Allocates a producer ID that has never been used.
     pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
-        allocate_producer_id(&self.inner).await
-    }
-
-    /// Creates `__consumer_offsets` if it does not exist, which starts the group coordinators.
-    pub async fn ensure_group_coordinators(&self) -> Result<(), BrokerError> {
-        coordinator::ensure(&self.inner, GroupCoordinatorShard::TOPIC).await
+        let request_block =
+            async || Ok(self.inner.control_now(AllocateProducerIdsRequest).await??);
+        self.inner.producer_ids.allocate(request_block).await
     }
 
     /// Returns statistics for each partition of this shard.

@@ -4,11 +4,8 @@
 //! block is discarded at restart, so no ID is assigned twice in the life of a data directory.
 
 use crate::BrokerError;
-use crate::broker::BrokerShard;
 use std::cell::Cell;
-use std::rc::Rc;
 use tailwater_metadata::PRODUCER_ID_BLOCK;
-use tailwater_metadata::request::AllocateProducerIdsRequest;
 use tailwater_shards::sync::Semaphore;
 
 /// The unused part of a shard's producer ID block.
@@ -36,21 +33,24 @@ impl ProducerIds {
             id
         })
     }
-}
 
-/// Allocates a producer ID that has never been used.
-pub(crate) async fn allocate_producer_id(broker: &Rc<BrokerShard>) -> Result<i64, BrokerError> {
-    let ids = &broker.producer_ids;
-    loop {
-        if let Some(id) = ids.take() {
-            return Ok(id);
+    /// Allocates a producer ID that has never been used. `request_block` gets a new block from the controller and returns
+    /// its first ID; at most one such request is in flight.
+    pub(crate) async fn allocate(
+        &self,
+        request_block: impl AsyncFn() -> Result<i64, BrokerError>,
+    ) -> Result<i64, BrokerError> {
+        loop {
+            if let Some(id) = self.take() {
+                return Ok(id);
+            }
+            let _permit = self.block_request.acquire(1).await;
+            if self.next.get() < self.end.get() {
+                continue;
+            }
+            let first = request_block().await?;
+            self.next.set(first);
+            self.end.set(first + PRODUCER_ID_BLOCK);
         }
-        let _permit = ids.block_request.acquire(1).await;
-        if ids.next.get() < ids.end.get() {
-            continue;
-        }
-        let first = broker.control_now(AllocateProducerIdsRequest).await??;
-        ids.next.set(first);
-        ids.end.set(first + PRODUCER_ID_BLOCK);
     }
 }

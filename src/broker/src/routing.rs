@@ -1,10 +1,8 @@
 //! Decides whether a request may be forwarded to other shards.
 
 use crate::BrokerError;
-use crate::broker::BrokerShard;
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_shards::ShardId;
-use tailwater_storage::TopicPartition;
 
 /// The shards that may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,14 +14,9 @@ pub(crate) enum Routing {
 }
 
 impl Routing {
-    /// Returns whether this shard may serve work that `owner` owns.
-    pub(crate) fn covers(self, broker: &BrokerShard, owner: ShardId) -> bool {
-        self == Self::AnyShard || owner == broker.shard
-    }
-
-    /// Like [`Routing::covers`], for the owner of a partition.
-    pub(crate) fn covers_partition(self, broker: &BrokerShard, tp: TopicPartition) -> bool {
-        self.covers(broker, broker.owner(tp))
+    /// Returns whether shard `local` may serve work that `owner` owns.
+    pub(crate) fn covers(self, local: ShardId, owner: ShardId) -> bool {
+        self == Self::AnyShard || owner == local
     }
 }
 

@@ -1,13 +1,14 @@
 //! Administrative requests: topic, partition and configuration changes that are forwarded to the controller.
 
+mod internal_topics;
+
 use crate::BrokerError;
-use crate::broker::{Broker, BrokerShard};
+use crate::broker::Broker;
 use crate::controller_service::new_topic_id;
-use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
 use crate::routing::Routing;
 use crate::shadow;
+use internal_topics::{INTERNAL_TOPICS, internal_topic};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::config::{
@@ -28,13 +29,8 @@ use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
 pub type CreateTopicOutcome = (String, Result<CreatedTopic, BrokerError>);
 /// The result of a configuration change for one resource.
 pub type ConfigOutcome = (ConfigResource, Result<(), BrokerError>);
-
-impl Broker {
-    /// Returns whether any client quota is configured.
-    pub fn has_quotas(&self) -> bool {
-        !self.inner.image.borrow().security().quotas.is_empty()
-    }
-}
+/// A resource with its configuration entries.
+type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
 
 /// Waits at most `wait_max` for the controller. A change that has started still completes after the timeout.
 async fn within<T>(
@@ -65,26 +61,33 @@ async fn item_results<K, T>(
     }
 }
 
-pub(crate) async fn create_topics(
-    broker: &Rc<BrokerShard>,
-    topics: Vec<CreateTopic>,
-    validate_only: bool,
-    wait_max: Duration,
-) -> Vec<CreateTopicOutcome> {
-    let names = topics.iter().map(|topic| topic.name.clone());
-    let names: BTreeSet<String> = names.collect_yielding().await;
-    let topics = topics.into_iter().map(|topic| (topic, new_topic_id()));
-    let request = CreateTopicsRequest {
-        topics: topics.collect_yielding().await,
-        validate_only,
-    };
-    item_results(names, within(wait_max, broker.control(request)).await).await
-}
-
 /// The timeout for topic auto-creation during a Metadata request.
 const AUTO_CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Broker {
+    /// Returns whether any client quota is configured.
+    pub fn has_quotas(&self) -> bool {
+        !self.inner.image.borrow().security().quotas.is_empty()
+    }
+
+    /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request
+    /// gets one result.
+    pub async fn create_topics(
+        &self,
+        topics: Vec<CreateTopic>,
+        validate_only: bool,
+        wait_max: Duration,
+    ) -> Vec<CreateTopicOutcome> {
+        let names = topics.iter().map(|topic| topic.name.clone());
+        let names: BTreeSet<String> = names.collect_yielding().await;
+        let topics = topics.into_iter().map(|topic| (topic, new_topic_id()));
+        let request = CreateTopicsRequest {
+            topics: topics.collect_yielding().await,
+            validate_only,
+        };
+        item_results(names, within(wait_max, self.inner.control(request)).await).await
+    }
+
     /// Auto-creates topics for a Metadata request if `auto.create.topics.enable` is set. Returns one result per name;
     /// created topics are then in the metadata image.
     pub async fn auto_create_topics(
@@ -120,7 +123,9 @@ impl Broker {
             }
         }
         if !topics.is_empty() {
-            for (name, outcome) in create_topics(broker, topics, false, AUTO_CREATE_WAIT_MAX).await
+            for (name, outcome) in self
+                .create_topics(topics, false, AUTO_CREATE_WAIT_MAX)
+                .await
             {
                 work.spend(1).await;
                 match outcome {
@@ -191,6 +196,35 @@ impl Broker {
         topic_entries(&self.inner.settings(), &topic.overrides, listing)
     }
 
+    /// Changes configuration overrides. A resource that is repeated in the request gets one result.
+    pub async fn alter_configs(
+        &self,
+        changes: Vec<ConfigChange>,
+        validate_only: bool,
+    ) -> Vec<ConfigOutcome> {
+        let image = self.inner.image();
+        let (mut outcomes, mut others) = (Vec::new(), Vec::new());
+        let mut work = YieldBudget::default();
+        for change in changes {
+            work.spend(1).await;
+            match shadow::to_promote(&image, &change) {
+                Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
+                Some(id) => {
+                    outcomes.push((change.resource, shadow::promote(&self.inner, id).await))
+                }
+                None => others.push(change),
+            }
+        }
+        let resources = others.iter().map(|one| one.resource.clone());
+        let resources = resources.collect_yielding().await;
+        let request = AlterConfigsRequest {
+            changes: others,
+            validate_only,
+        };
+        outcomes.extend(item_results(resources, self.inner.control(request).await).await);
+        outcomes
+    }
+
     /// Handles DescribeConfigs. Returns one result per query, in order.
     pub fn describe_configs(
         &self,
@@ -198,99 +232,67 @@ impl Broker {
         synonyms: bool,
         documentation: bool,
     ) -> Vec<Described> {
-        let (broker, routing) = (&self.inner, self.routing);
         let describe = |query: ConfigQuery| {
             let listing = Listing {
                 names: query.names.as_ref(),
                 synonyms,
                 documentation,
             };
-            let entries = entries_of(broker, routing, &query.resource, listing);
+            let entries = self.entries_of(&query.resource, listing);
             (query.resource, entries)
         };
         queries.into_iter().map(describe).collect()
     }
-}
 
-pub(crate) async fn alter_configs(
-    broker: &Rc<BrokerShard>,
-    changes: Vec<ConfigChange>,
-    validate_only: bool,
-) -> Vec<ConfigOutcome> {
-    let image = broker.image();
-    let (mut outcomes, mut others) = (Vec::new(), Vec::new());
-    let mut work = YieldBudget::default();
-    for change in changes {
-        work.spend(1).await;
-        match shadow::to_promote(&image, &change) {
-            Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
-            Some(id) => outcomes.push((change.resource, shadow::promote(broker, id).await)),
-            None => others.push(change),
-        }
-    }
-    let resources = others.iter().map(|one| one.resource.clone());
-    let resources = resources.collect_yielding().await;
-    let request = AlterConfigsRequest {
-        changes: others,
-        validate_only,
-    };
-    outcomes.extend(item_results(resources, broker.control(request).await).await);
-    outcomes
-}
-
-/// A resource with its configuration entries.
-type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
-
-fn entries_of(
-    broker: &BrokerShard,
-    routing: Routing,
-    resource: &ConfigResource,
-    listing: Listing<'_>,
-) -> Result<Vec<ConfigEntry>, BrokerError> {
-    let image = broker.image();
-    match resource.kind {
-        ResourceKind::Topic => {
-            check_topic_name(&resource.name)?;
-            let topic = image
-                .topic(&resource.name)
-                .ok_or(MetadataError::UnknownTopicOrPartition)?;
-            let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
-            entries.extend(shadow::source_entry(topic, listing));
-            Ok(entries)
-        }
-        ResourceKind::Broker => {
-            let scope = broker_scope(&resource.name, &broker.nodes)?;
-            let entries = broker_entries(image.settings(), scope, listing);
-            match resource.name.parse() {
-                Ok(id) => of_node(broker, routing, id, entries),
-                Err(_) => Ok(entries),
+    fn entries_of(
+        &self,
+        resource: &ConfigResource,
+        listing: Listing<'_>,
+    ) -> Result<Vec<ConfigEntry>, BrokerError> {
+        let image = self.inner.image();
+        match resource.kind {
+            ResourceKind::Topic => {
+                check_topic_name(&resource.name)?;
+                let topic = image
+                    .topic(&resource.name)
+                    .ok_or(MetadataError::UnknownTopicOrPartition)?;
+                let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
+                entries.extend(shadow::source_entry(topic, listing));
+                Ok(entries)
             }
+            ResourceKind::Broker => {
+                let scope = broker_scope(&resource.name, &self.inner.nodes)?;
+                let entries = broker_entries(image.settings(), scope, listing);
+                match resource.name.parse() {
+                    Ok(id) => self.of_node(id, entries),
+                    Err(_) => Ok(entries),
+                }
+            }
+            ResourceKind::Other(number) => Err(unknown_resource(number).into()),
         }
-        ResourceKind::Other(number) => Err(unknown_resource(number).into()),
     }
-}
 
-/// Adapts the process-wide configuration `entries` to broker `id` by substituting the per-shard values. When queried on
-/// its own port, a shard describes only itself, as a Kafka broker does.
-fn of_node(
-    broker: &BrokerShard,
-    routing: Routing,
-    id: i32,
-    mut entries: Vec<ConfigEntry>,
-) -> Result<Vec<ConfigEntry>, BrokerError> {
-    let local_id = broker.nodes.id(broker.shard);
-    if routing == Routing::LocalOnly && id != local_id {
-        return Err(unexpected_broker_id(&local_id.to_string(), &id.to_string()).into());
-    }
-    for (name, value) in broker.nodes.configs(id) {
-        for entry in entries.iter_mut().filter(|entry| entry.name == *name) {
-            entry.value = Some(value.clone());
-            for (_, synonym, source) in &mut entry.synonyms {
-                if *source == ConfigSource::StaticBroker {
-                    *synonym = Some(value.clone());
+    /// Adapts the process-wide configuration `entries` to broker `id` by substituting the per-shard values. When queried on
+    /// its own port, a shard describes only itself, as a Kafka broker does.
+    fn of_node(
+        &self,
+        id: i32,
+        mut entries: Vec<ConfigEntry>,
+    ) -> Result<Vec<ConfigEntry>, BrokerError> {
+        let local_id = self.inner.nodes.id(self.inner.shard);
+        if self.routing == Routing::LocalOnly && id != local_id {
+            return Err(unexpected_broker_id(&local_id.to_string(), &id.to_string()).into());
+        }
+        for (name, value) in self.inner.nodes.configs(id) {
+            for entry in entries.iter_mut().filter(|entry| entry.name == *name) {
+                entry.value = Some(value.clone());
+                for (_, synonym, source) in &mut entry.synonyms {
+                    if *source == ConfigSource::StaticBroker {
+                        *synonym = Some(value.clone());
+                    }
                 }
             }
         }
+        Ok(entries)
     }
-    Ok(entries)
 }

@@ -4,7 +4,6 @@
 //! protocol logic is in the state machines ([`CoordinatorShard`]), which get their clock, log and requests from here. [`CoordinatorKind`]
 //! holds what differs between the kinds of coordinator.
 
-mod internal_topic;
 mod load;
 mod memory;
 mod partition_of;
@@ -20,19 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::CoordinatorShard;
-use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::MetadataRecord;
 use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
-use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
 use crate::controller_service::MetadataDelta;
 use pending::PendingRequests;
 use runtime::since_start;
 
-pub(crate) use internal_topic::{InternalTopic, ensure, internal_topic};
 pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
@@ -49,11 +45,16 @@ const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 /// The timer task's minimum sleep while the disk is full, even if a deadline has passed.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// The internal topics of all kinds of coordinator.
-pub(crate) const INTERNAL_TOPICS: &[&InternalTopic] = &[
-    GroupCoordinatorShard::TOPIC,
-    TransactionCoordinatorShard::TOPIC,
-];
+/// The definition of an internal topic. As in Kafka it is compacted, because old records stay valid until superseded.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct InternalTopic {
+    pub(crate) name: &'static str,
+    /// The broker key that sets the topic's partition count. The next field is the key for its segment size.
+    pub(crate) partitions_key: &'static str,
+    pub(crate) segment_bytes_key: &'static str,
+    /// Additional topic configuration.
+    pub(crate) configs: &'static [(&'static str, &'static str)],
+}
 
 /// The binding between one kind of coordinator state machine and the broker.
 pub(crate) trait CoordinatorKind: CoordinatorShard {

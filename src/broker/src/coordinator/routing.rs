@@ -91,7 +91,7 @@ fn route_to_coordinator<M: CoordinatorKind>(
     id: &str,
 ) -> Result<(i32, ShardId), CoordinatorError> {
     let (partition, owner) = coordinator_of::<M>(broker, id)?;
-    if routing.covers(broker, owner) {
+    if routing.covers(broker.shard, owner) {
         Ok((partition, owner))
     } else {
         Err(CoordinatorError::NotCoordinator)
@@ -178,7 +178,7 @@ where
     M::Request: Clone,
 {
     let shards = (0..broker.shards).map(ShardId);
-    let shards = shards.filter(|shard| routing.covers(broker, *shard));
+    let shards = shards.filter(|shard| routing.covers(broker.shard, *shard));
     let calls = shards.map(|shard| {
         let request = request.clone();
         let handle = async move |broker: &Rc<BrokerShard>| handle_all::<M>(broker, request).await;

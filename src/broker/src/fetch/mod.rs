@@ -246,7 +246,7 @@ pub(crate) async fn fetch(
     let session_shard = SessionCache::shard_of(request.session_id, broker.shards);
     if request.session_id != 0
         && session_shard != broker.shard
-        && routing.covers(broker, session_shard)
+        && routing.covers(broker.shard, session_shard)
     {
         let mut outcome = forward(broker, session_shard, request).await;
         // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds the memory of

@@ -1,9 +1,11 @@
 //! The owning shard's side of offset requests.
 
 use super::{EpochQuery, OffsetQuery};
-use crate::broker::BrokerShard;
 use crate::{BrokerError, ResponseBudget};
-use tailwater_partition::{ActiveProducer, EpochEnd, Isolation, OffsetFound, OffsetSpec};
+use std::cell::RefCell;
+use tailwater_partition::{
+    ActiveProducer, EpochEnd, Isolation, OffsetFound, OffsetSpec, PartitionTable,
+};
 use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
 use tailwater_storage::TopicPartition;
 
@@ -16,7 +18,7 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// Looks up the offsets sequentially.
 pub(super) async fn handle_list_offsets(
-    broker: &BrokerShard,
+    partitions: &RefCell<PartitionTable>,
     isolation: Isolation,
     queries: Vec<(TopicPartition, OffsetQuery)>,
 ) -> Vec<Result<OffsetFound, BrokerError>> {
@@ -30,7 +32,7 @@ pub(super) async fn handle_list_offsets(
             _ => work.spend(1).await,
         }
         let lookup = async {
-            let partition = broker.partitions.borrow().find(tp)?;
+            let partition = partitions.borrow().find(tp)?;
             let spec = offset_spec(query.timestamp)?;
             Ok(partition
                 .list_offset(spec, isolation, query.current_leader_epoch)
@@ -57,10 +59,9 @@ fn offset_spec(timestamp: i64) -> Result<OffsetSpec, BrokerError> {
 
 /// Looks up the end offsets of leader epochs.
 pub(super) fn handle_epoch_ends(
-    broker: &BrokerShard,
+    partitions: &PartitionTable,
     queries: &[(TopicPartition, EpochQuery)],
 ) -> Vec<Result<EpochEnd, BrokerError>> {
-    let partitions = broker.partitions.borrow();
     let lookup = |(tp, query): &(TopicPartition, EpochQuery)| {
         Ok(partitions
             .find(*tp)?
@@ -71,10 +72,10 @@ pub(super) fn handle_epoch_ends(
 
 /// Advances log start offsets and waits until they are durable.
 pub(super) async fn handle_delete_records(
-    broker: &BrokerShard,
+    partitions: &RefCell<PartitionTable>,
     parts: Vec<(TopicPartition, i64)>,
 ) -> Vec<Result<i64, BrokerError>> {
-    let delete = |(tp, offset)| broker.partitions.borrow().find(tp)?.delete_records(offset);
+    let delete = |(tp, offset)| partitions.borrow().find(tp)?.delete_records(offset);
     let deletions: Vec<_> = parts.into_iter().map(delete).collect();
     let mut results = Vec::with_capacity(deletions.len());
     for deletion in deletions {
@@ -84,8 +85,7 @@ pub(super) async fn handle_delete_records(
 }
 
 /// Returns the size of each partition in bytes, or -1 if it is not on this shard.
-pub(super) fn handle_log_sizes(broker: &BrokerShard, tps: &[TopicPartition]) -> Vec<i64> {
-    let partitions = broker.partitions.borrow();
+pub(super) fn handle_log_sizes(partitions: &PartitionTable, tps: &[TopicPartition]) -> Vec<i64> {
     let size = |tp: &TopicPartition| {
         let partition = partitions.find(*tp).ok()?;
         i64::try_from(partition.size_bytes()).ok()
@@ -95,7 +95,7 @@ pub(super) fn handle_log_sizes(broker: &BrokerShard, tps: &[TopicPartition]) -> 
 
 /// Returns the active producers of each partition, as far as they fit in `budget`.
 pub(super) async fn handle_describe_producers(
-    broker: &BrokerShard,
+    partitions: &RefCell<PartitionTable>,
     tps: Vec<TopicPartition>,
     budget: &ResponseBudget,
 ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
@@ -103,7 +103,7 @@ pub(super) async fn handle_describe_producers(
     const PRODUCER_BYTES: usize = 128;
     let too_large = || BrokerError::ResponseTooLarge;
     let active = |tp: TopicPartition| {
-        let partition = broker.partitions.borrow().find(tp)?;
+        let partition = partitions.borrow().find(tp)?;
         partition.check_available()?;
         if budget.is_exceeded() {
             return Err(too_large());

@@ -33,7 +33,7 @@ impl Broker {
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
             let _permit = disk_request_permit(broker, owner).await;
             let list = async move |broker: &Rc<BrokerShard>| {
-                handle_list_offsets(broker, isolation, queries).await
+                handle_list_offsets(&broker.partitions, isolation, queries).await
             };
             Ok(broker.invoke_on(owner, CallKind::Client, list).await?)
         })
@@ -45,7 +45,9 @@ impl Broker {
         let broker = &self.inner;
         let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
-            let find = async move |broker: &Rc<BrokerShard>| handle_epoch_ends(broker, &queries);
+            let find = async move |broker: &Rc<BrokerShard>| {
+                handle_epoch_ends(&broker.partitions.borrow(), &queries)
+            };
             Ok(broker.invoke_on(owner, CallKind::Client, find).await?)
         })
         .await
@@ -59,14 +61,14 @@ impl Broker {
     ) -> Vec<LowWatermark> {
         let broker = &self.inner;
         let route = |part: DeleteRecords| {
-            check_deletable(broker, part.topic)?;
+            check_deletable(&broker.image(), part.topic)?;
             self.route(part.topic, part.partition, part.offset)
         };
         scatter_gather(parts.into_iter().map(route), async |owner, parts| {
             let deleted = async {
                 let _permit = disk_request_permit(broker, owner).await;
                 let delete = async move |broker: &Rc<BrokerShard>| {
-                    handle_delete_records(broker, parts).await
+                    handle_delete_records(&broker.partitions, parts).await
                 };
                 Ok(broker.invoke_on(owner, CallKind::Client, delete).await?)
             };
@@ -83,10 +85,12 @@ impl Broker {
         let (broker, routing) = (&self.inner, self.routing);
         let image = broker.image();
         let mut wanted = wanted_partitions(&image, query);
-        wanted.retain(|(_, tp)| routing.covers_partition(broker, *tp));
+        wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
         let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
         let sizes: Vec<Result<i64, BrokerError>> = scatter_gather(routed, async |owner, tps| {
-            let measure = async move |broker: &Rc<BrokerShard>| handle_log_sizes(broker, &tps);
+            let measure = async move |broker: &Rc<BrokerShard>| {
+                handle_log_sizes(&broker.partitions.borrow(), &tps)
+            };
             let sizes = broker.invoke_on(owner, CallKind::Client, measure).await?;
             Ok(sizes.into_iter().map(Ok).collect())
         })
@@ -127,7 +131,7 @@ impl Broker {
             let tps = queries.into_iter().map(|(tp, ())| tp).collect();
             let budget = budget.clone();
             let describe = async move |broker: &Rc<BrokerShard>| {
-                handle_describe_producers(broker, tps, &budget).await
+                handle_describe_producers(&broker.partitions, tps, &budget).await
             };
             Ok(self
                 .inner
@@ -147,7 +151,7 @@ impl Broker {
         let broker = &self.inner;
         let topic_id = topic_with_partition(&broker.image(), topic, partition)?.id;
         let tp = TopicPartition::new(topic_id, partition);
-        match self.routing.covers_partition(broker, tp) {
+        match self.routing.covers(broker.shard, broker.owner(tp)) {
             true => Ok((broker.owner(tp), (tp, query))),
             false => Err(BrokerError::NotLeaderOrFollower),
         }
@@ -164,8 +168,7 @@ async fn disk_request_permit(broker: &BrokerShard, owner: ShardId) -> Option<Per
 }
 
 /// Rejects DeleteRecords for internal topics, which hold coordinator state, and for shadow topics.
-fn check_deletable(broker: &BrokerShard, topic: TopicTarget) -> Result<(), BrokerError> {
-    let image = broker.image();
+fn check_deletable(image: &MetadataImage, topic: TopicTarget) -> Result<(), BrokerError> {
     let TopicTarget::Known(id) = topic else {
         return Ok(());
     };

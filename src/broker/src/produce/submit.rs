@@ -319,7 +319,7 @@ impl Produce {
         }
         topic.check_writable().map_err(BrokerError::from)?;
         let tp = TopicPartition::new(topic.id, batch.partition);
-        if !self.routing.covers_partition(broker, tp) {
+        if !self.routing.covers(broker.shard, broker.owner(tp)) {
             return Err(BrokerError::NotLeaderOrFollower.into());
         }
         if self.budget.is_exhausted() {

@@ -26,10 +26,9 @@ use tailwater_transaction::{
 
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
-    self, CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
+    CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
     call_one, call_parked, coordinator_of,
 };
-use crate::producer_ids::allocate_producer_id;
 use crate::{BrokerError, ResponseBudget};
 use markers::append_markers;
 
@@ -104,11 +103,6 @@ fn described(reply: Result<Reply, CoordinatorError>) -> TxnResult<Described> {
     }
 }
 
-async fn fresh(broker: &Rc<BrokerShard>) -> TxnResult<i64> {
-    let fresh = allocate_producer_id(broker).await;
-    fresh.map_err(|_| TransactionError::CoordinatorNotAvailable)
-}
-
 /// Returns whether a record appended to `tp` now can be committed only after everything in `coordinator`'s log. If so,
 /// the append need not wait for the coordinator's records, which saves an fsync. See [`Partition::commits_before`].
 fn commits_after(partitions: &PartitionTable, coordinator: &Partition, tp: TopicPartition) -> bool {
@@ -118,11 +112,6 @@ fn commits_after(partitions: &PartitionTable, coordinator: &Partition, tp: Topic
 
 /// Transaction requests.
 impl Broker {
-    /// Creates `__transaction_state` if it does not exist, which starts the transaction coordinators.
-    pub async fn ensure_transaction_coordinators(&self) -> Result<(), BrokerError> {
-        coordinator::ensure(&self.inner, TransactionCoordinatorShard::TOPIC).await
-    }
-
     /// Returns the shard that coordinates a transactional ID, or `None` until `__transaction_state` exists.
     pub fn transaction_coordinator(&self, id: &str) -> Option<ShardId> {
         let found = coordinator_of::<TransactionCoordinatorShard>(&self.inner, id).ok();
@@ -151,7 +140,7 @@ impl Broker {
             id: id.clone(),
             timeout_ms,
             expected,
-            new_producer_id: fresh(&self.inner).await?,
+            new_producer_id: self.new_producer_id().await?,
         };
         match self.call_txn_coordinator(&id, Request::Init(init)).await? {
             Reply::Initialised(result) => result,
@@ -176,12 +165,17 @@ impl Broker {
     pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
         let id = end.id.clone();
         if end.epoch >= i16::MAX - 1 {
-            end.new_producer_id = fresh(&self.inner).await?;
+            end.new_producer_id = self.new_producer_id().await?;
         }
         match self.call_txn_coordinator(&id, Request::End(end)).await? {
             Reply::Ended(result) => result,
             other => unexpected_response(&other),
         }
+    }
+
+    async fn new_producer_id(&self) -> TxnResult<i64> {
+        let allocated = self.allocate_producer_id().await;
+        allocated.map_err(|_| TransactionError::CoordinatorNotAvailable)
     }
 
     /// Sends a request that may wait until the ID's previous transaction has completed. Dropping the future cancels it.

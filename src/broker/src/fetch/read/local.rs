@@ -1,15 +1,15 @@
 //! The owning shard's side of a fetch: registers watches, and reads the partitions within the fetch's byte limit.
 
-use crate::broker::BrokerShard;
 use crate::response_memory::RetainedBuffers;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use tailwater_partition::{
-    FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets, ReadRange,
-    Records, TailRead, TailSnapshotCell,
+    FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets,
+    PartitionTable, ReadRange, Records, TailRead, TailSnapshotCell,
 };
 use tailwater_shards::ReadyMarker;
 use tailwater_storage::{AbortedTransaction, TopicPartition};
@@ -202,7 +202,7 @@ pub(crate) type PendingReads =
 
 /// Registers the watches and then reads the partitions in order. Cached data is read before this returns; only disk
 /// reads are awaited.
-pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingReads {
+pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -> PendingReads {
     let mut progress = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
         bytes_left: request.bytes_max,
@@ -212,7 +212,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
     let mut parts = Parts::with_capacity(request.parts.len());
     for part in request.parts {
         parts.push(watch_and_validate(
-            broker,
+            partitions,
             part,
             request.isolation,
             request.set,
@@ -248,13 +248,13 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
 }
 
 fn watch_and_validate(
-    broker: &Rc<BrokerShard>,
+    partitions: &RefCell<PartitionTable>,
     part: ReadPart,
     isolation: Isolation,
     set: u64,
     in_session: bool,
 ) -> Validated {
-    let partition = match broker.partitions.borrow().find(part.tp) {
+    let partition = match partitions.borrow().find(part.tp) {
         Ok(partition) => partition,
         Err(error) => return Validated::Done(ReadOutcome::failed(error.into())),
     };

@@ -230,7 +230,7 @@ async fn start_read(
     request: ReadRequest,
 ) -> PendingReads {
     if owner == broker.shard {
-        return read(broker, request);
+        return read(&broker.partitions, request);
     }
     let count = request.parts.len();
     let request = ShardRequest::Read(Box::new(request));
@@ -272,7 +272,7 @@ fn part_of(
         )));
     }
     let tp = TopicPartition::new(topic.id, slot.request.partition);
-    if !params.routing.covers_partition(broker, tp) {
+    if !params.routing.covers(broker.shard, broker.owner(tp)) {
         // No watch is registered, so the error repeats until the client removes the partition.
         return Err(Box::new(ReadOutcome {
             leader_epoch: Some(broker.partition_state(topic, tp.partition).leader_epoch),

@@ -1,37 +1,45 @@
 //! The internal topics that hold coordinator state. Each is created on the first FindCoordinator request for it.
 
-use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::config::{
     Alteration, BrokerSettings, ConfigChange, ConfigResource, DELETE, ResourceKind, SET,
 };
 use tailwater_metadata::{CreateTopic, MetadataError, Topic};
+use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::BrokerError;
-use crate::admin::{alter_configs, create_topics};
-use crate::broker::BrokerShard;
+use crate::broker::Broker;
+use crate::coordinator::{CoordinatorKind, InternalTopic};
 
 /// The timeout for creating the topic during a FindCoordinator request.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The definition of an internal topic. As in Kafka it is compacted, because old records stay valid until superseded.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct InternalTopic {
-    pub(crate) name: &'static str,
-    /// The broker key that sets the topic's partition count. The next field is the key for its segment size.
-    pub(crate) partitions_key: &'static str,
-    pub(crate) segment_bytes_key: &'static str,
-    /// Additional topic configuration.
-    pub(crate) configs: &'static [(&'static str, &'static str)],
-}
+/// The internal topics of all kinds of coordinator.
+pub(super) const INTERNAL_TOPICS: &[&InternalTopic] = &[
+    GroupCoordinatorShard::TOPIC,
+    TransactionCoordinatorShard::TOPIC,
+];
 
 const POLICY: (&str, &str) = ("cleanup.policy", "compact");
 /// The override that earlier versions used instead of compaction.
 const INFINITE_RETENTION: (&str, &str) = ("retention.ms", "-1");
 
+impl Broker {
+    /// Creates `__consumer_offsets` if it does not exist, which starts the group coordinators.
+    pub async fn ensure_group_coordinators(&self) -> Result<(), BrokerError> {
+        ensure(self, GroupCoordinatorShard::TOPIC).await
+    }
+
+    /// Creates `__transaction_state` if it does not exist, which starts the transaction coordinators.
+    pub async fn ensure_transaction_coordinators(&self) -> Result<(), BrokerError> {
+        ensure(self, TransactionCoordinatorShard::TOPIC).await
+    }
+}
+
 /// Builds the creation request for an internal topic.
-pub(crate) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -> CreateTopic {
+pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -> CreateTopic {
     let segment_bytes = settings.value(topic.segment_bytes_key);
     let configs = topic.configs.iter().copied().chain([POLICY]);
     let configs = configs.map(|(name, value)| (name, Some(value)));
@@ -48,15 +56,14 @@ pub(crate) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
 }
 
 /// Creates the topic if it does not exist. On return, every shard knows the topic.
-pub(crate) async fn ensure(
-    broker: &Rc<BrokerShard>,
-    wanted: &'static InternalTopic,
-) -> Result<(), BrokerError> {
-    if let Some(topic) = broker.image().topic(wanted.name).cloned() {
+async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(), BrokerError> {
+    if let Some(topic) = broker.image().topic(definition.name).cloned() {
         return ensure_policy(broker, &topic).await;
     }
-    let topic = internal_topic(wanted, &broker.settings());
-    let mut outcomes = create_topics(broker, vec![topic], false, CREATE_WAIT_MAX).await;
+    let topic = internal_topic(definition, &broker.inner.settings());
+    let mut outcomes = broker
+        .create_topics(vec![topic], false, CREATE_WAIT_MAX)
+        .await;
     match outcomes.pop() {
         Some((_, Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))))) => {
             Ok(())
@@ -68,7 +75,7 @@ pub(crate) async fn ensure(
 
 /// Switches an internal topic that an earlier version created with infinite retention to compaction. A topic with an
 /// explicit `cleanup.policy` is left unchanged.
-async fn ensure_policy(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<(), BrokerError> {
+async fn ensure_policy(broker: &Broker, topic: &Topic) -> Result<(), BrokerError> {
     let has = |(name, value): (&str, &str)| topic.overrides.get(name).is_some_and(|v| v == value);
     if topic.overrides.contains_key(POLICY.0) || !has(INFINITE_RETENTION) {
         return Ok(());
@@ -83,7 +90,7 @@ async fn ensure_policy(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<(), Br
             (INFINITE_RETENTION.0.to_owned(), DELETE, None),
         ]),
     };
-    let mut outcomes = alter_configs(broker, vec![change], false).await;
+    let mut outcomes = broker.alter_configs(vec![change], false).await;
     match outcomes.pop() {
         Some((_, outcome)) => outcome,
         None => unreachable!("each resource has an outcome"),
