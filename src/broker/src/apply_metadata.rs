@@ -116,7 +116,7 @@ impl BrokerShard {
     /// adopts the epochs of its source.
     fn role_and_epoch(&self, topic: &Topic, tp: TopicPartition) -> (Role, i32) {
         if topic.followed().is_some() {
-            return (Role::Follower, -1);
+            return (Role::Shadow, -1);
         }
         let state = self.partition_state(topic, tp.partition);
         (Role::of_leader(&state), state.leader_epoch)

@@ -111,6 +111,8 @@ pub(crate) struct BrokerShard {
     pub(crate) changes: Semaphore,
     /// Limits the cross-shard requests in flight that may wait for disk I/O.
     pub(crate) disk_requests: Semaphore,
+    /// Limits the requests for a producer ID block in flight, which must not wait behind this shard's other changes.
+    pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
     /// The controller; present on shard 0 only.
     pub(crate) controller: Option<ControllerService>,
@@ -157,6 +159,7 @@ impl Broker {
             append_gate: Semaphore::new(1),
             changes: Semaphore::new(CHANGES_MAX),
             disk_requests: Semaphore::new(DISK_REQUESTS_MAX),
+            producer_id_requests: Semaphore::new(1),
             producer_ids: ProducerIds::new(),
             controller,
             stopping: Notify::new(),
@@ -278,8 +281,12 @@ impl Broker {
 
     /// Allocates a producer ID that has never been used.
     pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
-        let request_block =
-            async || Ok(self.inner.control_now(AllocateProducerIdsRequest).await??);
+        let request_block = async || {
+            Ok(self
+                .inner
+                .control_within(&self.inner.producer_id_requests, AllocateProducerIdsRequest)
+                .await??)
+        };
         self.inner.producer_ids.allocate(request_block).await
     }
 

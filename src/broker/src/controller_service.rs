@@ -36,18 +36,18 @@ impl BrokerShard {
         &self,
         request: C,
     ) -> Result<C::Response, BrokerError> {
-        let _permit = self.changes.acquire(1).await;
-        self.control_now(request).await
+        self.control_within(&self.changes, request).await
     }
 
-    /// Like [`Self::control`], but bypasses the in-flight limit, for callers that limit their own requests.
-    pub(crate) async fn control_now<C: ControllerCall>(
+    /// Like [`Self::control`], but with a separate limit on the requests in flight.
+    pub(crate) async fn control_within<C: ControllerCall>(
         &self,
+        limit: &Semaphore,
         request: C,
     ) -> Result<C::Response, BrokerError> {
         let request: ControllerRequest = request.into();
         let run = async move |broker: &Rc<BrokerShard>| control(broker, request).await;
-        let reply = self.submit_to(ShardId(0), CallKind::Internal, run).await;
+        let reply = self.invoke_limited(limit, ShardId(0), CallKind::Internal, run);
         Ok(C::extract_response(reply.await??).expect("controller response matches its request"))
     }
 }

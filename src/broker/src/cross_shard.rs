@@ -11,13 +11,15 @@
 //! limit the calls that can take long, so that produce requests still get credits.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
 use tailwater_coordinator::CoordinatorError;
-use tailwater_shards::{Counter, PendingReply, ShardId, YieldBudget, count};
+use tailwater_shards::sync::{Notify, Permit, Semaphore};
+use tailwater_shards::{Counter, PendingReply, ShardId, YieldBudget, count, spawn};
 
 use crate::BrokerError;
 use crate::broker::BrokerShard;
@@ -140,6 +142,19 @@ impl BrokerShard {
         self.submit_to(shard, kind, call).await.await
     }
 
+    /// Runs a `call` that may take long on `shard`, even if that is this shard. Waits first for a permit of `limit`, which
+    /// the call holds until it returns.
+    pub(crate) async fn invoke_limited<T: Send + 'static>(
+        &self,
+        limit: &Semaphore,
+        shard: ShardId,
+        kind: CallKind,
+        call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Send + 'static,
+    ) -> Result<T, ShardStopped> {
+        let permit = limit.acquire(1).await;
+        hold_until_reply(permit, self.submit_to(shard, kind, call).await).await
+    }
+
     /// Runs `call` on every shard concurrently and returns the results in shard order. Every call that has been sent
     /// runs to completion, including the one on this shard.
     pub(crate) async fn broadcast<T: Send + 'static>(
@@ -156,12 +171,16 @@ impl BrokerShard {
     /// Sends `call` to `shard` and completes once it is queued, which orders it before later messages to that shard.
     /// Returns the future of the call's result. The call runs to completion even if that future is dropped and `shard`
     /// is this shard.
-    pub(crate) async fn submit_to<T: Send + 'static>(
+    pub(crate) async fn submit_to<T, F>(
         &self,
         shard: ShardId,
         kind: CallKind,
-        call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Send + 'static,
-    ) -> impl Future<Output = Result<T, ShardStopped>> {
+        call: F,
+    ) -> impl Future<Output = Result<T, ShardStopped>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: AsyncFnOnce(&Rc<BrokerShard>) -> T + Send + 'static,
+    {
         let request = ShardRequest::Call(ShardCall::new(kind, call));
         self.send(shard, request).await.map(|reply| match reply {
             Ok(ShardReply::Returned(result)) => {
@@ -182,6 +201,33 @@ impl BrokerShard {
             count(Counter::CrossShardRequests);
         }
         self.mesh.send(to, request).await
+    }
+}
+
+/// Awaits the reply to a call that has been sent, and releases `permit` only when the reply arrives. A call runs to
+/// completion even if its caller times out or disconnects, so the permit must outlive the caller to limit such calls.
+pub(crate) fn hold_until_reply<T: 'static>(
+    permit: Permit,
+    reply: impl Future<Output = T> + 'static,
+) -> impl Future<Output = T> {
+    let slot = Rc::new((Cell::new(None), Notify::new()));
+    let sender = Rc::clone(&slot);
+    spawn("call reply", async move {
+        let (value, arrived) = &*sender;
+        value.set(Some(reply.await));
+        arrived.notify_all();
+        drop(permit);
+    })
+    .detach();
+    async move {
+        let (value, arrived) = &*slot;
+        loop {
+            let notified = arrived.notified();
+            if let Some(value) = value.take() {
+                return value;
+            }
+            notified.await;
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! What each acknowledgement level requires of the local log and of the followers.
+//! Acknowledgement levels, and their requirements for the local log and the followers.
 
 use tailwater_storage::{Log, WalWait};
 

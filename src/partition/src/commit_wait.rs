@@ -17,10 +17,13 @@ impl Partition {
     /// Waits until the records below `end_offset` satisfy `acks`: first in the local log, then on the in-sync
     /// followers. Each partition commits independently of the others.
     ///
+    /// If the replica may have lost and regained the leadership since the append, `end_offset` may name other records.
+    /// Call this without an await after the append, or rule that out.
+    ///
     /// # Errors
-    /// The wait fails if the broker shuts down or its [deadline](CommitWait::with_deadline) passes. While it waits for
-    /// followers, it also fails if the partition is deleted or this replica stops leading. After any failure the
-    /// records may still be committed.
+    /// The wait fails if this replica is or becomes a follower, if the broker shuts down, or if the
+    /// [deadline](CommitWait::with_deadline) passes. While it waits for followers, it also fails if the partition is
+    /// deleted. After any failure the records may still be committed.
     #[inline]
     pub fn wait_committed(self: &Rc<Self>, end_offset: i64, acks: Acks) -> CommitWait {
         let acks = mutant::mutate(Mutant::AckOneBeforeWrite, acks, |acks| match acks {
@@ -31,7 +34,7 @@ impl Partition {
             partition: Rc::clone(self),
             end_offset,
             acks,
-            resignations: self.resignations(),
+            term: self.commit_term(),
             log_wait: None,
             follower_wait: None,
             deadline: None,
@@ -46,9 +49,9 @@ pub struct CommitWait {
     partition: Rc<Partition>,
     end_offset: i64,
     acks: Acks,
-    /// The partition's resignation count when the wait began. Once it changes, `end_offset` may be reused for another
+    /// The partition's commit term when the wait began. Once it changes, `end_offset` may be reused for another
     /// leader's records.
-    resignations: u32,
+    term: Option<u32>,
     /// The latest wait for the local log.
     log_wait: Option<(DurabilityLevel, WalWait)>,
     /// Set once this wait has registered with the partition's followers.
@@ -67,11 +70,13 @@ impl CommitWait {
     }
 
     /// Tells the log now what this wait needs, for a caller whose first poll may come late. Otherwise the log does not
-    /// know until then that it should stage a write, or fsync write-cached data.
+    /// know until then that it should stage a write, or fsync write-cached data. Returns whether the log has anything
+    /// left to do.
     #[inline]
-    pub fn start(&mut self) {
+    pub fn start(&mut self) -> bool {
         // The next poll finds the result again.
-        let _ = self.poll_log(&mut Context::from_waker(Waker::noop()));
+        self.poll_log(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
     }
 
     /// Returns the timings of the WAL batch that was awaited, or `None` if the log already had the records.
@@ -82,6 +87,9 @@ impl CommitWait {
 
     /// Polls the local log. The required level is computed on every poll, because `write.caching` can change.
     fn poll_log(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PartitionError>> {
+        if self.term.is_none() || self.term != self.partition.commit_term() {
+            return Poll::Ready(Err(PartitionError::WrongRole));
+        }
         let log = self.partition.log();
         let level = self.acks.local_level(self.partition.write_caching());
         let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) else {
@@ -131,9 +139,6 @@ impl Future for CommitWait {
     type Output = Result<(), PartitionError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.resignations != self.partition.resignations() {
-            return Poll::Ready(Err(PartitionError::WrongRole));
-        }
         if self.poll_log(cx)?.is_pending() {
             // The WAL wakes its waiters periodically, which saves a timer per request.
             return self

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
-use tailwater_metadata::{PartitionState, Topic};
+use tailwater_metadata::Topic;
 use tailwater_shards::ReadyMarker;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
 
 use crate::acks::DurabilityLevel;
-use crate::followers::{Followers, WaiterId};
+use crate::followers::WaiterId;
 use crate::producer_state::ProducerStates;
+use crate::role::{Role, RoleState};
 use crate::tail_snapshot::TailPublisher;
 use crate::watchers::Watchers;
 use crate::{PartitionError, TailSnapshotCell};
@@ -43,41 +44,6 @@ pub struct PartitionStats {
     pub read: u64,
 }
 
-/// What a replica does in its partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// Leads a partition that has no other replica. The local log alone decides what is committed.
-    SoleLeader,
-    /// Leads a partition that has other replicas.
-    Leader {
-        /// The node IDs of the other in-sync replicas, all of which must have a record before it is committed.
-        in_sync_followers: Vec<i32>,
-    },
-    /// Copies another log: the source of a shadow topic. Serves reads, but no produce requests.
-    Follower,
-}
-
-impl Role {
-    /// Returns the role of the partition's leader.
-    pub fn of_leader(state: &PartitionState) -> Self {
-        if state.replicas.len() == 1 {
-            return Self::SoleLeader;
-        }
-        let followers = state.isr.iter().filter(|node| **node != state.leader);
-        Self::Leader {
-            in_sync_followers: followers.copied().collect(),
-        }
-    }
-}
-
-/// A [`Role`] with the state that it needs.
-enum RoleState {
-    SoleLeader,
-    /// Boxed to keep partitions without followers small.
-    Leader(Box<Followers>),
-    Follower,
-}
-
 /// Whether the partition accepts appends and reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lifecycle {
@@ -99,7 +65,7 @@ pub struct Partition {
     write_caching: Cell<bool>,
     lifecycle: Cell<Lifecycle>,
     role: RefCell<RoleState>,
-    /// How often this replica has gone from leader to follower.
+    /// The number of times that this replica has gone from leader to follower.
     resignations: Cell<u32>,
     last_waiter_id: Cell<WaiterId>,
     high_watermark: Cell<HighWatermark>,
@@ -183,27 +149,11 @@ impl Partition {
     /// Changes the replica's role. If a leader becomes a follower, its pending [commit waits](Self::wait_committed)
     /// fail.
     pub fn set_role(&self, role: Role) {
-        let before = self.role.replace(RoleState::Follower);
-        if role == Role::Follower && !matches!(before, RoleState::Follower) {
+        let was_leader = self.is_leader();
+        self.role.borrow_mut().change_to(role);
+        if was_leader && !self.is_leader() {
             self.resignations.update(|count| count.wrapping_add(1));
         }
-        let mut followers = match before {
-            RoleState::Leader(followers) => Some(followers),
-            RoleState::SoleLeader | RoleState::Follower => None,
-        };
-        // The waiters check their condition again under the new role.
-        if let Some(followers) = &mut followers {
-            followers.wake_upto(i64::MAX);
-        }
-        self.role.replace(match role {
-            Role::SoleLeader => RoleState::SoleLeader,
-            Role::Follower => RoleState::Follower,
-            Role::Leader { in_sync_followers } => {
-                let mut followers = followers.unwrap_or_default();
-                followers.set_in_sync(&in_sync_followers);
-                RoleState::Leader(followers)
-            }
-        });
         self.advance();
     }
 
@@ -282,7 +232,7 @@ impl Partition {
     /// Returns whether this replica leads the partition.
     #[inline]
     pub fn is_leader(&self) -> bool {
-        !matches!(*self.role.borrow(), RoleState::Follower)
+        self.role.borrow().is_leader()
     }
 
     /// Returns whether a record that is appended to `later` after one was appended here can be committed only if the
@@ -467,15 +417,17 @@ impl Partition {
         self.uncommitted.borrow_mut().push_back((end_offset, bytes));
     }
 
+    /// Returns a number that changes when this replica stops leading, or `None` for a follower, which commits nothing.
     #[inline]
-    pub(crate) fn resignations(&self) -> u32 {
-        self.resignations.get()
+    pub(crate) fn commit_term(&self) -> Option<u32> {
+        let is_follower = matches!(*self.role.borrow(), RoleState::Follower);
+        (!is_follower).then(|| self.resignations.get())
     }
 
     /// Returns whether the followers need not be awaited for the records below `end_offset`.
     #[inline]
     pub(crate) fn is_replicated(&self, end_offset: i64) -> bool {
-        end_offset <= self.high_watermark().0 || end_offset <= self.replicated_end()
+        end_offset <= self.high_watermark().0 || end_offset <= self.role.borrow().replicated_end()
     }
 
     /// Registers a task that waits for the followers, or updates the one registered as `id`. Returns its ID.
@@ -501,15 +453,6 @@ impl Partition {
         }
     }
 
-    /// Returns the offset below which all in-sync followers have the records; unlimited if there are none.
-    #[inline]
-    fn replicated_end(&self) -> i64 {
-        match &*self.role.borrow() {
-            RoleState::Leader(followers) => followers.replicated_end(),
-            RoleState::SoleLeader | RoleState::Follower => i64::MAX,
-        }
-    }
-
     /// Returns the offset below which acks=all is satisfied.
     fn committed_end(&self) -> i64 {
         let level = DurabilityLevel::of_acks_all(self.write_caching());
@@ -520,7 +463,7 @@ impl Partition {
         if level == DurabilityLevel::Durable && mutant::is(Mutant::HighWatermarkTooFar) {
             end = self.log_end().min(end + 1);
         }
-        end.min(self.replicated_end())
+        end.min(self.role.borrow().replicated_end())
     }
 
     /// Recomputes the high watermark and last stable offset, and signals watchers of any change.

@@ -16,7 +16,7 @@ pub enum Isolation {
     ReadCommitted,
 }
 
-/// Where a fetch wants to read, and what it believes about the log.
+/// A fetch's offset, and the leader epochs with which it detects a changed log.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchPosition {
     /// The first offset to read.
@@ -27,7 +27,7 @@ pub struct FetchPosition {
     pub last_fetched_epoch: i32,
 }
 
-/// What a valid fetch finds at its position.
+/// The result of [`Partition::validate_fetch`].
 #[derive(Debug)]
 pub enum FetchStart {
     /// Records that the caller may see.

@@ -76,10 +76,10 @@ async fn read<M: CoordinatorKind>(
     // If corruption removed all data, no read would report it.
     partition.check_online()?;
     let mut workspace = Workspace::new();
-    let begun = from_snapshot(broker, runtime, &mut workspace).await;
-    let snapshot_bytes = begun.as_ref().map_or(0, |begun| begun.bytes);
-    let (mut machine, mut at) = match begun {
-        Some(begun) => (begun.machine, begun.from),
+    let restored = from_snapshot(broker, runtime, &mut workspace).await;
+    let snapshot_bytes = restored.as_ref().map_or(0, |restored| restored.bytes);
+    let (mut machine, mut at) = match restored {
+        Some(restored) => (restored.machine, restored.from),
         None => (M::new(M::config(broker)), partition.log_start()),
     };
     let upto = partition.log_end();
@@ -94,7 +94,8 @@ async fn read<M: CoordinatorKind>(
         bytes += found.bytes as u64;
         for slice in joined(found.slices.into_vec()) {
             let from = partition.log_start();
-            records += take_batches(&mut workspace, partition, &slice, from, &mut machine).await?;
+            records +=
+                replay_batches(&mut workspace, partition, &slice, from, &mut machine).await?;
         }
         runtime.note_loading(machine.bytes());
         at = found.next;
@@ -141,7 +142,7 @@ async fn from_snapshot<M: CoordinatorKind>(
             Ok(None) => break,
             Ok(Some(piece)) => {
                 // Snapshot batches have their own offsets, starting at 0.
-                take_batches(workspace, partition, &piece, 0, &mut machine).await
+                replay_batches(workspace, partition, &piece, 0, &mut machine).await
             }
             Err(error) => Err(corrupt(&error)),
         };
@@ -173,7 +174,7 @@ fn joined(slices: Vec<Bytes>) -> Vec<Bytes> {
     vec![slices.concat().into()]
 }
 
-async fn take_batches<M: CoordinatorKind>(
+async fn replay_batches<M: CoordinatorKind>(
     workspace: &mut Workspace,
     partition: &Partition,
     bytes: &[u8],

@@ -146,9 +146,12 @@ impl<M: CoordinatorKind> Coordinators<M> {
             .detach();
             return;
         }
-        let own = M::coordinators(broker);
-        if runtime.deadline().is_some_and(|due| due < own.armed.get()) {
-            own.earlier.notify_one();
+        let coordinators = M::coordinators(broker);
+        if runtime
+            .deadline()
+            .is_some_and(|due| due < coordinators.armed.get())
+        {
+            coordinators.earlier.notify_one();
         }
         snapshot::begin_if_due(runtime);
     }
@@ -156,7 +159,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
     /// Returns the total number of loads of these coordinators.
     #[cfg(test)]
     pub(crate) fn load_count(&self) -> u64 {
-        self.all().iter().map(|runtime| runtime.machine()).sum()
+        self.all().iter().map(|runtime| runtime.load_count()).sum()
     }
 
     /// Returns the number of requests pending on local or remote coordinators.
@@ -184,11 +187,9 @@ pub(crate) fn start<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
     spawn("coordinator timers", async move {
         while let Some(broker) = weak.upgrade() {
             let due = tick::<M>(&broker).await;
-            let rung = broker.clone();
-            drop(broker);
             // Like a connection, the timer task keeps the broker alive while it sleeps.
-            let _ = timeout(due, M::coordinators(&rung).earlier.notified()).await;
-            if rung.is_stopping() {
+            let _ = timeout(due, M::coordinators(&broker).earlier.notified()).await;
+            if broker.is_stopping() {
                 return;
             }
         }
@@ -210,11 +211,11 @@ pub(crate) fn apply_metadata<M: CoordinatorKind>(broker: &Rc<BrokerShard>, delta
 
 /// Closes all coordinators at shutdown.
 pub(crate) fn stop<M: CoordinatorKind>(broker: &BrokerShard) {
-    let own = M::coordinators(broker);
-    for runtime in own.all() {
+    let coordinators = M::coordinators(broker);
+    for runtime in coordinators.all() {
         runtime.close();
     }
-    own.earlier.notify_one();
+    coordinators.earlier.notify_one();
 }
 
 /// Makes the coordinators match the partitions of the internal topic that this shard leads: closes those whose partition
@@ -255,8 +256,8 @@ pub(crate) fn follow_leadership<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
 
 /// Runs the expired timers of this shard's coordinators and returns the time until the next deadline.
 async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
-    let own = M::coordinators(broker);
-    for runtime in own.all() {
+    let coordinators = M::coordinators(broker);
+    for runtime in coordinators.all() {
         if !runtime.is_due() {
             continue;
         }
@@ -266,13 +267,13 @@ async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
         // tasks.
         yield_now().await;
     }
-    let all = own.all();
+    let all = coordinators.all();
     let next = all.iter().filter_map(|runtime| runtime.deadline()).min();
     let at = since_start(now());
     let mut wait = next.map_or(IDLE_SLEEP, |due| due.saturating_sub(at));
     if broker.coordinator_memory.is_disk_full() {
         wait = wait.max(DISK_FULL_PAUSE);
     }
-    own.armed.set(at + wait);
+    coordinators.armed.set(at + wait);
     wait
 }

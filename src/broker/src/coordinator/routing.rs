@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, join_all, select};
 use tailwater_coordinator::{CoordinatorError, CoordinatorShard};
-use tailwater_partition::Acks;
+use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, YieldBudget, spawn, yield_now};
 use tailwater_storage::TopicPartition;
@@ -131,16 +131,20 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     slot.completed().await.result
 }
 
-/// Sends a request to a local coordinator and returns the reply without waiting for the commit. The reply is committed
-/// once the coordinator's log is committed up to the returned offset.
+/// Sends a request to a local coordinator. The reply waits for the commit of the records that it depends on, unless
+/// `skips_wait` returns true for the coordinator's partition.
 pub(crate) async fn call_local<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     partition: i32,
     request: M::Request,
-) -> Result<(M::Reply, Option<i64>), CoordinatorError> {
+    skips_wait: impl FnOnce(&Partition) -> bool,
+) -> ReplyResult<M::Reply> {
     let wait = begin::<M>(broker, AddressedRequest { partition, request })?;
     let completed = wait.slot.completed().await;
-    Ok((completed.result?, completed.end_offset))
+    match skips_wait(wait.runtime.partition()) {
+        true => completed.result,
+        false => when_committed(&wait.runtime, completed).await,
+    }
 }
 
 /// Guard that cancels a request parked on another shard when dropped.
@@ -368,11 +372,7 @@ async fn when_committed<M: CoordinatorKind>(
     completed: CompletedReply<M::Reply>,
 ) -> ReplyResult<M::Reply> {
     if let Some(offset) = completed.end_offset {
-        let committed = runtime
-            .partition()
-            .wait_committed(offset, Acks::Durable)
-            .await;
-        committed.map_err(|_| CoordinatorError::NotAvailable)?;
+        runtime.wait_committed(offset).await?;
     }
     completed.result
 }

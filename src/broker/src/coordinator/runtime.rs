@@ -24,7 +24,7 @@ use tailwater_coordinator::{
     CoordinatorError, CoordinatorResult, Record, ReplyTo, StepContext, Topics,
 };
 use tailwater_metadata::OFFSETS_TOPIC;
-use tailwater_partition::{Partition, PartitionError};
+use tailwater_partition::{Acks, Partition, PartitionError};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
@@ -104,6 +104,23 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self.partition
     }
 
+    /// Waits until the coordinator's records below `end_offset` are committed. Fails if the coordinator is closed,
+    /// because another leader may have reused those offsets since.
+    pub(crate) async fn wait_committed(&self, end_offset: i64) -> Result<(), CoordinatorError> {
+        if self.is_closed() {
+            return Err(CoordinatorError::NotCoordinator);
+        }
+        match self
+            .partition
+            .wait_committed(end_offset, Acks::Durable)
+            .await
+        {
+            Ok(()) => Ok(()),
+            Err(PartitionError::WrongRole) => Err(CoordinatorError::NotCoordinator),
+            Err(_) => Err(CoordinatorError::NotAvailable),
+        }
+    }
+
     /// Returns whether the state still has to be loaded from the log.
     pub(crate) fn is_loading(&self) -> bool {
         matches!(&*self.state.borrow(), Phase::Loading { .. })
@@ -138,7 +155,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         #[cfg(test)]
         self.snapshots.loaded.set(read);
         *self.state.borrow_mut() = Phase::Serving(Box::new(machine));
-        let step_ok = self.step(|machine, moment| machine.loaded(moment, topics));
+        let step_ok = self.step(|machine, context| machine.loaded(context, topics));
         if mutant::is(Mutant::DecisionForgotten) {
             self.take_work();
         }
@@ -156,7 +173,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Runs one slice of a state machine's post-load preparation. Returns whether more remains.
     pub(super) fn prepare(&self, machine: &mut M, topics: &dyn Topics) -> bool {
-        machine.prepare(&self.moment(), topics)
+        machine.prepare(&self.step_context(), topics)
     }
 
     /// Records the memory usage of a state machine that is being loaded.
@@ -195,10 +212,10 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
                 .complete(number, CompletedReply { result, end_offset });
             return (Submission::Accepted(number, slot), true);
         }
-        let begun = PendingGuard(&self.waiting, number);
+        let guard = PendingGuard(&self.waiting, number);
         let step_ok =
-            self.step(|machine, moment| machine.handle(moment, topics, ReplyTo(number), request));
-        std::mem::forget(begun);
+            self.step(|machine, context| machine.handle(context, topics, ReplyTo(number), request));
+        std::mem::forget(guard);
         (Submission::Accepted(number, slot), step_ok)
     }
 
@@ -228,12 +245,12 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Runs the expired timers. Returns false if the state machine must be reloaded.
     pub(crate) fn tick(&self, topics: &dyn Topics) -> bool {
-        self.step(|machine, moment| machine.tick(moment, topics))
+        self.step(|machine, context| machine.tick(context, topics))
     }
 
     /// Notifies the state machine that topics were deleted. Returns false if it must be reloaded.
     pub(crate) fn topics_deleted(&self, topics: &dyn Topics) -> bool {
-        self.step(|machine, moment| machine.topics_deleted(moment, topics))
+        self.step(|machine, context| machine.topics_deleted(context, topics))
     }
 
     /// Applies a transaction marker that was written to the coordinator's partition.
@@ -250,7 +267,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.work.take()
     }
 
-    fn moment(&self) -> StepContext {
+    fn step_context(&self) -> StepContext {
         let memory = self.reservation.memory();
         StepContext {
             log_end: self.partition.log_end(),
@@ -278,7 +295,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             let Phase::Serving(machine) = &mut *state else {
                 return true;
             };
-            let outcome = event(machine, &self.moment());
+            let outcome = event(machine, &self.step_context());
             self.reservation.set(machine.bytes());
             outcome
         };
@@ -368,7 +385,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     }
 
     /// Returns the number that identifies the current state machine instance. It changes with every load.
-    pub(crate) fn machine(&self) -> u64 {
+    pub(crate) fn load_count(&self) -> u64 {
         self.load_count.get()
     }
 
@@ -405,15 +422,15 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
     }
 
-    /// Returns the next snapshot records and a cursor to continue from, or `None` if instance `machine` was replaced.
+    /// Returns the next snapshot records and a cursor to continue from, or `None` if the state was reloaded since `load_count`.
     pub(super) fn snapshot_after(
         &self,
-        machine: u64,
+        load_count: u64,
         after: Option<&M::Cursor>,
         bytes: usize,
     ) -> Option<(Vec<Record>, Option<M::Cursor>)> {
         match &*self.state.borrow() {
-            Phase::Serving(serving) if self.machine() == machine => {
+            Phase::Serving(serving) if self.load_count() == load_count => {
                 Some(serving.snapshot_after(after, bytes))
             }
             _ => None,

@@ -37,11 +37,11 @@ async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
 async fn write<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
 ) -> Result<Option<u64>, PartitionError> {
-    let machine = runtime.machine();
+    let load_count = runtime.load_count();
     let mut writer = runtime.partition().begin_snapshot().await?;
     let mut after = None;
     loop {
-        let taken = runtime.snapshot_after(machine, after.as_ref(), PIECE_BYTES);
+        let taken = runtime.snapshot_after(load_count, after.as_ref(), PIECE_BYTES);
         let Some((records, next)) = taken else {
             return Ok(None);
         };

@@ -8,7 +8,7 @@ use super::{
     DeleteRecords, EpochQuery, LogDir, LogDirQuery, LowWatermark, OffsetQuery, TopicSizes,
 };
 use crate::broker::{Broker, BrokerShard};
-use crate::cross_shard::{CallKind, scatter_gather};
+use crate::cross_shard::{CallKind, ShardStopped, scatter_gather};
 use crate::routing::topic_with_partition;
 use crate::{BrokerError, ResponseBudget};
 use std::collections::BTreeMap;
@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicTarget};
 use tailwater_partition::{ActiveProducer, EpochEnd, Isolation, OffsetFound};
-use tailwater_shards::sync::Permit;
 use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
 
@@ -31,11 +30,10 @@ impl Broker {
         let broker = &self.inner;
         let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
-            let _permit = disk_request_permit(broker, owner).await;
             let list = async move |broker: &Rc<BrokerShard>| {
                 handle_list_offsets(&broker.partitions, isolation, queries).await
             };
-            Ok(broker.invoke_on(owner, CallKind::Client, list).await?)
+            Ok(invoke_with_disk_io(broker, owner, list).await?)
         })
         .await
     }
@@ -66,11 +64,10 @@ impl Broker {
         };
         scatter_gather(parts.into_iter().map(route), async |owner, parts| {
             let deleted = async {
-                let _permit = disk_request_permit(broker, owner).await;
                 let delete = async move |broker: &Rc<BrokerShard>| {
                     handle_delete_records(&broker.partitions, parts).await
                 };
-                Ok(broker.invoke_on(owner, CallKind::Client, delete).await?)
+                Ok(invoke_with_disk_io(broker, owner, delete).await?)
             };
             timeout(wait_max, deleted)
                 .await
@@ -158,13 +155,19 @@ impl Broker {
     }
 }
 
-/// Waits for a permit to send `owner` a request that may wait for disk I/O. A request for this shard holds no mesh
-/// credit and needs no permit.
-async fn disk_request_permit(broker: &BrokerShard, owner: ShardId) -> Option<Permit> {
+/// Runs a call that may wait for disk I/O on `owner`. A call on this shard holds no mesh credit and ends with its caller,
+/// so it needs no permit.
+async fn invoke_with_disk_io<T: Send + 'static>(
+    broker: &Rc<BrokerShard>,
+    owner: ShardId,
+    call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Send + 'static,
+) -> Result<T, ShardStopped> {
     if owner == broker.shard {
-        return None;
+        return Ok(call(broker).await);
     }
-    Some(broker.disk_requests.acquire(1).await)
+    broker
+        .invoke_limited(&broker.disk_requests, owner, CallKind::Client, call)
+        .await
 }
 
 /// Rejects DeleteRecords for internal topics, which hold coordinator state, and for shadow topics.

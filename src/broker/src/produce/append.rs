@@ -41,6 +41,10 @@ impl ShardAppend {
         self.parts.iter().filter_map(ProducePartition::open)
     }
 
+    fn count_owned_by(&self, shard: ShardId) -> usize {
+        self.open().filter(|part| part.owner == shard).count()
+    }
+
     /// Fails each pending partition for which `rejection` returns an error.
     pub(super) fn reject(&mut self, rejection: impl Fn(&PendingBatch) -> Option<BrokerError>) {
         for part in &mut self.parts {
@@ -53,6 +57,7 @@ impl ShardAppend {
     /// Moves the pending partitions of shard `owner` into a separate `ShardAppend`.
     pub(super) fn split_off(&mut self, owner: ShardId) -> Box<ShardAppend> {
         let mut split = Box::new(ShardAppend::new(self.acks, self.timeout));
+        split.parts.reserve_exact(self.count_owned_by(owner));
         for part in &mut self.parts {
             if part.open().is_some_and(|open| open.owner == owner) {
                 split
@@ -131,6 +136,9 @@ impl ShardAppend {
         // A new batch that must be durable triggers a WAL fsync by itself. In all other cases, start the wait now: the
         // first poll may come late, after the connection's earlier responses have been sent.
         let mut start_now = acks == Acks::Leader;
+        if self.parts.len() > 1 && acks != Acks::None {
+            delayed.reserve(self.count_owned_by(broker.shard));
+        }
         for (index, part) in self.parts.iter_mut().enumerate() {
             let pending = match part {
                 ProducePartition::Open(pending) if pending.owner == broker.shard => pending,
@@ -206,4 +214,19 @@ fn append_batch(
         log_start_offset: partition.log_start(),
     };
     Ok((appended, produced))
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_partition::CommitWait;
+
+    use super::*;
+
+    /// The request decoder charges 512 bytes for each partition (`PartitionCost`). A partition of another shard has an
+    /// entry on both shards, and a wait.
+    #[test]
+    fn partition_state_fits_its_memory_charge() {
+        let bytes = 2 * size_of::<ProducePartition>() + size_of::<(usize, CommitWait)>();
+        assert!(bytes <= 512, "{bytes} bytes");
+    }
 }

@@ -20,6 +20,12 @@ pub(super) struct DelayedProduce {
 }
 
 impl DelayedProduce {
+    /// Makes room for exactly `count` waits.
+    #[inline]
+    pub(super) fn reserve(&mut self, count: usize) {
+        self.waits.reserve_exact(count);
+    }
+
     #[inline]
     pub(super) fn push(&mut self, index: usize, wait: CommitWait) {
         self.waits.push((index, wait));
@@ -29,10 +35,13 @@ impl DelayedProduce {
         self.waits.is_empty()
     }
 
-    /// [Starts](CommitWait::start) the wait of the last append, which in the log covers the earlier ones.
+    /// [Starts](CommitWait::start) the wait of the last append that the log has yet to complete, which covers the earlier
+    /// ones.
     pub(super) fn start(&mut self) {
-        if let Some((_, wait)) = self.waits.last_mut() {
-            wait.start();
+        for (_, wait) in self.waits.iter_mut().rev() {
+            if wait.start() {
+                break;
+            }
         }
     }
 

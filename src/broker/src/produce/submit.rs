@@ -89,6 +89,12 @@ impl Produce {
         }
     }
 
+    /// Makes room for exactly `partitions` partitions, so that a large request needs no more memory than it was charged.
+    #[inline]
+    pub fn reserve(&mut self, partitions: usize) {
+        self.all.parts.reserve_exact(partitions);
+    }
+
     /// Adds and validates one partition's records, which must be exactly one batch.
     #[inline]
     pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {

@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::BrokerError;
 use crate::broker::BrokerShard;
+use crate::cross_shard::hold_until_reply;
 
 /// The timeout for a shard's wait for truncations and WAL space during a promotion.
 const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -54,12 +55,16 @@ pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), Br
         .control(BeginPromotionRequest { topic_id: id })
         .await?;
     let permit = broker.disk_requests.acquire(1).await;
-    let replies = broker.broadcast(async move |broker| hand_over(broker, id).await);
+    let sender = Rc::clone(broker);
+    let replies = hold_until_reply(permit, async move {
+        sender
+            .broadcast(async move |broker| hand_over(broker, id).await)
+            .await
+    });
     let mut all = Vec::new();
     for reply in replies.await {
         all.extend(reply??);
     }
-    drop(permit);
     all.sort_unstable_by_key(|(partition, _)| *partition);
     let handovers = all.into_iter().map(|(_, handover)| handover).collect();
     let request = EndPromotionRequest {

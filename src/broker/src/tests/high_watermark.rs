@@ -4,8 +4,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tailwater_metadata::{TRANSACTIONS_TOPIC, error_code as code};
-use tailwater_partition::{Partition, Role};
+use tailwater_partition::{Acks, Partition, PartitionError, Role};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::{IoKind, Matching};
 use tailwater_storage::TopicPartition;
@@ -192,6 +193,26 @@ fn pending_produce_ends_when_role_or_topic_changes() {
         code_after(|machine| machine.delete("t").unwrap()),
         code::UNKNOWN_TOPIC_OR_PARTITION
     );
+}
+
+#[test]
+fn follower_commits_nothing() {
+    let mut machine = machine(8);
+    hold_back(&mut machine, "t", 0);
+    let batch = idempotent_batch(7, 0, 0, &["a"]);
+    machine.produce(0, "t", 0, 1, batch.clone()).unwrap();
+    machine.sim.run_for(A_WHILE);
+    let committed = with_partition(&mut machine, "t", 0, |partition| {
+        partition.set_role(Role::Follower);
+        partition.wait_committed(1, Acks::Durable).now_or_never()
+    });
+    assert_eq!(committed, Some(Err(PartitionError::WrongRole)));
+    assert!(machine.values("t", 0, 0).is_empty());
+
+    // Back as the leader, it must not acknowledge a retry of the record that no follower has.
+    hold_back(&mut machine, "t", 0);
+    let retry = machine.produce(0, "t", 0, -1, batch);
+    assert_eq!(codes(vec![retry]), [code::REQUEST_TIMED_OUT]);
 }
 
 /// Starts a transaction with one record in each partition of `t`, which is spread over both shards.

@@ -116,6 +116,30 @@ fn queued_metadata_changes_do_not_block_produce() {
 }
 
 #[test]
+fn timed_out_metadata_changes_count_against_the_limit() {
+    for shard in 0..2 {
+        let mut machine = SimMachine::new(9, 2);
+        machine.on(shard, async |broker| {
+            for number in 0..200 {
+                let topic = CreateTopic {
+                    name: format!("new-{number}"),
+                    num_partitions: 1,
+                    replication_factor: 1,
+                    assignments: Vec::new(),
+                    configs: Vec::new(),
+                };
+                broker
+                    .create_topics(vec![topic], false, std::time::Duration::ZERO)
+                    .await;
+            }
+        });
+        machine.sim.run_for(10 * SECOND);
+        let created = machine.on(0, async |broker| broker.image().topics().count() as u64);
+        assert_eq!(created, crate::broker::CHANGES_MAX);
+    }
+}
+
+#[test]
 fn cancelled_caller_does_not_abort_metadata_change() {
     let mut machine = SimMachine::new(4, 2);
     machine.on(1, |broker| async move {

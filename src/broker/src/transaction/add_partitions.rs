@@ -7,8 +7,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tailwater_coordinator::CoordinatorError;
-use tailwater_partition::Acks;
+use tailwater_partition::Partition;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
@@ -77,23 +76,14 @@ async fn call_coordinator(
             .await?,
         );
     }
-    let (reply, record_end) =
-        call_local::<TransactionCoordinatorShard>(broker, partition, request).await?;
-    let record_end = mutant::mutate(Mutant::AppendedBeforeAddPartitions, record_end, |_| None);
-    if let Some(record_end) = record_end {
-        let runtime = broker.transactions.find(partition);
-        let runtime = runtime.ok_or(CoordinatorError::NotCoordinator)?;
-        let coordinator = runtime.partition();
-        // Skip the wait only if no batch can be committed without the coordinator's record.
-        if !tps
-            .iter()
-            .all(|tp| commits_after(&broker.partitions.borrow(), coordinator, *tp))
-        {
-            let committed = coordinator.wait_committed(record_end, Acks::Durable).await;
-            committed.map_err(|_| TransactionError::CoordinatorNotAvailable)?;
-        }
-    }
-    added(reply)
+    // The wait can be skipped only if no batch can be committed without the coordinator's record.
+    let skips_wait = |coordinator: &Partition| {
+        let partitions = broker.partitions.borrow();
+        tps.iter()
+            .all(|tp| commits_after(&partitions, coordinator, *tp))
+            || mutant::is(Mutant::AppendedBeforeAddPartitions)
+    };
+    added(call_local::<TransactionCoordinatorShard>(broker, partition, request, skips_wait).await?)
 }
 
 /// Maps a coordinator error to one that clients handle correctly in a Produce response.

@@ -45,11 +45,11 @@ pub(super) fn write_markers(
     let early_results = append_ahead_of_decision(broker, coordinator, marker, &early_tps);
     let decision = coordinator.wait_committed(decision_end, Acks::Durable);
     let (broker, runtime) = (broker.clone(), runtime.clone());
-    let load_count = runtime.machine();
+    let load_count = runtime.load_count();
     spawn("transaction markers", async move {
         // A reloaded coordinator has already restarted all pending marker writes.
         let is_obsolete =
-            || runtime.machine() != load_count || runtime.is_closed() || broker.is_stopping();
+            || runtime.load_count() != load_count || runtime.is_closed() || broker.is_stopping();
         if !mutant::is(Mutant::MarkersBeforeDecision) && decision.await.is_err() {
             return;
         }

@@ -56,6 +56,13 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
         internal_allowed: incoming.context.client_id.as_deref() == Some(ADMIN_CLIENT),
         timeout: milliseconds(request.timeout_ms),
     }));
+    produce.reserve(
+        request
+            .topics
+            .iter()
+            .map(|topic| topic.partitions.len())
+            .sum(),
+    );
     for topic in &mut request.topics {
         let found = match is_denied {
             true => TopicTarget::DeniedTransaction,

@@ -54,6 +54,10 @@ impl Log {
             end_offset <= self.log_end_offset().0,
             "cannot wait for records that were not appended"
         );
-        self.wal_seq_of(end_offset - 1).unwrap_or(WalSeq::NONE)
+        if end_offset <= self.durable_offset().0 {
+            return WalSeq::NONE;
+        }
+        let wal_seq = self.wal_seq_of(end_offset - 1);
+        wal_seq.expect("a record that is not durable is in a pending WAL batch")
     }
 }
