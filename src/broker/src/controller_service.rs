@@ -31,7 +31,8 @@ const INLINE_ITEMS_MAX: usize = 64;
 type ControllerReply = Result<ControllerResponse, BrokerError>;
 
 impl BrokerShard {
-    /// Sends a request to the controller. Waits first if this shard has too many metadata changes in flight.
+    /// Sends a request to the controller on shard 0. Waits first if this shard has too many metadata changes in
+    /// flight.
     pub(crate) async fn control<C: ControllerCall>(
         &self,
         request: C,

@@ -142,8 +142,8 @@ impl BrokerShard {
         self.submit_to(shard, kind, call).await.await
     }
 
-    /// Runs a `call` that may take long on `shard`, even if that is this shard. Waits first for a permit of `limit`, which
-    /// the call holds until it returns.
+    /// Runs a `call` that may take long on `shard`, even if that is this shard. Waits first for a permit of `limit`,
+    /// which the call holds until it returns.
     pub(crate) async fn invoke_limited<T: Send + 'static>(
         &self,
         limit: &Semaphore,

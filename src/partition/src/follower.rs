@@ -1,5 +1,5 @@
-//! A follower's operations: appending the leader's batches unchanged, truncating on divergence, and taking over. The
-//! leader is the source cluster of a shadow topic.
+//! A follower's operations: appending the leader's batches unchanged, truncating on divergence, and taking over.
+//! Only shadow partitions use them so far; their leader is in the source cluster.
 
 use bytes::Bytes;
 use tailwater_metadata::{Handover, PRODUCER_IDS_PER_GENERATION};
@@ -40,7 +40,7 @@ impl Partition {
     /// Appends a batch of the leader unchanged. `producer_expiration_ms` is `producer.id.expiration.ms`.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not a follower, if the batch's leader epoch is not in the local metadata
+    /// Fails if the partition is unavailable or is led here, if the batch's leader epoch is not in the local metadata
     /// yet, or if storage rejects the batch.
     pub fn append_as_follower(
         &self,

@@ -418,6 +418,7 @@ impl Partition {
     }
 
     /// Returns a number that changes when this replica stops leading, or `None` for a follower, which commits nothing.
+    /// It is local to this process, and is not the leader epoch.
     #[inline]
     pub(crate) fn commit_term(&self) -> Option<u32> {
         let is_follower = matches!(*self.role.borrow(), RoleState::Follower);

@@ -14,7 +14,8 @@ pub enum Role {
         /// The node IDs of the other in-sync replicas, all of which must have a record before it is committed.
         in_sync_followers: Vec<i32>,
     },
-    /// Follows another replica. It commits nothing on its own, so its high watermark stays where it was.
+    /// Follows another replica. It commits nothing on its own, so its high watermark stays where it was. The broker
+    /// does not assign this role yet.
     Follower,
     /// The only replica of a shadow topic's partition. It copies records that its source cluster has already committed,
     /// so the local log alone decides what is visible. It accepts no produce requests.

@@ -20,7 +20,7 @@ const VERSION: u16 = 1;
 /// Checkpoint feature bit: the checkpoint may reference compacted segments.
 const CLEANED_SEGMENTS: u32 = 1;
 /// Root file feature bit: the file may reference staging buffers, which hold WAL batches not yet written to disk. A
-/// broker version that ignored the rings would lose those batches.
+/// broker version that ignored them would lose those batches.
 const STAGING_RINGS: u32 = 1;
 const CRC_AT: usize = BLOCK_BYTES - 4;
 

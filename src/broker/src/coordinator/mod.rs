@@ -1,8 +1,8 @@
 //! Hosts the group and transaction coordinators: one per partition of their internal topic, on the shard that leads it.
 //!
 //! This module manages a shard's coordinators and their timers, and routes requests by group or transactional ID. The
-//! protocol logic is in the state machines ([`CoordinatorShard`]), which get their clock, log and requests from here. [`CoordinatorKind`]
-//! holds what differs between the kinds of coordinator.
+//! protocol logic is in the state machines ([`CoordinatorShard`]), which get their clock, log and requests from here.
+//! [`CoordinatorKind`] holds what differs between the kinds of coordinator.
 
 mod load;
 mod memory;
@@ -87,8 +87,8 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     ) {
     }
 
-    /// Returns the offset up to which the coordinator's partition must have committed its records before this reply is sent. Defaults to the
-    /// log end offset, `end`.
+    /// Returns the offset up to which the coordinator's partition must have committed its records before this reply is
+    /// sent. Defaults to the log end offset, `end`.
     fn recorded(_reply: &Self::Reply, end: i64) -> i64 {
         end
     }

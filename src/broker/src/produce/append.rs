@@ -12,7 +12,8 @@ use tailwater_partition::{Acks, AppendParams, AppendedBatch, Partition, Partitio
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
 
-/// Partitions of a Produce request. The same value carries the batches to their owning shard and the results back.
+/// The partitions of a Produce request: all of them, or those that one shard owns. The same value carries the batches
+/// to their owning shard and the results back.
 #[derive(Debug)]
 pub(crate) struct ShardAppend {
     pub(super) acks: Acks,
