@@ -49,7 +49,7 @@ counters! {
     ReactorSyscalls => "reactor_syscalls",
     /// Task polls that blocked the shard's event loop for more than 10 ms.
     ReactorStalls => "reactor_stalls",
-    /// Task panics that were caught.
+    /// Task panics that were caught. The `tailwater` binary aborts instead, so this is only for programs that embed it.
     TaskPanics => "task_panics",
     /// Appends that waited for WAL capacity.
     BackpressureWalSpace => "backpressure_waits_wal_space",

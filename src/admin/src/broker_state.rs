@@ -53,7 +53,7 @@ pub(crate) struct ServingState {
     /// Request latency history.
     pub(crate) history: History,
     /// Per shard, the busy fraction of the last second, in millionths.
-    utilisation: Box<[AtomicU64]>,
+    utilization: Box<[AtomicU64]>,
     /// Per shard, the number of consecutive samples in which the shard has polled no task.
     stalled_samples: Box<[AtomicU32]>,
     /// The unspent fraction of the latency error budget, stored as the bits of an `f64`.
@@ -152,12 +152,12 @@ impl BrokerState {
 
     pub(crate) fn set_serving(&self, metrics: ShardMetrics) {
         let shards = metrics.latencies.shards();
-        let utilisation = (0..shards).map(|_| AtomicU64::new(0)).collect();
+        let utilization = (0..shards).map(|_| AtomicU64::new(0)).collect();
         // The serving state is set once; later calls have no effect.
         let _first = self.serving.set(ServingState {
             metrics,
             history: History::default(),
-            utilisation,
+            utilization,
             stalled_samples: (0..shards).map(|_| AtomicU32::new(0)).collect(),
             budget: AtomicU64::new(1.0_f64.to_bits()),
         });
@@ -191,8 +191,8 @@ impl ServingState {
     }
 
     /// Returns the fraction of the last second that the shard was busy, from 0 to 1.
-    pub(crate) fn utilisation(&self, shard: ShardId) -> f64 {
-        let cell = self.utilisation.get(usize::from(shard.0));
+    pub(crate) fn utilization(&self, shard: ShardId) -> f64 {
+        let cell = self.utilization.get(usize::from(shard.0));
         cell.map_or(0.0, |cell| cell.load(Ordering::Relaxed) as f64 / 1e6)
     }
 
@@ -202,7 +202,7 @@ impl ServingState {
     }
 }
 
-/// Periodic sampler of shard utilisation, stalls and the latency error budget.
+/// Periodic sampler of shard utilization, stalls and the latency error budget.
 #[derive(Debug, Default)]
 pub(crate) struct ShardSampler {
     last: Option<(Instant, Vec<Duration>)>,
@@ -224,11 +224,11 @@ impl ShardSampler {
             .collect();
         if let Some((before, worked_before)) = &self.last {
             let wall = at.duration_since(*before).as_secs_f64().max(1e-6);
-            let cells = serving.utilisation.iter();
+            let cells = serving.utilization.iter();
             for (cell, (now, then)) in cells.zip(worked.iter().zip(worked_before)) {
-                let utilisation = now.saturating_sub(*then).as_secs_f64() / wall;
+                let utilization = now.saturating_sub(*then).as_secs_f64() / wall;
                 cell.store(
-                    (utilisation.clamp(0.0, 1.0) * 1e6) as u64,
+                    (utilization.clamp(0.0, 1.0) * 1e6) as u64,
                     Ordering::Relaxed,
                 );
             }

@@ -98,7 +98,7 @@ impl Collector for BrokerState {
         let Some(serving) = self.serving() else {
             return Ok(());
         };
-        utilisation(out, serving)?;
+        utilization(out, serving)?;
         acknowledgements(out, serving)?;
         counters(out, serving)?;
         shadows(out, self)?;
@@ -132,16 +132,16 @@ fn by_shard<M: EncodeMetric + TypedMetric>(
     Ok(())
 }
 
-fn utilisation(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
+fn utilization(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_shard_busy_seconds";
     let help = "Total time the shard spent running tasks, in seconds. Excludes idle busy-polling.";
     by_shard(out, serving, name, help, |shard| {
         ConstCounter::new(serving.metrics.busy_time.of_shard(shard).as_secs_f64())
     })?;
-    let name = "tailwater_shard_utilisation_ratio";
+    let name = "tailwater_shard_utilization_ratio";
     let help = "Fraction of the last second that the shard was busy.";
     by_shard(out, serving, name, help, |shard| {
-        ConstGauge::new(serving.utilisation(shard))
+        ConstGauge::new(serving.utilization(shard))
     })
 }
 

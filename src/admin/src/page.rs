@@ -39,14 +39,14 @@ pub(crate) async fn script() -> Response {
     file("text/javascript; charset=utf-8", SCRIPT)
 }
 
-/// Builds the response for `/v1/shards`: utilisation and stalls per shard.
+/// Builds the response for `/v1/shards`: utilization and stalls per shard.
 pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
     let serving = state.serving()?;
     let [stalls, _] = EVENTS;
     let shards = serving.shards().map(|shard| {
         json!({
             "shard": shard.0,
-            "busy_ratio": serving.utilisation(shard),
+            "busy_ratio": serving.utilization(shard),
             "stalls": serving.metrics.counters.of_shard(shard, stalls),
         })
     });

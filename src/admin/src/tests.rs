@@ -166,7 +166,7 @@ fn metrics_include_per_shard_counters_and_histograms() {
         "tailwater_request_seconds_count{api=\"Produce\",shard=\"1\"} 1",
         "tailwater_request_seconds_sum{api=\"Produce\",shard=\"1\"} 0.05",
         "tailwater_request_stage_seconds_count{api=\"Produce\",stage=\"validate\",shard=\"0\"} 100",
-        "tailwater_shard_utilisation_ratio{shard=\"1\"} 0.0",
+        "tailwater_shard_utilization_ratio{shard=\"1\"} 0.0",
         "tailwater_shard_busy_seconds_total{shard=\"0\"} 0.0",
     ] {
         let found = text.lines().any(|output| output == line);

@@ -175,7 +175,7 @@ impl Broker {
         for topic in image.topics() {
             inner.open_partitions(topic)?;
         }
-        crate::serve::serve(&inner);
+        crate::cross_shard::serve(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
         coordinator::start::<TransactionCoordinatorShard>(&inner);
         Ok(Self {
@@ -248,13 +248,13 @@ impl Broker {
     /// Dropping the future cancels the fetch. For versions without fetch sessions (below 7), pass session ID 0 and
     /// epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
-        self.fetch_within(request, &|| false).await.0
+        self.fetch_with_reservation(request, &|| false).await.0
     }
 
     /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which the caller must
     /// hold until the records are dropped. `lags` is called when memory is reserved and reports whether the client has
     /// yet to read earlier responses.
-    pub async fn fetch_within(
+    pub async fn fetch_with_reservation(
         &self,
         request: FetchRequest,
         lags: &dyn Fn() -> bool,
@@ -284,7 +284,10 @@ impl Broker {
         let request_block = async || {
             Ok(self
                 .inner
-                .control_within(&self.inner.producer_id_requests, AllocateProducerIdsRequest)
+                .send_to_controller_within(
+                    &self.inner.producer_id_requests,
+                    AllocateProducerIdsRequest,
+                )
                 .await??)
         };
         self.inner.producer_ids.allocate(request_block).await

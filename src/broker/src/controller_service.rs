@@ -33,21 +33,22 @@ type ControllerReply = Result<ControllerResponse, BrokerError>;
 impl BrokerShard {
     /// Sends a request to the controller on shard 0. Waits first if this shard has too many metadata changes in
     /// flight.
-    pub(crate) async fn control<C: ControllerCall>(
+    pub(crate) async fn send_to_controller<C: ControllerCall>(
         &self,
         request: C,
     ) -> Result<C::Response, BrokerError> {
-        self.control_within(&self.changes, request).await
+        self.send_to_controller_within(&self.changes, request).await
     }
 
-    /// Like [`Self::control`], but with a separate limit on the requests in flight.
-    pub(crate) async fn control_within<C: ControllerCall>(
+    /// Like [`Self::send_to_controller`], but with a separate limit on the requests in flight.
+    pub(crate) async fn send_to_controller_within<C: ControllerCall>(
         &self,
         limit: &Semaphore,
         request: C,
     ) -> Result<C::Response, BrokerError> {
         let request: ControllerRequest = request.into();
-        let run = async move |broker: &Rc<BrokerShard>| control(broker, request).await;
+        let run =
+            async move |broker: &Rc<BrokerShard>| handle_controller_request(broker, request).await;
         let reply = self.invoke_limited(limit, ShardId(0), CallKind::Internal, run);
         Ok(C::extract_response(reply.await??).expect("controller response matches its request"))
     }
@@ -84,7 +85,10 @@ impl ControllerService {
 }
 
 /// Decides, logs and publishes one request. Requests run in the order of the calls.
-async fn control(broker: &Rc<BrokerShard>, request: ControllerRequest) -> ControllerReply {
+async fn handle_controller_request(
+    broker: &Rc<BrokerShard>,
+    request: ControllerRequest,
+) -> ControllerReply {
     let service = broker
         .controller
         .as_ref()

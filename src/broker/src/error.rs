@@ -114,9 +114,9 @@ pub enum BrokerError {
         "Unable to verify the partition has been added to the transaction. Underlying error: {0}"
     )]
     NotVerified(TransactionError),
-    /// The request has a transactional batch but no transactional ID.
+    /// The principal is not authorized for the transactional ID, or a transactional batch came without one.
     #[error("Transactional Id authorization failed.")]
-    NoTransactionalId,
+    TransactionalIdDenied,
     /// The principal is not authorized for the topic, whether or not it exists.
     #[error("Topic authorization failed.")]
     TopicDenied,
@@ -193,7 +193,7 @@ impl BrokerError {
             Self::Transaction(error) => error.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
             Self::NotVerified(_) => code::NOT_ENOUGH_REPLICAS,
-            Self::NoTransactionalId => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+            Self::TransactionalIdDenied => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             Self::RequestTimedOut => code::REQUEST_TIMED_OUT,
             Self::Storage { .. } => code::KAFKA_STORAGE_ERROR,
             Self::FetchSessionIdNotFound { .. } => code::FETCH_SESSION_ID_NOT_FOUND,

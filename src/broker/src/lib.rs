@@ -25,7 +25,6 @@ mod response_budget;
 pub mod response_memory;
 mod routing;
 mod security;
-mod serve;
 mod shadow;
 #[cfg(test)]
 mod tests;

@@ -32,7 +32,7 @@ pub(crate) fn topic_with_partition(
         TopicTarget::UnknownName => return Err(MetadataError::UnknownTopicOrPartition.into()),
         TopicTarget::UnknownId => return Err(MetadataError::UnknownTopicId.into()),
         TopicTarget::Denied => return Err(BrokerError::TopicDenied),
-        TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
+        TopicTarget::DeniedTransaction => return Err(BrokerError::TransactionalIdDenied),
     };
     match image.topic_by_id(id) {
         Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),

@@ -15,12 +15,18 @@ use crate::{Broker, BrokerError};
 impl Broker {
     /// Creates the ACLs, either all or none.
     pub async fn create_acls(&self, acls: Vec<Acl>) -> Result<(), BrokerError> {
-        Ok(self.inner.control(CreateAclsRequest { acls }).await??)
+        Ok(self
+            .inner
+            .send_to_controller(CreateAclsRequest { acls })
+            .await??)
     }
 
     /// Deletes the ACLs that match each filter and returns them per filter.
     pub async fn delete_acls(&self, filters: Vec<AclFilter>) -> Result<Vec<Vec<Acl>>, BrokerError> {
-        Ok(self.inner.control(DeleteAclsRequest { filters }).await??)
+        Ok(self
+            .inner
+            .send_to_controller(DeleteAclsRequest { filters })
+            .await??)
     }
 
     /// Deletes and upserts SCRAM credentials.
@@ -33,7 +39,7 @@ impl Broker {
             deletions,
             upsertions,
         };
-        self.inner.control(request).await
+        self.inner.send_to_controller(request).await
     }
 
     /// Changes quotas. Returns one result per entity, in order.
@@ -46,12 +52,15 @@ impl Broker {
             alterations,
             validate_only,
         };
-        self.inner.control(request).await
+        self.inner.send_to_controller(request).await
     }
 
     /// Stores a new delegation token.
     pub async fn create_token(&self, token: Token) -> Result<(), BrokerError> {
-        Ok(self.inner.control(CreateTokenRequest { token }).await??)
+        Ok(self
+            .inner
+            .send_to_controller(CreateTokenRequest { token })
+            .await??)
     }
 
     /// Sets a token's expiry to `period_ms` after `now_ms`, if `principal` is allowed to. A negative period expires the
@@ -69,13 +78,13 @@ impl Broker {
             period_ms,
             now_ms,
         };
-        Ok(self.inner.control(request).await??)
+        Ok(self.inner.send_to_controller(request).await??)
     }
 
     /// Removes the tokens that have expired at `now_ms` (Unix time).
     pub async fn sweep_tokens(&self, now_ms: i64) -> Result<(), BrokerError> {
         self.inner
-            .control(RemoveExpiredTokensRequest { now_ms })
+            .send_to_controller(RemoveExpiredTokensRequest { now_ms })
             .await
     }
 }

@@ -10,7 +10,7 @@ use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
 use tailwater_storage::{WalBatchTimes, WalWait};
 
 use crate::acks::{Acks, DurabilityLevel};
-use crate::followers::WaiterId;
+use crate::follower_progress::WaiterId;
 use crate::{Partition, PartitionError};
 
 impl Partition {
@@ -34,7 +34,7 @@ impl Partition {
             partition: Rc::clone(self),
             end_offset,
             acks,
-            term: self.commit_term(),
+            resignations: self.resignation_count(),
             log_wait: None,
             follower_wait: None,
             deadline: None,
@@ -49,9 +49,9 @@ pub struct CommitWait {
     partition: Rc<Partition>,
     end_offset: i64,
     acks: Acks,
-    /// The partition's commit term when the wait began. Once it changes, `end_offset` may be reused for another
+    /// The partition's resignation count when the wait began. Once it changes, `end_offset` may be reused for another
     /// leader's records.
-    term: Option<u32>,
+    resignations: Option<u32>,
     /// The latest wait for the local log.
     log_wait: Option<(DurabilityLevel, WalWait)>,
     /// Set once this wait has registered with the partition's followers.
@@ -87,7 +87,7 @@ impl CommitWait {
 
     /// Polls the local log. The required level is computed on every poll, because `write.caching` can change.
     fn poll_log(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PartitionError>> {
-        if self.term.is_none() || self.term != self.partition.commit_term() {
+        if self.resignations.is_none() || self.resignations != self.partition.resignation_count() {
             return Poll::Ready(Err(PartitionError::WrongRole));
         }
         let log = self.partition.log();

@@ -39,7 +39,7 @@ mod append;
 mod commit_wait;
 mod error;
 mod follower;
-mod followers;
+mod follower_progress;
 mod log_config;
 mod offsets;
 mod partition;

@@ -13,7 +13,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
 
 use crate::acks::DurabilityLevel;
-use crate::followers::WaiterId;
+use crate::follower_progress::WaiterId;
 use crate::producer_state::ProducerStates;
 use crate::role::{Role, RoleState};
 use crate::tail_snapshot::TailPublisher;
@@ -236,8 +236,8 @@ impl Partition {
     }
 
     /// Returns whether a record that is appended to `later` after one was appended here can be committed only if the
-    /// earlier one is. That holds only if neither partition has other replicas: both are on this shard, so they share a
-    /// WAL, which becomes durable in order. Followers replicate each partition separately.
+    /// earlier one is. That holds only if neither partition has other replicas: a partition cannot leave its thread,
+    /// so both are on this shard and share a WAL, which becomes durable in order. Followers replicate each partition separately.
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
@@ -417,10 +417,10 @@ impl Partition {
         self.uncommitted.borrow_mut().push_back((end_offset, bytes));
     }
 
-    /// Returns a number that changes when this replica stops leading, or `None` for a follower, which commits nothing.
+    /// Returns how often this replica has stopped leading, or `None` for a follower, which commits nothing.
     /// It is local to this process, and is not the leader epoch.
     #[inline]
-    pub(crate) fn commit_term(&self) -> Option<u32> {
+    pub(crate) fn resignation_count(&self) -> Option<u32> {
         let is_follower = matches!(*self.role.borrow(), RoleState::Follower);
         (!is_follower).then(|| self.resignations.get())
     }

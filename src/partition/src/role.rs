@@ -2,7 +2,7 @@
 
 use tailwater_metadata::PartitionState;
 
-use crate::followers::Followers;
+use crate::follower_progress::Followers;
 
 /// The role of a replica in its partition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -185,7 +185,7 @@ impl TransactionCoordinatorShard {
         }
         let reply = match &request {
             Request::Init(init) => match self.init(outcome, inputs, init) {
-                Some(result) => Reply::Initialised(result),
+                Some(result) => Reply::Initialized(result),
                 // The open transaction is now being aborted, so the request must wait.
                 None => {
                     let id = init.id.clone();
@@ -492,7 +492,7 @@ impl TransactionCoordinatorShard {
 fn concurrent_txn_reply(request: &Request) -> Reply {
     let error = TransactionError::ConcurrentTransactions;
     match request {
-        Request::Init(_) => Reply::Initialised(Err(error)),
+        Request::Init(_) => Reply::Initialized(Err(error)),
         Request::Add(_) | Request::Verify(_) => Reply::Added(Err(error)),
         Request::End(_) => Reply::Ended(Err(error)),
         Request::Describe(_) => Reply::Described(Err(error)),

@@ -103,7 +103,7 @@ pub struct Filters {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// The reply to `Init`: the producer ID and epoch.
-    Initialised(Result<(i64, i16), TransactionError>),
+    Initialized(Result<(i64, i16), TransactionError>),
     /// The reply to `Add` and `Verify`.
     Added(Result<Added, TransactionError>),
     /// The reply to `End`: the producer ID and epoch to use next, or -1 for clients that keep theirs.

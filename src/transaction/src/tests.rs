@@ -153,7 +153,7 @@ impl Harness {
     fn init(&mut self, expected: Option<(i64, i16)>) -> Result<(i64, i16), TransactionError> {
         let request = self.init_request(expected);
         match self.call(request) {
-            Reply::Initialised(result) => result,
+            Reply::Initialized(result) => result,
             other => panic!("{other:?}"),
         }
     }
@@ -330,7 +330,7 @@ fn new_producer_aborts_open_transaction_and_fences_previous() {
     );
     assert_eq!(
         harness.replies.remove(&second),
-        Some(Reply::Initialised(Ok((101, 2))))
+        Some(Reply::Initialized(Ok((101, 2))))
     );
     assert_eq!(
         harness.add(first, &[0]),
@@ -554,7 +554,7 @@ fn rejects_invalid_timeout_and_empty_id() {
         };
         assert_eq!(
             harness.call(Request::Init(init)),
-            Reply::Initialised(Err(error))
+            Reply::Initialized(Err(error))
         );
     }
 }

@@ -85,7 +85,11 @@ impl Broker {
             topics: topics.collect_yielding().await,
             validate_only,
         };
-        item_results(names, within(wait_max, self.inner.control(request)).await).await
+        item_results(
+            names,
+            within(wait_max, self.inner.send_to_controller(request)).await,
+        )
+        .await
     }
 
     /// Auto-creates topics for a Metadata request if `auto.create.topics.enable` is set. Returns one result per name;
@@ -154,7 +158,7 @@ impl Broker {
         let broker = &self.inner;
         let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
         let request = DeleteTopicsRequest { topics: keys };
-        match within(wait_max, broker.control(request)).await {
+        match within(wait_max, broker.send_to_controller(request)).await {
             Ok(deleted) => {
                 deleted
                     .into_iter()
@@ -183,7 +187,11 @@ impl Broker {
             topics,
             validate_only,
         };
-        item_results(names, within(wait_max, broker.control(request)).await).await
+        item_results(
+            names,
+            within(wait_max, broker.send_to_controller(request)).await,
+        )
+        .await
     }
 
     /// Returns all configuration entries of a topic that was just created or validated.
@@ -221,7 +229,8 @@ impl Broker {
             changes: others,
             validate_only,
         };
-        outcomes.extend(item_results(resources, self.inner.control(request).await).await);
+        outcomes
+            .extend(item_results(resources, self.inner.send_to_controller(request).await).await);
         outcomes
     }
 

@@ -79,7 +79,7 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
 
     /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
     /// external effect until the coordinator's partition has committed the records below `end_offset`.
-    fn work(
+    fn run_follow_up(
         _broker: &Rc<BrokerShard>,
         _runtime: &Rc<CoordinatorRuntime<Self>>,
         _work: Self::Work,
@@ -89,7 +89,7 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
 
     /// Returns the offset up to which the coordinator's partition must have committed its records before this reply is
     /// sent. Defaults to the log end offset, `end`.
-    fn recorded(_reply: &Self::Reply, end: i64) -> i64 {
+    fn required_commit_offset(_reply: &Self::Reply, end: i64) -> i64 {
         end
     }
 }
@@ -136,7 +136,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
         step_ok: bool,
     ) {
         for (work, end_offset) in runtime.take_work() {
-            M::work(broker, runtime, work, end_offset);
+            M::run_follow_up(broker, runtime, work, end_offset);
         }
         if !step_ok {
             spawn(

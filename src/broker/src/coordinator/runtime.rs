@@ -318,7 +318,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             if M::is_at_limit(&reply) {
                 self.reservation.memory().record_rejection();
             }
-            let end_offset = (!early).then(|| M::recorded(&reply, end));
+            let end_offset = (!early).then(|| M::required_commit_offset(&reply, end));
             let result = Ok(reply);
             self.waiting
                 .complete(to.0, CompletedReply { result, end_offset });

@@ -190,7 +190,7 @@ impl Produce {
     }
 
     /// Polls to completion and returns the results.
-    pub async fn responded(mut self) -> Vec<PartOutcome> {
+    pub async fn wait_for_results(mut self) -> Vec<PartOutcome> {
         poll_fn(|cx| self.poll(cx)).await;
         self.outcomes().cloned().collect()
     }

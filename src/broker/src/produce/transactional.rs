@@ -24,7 +24,7 @@ pub(super) async fn add_or_verify_first(
 ) {
     let Some(transaction) = transaction else {
         // As in Kafka, a transactional batch without a transactional ID fails the whole request.
-        return all.reject(|_| Some(BrokerError::NoTransactionalId));
+        return all.reject(|_| Some(BrokerError::TransactionalIdDenied));
     };
     let producer_of = PendingBatch::transactional_producer;
     let mut producers: BTreeSet<_> = all.open().filter_map(producer_of).collect();

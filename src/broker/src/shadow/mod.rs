@@ -30,7 +30,7 @@ impl Broker {
             source: topic,
             new_topic_id: new_topic_id(),
         };
-        Ok(self.inner.control(request).await??)
+        Ok(self.inner.send_to_controller(request).await??)
     }
 
     /// Deletes a shadow topic, unless its promotion has started.
@@ -38,7 +38,9 @@ impl Broker {
     /// # Errors
     /// Fails if the broker is shutting down.
     pub async fn delete_shadow(&self, topic_id: Uuid) -> Result<(), BrokerError> {
-        self.inner.control(DeleteShadowRequest { topic_id }).await
+        self.inner
+            .send_to_controller(DeleteShadowRequest { topic_id })
+            .await
     }
 
     /// Raises the leader epochs that shadow partitions report to clients. Batches of a new epoch are accepted only
@@ -59,7 +61,9 @@ impl Broker {
             leader_epoch,
         });
         let epochs = epochs.collect();
-        self.inner.control(RaiseEpochsRequest { epochs }).await
+        self.inner
+            .send_to_controller(RaiseEpochsRequest { epochs })
+            .await
     }
 
     /// Returns the source topic's configs that this broker supports, and a note on each config that is dropped

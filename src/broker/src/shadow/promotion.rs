@@ -52,7 +52,7 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
 /// Runs all three promotion steps for topic `id`.
 pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), BrokerError> {
     broker
-        .control(BeginPromotionRequest { topic_id: id })
+        .send_to_controller(BeginPromotionRequest { topic_id: id })
         .await?;
     let permit = broker.disk_requests.acquire(1).await;
     let sender = Rc::clone(broker);
@@ -71,7 +71,7 @@ pub(crate) async fn promote(broker: &Rc<BrokerShard>, id: Uuid) -> Result<(), Br
         topic_id: id,
         handovers,
     };
-    broker.control(request).await
+    broker.send_to_controller(request).await
 }
 
 /// Runs the second promotion step for this shard's partitions: starts a new leader epoch and aborts open transactions.

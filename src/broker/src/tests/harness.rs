@@ -259,7 +259,7 @@ impl SimMachine {
         self.begin(shard, move |broker| async move {
             let topic = broker.image().resolve_name(&topic);
             let request = produce_request(topic, acks, batches);
-            request.responded(&broker).await
+            request.send(&broker).await
         })
     }
 
@@ -317,8 +317,8 @@ impl ProduceRequest {
         broker.submit_produce(self.params, self.batches).await
     }
 
-    pub(super) async fn responded(self, broker: &Broker) -> Vec<PartOutcome> {
-        self.submit(broker).await.responded().await
+    pub(super) async fn send(self, broker: &Broker) -> Vec<PartOutcome> {
+        self.submit(broker).await.wait_for_results().await
     }
 }
 

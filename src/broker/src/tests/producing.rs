@@ -64,7 +64,7 @@ fn pipelined_produces_keep_their_order() {
                 produce_request(topic, -1, batches)
                     .submit(&broker)
                     .await
-                    .responded(),
+                    .wait_for_results(),
             );
         }
         futures_util::future::join_all(replies).await
@@ -177,7 +177,7 @@ fn produce_to_unknown_topic_or_partition_is_rejected() {
     );
     let by_unknown_id = machine.on(0, move |broker| async move {
         produce_request(TopicTarget::UnknownId, -1, vec![(0, good)])
-            .responded(&broker)
+            .send(&broker)
             .await
     });
     assert_eq!(
@@ -446,7 +446,7 @@ fn unpolled_queued_produce_does_not_block_others() {
         while broker.inner.append_gate.available() > 0 {
             unpolled.push(request().submit(&broker).await);
         }
-        (request().responded(&broker).await.remove(0), unpolled.len())
+        (request().send(&broker).await.remove(0), unpolled.len())
     });
     assert_eq!(last.0.unwrap().base_offset, i64::try_from(last.1).unwrap());
 }
@@ -469,7 +469,7 @@ fn long_produce_timeout_fires_on_time() {
                 vec![(0, batch(&["a"]))],
             );
             request.params.timeout = SECOND * 15 / 2;
-            request.responded(&broker).await.remove(0)
+            request.send(&broker).await.remove(0)
         });
         assert_eq!(code_of(outcome), code::REQUEST_TIMED_OUT);
         assert_eq!((machine.sim.now() - begun).as_millis() / 100, 75);

@@ -169,7 +169,7 @@ fn direct_port_serves_only_local_partitions() {
         let outcome = machine.on(shard, |broker| async move {
             let topic = broker.image().resolve_name("t");
             let request = produce_request(topic, -1, batches());
-            request.responded(&broker.direct()).await
+            request.send(&broker.direct()).await
         });
         let parts = (0..).zip(&outcome);
         let codes = parts.map(|(index, part)| {

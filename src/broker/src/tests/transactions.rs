@@ -90,7 +90,7 @@ impl Producer {
             let topic = broker.image().resolve_name("t");
             let mut request = produce_request(topic, -1, vec![(partition, batch)]);
             request.params.transaction = Some(transaction);
-            request.responded(&broker).await.remove(0)
+            request.send(&broker).await.remove(0)
         })
     }
 
@@ -324,7 +324,7 @@ fn push(machine: &mut SimMachine, producer: &mut Producer, key: &str, value: &st
         let topic = broker.image().resolve_name("t");
         let mut request = produce_request(topic, -1, vec![(0, batch)]);
         request.params.transaction = Some(transaction);
-        request.responded(&broker).await.remove(0)
+        request.send(&broker).await.remove(0)
     });
     outcome.unwrap();
 }
@@ -541,7 +541,7 @@ fn transaction_completes_after_topic_deletion() {
         let batch = builder(&["x"]).producer(id, epoch, 0).transactional(true);
         let mut request = produce_request(topic, -1, vec![(0, batch.build())]);
         request.params.transaction = Some(transaction);
-        request.responded(&broker).await.remove(0)
+        request.send(&broker).await.remove(0)
     });
     joined.unwrap();
     machine.delete("gone").unwrap();

@@ -61,7 +61,7 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         Arc::new(broker.settings().transaction_config())
     }
 
-    fn work(
+    fn run_follow_up(
         broker: &Rc<BrokerShard>,
         runtime: &Rc<CoordinatorRuntime<Self>>,
         work: TxnMarkerRequest,
@@ -70,7 +70,7 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         markers::write_markers(broker, runtime, work, decision_end);
     }
 
-    fn recorded(reply: &Reply, end: i64) -> i64 {
+    fn required_commit_offset(reply: &Reply, end: i64) -> i64 {
         match reply {
             Reply::Added(Ok(added)) => added.recorded,
             Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => 0,
@@ -143,7 +143,7 @@ impl Broker {
             new_producer_id: self.new_producer_id().await?,
         };
         match self.call_txn_coordinator(&id, Request::Init(init)).await? {
-            Reply::Initialised(result) => result,
+            Reply::Initialized(result) => result,
             other => unexpected_response(&other),
         }
     }

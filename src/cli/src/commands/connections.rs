@@ -47,11 +47,11 @@ const COLUMNS: [Column; 12] = [
         "request and response memory held by the connection",
     ),
     Column(
-        "slow_requests",
+        "client_slow_requests",
         "number of recent slow requests with this client ID",
     ),
     Column(
-        "max_us",
+        "client_max_us",
         "latency of the slowest of those requests, in microseconds",
     ),
 ];
@@ -67,7 +67,8 @@ impl Connections {
         };
         for one in &mut all {
             one["requests_per_s"] = one["per_second"]["requests"].take();
-            one["max_us"] = us(&one["max_duration_ns"]);
+            one["client_slow_requests"] = one["slow_requests"].take();
+            one["client_max_us"] = us(&one["max_duration_ns"]);
         }
         let by = match self.by {
             SortKey::Rate => "requests_per_s",

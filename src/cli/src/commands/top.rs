@@ -114,9 +114,9 @@ const STAGES: [Column; 4] = [
 const PARTITIONS: [Column; 8] = [
     Column("partition", "topic and partition number"),
     Column("shard", "shard that owns the partition"),
-    Column("records", "records produced in the last second"),
-    Column("bytes_in", "bytes produced in the last second"),
-    Column("bytes_out", "bytes fetched in the last second"),
+    Column("records_per_s", "records produced in the last second"),
+    Column("bytes_in_per_s", "bytes produced in the last second"),
+    Column("bytes_out_per_s", "bytes fetched in the last second"),
     Column("size_bytes", "partition size"),
     Column(
         "slow_requests",
@@ -215,7 +215,7 @@ impl Top {
 
     fn shards(&self) -> anyhow::Result<Rows> {
         let (_, metrics) = self.admin_api.get("/metrics")?;
-        let busy = shard_values(&metrics, "tailwater_shard_utilisation_ratio");
+        let busy = shard_values(&metrics, "tailwater_shard_utilization_ratio");
         let stalls = shard_values(&metrics, "tailwater_reactor_stalls_total");
         let budget = self.admin_api.json("/v1/shards")?["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);

@@ -65,7 +65,7 @@ pub(crate) async fn handle(
     let isolation = request.isolation;
     let version = context.authorizer(shard).version();
     work.spend(request.partitions.len() + denied.len()).await;
-    let (mut outcome, held) = shard.broker.fetch_within(request, lags).await;
+    let (mut outcome, held) = shard.broker.fetch_with_reservation(request, lags).await;
     if outcome.session_id != 0 {
         // Every partition of the session has been authorized at this ACL version.
         context

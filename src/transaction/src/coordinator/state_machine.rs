@@ -70,7 +70,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     fn is_at_limit(reply: &Reply) -> bool {
         matches!(
             reply,
-            Reply::Initialised(Err(TransactionError::LimitReached))
+            Reply::Initialized(Err(TransactionError::LimitReached))
                 | Reply::Added(Err(TransactionError::LimitReached))
         )
     }

@@ -52,7 +52,7 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
     let acks = produce.acks;
     let batch = (TopicTarget::Known(tp.0), tp.1, builder.build());
     let submitted = broker.submit_produce(ProduceParams::new(acks, TIMEOUT), [batch]);
-    let outcome = submitted.await.responded().await;
+    let outcome = submitted.await.wait_for_results().await;
     if let Some(Ok(produced)) = outcome.into_iter().next() {
         let base = produced.base_offset;
         world.report(Event::KeyedAnswered {

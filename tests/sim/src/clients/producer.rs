@@ -297,7 +297,7 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         .await;
     let client = client.clone();
     spawn("reply", async move {
-        let outcome = reply.responded().await;
+        let outcome = reply.wait_for_results().await;
         let results = outcome.into_iter().map(|outcome| match outcome {
             Ok(produced) => Ok(produced.base_offset),
             Err(rejection) => Err(rejection.error.code()),

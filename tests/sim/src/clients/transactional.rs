@@ -224,7 +224,7 @@ impl StepRunner<'_> {
         let reply = self.broker.submit_produce(terms, [batch]).await;
         let (client, id) = (self.client.clone(), self.id);
         spawn("transactional reply", async move {
-            let outcome = reply.responded().await;
+            let outcome = reply.wait_for_results().await;
             let is_written = outcome.iter().all(Result::is_ok);
             let mut producers = client.transactional.borrow_mut();
             let producer = producers.get_mut(&id);

@@ -358,7 +358,42 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::DeleteGroups(_)
         | Request::OffsetDelete(_)
         | Request::WriteTxnMarkers(_) => true,
-        _ => false,
+        // No wildcard, so that a new API cannot be left out of the audit log by accident.
+        Request::Produce(_)
+        | Request::Fetch(_)
+        | Request::ListOffsets(_)
+        | Request::OffsetCommit(_)
+        | Request::OffsetFetch(_)
+        | Request::FindCoordinator(_)
+        | Request::JoinGroup(_)
+        | Request::Heartbeat(_)
+        | Request::LeaveGroup(_)
+        | Request::SyncGroup(_)
+        | Request::DescribeGroups(_)
+        | Request::ListGroups(_)
+        | Request::SaslHandshake(_)
+        | Request::ApiVersions(_)
+        | Request::InitProducerId(_)
+        | Request::OffsetForLeaderEpoch(_)
+        | Request::AddPartitionsToTxn(_)
+        | Request::AddOffsetsToTxn(_)
+        | Request::EndTxn(_)
+        | Request::TxnOffsetCommit(_)
+        | Request::DescribeAcls(_)
+        | Request::DescribeConfigs(_)
+        | Request::DescribeLogDirs(_)
+        | Request::SaslAuthenticate(_)
+        | Request::DescribeDelegationToken(_)
+        | Request::DescribeClientQuotas(_)
+        | Request::DescribeUserScramCredentials(_)
+        | Request::DescribeCluster(_)
+        | Request::DescribeProducers(_)
+        | Request::DescribeTransactions(_)
+        | Request::ListTransactions(_)
+        | Request::ConsumerGroupHeartbeat(_)
+        | Request::ConsumerGroupDescribe(_)
+        | Request::DescribeTopicPartitions(_)
+        | Request::UnsupportedApiVersions => false,
     }
 }
 

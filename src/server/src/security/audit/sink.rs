@@ -187,7 +187,7 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
     let partition = i32::from(shard().0) % found.partitions.max(1);
     let batch = (TopicTarget::Known(found.id), partition, batch.build());
     let submitted = broker.submit_produce(ProduceParams::new(-1, PRODUCE_MAX), [batch]);
-    let outcome = submitted.await.responded().await;
+    let outcome = submitted.await.wait_for_results().await;
     let rejected = outcome.into_iter().find_map(Result::err);
     rejected.map_or(Ok(()), |rejected| {
         Err(format!("cannot write to topic {topic}: {}", rejected.error))

@@ -10,6 +10,8 @@
 //! A call to another shard holds a mesh credit (a slot for one cross-shard request) until it returns. Callers must
 //! limit the calls that can take long, so that produce requests still get credits.
 
+mod handler;
+
 use std::any::Any;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -25,6 +27,8 @@ use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::fetch::{ReadOutcome, ReadRequest};
 use crate::produce::ShardAppend;
+
+pub(crate) use handler::serve;
 
 /// A request from one shard's broker to another's. Public only so that the server can create the mesh.
 #[derive(Debug)]
