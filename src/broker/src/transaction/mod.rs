@@ -2,7 +2,7 @@
 //!
 //! Invariant: the coordinator's log records that a partition is in a transaction before the partition has any of its
 //! batches. The first batch is appended once that record is committed, or
-//! [is certain to be committed first](commits_after). Every started transaction therefore ends, despite any failure:
+//! is certain to be committed first (`commits_after`). Every started transaction therefore ends, despite any failure:
 //! the coordinator decides on EndTxn or on timeout, and retries the markers until all are written, also across
 //! restarts.
 
