@@ -28,10 +28,10 @@ fuzz_target!(init: {
         return;
     };
     let body = frame.slice(read.body_offset..);
-    let skimmed = check(api, version, body.clone());
+    let prevalidated = check(api, version, body.clone());
     let limit = decoded_bytes_max(body.len());
     let decoded = bounded("a request", limit, || Request::decode(&read.header, body.clone()));
-    if !matches!(api, ApiKey::Produce | ApiKey::Fetch) && skimmed.is_err() {
+    if !matches!(api, ApiKey::Produce | ApiKey::Fetch) && prevalidated.is_err() {
         assert!(decoded.is_err(), "{api:?} {version}: decoded despite failed prevalidation");
     }
     let Ok(request) = decoded else {

@@ -35,7 +35,7 @@ impl Corpora {
             return Ok(());
         };
         let body = whole.slice(read.body_offset..);
-        self.put("skim", name, &[&frame[..4], &body].concat())?;
+        self.put("prevalidate", name, &[&frame[..4], &body].concat())?;
         if let Ok(Request::Produce(request)) = Request::decode(&read.header, body) {
             let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
             for (index, records) in partitions.filter_map(|p| p.records.as_ref()).enumerate() {
