@@ -46,7 +46,7 @@ impl BrokerShard {
                 MetadataRecord::SetBrokerValues { .. } => {
                     delta.image.topics().for_each(|topic| self.configure(topic))
                 }
-                MetadataRecord::GrantProducerIds { .. } | MetadataRecord::Secure(_) => {}
+                _ => {}
             }
         }
         coordinator::apply_metadata::<GroupCoordinatorShard>(self, &delta);

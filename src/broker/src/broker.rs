@@ -8,9 +8,9 @@ use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
-use crate::{BrokerError, fetch};
+use crate::{BrokerError, ControlPlane, fetch};
 use bytes::Bytes;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -56,6 +56,8 @@ pub struct BrokerConfig {
     pub nodes: Nodes,
     /// The path that DescribeLogDirs reports.
     pub data_dir: String,
+    /// Whether the broker is a node of a cluster. It then starts with empty metadata, and runs no controller of its own.
+    pub is_cluster_node: bool,
 }
 
 /// State recovered at startup, the same for every shard's broker.
@@ -114,7 +116,10 @@ pub(crate) struct BrokerShard {
     /// Limits the requests for a producer ID block in flight, which must not wait behind this shard's other changes.
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
-    /// The controller; present on shard 0 only.
+    pub(crate) is_cluster_node: bool,
+    /// The control plane of a cluster node; present on shard 0 only.
+    pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
+    /// The controller of a standalone broker; present on shard 0 only.
     pub(crate) controller: Option<ControllerService>,
     pub(crate) stopping: Notify,
     is_stopping: Cell<bool>,
@@ -136,7 +141,7 @@ impl Broker {
         let (shard, shards) = (mesh.shard(), mesh.shards());
         let image = Arc::new(seed.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
-        let controller = (shard == ShardId(0)).then(|| {
+        let controller = (shard == ShardId(0) && !config.is_cluster_node).then(|| {
             let controller =
                 Controller::new(seed.metadata, seed.generation.0, config.nodes.clone());
             ControllerService::new(controller)
@@ -161,6 +166,8 @@ impl Broker {
             disk_requests: Semaphore::new(DISK_REQUESTS_MAX),
             producer_id_requests: Semaphore::new(1),
             producer_ids: ProducerIds::new(),
+            is_cluster_node: config.is_cluster_node,
+            control_plane: OnceCell::new(),
             controller,
             stopping: Notify::new(),
             is_stopping: Cell::new(false),
@@ -191,7 +198,10 @@ impl Broker {
 
     /// Returns the cluster ID.
     pub fn cluster_id(&self) -> Uuid {
-        self.inner.cluster_id
+        let image = self.inner.image.borrow();
+        image
+            .cluster()
+            .map_or(self.inner.cluster_id, |cluster| cluster.id())
     }
 
     /// Returns a handle for connections to this shard's own port. The handle rejects partitions and groups of other
@@ -346,11 +356,19 @@ impl BrokerShard {
         owner(tp, self.shards)
     }
 
+    /// Returns the broker ID under which this shard is advertised. In a cluster it is the node ID.
+    pub(crate) fn broker_id(&self) -> i32 {
+        self.nodes.id(self.shard)
+    }
+
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.get()
     }
 
     pub(crate) fn partition_state(&self, topic: &Topic, partition: i32) -> PartitionState {
+        if let Some(state) = topic.state(partition) {
+            return state.clone();
+        }
         let owner = self.owner(TopicPartition::new(topic.id, partition));
         PartitionState::unreplicated(topic, partition, self.generation.0, self.nodes.id(owner))
     }

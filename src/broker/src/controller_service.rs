@@ -89,6 +89,9 @@ async fn handle_controller_request(
     broker: &Rc<BrokerShard>,
     request: ControllerRequest,
 ) -> ControllerReply {
+    if let Some(control_plane) = broker.control_plane.get() {
+        return control_plane.call_controller(request).await;
+    }
     let service = broker
         .controller
         .as_ref()
@@ -175,11 +178,8 @@ fn responds_early(change: &MetadataRecord) -> bool {
         }
         MetadataRecord::DeleteTopic { .. } => Mutant::DeleteAckedEarly,
         MetadataRecord::SetPartitions { .. } => Mutant::PartitionsAckedEarly,
-        MetadataRecord::SetTopicOverrides { .. } | MetadataRecord::SetBrokerValues { .. } => {
-            Mutant::ConfigAckedEarly
-        }
-        MetadataRecord::Secure(_) | MetadataRecord::SetOrigin { .. } => Mutant::ConfigAckedEarly,
         MetadataRecord::GrantProducerIds { .. } => Mutant::ProducerIdsReused,
+        _ => Mutant::ConfigAckedEarly,
     })
 }
 

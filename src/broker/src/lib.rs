@@ -12,6 +12,7 @@
 mod admin;
 mod apply_metadata;
 mod broker;
+mod cluster;
 mod controller_service;
 mod coordinator;
 mod cross_shard;
@@ -35,6 +36,7 @@ pub use broker::{
     Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, broker_mesh,
     recovery_topics,
 };
+pub use cluster::{BrokerHealth, ControlPlane};
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, code_of};
 pub use response_budget::ResponseBudget;

@@ -61,6 +61,36 @@ pub enum MetadataError {
     /// A change to ACLs, credentials, quotas or delegation tokens was rejected.
     #[error(transparent)]
     Security(#[from] SecurityError),
+    /// The node is not the active controller, or its metadata is older than the requester's.
+    #[error("This is not the correct controller for this cluster.")]
+    NotController,
+    /// Another live process has registered this node ID; the message says where it is.
+    #[error("{0}")]
+    DuplicateBrokerRegistration(String),
+    /// The broker epoch is not that of the current registration, or there is none.
+    #[error("Broker epoch has changed.")]
+    StaleBrokerEpoch,
+    /// The broker does not support a finalized feature level, or its registration is malformed; the message says how.
+    #[error("{0}")]
+    InvalidRegistration(String),
+    /// The leader epoch in an ISR change is older than the partition's.
+    #[error("The leader epoch in the request is older than the epoch on the broker.")]
+    FencedLeaderEpoch,
+    /// The partition epoch in an ISR change is older than the partition's.
+    #[error("The given update version was invalid.")]
+    InvalidUpdateVersion,
+    /// The proposed ISR adds a broker that is not active, or names an old broker epoch (KIP-841, KIP-903).
+    #[error("The new ISR contains at least one ineligible replica.")]
+    IneligibleReplica,
+    /// The node is a voter already.
+    #[error("Node {0} is already a voter.")]
+    DuplicateVoter(i32),
+    /// The node is not a voter, or has another directory ID.
+    #[error("Node {0} with this directory ID is not a voter.")]
+    VoterNotFound(i32),
+    /// A change of voters cannot be made at present; the message says why.
+    #[error("{0}")]
+    VoterChangeTimedOut(String),
     /// All producer IDs have been allocated.
     #[error("The server experienced an unexpected error when processing the request.")]
     ProducerIdsExhausted,
@@ -93,6 +123,16 @@ impl MetadataError {
             Self::PolicyViolation(_) | Self::Shadowed { .. } => code::POLICY_VIOLATION,
             Self::TopicDeletionDisabled => code::TOPIC_DELETION_DISABLED,
             Self::Security(error) => error.code(),
+            Self::NotController => code::NOT_CONTROLLER,
+            Self::DuplicateBrokerRegistration(_) => code::DUPLICATE_BROKER_REGISTRATION,
+            Self::StaleBrokerEpoch => code::STALE_BROKER_EPOCH,
+            Self::InvalidRegistration(_) => code::INVALID_REGISTRATION,
+            Self::FencedLeaderEpoch => code::FENCED_LEADER_EPOCH,
+            Self::InvalidUpdateVersion => code::INVALID_UPDATE_VERSION,
+            Self::IneligibleReplica => code::INELIGIBLE_REPLICA,
+            Self::DuplicateVoter(_) => code::DUPLICATE_VOTER,
+            Self::VoterNotFound(_) => code::VOTER_NOT_FOUND,
+            Self::VoterChangeTimedOut(_) => code::REQUEST_TIMED_OUT,
             Self::ProducerIdsExhausted | Self::StoredMetadata(_) => code::UNKNOWN_SERVER_ERROR,
         }
     }

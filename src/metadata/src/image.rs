@@ -5,7 +5,8 @@ use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
 use crate::MetadataError;
 use crate::config::{BrokerSettings, TopicConfig};
-use rpds::RedBlackTreeMapSync;
+use crate::{ClusterImage, PartitionState};
+use rpds::{RedBlackTreeMapSync, VectorSync};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -28,9 +29,17 @@ pub struct Topic {
     pub config: TopicConfig,
     /// The source topic, if this is or was a shadow topic.
     pub origin: Option<Arc<Origin>>,
+    /// In a cluster, the state of each partition, by index. Empty on a standalone broker.
+    pub states: VectorSync<PartitionState>,
 }
 
 impl Topic {
+    /// Returns the stored state of a partition, or `None` on a standalone broker or if there is no such partition.
+    #[inline]
+    pub fn state(&self, partition: i32) -> Option<&PartitionState> {
+        self.states.get(usize::try_from(partition).ok()?)
+    }
+
     /// Returns the source topic's details while this is a shadow topic, that is, until its promotion completes. Clients
     /// cannot modify a shadow topic.
     pub fn shadow(&self) -> Option<&Origin> {
@@ -77,6 +86,7 @@ pub struct MetadataImage {
     security: Arc<Security>,
     /// Incremented by every change that may affect authorization.
     access_version: u64,
+    cluster: Option<Arc<ClusterImage>>,
 }
 
 impl MetadataImage {
@@ -91,12 +101,31 @@ impl MetadataImage {
             settings,
             security: Arc::default(),
             access_version: 0,
+            cluster: None,
         }
     }
 
-    /// Returns the version, which increases with each change since startup.
+    /// Returns the version, which increases with each record. In a cluster it is the metadata offset, and is the same on
+    /// every node. On a standalone broker it counts from startup.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// Returns the cluster's ID and brokers. Returns `None` on a standalone broker, and on a node that has not joined its
+    /// cluster yet.
+    #[inline]
+    pub fn cluster(&self) -> Option<&ClusterImage> {
+        self.cluster.as_deref()
+    }
+
+    pub(crate) fn cluster_mut(&mut self) -> Result<&mut ClusterImage, MetadataError> {
+        self.cluster.as_mut().map(Arc::make_mut).ok_or_else(|| {
+            MetadataError::StoredMetadata("a cluster record in standalone metadata".to_owned())
+        })
+    }
+
+    pub(crate) fn set_cluster(&mut self, cluster: ClusterImage) {
+        self.cluster = Some(Arc::new(cluster));
     }
 
     /// Returns the broker's settings, including dynamic configuration.
@@ -116,7 +145,7 @@ impl MetadataImage {
 
     pub(crate) fn secure(&mut self, change: &SecurityRecord) {
         Arc::make_mut(&mut self.security).apply(change);
-        self.access_version += 1;
+        self.access_version = self.version + 1;
     }
 
     /// Looks up a topic by name.
@@ -204,12 +233,19 @@ impl MetadataImage {
     /// Replaces the broker's settings and recomputes every topic's effective configuration.
     pub(crate) fn set_settings(&mut self, settings: Arc<BrokerSettings>) {
         self.settings = settings;
-        self.access_version += 1;
+        self.access_version = self.version + 1;
         let topics: Vec<Topic> = self.topics().map(|topic| Topic::clone(topic)).collect();
         for mut topic in topics {
             topic.config = TopicConfig::resolve(&self.settings, &topic.overrides);
             self.insert(topic);
         }
+    }
+
+    /// Sets the version after loading a snapshot.
+    pub(crate) fn set_version(&mut self, version: u64) {
+        self.version = version;
+        // An image from a snapshot can replace an older one, whose cached authorization decisions must not be reused.
+        self.access_version = version;
     }
 
     pub(crate) fn raise_version(&mut self) {

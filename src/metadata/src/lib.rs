@@ -43,6 +43,8 @@
 //! # Ok::<(), tailwater_metadata::MetadataError>(())
 //! ```
 
+mod cluster;
+pub mod cluster_request;
 pub mod config;
 mod controller;
 mod coordinator_topics;
@@ -63,16 +65,17 @@ mod topic_admin;
 mod topic_name;
 mod topic_ref;
 
+pub use cluster::{BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint};
 pub use controller::{
-    AlteredCredentials, Controller, Decision, PRODUCER_ID_BLOCK, PRODUCER_IDS_PER_GENERATION,
-    QuotaAlteration, SecurityError, SecurityResult, SourceEpoch, SourceTopic, Upsertion,
-    broker_scope, unexpected_broker_id, unknown_resource,
+    AlteredCredentials, Controller, ControllerConfig, Decision, PRODUCER_ID_BLOCK,
+    PRODUCER_IDS_PER_GENERATION, QuotaAlteration, SecurityError, SecurityResult, SourceEpoch,
+    SourceTopic, Upsertion, broker_scope, unexpected_broker_id, unknown_resource,
 };
 pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
-pub use partition_state::{BrokerIds, PartitionState};
+pub use partition_state::{BrokerIds, NO_LEADER, PartitionState};
 pub use record::MetadataRecord;
 pub use request::{ControllerCall, ControllerRequest, ControllerResponse};
 pub use state::MetadataState;

@@ -1,6 +1,8 @@
 //! The leadership and replicas of a partition.
 
 use smallvec::{SmallVec, smallvec};
+use tailwater_codec::DecodeError;
+use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::Topic;
@@ -8,19 +10,33 @@ use crate::Topic;
 /// A list of broker IDs. The usual replication factors need no allocation.
 pub type BrokerIds = SmallVec<[i32; 4]>;
 
-/// A partition's leader, leader epoch, replicas and in-sync replicas, like Kafka's `PartitionRegistration`.
+/// The leader of a partition that has none.
+pub const NO_LEADER: i32 = -1;
+
+/// A partition's leader, epochs and replica sets, like Kafka's `PartitionRegistration`.
 ///
-/// It is derived on demand and not stored, because every partition has exactly one replica.
+/// A cluster stores it in [`Topic::states`]. A standalone broker [derives](Self::unreplicated) it on demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionState {
-    /// The broker ID of the leader.
+    /// The broker ID of the leader, or [`NO_LEADER`].
     pub leader: i32,
-    /// The leader epoch. A shadow topic has its source's, or -1 if that is unknown.
+    /// The leader epoch, which increases whenever `leader` changes. A shadow topic has its source's, or -1 if that is
+    /// unknown.
     pub leader_epoch: i32,
-    /// The brokers that hold a replica, including the leader.
+    /// The partition epoch, which increases with every change to this state.
+    pub partition_epoch: i32,
+    /// The brokers that hold a replica. The first is the preferred leader.
     pub replicas: BrokerIds,
-    /// The in-sync replicas: a subset of `replicas` that includes the leader.
+    /// The in-sync replicas: a subset of `replicas` that includes the leader. Empty if there is no leader.
     pub isr: BrokerIds,
+    /// The eligible leader replicas (KIP-966): replicas outside the ISR that have every committed record.
+    pub elr: BrokerIds,
+    /// While the partition has no leader, its last leader; otherwise [`NO_LEADER`].
+    pub last_known_leader: i32,
+    /// The members of `replicas` that an ongoing reassignment adds.
+    pub adding_replicas: BrokerIds,
+    /// The members of `replicas` that an ongoing reassignment removes.
+    pub removing_replicas: BrokerIds,
 }
 
 impl PartitionState {
@@ -28,13 +44,67 @@ impl PartitionState {
     /// run).
     #[inline]
     pub fn unreplicated(topic: &Topic, partition: i32, generation: u64, leader: i32) -> Self {
+        let epoch = leader_epoch(topic, partition, generation);
+        Self::new(smallvec![leader], smallvec![leader], epoch)
+    }
+
+    /// Creates the state of a new partition, which the first member of `isr` leads.
+    #[inline]
+    pub fn new(replicas: BrokerIds, isr: BrokerIds, leader_epoch: i32) -> Self {
         Self {
-            leader,
-            leader_epoch: leader_epoch(topic, partition, generation),
-            replicas: smallvec![leader],
-            isr: smallvec![leader],
+            leader: isr.first().copied().unwrap_or(NO_LEADER),
+            leader_epoch,
+            partition_epoch: 0,
+            replicas,
+            isr,
+            elr: BrokerIds::new(),
+            last_known_leader: NO_LEADER,
+            adding_replicas: BrokerIds::new(),
+            removing_replicas: BrokerIds::new(),
         }
     }
+
+    /// Returns the ISR size below which the high watermark does not advance, given `min.insync.replicas`. As in
+    /// Kafka 4, it is capped at the number of replicas.
+    pub fn effective_min_isr(&self, configured: i32) -> usize {
+        let configured = usize::try_from(configured).unwrap_or(1);
+        configured.min(self.replicas.len())
+    }
+
+    pub(crate) fn encode(&self, out: &mut Writer) {
+        out.i32(self.leader);
+        out.i32(self.leader_epoch);
+        out.i32(self.partition_epoch);
+        encode_ids(&self.replicas, out);
+        encode_ids(&self.isr, out);
+        encode_ids(&self.elr, out);
+        out.i32(self.last_known_leader);
+        encode_ids(&self.adding_replicas, out);
+        encode_ids(&self.removing_replicas, out);
+    }
+
+    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            leader: from.i32()?,
+            leader_epoch: from.i32()?,
+            partition_epoch: from.i32()?,
+            replicas: decode_ids(from)?,
+            isr: decode_ids(from)?,
+            elr: decode_ids(from)?,
+            last_known_leader: from.i32()?,
+            adding_replicas: decode_ids(from)?,
+            removing_replicas: decode_ids(from)?,
+        })
+    }
+}
+
+fn encode_ids(ids: &BrokerIds, out: &mut Writer) {
+    out.count(ids.len());
+    ids.iter().for_each(|id| out.i32(*id));
+}
+
+fn decode_ids(from: &mut Reader<'_>) -> Result<BrokerIds, DecodeError> {
+    (0..from.count(4)?).map(|_| from.i32()).collect()
 }
 
 /// Derives a leader epoch from the generation, so that it increases on every restart without a write per partition.
@@ -69,6 +139,7 @@ mod tests {
             overrides: BTreeMap::new(),
             config: TopicConfig::resolve(&BrokerSettings::default(), &BTreeMap::new()),
             origin: origin.map(Arc::new),
+            states: rpds::VectorSync::new_sync(),
         }
     }
 

@@ -2,8 +2,8 @@
 
 use super::Origin;
 use super::security::SecurityRecord;
-use crate::MetadataError;
 use crate::config::BrokerScope;
+use crate::{BrokerRegistration, MetadataError, PartitionState};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,6 +81,35 @@ pub enum MetadataRecord {
         /// The source topic and the mirroring state.
         origin: Arc<Origin>,
     },
+    /// Registers a broker of a cluster, or replaces its registration.
+    SetBroker(BrokerRegistration),
+    /// Removes a broker's registration and its dynamic configuration.
+    RemoveBroker {
+        /// The broker's ID.
+        id: i32,
+    },
+    /// Replaces the dynamic configuration of one broker of a cluster.
+    SetBrokerConfigs {
+        /// The broker's ID.
+        id: i32,
+        /// All of its dynamic values.
+        values: BTreeMap<String, String>,
+    },
+    /// Replaces the states of some partitions of a topic in a cluster. A new partition gets its first state in the same
+    /// batch of records that creates it.
+    SetPartitionStates {
+        /// The topic's ID.
+        id: Uuid,
+        /// The new states by partition index, in ascending order.
+        states: Vec<(i32, PartitionState)>,
+    },
+    /// Sets the finalized level of a feature of a cluster (KIP-584).
+    SetFeatureLevel {
+        /// The feature's name.
+        name: String,
+        /// The level.
+        level: i16,
+    },
 }
 
 impl MetadataRecord {
@@ -147,12 +176,42 @@ impl MetadataRecord {
                 out.uuid(*id);
                 origin.encode(&mut out);
             }
+            Self::SetBroker(registration) => {
+                out.u8(10);
+                registration.encode(&mut out);
+            }
+            Self::RemoveBroker { id } => {
+                out.u8(11);
+                out.i32(*id);
+            }
+            Self::SetBrokerConfigs { id, values } => {
+                out.u8(12);
+                out.i32(*id);
+                out.string_map(values);
+            }
+            Self::SetPartitionStates { id, states } => {
+                out.u8(13);
+                out.uuid(*id);
+                out.count(states.len());
+                for (index, state) in states {
+                    out.i32(*index);
+                    state.encode(&mut out);
+                }
+            }
+            Self::SetFeatureLevel { name, level } => {
+                out.u8(14);
+                out.str(name);
+                out.i16(*level);
+            }
         }
         out.into_vec().into()
     }
 
     /// Decodes an entry of the metadata log.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
+    ///
+    /// # Errors
+    /// `StoredMetadata` if the bytes are malformed or were written by a newer version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
         if version != VERSION {
@@ -192,6 +251,22 @@ impl MetadataRecord {
             9 => Self::SetOrigin {
                 id: from.uuid()?,
                 origin: Origin::decode(&mut from)?,
+            },
+            10 => Self::SetBroker(BrokerRegistration::decode(&mut from)?),
+            11 => Self::RemoveBroker { id: from.i32()? },
+            12 => Self::SetBrokerConfigs {
+                id: from.i32()?,
+                values: from.string_map()?,
+            },
+            13 => Self::SetPartitionStates {
+                id: from.uuid()?,
+                states: (0..from.count(40)?)
+                    .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from)?)))
+                    .collect::<Result<_, MetadataError>>()?,
+            },
+            14 => Self::SetFeatureLevel {
+                name: from.str()?.to_owned(),
+                level: from.i16()?,
             },
             other => {
                 return Err(MetadataError::StoredMetadata(format!(

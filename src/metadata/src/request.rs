@@ -9,6 +9,12 @@ use std::sync::Arc;
 use tailwater_security::{Acl, AclFilter, Token};
 use uuid::Uuid;
 
+use crate::cluster_request::{
+    AddVoterRequest, AlterPartitionRequest, AlterPartitionResponse, AlterReassignmentsRequest,
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, DescribeQuorumRequest, ElectLeadersRequest,
+    PartitionResults, QuorumDescription, RegisterBrokerRequest, RemoveVoterRequest,
+    ReportLostReplicasRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
+};
 use crate::config::{ConfigChange, ConfigResource};
 use crate::{
     AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
@@ -94,6 +100,17 @@ controller_calls! {
     RaiseEpochs(RaiseEpochsRequest) -> ();
     BeginPromotion(BeginPromotionRequest) -> ();
     EndPromotion(EndPromotionRequest) -> ();
+    RegisterBroker(RegisterBrokerRequest) -> Result<i64, MetadataError>;
+    BrokerHeartbeat(BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse, MetadataError>;
+    AlterPartition(AlterPartitionRequest) -> AlterPartitionResponse;
+    ReportLostReplicas(ReportLostReplicasRequest) -> Result<(), MetadataError>;
+    UnregisterBroker(UnregisterBrokerRequest) -> Result<(), MetadataError>;
+    ElectLeaders(ElectLeadersRequest) -> ItemResults<(String, i32), ()>;
+    AlterReassignments(AlterReassignmentsRequest) -> PartitionResults<()>;
+    UpdateFeatures(UpdateFeaturesRequest) -> Result<(), MetadataError>;
+    DescribeQuorum(DescribeQuorumRequest) -> QuorumDescription;
+    AddVoter(AddVoterRequest) -> Result<(), MetadataError>;
+    RemoveVoter(RemoveVoterRequest) -> Result<(), MetadataError>;
 }
 
 impl ControllerRequest {
@@ -125,8 +142,22 @@ impl ControllerRequest {
                 let alterations = request.alterations.iter();
                 sum_exceeds(alterations.map(|(_, quotas)| 1 + quotas.len()), limit)
             }
+            Self::AlterPartition(request) => request.changes.len() > limit,
+            Self::ReportLostReplicas(request) => request.partitions.len() > limit,
+            Self::AlterReassignments(request) => request.reassignments.len() > limit,
+            Self::ElectLeaders(request) => {
+                let partitions = request.partitions.as_ref();
+                partitions.map_or(image.partition_count(), Vec::len) > limit
+            }
             // These count as one item.
-            Self::AllocateProducerIds(_)
+            Self::RegisterBroker(_)
+            | Self::BrokerHeartbeat(_)
+            | Self::UnregisterBroker(_)
+            | Self::UpdateFeatures(_)
+            | Self::DescribeQuorum(_)
+            | Self::AddVoter(_)
+            | Self::RemoveVoter(_)
+            | Self::AllocateProducerIds(_)
             | Self::CreateToken(_)
             | Self::SetTokenExpiry(_)
             | Self::RemoveExpiredTokens(_)

@@ -4,8 +4,8 @@ use super::Origin;
 use super::image::{MetadataImage, Topic};
 use super::record::MetadataRecord;
 use super::security::SecurityRecord;
-use crate::MetadataError;
 use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
+use crate::{ClusterImage, MetadataError, PartitionState};
 use bytes::Bytes;
 use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
@@ -109,7 +109,10 @@ impl MetadataState {
 
     /// Applies a record. Fails only for records that the controller never writes. Idempotent, because checkpoints are
     /// taken concurrently with changes and replay may repeat records that the snapshot already includes.
-    pub(crate) fn apply(&mut self, change: &MetadataRecord) -> Result<(), MetadataError> {
+    ///
+    /// # Errors
+    /// `StoredMetadata` if the record contradicts the state.
+    pub fn apply(&mut self, change: &MetadataRecord) -> Result<(), MetadataError> {
         match change {
             MetadataRecord::CreateTopic {
                 id,
@@ -161,8 +164,82 @@ impl MetadataState {
                 self.set_origin(*id, origin.clone());
             }
             MetadataRecord::SetOrigin { id, origin } => self.set_origin(*id, origin.clone()),
+            MetadataRecord::SetBroker(registration) => {
+                let brokers = &mut self.image.cluster_mut()?.brokers;
+                brokers.insert_mut(registration.identity.id, registration.clone());
+            }
+            MetadataRecord::RemoveBroker { id } => {
+                let cluster = self.image.cluster_mut()?;
+                cluster.brokers.remove_mut(id);
+                cluster.broker_configs.remove_mut(id);
+            }
+            MetadataRecord::SetBrokerConfigs { id, values } => {
+                self.set_broker_configs(*id, values)?
+            }
+            MetadataRecord::SetPartitionStates { id, states } => self.set_states(*id, states)?,
+            MetadataRecord::SetFeatureLevel { name, level } => {
+                let features = &mut self.image.cluster_mut()?.features;
+                features.insert(name.clone(), *level);
+            }
         }
         self.image.raise_version();
+        Ok(())
+    }
+
+    /// Converts a standalone broker's metadata into the first state of a cluster, in which node `node_id` has the only
+    /// replica of every partition. `generation` is that of the converting process, which must not have served any
+    /// request. Leader epochs and producer IDs continue above their earlier values. A new cluster starts from an empty
+    /// state in the same way.
+    ///
+    /// # Errors
+    /// `Shadowed` if a topic is still a shadow.
+    pub fn into_cluster(
+        self,
+        cluster_id: Uuid,
+        node_id: i32,
+        generation: u64,
+    ) -> Result<Self, MetadataError> {
+        let _ = (
+            cluster_id,
+            node_id,
+            generation,
+            ClusterImage::new,
+            MetadataImage::set_cluster,
+            MetadataImage::set_version,
+        );
+        todo!("controller")
+    }
+
+    fn set_broker_configs(&mut self, id: i32, values: &Overrides) -> Result<(), MetadataError> {
+        let configs = &mut self.image.cluster_mut()?.broker_configs;
+        configs.insert_mut(id, values.clone());
+        let settings = self.image.settings();
+        if settings.value("node.id") == Some(&id.to_string()) {
+            let settings = settings.with_dynamic(BrokerScope::ThisBroker, values.clone());
+            self.image.set_settings(Arc::new(settings));
+        }
+        Ok(())
+    }
+
+    fn set_states(
+        &mut self,
+        id: Uuid,
+        states: &[(i32, PartitionState)],
+    ) -> Result<(), MetadataError> {
+        let invalid = || MetadataError::StoredMetadata(format!("topic {id} has no such partition"));
+        let mut topic = Topic::clone(self.image.topic_by_id(id).ok_or_else(invalid)?);
+        for (index, state) in states {
+            let index = usize::try_from(*index)
+                .ok()
+                .filter(|_| *index < topic.partitions);
+            let index = index.ok_or_else(invalid)?;
+            if index == topic.states.len() {
+                topic.states.push_back_mut(state.clone());
+            } else if !topic.states.set_mut(index, state.clone()) {
+                return Err(invalid());
+            }
+        }
+        self.image.insert(topic);
         Ok(())
     }
 
@@ -214,6 +291,7 @@ impl MetadataState {
             config: TopicConfig::resolve(self.image.settings(), overrides),
             overrides: overrides.clone(),
             origin: None,
+            states: rpds::VectorSync::new_sync(),
         });
         Ok(())
     }

@@ -42,6 +42,9 @@ pub(crate) struct Shard {
     pub(crate) broker: Broker,
     pub(crate) identity: Identity,
     pub(crate) listener_security: Arc<ListenerSecurity>,
+    /// Whether this server is for the cluster listener, on which every authenticated peer is another node.
+    #[allow(dead_code)]
+    pub(crate) serves_peers: bool,
     pub(crate) security: Rc<ShardSecurity>,
     /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
@@ -69,6 +72,7 @@ impl Shard {
             broker,
             identity: endpoint.identity,
             listener_security: endpoint.listener_security,
+            serves_peers: false,
             security: Rc::new(security),
             shadow,
             regex_queue: Rc::new(RegexQueue::new()),

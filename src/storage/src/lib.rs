@@ -43,6 +43,7 @@ mod offsets;
 mod pacing;
 mod read_retry;
 mod recovery;
+mod replica;
 mod segment;
 mod segment_flush;
 mod snapshot;
@@ -62,6 +63,7 @@ pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{
     MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,
 };
+pub use replica::{CLUSTER_DIR_NAME, recover_cluster_node};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
 pub use verify::{VerifyReport, verify, verify_known};

@@ -201,6 +201,7 @@ impl Boot {
         let ends = self.ends.borrow_mut().remove(&me.0);
         let mesh = ends.expect("each shard has a mesh endpoint").attach();
         let config = BrokerConfig {
+            is_cluster_node: false,
             nodes: Nodes::one(1),
             data_dir: DATA.to_owned(),
         };

@@ -288,7 +288,7 @@ impl Broker {
         id: i32,
         mut entries: Vec<ConfigEntry>,
     ) -> Result<Vec<ConfigEntry>, BrokerError> {
-        let local_id = self.inner.nodes.id(self.inner.shard);
+        let local_id = self.inner.broker_id();
         if self.routing == Routing::LocalOnly && id != local_id {
             return Err(unexpected_broker_id(&local_id.to_string(), &id.to_string()).into());
         }

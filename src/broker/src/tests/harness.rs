@@ -499,6 +499,7 @@ async fn run(
     let storage = Storage::start(storage_seed, &config).await.unwrap();
     let mesh = ends.attach();
     let broker_config = BrokerConfig {
+        is_cluster_node: false,
         nodes,
         data_dir: "/data".to_owned(),
     };

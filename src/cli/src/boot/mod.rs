@@ -109,6 +109,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
     Ok(ServerConfig {
+        cluster: None,
         listeners,
         security: security(settings)?,
         data_dir: required(settings, "data-dir", directory)?,

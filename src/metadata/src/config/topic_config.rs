@@ -44,6 +44,10 @@ pub struct TopicConfig {
     pub flush_bytes: i64,
     /// `record.validation=full`: every record is parsed, also in compressed batches.
     pub validate_records: bool,
+    /// `min.insync.replicas`; see [`PartitionState::effective_min_isr`](crate::PartitionState::effective_min_isr).
+    pub min_insync_replicas: i32,
+    /// `unclean.leader.election.enable`: a replica that may lack committed records can become the leader.
+    pub unclean_leader_election: bool,
 }
 
 /// `compression.type` with its level.
@@ -110,6 +114,8 @@ impl TopicConfig {
             flush_ms: resolver.number("flush.ms"),
             flush_bytes: resolver.number("flush.bytes"),
             validate_records: resolver.text("record.validation") == "full",
+            min_insync_replicas: level("min.insync.replicas"),
+            unclean_leader_election: resolver.text("unclean.leader.election.enable") == "true",
         }
     }
 }

@@ -3,6 +3,7 @@
 //! It is a state machine without I/O: a request comes with its external inputs (new topic IDs, the time) and returns a
 //! response plus the records to log.
 
+mod cluster;
 mod configs;
 mod create;
 mod delete;
@@ -20,6 +21,7 @@ use super::state::MetadataState;
 use crate::config::Overrides;
 use crate::nodes::Nodes;
 use crate::{ControllerRequest, ControllerResponse, MetadataError};
+pub use cluster::ControllerConfig;
 pub use configs::{broker_scope, unexpected_broker_id, unknown_resource};
 pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityResult, Upsertion};
 pub use shadow::{SourceEpoch, SourceTopic};
@@ -152,6 +154,7 @@ impl Controller {
                 let record = self.end_promotion(request.topic_id, request.handovers);
                 self.apply_all(Response::EndPromotion(()), Vec::from_iter(record))
             }
+            _ => todo!("controller"),
         }
     }
 

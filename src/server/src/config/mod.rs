@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tailwater_cluster::ClusterConfig;
 use tailwater_security::tls::ServerTls;
 use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, PollMode};
@@ -159,6 +160,8 @@ pub struct ServerConfig {
     pub broker: BTreeMap<String, String>,
     /// The topics to mirror from another cluster, if any.
     pub shadow: Option<ShadowConfig>,
+    /// The node's place in a cluster, or `None` for a standalone broker.
+    pub cluster: Option<ClusterConfig>,
 }
 
 impl ServerConfig {
@@ -239,6 +242,7 @@ pub(crate) mod tests {
     pub(crate) fn config(memory_bytes: u64, requested: Option<usize>) -> ServerConfig {
         let mut config = ServerConfig {
             shadow: None,
+            cluster: None,
             listeners: vec![ListenerConfig::plaintext(([127, 0, 0, 1], 0).into())],
             security: SecurityConfig::default(),
             data_dir: PathBuf::new(),

@@ -150,6 +150,7 @@ pub(crate) async fn start(
         .map_err(|error| StartError::Storage(error.to_string()))?;
     let shard_addrs = context.shard_addrs.get().map_or(&[][..], |addrs| addrs);
     let config = BrokerConfig {
+        is_cluster_node: false,
         nodes: context.config.broker_nodes(shard_addrs),
         data_dir: context.config.data_dir.display().to_string(),
     };

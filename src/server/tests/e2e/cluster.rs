@@ -24,6 +24,7 @@ pub(crate) fn addr() -> SocketAddr {
 /// Returns the configuration of a small server with `shards` shards.
 pub(crate) fn config(shards: usize) -> ServerConfig {
     ServerConfig {
+        cluster: None,
         listeners: vec![tailwater_server::ListenerConfig::plaintext(addr())],
         security: tailwater_server::SecurityConfig::default(),
         data_dir: "/data".into(),

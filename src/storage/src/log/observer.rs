@@ -23,6 +23,12 @@ pub trait LogObserver {
 
     /// Returns the offset below which no transaction is open. Compaction stops at this offset.
     fn stable_end(&self) -> i64;
+
+    /// Returns the offset below which all records are committed, if that depends on other replicas. Retention stops at
+    /// this offset, and checkpoints store it.
+    fn high_watermark(&self) -> Option<i64> {
+        None
+    }
 }
 
 /// A log's observer or, until an observer is set, the recovered producer state.

@@ -74,6 +74,7 @@ fn config() -> ServerConfig {
         limits: Default::default(),
         broker: Default::default(),
         shadow: Some(shadow),
+        cluster: None,
     }
 }
 

@@ -1,0 +1,185 @@
+//! The metadata that only a cluster has: its ID, its brokers and its feature levels.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rpds::RedBlackTreeMapSync;
+use tailwater_codec::DecodeError;
+use tailwater_codec::disk::{Reader, Writer};
+use uuid::Uuid;
+
+use crate::config::Overrides;
+
+/// The advertised address of one of a broker's listeners.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// The listener's name, in upper case.
+    pub listener: String,
+    /// A host name or IP address. IPv6 addresses have no brackets.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+}
+
+/// What a broker process reports about itself when it registers (KIP-631). It does not change while the process runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BrokerIdentity {
+    /// The node ID.
+    pub id: i32,
+    /// A random ID for this run of the process.
+    pub incarnation: Uuid,
+    /// The ID of the data directory. It changes when the node gets an empty disk.
+    pub directory: Uuid,
+    /// The number of startups on that directory, including this one.
+    pub generation: u64,
+    /// The ID of the node's copy of the metadata log, which identifies it as a Raft member (KIP-853). It changes
+    /// whenever that copy is lost, even if the rest of the data directory is intact.
+    pub metadata_directory: Uuid,
+    /// The address at which the other nodes reach this one.
+    pub cluster_endpoint: Endpoint,
+    /// The addresses at which clients reach this broker.
+    pub listeners: Vec<Endpoint>,
+    /// `broker.rack`.
+    pub rack: Option<String>,
+    /// The number of shards.
+    pub shards: u16,
+    /// The lowest and highest supported level of each feature, by name (KIP-584).
+    pub features: BTreeMap<String, (i16, i16)>,
+}
+
+/// A registered broker, like Kafka's class of the same name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BrokerRegistration {
+    /// What the broker reported.
+    pub identity: Arc<BrokerIdentity>,
+    /// The broker epoch: the metadata version at which this incarnation registered.
+    pub epoch: i64,
+    /// Whether the broker is fenced. A fenced broker leads nothing, is in no ISR and is hidden from clients.
+    pub is_fenced: bool,
+    /// Whether the broker has begun a controlled shutdown.
+    pub is_shutting_down: bool,
+}
+
+impl BrokerRegistration {
+    /// Returns whether the broker may lead partitions and join ISRs (KIP-841).
+    pub fn is_active(&self) -> bool {
+        !self.is_fenced && !self.is_shutting_down
+    }
+
+    /// Returns the advertised address of the named listener.
+    pub fn endpoint(&self, listener: &str) -> Option<&Endpoint> {
+        let mut endpoints = self.identity.listeners.iter();
+        endpoints.find(|endpoint| endpoint.listener == listener)
+    }
+}
+
+/// The part of a [`MetadataImage`](crate::MetadataImage) that a standalone broker does not have.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClusterImage {
+    pub(crate) id: Uuid,
+    pub(crate) brokers: RedBlackTreeMapSync<i32, BrokerRegistration>,
+    pub(crate) broker_configs: RedBlackTreeMapSync<i32, Overrides>,
+    pub(crate) features: BTreeMap<String, i16>,
+}
+
+impl ClusterImage {
+    pub(crate) fn new(id: Uuid) -> Self {
+        Self {
+            id,
+            brokers: RedBlackTreeMapSync::new_sync(),
+            broker_configs: RedBlackTreeMapSync::new_sync(),
+            features: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the cluster ID.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    /// Returns a broker's registration.
+    pub fn broker(&self, id: i32) -> Option<&BrokerRegistration> {
+        self.brokers.get(&id)
+    }
+
+    /// Returns all registered brokers, including fenced ones, sorted by ID.
+    pub fn brokers(&self) -> impl Iterator<Item = &BrokerRegistration> {
+        self.brokers.values()
+    }
+
+    /// Returns the dynamic configuration that is set for one broker.
+    pub fn broker_configs(&self, id: i32) -> Option<&Overrides> {
+        self.broker_configs.get(&id)
+    }
+
+    /// Returns the finalized level of each feature, by name (KIP-584).
+    pub fn features(&self) -> &BTreeMap<String, i16> {
+        &self.features
+    }
+}
+
+impl Endpoint {
+    fn encode(&self, out: &mut Writer) {
+        out.str(&self.listener);
+        out.str(&self.host);
+        out.u16(self.port);
+    }
+
+    fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            listener: from.str()?.to_owned(),
+            host: from.str()?.to_owned(),
+            port: from.u16()?,
+        })
+    }
+}
+
+impl BrokerRegistration {
+    pub(crate) fn encode(&self, out: &mut Writer) {
+        let identity = &self.identity;
+        out.i32(identity.id);
+        out.uuid(identity.incarnation);
+        out.uuid(identity.directory);
+        out.u64(identity.generation);
+        out.uuid(identity.metadata_directory);
+        identity.cluster_endpoint.encode(out);
+        out.count(identity.listeners.len());
+        identity.listeners.iter().for_each(|of| of.encode(out));
+        out.str(identity.rack.as_deref().unwrap_or_default());
+        out.u16(identity.shards);
+        out.count(identity.features.len());
+        for (name, (min, max)) in &identity.features {
+            out.str(name);
+            out.i16(*min);
+            out.i16(*max);
+        }
+        out.i64(self.epoch);
+        out.u8(self.is_fenced.into());
+        out.u8(self.is_shutting_down.into());
+    }
+
+    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let identity = BrokerIdentity {
+            id: from.i32()?,
+            incarnation: from.uuid()?,
+            directory: from.uuid()?,
+            generation: from.u64()?,
+            metadata_directory: from.uuid()?,
+            cluster_endpoint: Endpoint::decode(from)?,
+            listeners: (0..from.count(10)?)
+                .map(|_| Endpoint::decode(from))
+                .collect::<Result<_, _>>()?,
+            rack: Some(from.str()?.to_owned()).filter(|rack| !rack.is_empty()),
+            shards: from.u16()?,
+            features: (0..from.count(8)?)
+                .map(|_| Ok((from.str()?.to_owned(), (from.i16()?, from.i16()?))))
+                .collect::<Result<_, DecodeError>>()?,
+        };
+        Ok(Self {
+            identity: Arc::new(identity),
+            epoch: from.i64()?,
+            is_fenced: from.u8()? != 0,
+            is_shutting_down: from.u8()? != 0,
+        })
+    }
+}

@@ -1,0 +1,174 @@
+//! Controller requests about brokers, replicas and the metadata quorum. Names and fields follow Kafka's requests.
+
+use std::collections::BTreeMap;
+
+use uuid::Uuid;
+
+use crate::{BrokerIdentity, BrokerIds, MetadataError, PartitionState};
+
+/// A broker's request to join the cluster (KIP-631). The response is its broker epoch. Repeating it has no effect.
+#[derive(Clone, Debug)]
+pub struct RegisterBrokerRequest {
+    /// The broker.
+    pub identity: BrokerIdentity,
+    /// Whether the data directory may lack records that an earlier incarnation acknowledged. The broker then loses its
+    /// place among the eligible leader replicas (KIP-966).
+    pub may_have_lost_records: bool,
+}
+
+/// A broker's periodic report, which extends its session (KIP-631).
+#[derive(Clone, Debug)]
+pub struct BrokerHeartbeatRequest {
+    /// The broker's ID.
+    pub broker_id: i32,
+    /// The broker epoch.
+    pub broker_epoch: i64,
+    /// The version of the metadata that all of the broker's shards have applied.
+    pub metadata_version: u64,
+    /// Whether the broker is ready to serve. It stays fenced until then.
+    pub is_ready: bool,
+    /// Whether the broker asks for a controlled shutdown.
+    pub wants_shutdown: bool,
+    /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its minimum size without it.
+    pub is_degraded: bool,
+}
+
+/// The response to a [`BrokerHeartbeatRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BrokerHeartbeatResponse {
+    /// Whether the broker is fenced.
+    pub is_fenced: bool,
+    /// Whether the controlled shutdown is complete, so that the broker may exit.
+    pub should_shut_down: bool,
+}
+
+/// A leader's request to change the ISR of some partitions (KIP-497). The response has, for each change in order, the
+/// partition's new state.
+#[derive(Clone, Debug)]
+pub struct AlterPartitionRequest {
+    /// The leader's broker ID.
+    pub broker_id: i32,
+    /// The leader's broker epoch.
+    pub broker_epoch: i64,
+    /// The changes.
+    pub changes: Vec<IsrChange>,
+}
+
+/// The results of the partitions of a request, in request order, or an error for the whole request.
+pub type PartitionResults<T> = Result<Vec<Result<T, MetadataError>>, MetadataError>;
+
+/// The response to an [`AlterPartitionRequest`].
+pub type AlterPartitionResponse = PartitionResults<PartitionState>;
+
+/// The proposed ISR of one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IsrChange {
+    /// The topic's ID.
+    pub topic_id: Uuid,
+    /// The partition index.
+    pub partition: i32,
+    /// The leader epoch of the state that the proposal is based on.
+    pub leader_epoch: i32,
+    /// The partition epoch of that state.
+    pub partition_epoch: i32,
+    /// Each member's broker ID and broker epoch (KIP-903). The epoch may be -1 for a member that is already in the ISR.
+    pub new_isr: Vec<(i32, i64)>,
+}
+
+/// A broker's report that some of its replicas are corrupt. The controller removes it from their ISR and ELR, unless
+/// it has the only replica.
+#[derive(Clone, Debug)]
+pub struct ReportLostReplicasRequest {
+    /// The broker's ID.
+    pub broker_id: i32,
+    /// The broker epoch.
+    pub broker_epoch: i64,
+    /// The topic ID and index of each partition.
+    pub partitions: Vec<(Uuid, i32)>,
+}
+
+/// A request to remove a broker's registration.
+#[derive(Clone, Debug)]
+pub struct UnregisterBrokerRequest {
+    /// The broker's ID.
+    pub broker_id: i32,
+}
+
+/// A request to elect leaders (KIP-460). The response has one result per partition.
+#[derive(Clone, Debug)]
+pub struct ElectLeadersRequest {
+    /// Whether to hold unclean elections instead of electing the preferred replicas.
+    pub is_unclean: bool,
+    /// The topic name and index of each partition, or `None` for all partitions that need an election.
+    pub partitions: Option<Vec<(String, i32)>>,
+}
+
+/// A request to start or cancel reassignments (KIP-455). The response has one result per entry, in order.
+#[derive(Clone, Debug)]
+pub struct AlterReassignmentsRequest {
+    /// The topic name, partition index and target replicas. `None` cancels the ongoing reassignment.
+    pub reassignments: Vec<(String, i32, Option<BrokerIds>)>,
+    /// Whether the number of replicas may change (KIP-860).
+    pub allow_replication_factor_change: bool,
+}
+
+/// A request to change finalized feature levels, either all or none (KIP-584).
+#[derive(Clone, Debug)]
+pub struct UpdateFeaturesRequest {
+    /// The new level of each feature, and whether it may be lower than the current one.
+    pub updates: BTreeMap<String, (i16, bool)>,
+    /// Whether to validate the request without changing anything.
+    pub validate_only: bool,
+}
+
+/// A request for the state of the metadata quorum (KIP-595).
+#[derive(Clone, Debug)]
+pub struct DescribeQuorumRequest;
+
+/// The state of the metadata quorum, as its leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumDescription {
+    /// The node ID of the leader, which is the active controller.
+    pub leader_id: i32,
+    /// The Raft term.
+    pub leader_epoch: i32,
+    /// The number of committed Raft entries.
+    pub high_watermark: i64,
+    /// The voters and the observers.
+    pub members: Vec<QuorumMember>,
+}
+
+/// One node's copy of the metadata log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumMember {
+    /// The node ID.
+    pub node_id: i32,
+    /// The ID of the copy (KIP-853).
+    pub directory: Uuid,
+    /// Whether the node votes. Otherwise it is an observer.
+    pub is_voter: bool,
+    /// The node's cluster address as `HOST:PORT`.
+    pub address: String,
+    /// The number of Raft entries that the node has, or -1 if unknown.
+    pub log_end_offset: i64,
+    /// The Unix time in ms of the node's last response to the leader, or -1 if unknown.
+    pub last_contact_ms: i64,
+}
+
+/// A request to make an observer a voter (KIP-853).
+#[derive(Clone, Debug)]
+pub struct AddVoterRequest {
+    /// The node ID.
+    pub node_id: i32,
+    /// The ID of the node's copy of the metadata log.
+    pub directory: Uuid,
+}
+
+/// A request to make a voter an observer (KIP-853).
+#[derive(Clone, Debug)]
+pub struct RemoveVoterRequest {
+    /// The node ID.
+    pub node_id: i32,
+    /// The ID of the node's copy of the metadata log.
+    pub directory: Uuid,
+}
