@@ -74,12 +74,12 @@ impl ShardShadow {
 
     fn route(&self, routes: &Routes, fetch_states: &mut FetchStates) {
         // Keep the fetch state as long as its partition is mirrored, so that a partition never has two fetch states.
-        fetch_states.retain(|tp, _| self.broker.replica(*tp).is_some());
+        fetch_states.retain(|tp, _| self.broker.shadow_partition(*tp).is_some());
         let mut leaders = BTreeMap::new();
         for (id, topic) in &routes.topics {
             for partition in &topic.partitions {
                 let tp = TopicPartition::new(*id, partition.index);
-                let Some(replica) = self.broker.replica(tp) else {
+                let Some(replica) = self.broker.shadow_partition(tp) else {
                     continue;
                 };
                 fetch_states

@@ -18,7 +18,7 @@ pub struct ShadowPartition {
 
 impl Broker {
     /// Returns the partition if this shard owns it and its topic is mirroring a source.
-    pub fn replica(&self, tp: TopicPartition) -> Option<ShadowPartition> {
+    pub fn shadow_partition(&self, tp: TopicPartition) -> Option<ShadowPartition> {
         let partition = self.inner.partitions.borrow().find(tp).ok()?;
         Some(ShadowPartition {
             broker: self.clone(),

@@ -72,6 +72,8 @@ fn has_all_kafka_broker_keys_once_plus_three() {
 fn default_topic_config_matches_kafka() {
     let config = TopicConfig::resolve(&BrokerSettings::default(), &BTreeMap::new());
     let expected = TopicConfig {
+        min_insync_replicas: 1,
+        unclean_leader_election: false,
         delete: true,
         compact: false,
         dirty_ratio_min: 0.5,
