@@ -4,14 +4,32 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync;
+use serde::{Deserialize, Serialize};
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 use crate::config::Overrides;
 
+/// The feature whose level is the version of the metadata format. A new kind of record may be written only once the
+/// level that introduces it is finalized, which requires that every registered broker supports it.
+pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
+
+/// Returns the lowest and highest level of each feature that this build supports, by name (KIP-584). The consumer group
+/// protocol (KIP-848) and implicit partition registration in transactions (KIP-890) cannot be disabled.
+pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
+    let features = [
+        ("group.version", (1, 1)),
+        (METADATA_FORMAT_FEATURE, (1, 1)),
+        ("transaction.version", (2, 2)),
+    ];
+    features
+        .map(|(name, levels)| (name.to_owned(), levels))
+        .into()
+}
+
 /// The advertised address of one of a broker's listeners.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     /// The listener's name, in upper case.
     pub listener: String,
@@ -22,7 +40,7 @@ pub struct Endpoint {
 }
 
 /// What a broker process reports about itself when it registers (KIP-631). It does not change while the process runs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerIdentity {
     /// The node ID.
     pub id: i32,
@@ -115,6 +133,40 @@ impl ClusterImage {
     /// Returns the finalized level of each feature, by name (KIP-584).
     pub fn features(&self) -> &BTreeMap<String, i16> {
         &self.features
+    }
+}
+
+impl ClusterImage {
+    pub(crate) fn encode(&self, out: &mut Writer) {
+        out.uuid(self.id);
+        out.count(self.brokers.size());
+        self.brokers().for_each(|broker| broker.encode(out));
+        out.count(self.broker_configs.size());
+        for (id, values) in &self.broker_configs {
+            out.i32(*id);
+            out.string_map(values);
+        }
+        out.count(self.features.len());
+        for (name, level) in &self.features {
+            out.str(name);
+            out.i16(*level);
+        }
+    }
+
+    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let mut cluster = Self::new(from.uuid()?);
+        for _ in 0..from.count(1)? {
+            let broker = BrokerRegistration::decode(from)?;
+            cluster.brokers.insert_mut(broker.identity.id, broker);
+        }
+        for _ in 0..from.count(8)? {
+            let (id, values) = (from.i32()?, from.string_map()?);
+            cluster.broker_configs.insert_mut(id, values);
+        }
+        for _ in 0..from.count(6)? {
+            cluster.features.insert(from.str()?.to_owned(), from.i16()?);
+        }
+        Ok(cluster)
     }
 }
 

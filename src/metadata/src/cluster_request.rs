@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::{BrokerIdentity, BrokerIds, MetadataError, PartitionState};
 
 /// A broker's request to join the cluster (KIP-631). The response is its broker epoch. Repeating it has no effect.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RegisterBrokerRequest {
     /// The broker.
     pub identity: BrokerIdentity,
@@ -17,7 +18,7 @@ pub struct RegisterBrokerRequest {
 }
 
 /// A broker's periodic report, which extends its session (KIP-631).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BrokerHeartbeatRequest {
     /// The broker's ID.
     pub broker_id: i32,
@@ -34,7 +35,7 @@ pub struct BrokerHeartbeatRequest {
 }
 
 /// The response to a [`BrokerHeartbeatRequest`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerHeartbeatResponse {
     /// Whether the broker is fenced.
     pub is_fenced: bool,
@@ -44,7 +45,7 @@ pub struct BrokerHeartbeatResponse {
 
 /// A leader's request to change the ISR of some partitions (KIP-497). The response has, for each change in order, the
 /// partition's new state.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterPartitionRequest {
     /// The leader's broker ID.
     pub broker_id: i32,
@@ -61,7 +62,7 @@ pub type PartitionResults<T> = Result<Vec<Result<T, MetadataError>>, MetadataErr
 pub type AlterPartitionResponse = PartitionResults<PartitionState>;
 
 /// The proposed ISR of one partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IsrChange {
     /// The topic's ID.
     pub topic_id: Uuid,
@@ -77,7 +78,7 @@ pub struct IsrChange {
 
 /// A broker's report that some of its replicas are corrupt. The controller removes it from their ISR and ELR, unless
 /// it has the only replica.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReportLostReplicasRequest {
     /// The broker's ID.
     pub broker_id: i32,
@@ -88,14 +89,14 @@ pub struct ReportLostReplicasRequest {
 }
 
 /// A request to remove a broker's registration.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UnregisterBrokerRequest {
     /// The broker's ID.
     pub broker_id: i32,
 }
 
 /// A request to elect leaders (KIP-460). The response has one result per partition.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ElectLeadersRequest {
     /// Whether to hold unclean elections instead of electing the preferred replicas.
     pub is_unclean: bool,
@@ -104,7 +105,7 @@ pub struct ElectLeadersRequest {
 }
 
 /// A request to start or cancel reassignments (KIP-455). The response has one result per entry, in order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterReassignmentsRequest {
     /// The topic name, partition index and target replicas. `None` cancels the ongoing reassignment.
     pub reassignments: Vec<(String, i32, Option<BrokerIds>)>,
@@ -113,7 +114,7 @@ pub struct AlterReassignmentsRequest {
 }
 
 /// A request to change finalized feature levels, either all or none (KIP-584).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UpdateFeaturesRequest {
     /// The new level of each feature, and whether it may be lower than the current one.
     pub updates: BTreeMap<String, (i16, bool)>,
@@ -122,11 +123,11 @@ pub struct UpdateFeaturesRequest {
 }
 
 /// A request for the state of the metadata quorum (KIP-595).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DescribeQuorumRequest;
 
 /// The state of the metadata quorum, as its leader sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumDescription {
     /// The node ID of the leader, which is the active controller.
     pub leader_id: i32,
@@ -139,7 +140,7 @@ pub struct QuorumDescription {
 }
 
 /// One node's copy of the metadata log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumMember {
     /// The node ID.
     pub node_id: i32,
@@ -156,7 +157,7 @@ pub struct QuorumMember {
 }
 
 /// A request to make an observer a voter (KIP-853).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AddVoterRequest {
     /// The node ID.
     pub node_id: i32,
@@ -165,7 +166,7 @@ pub struct AddVoterRequest {
 }
 
 /// A request to make a voter an observer (KIP-853).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RemoveVoterRequest {
     /// The node ID.
     pub node_id: i32,

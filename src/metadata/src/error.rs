@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use tailwater_codec::DecodeError;
 
 use crate::SecurityError;
@@ -10,7 +11,7 @@ use crate::error_code as code;
 /// The reason why a metadata lookup or change failed.
 ///
 /// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MetadataError {
     /// The topic name or partition does not exist.
     #[error("This server does not host this topic-partition.")]

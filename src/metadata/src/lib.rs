@@ -65,7 +65,10 @@ mod topic_admin;
 mod topic_name;
 mod topic_ref;
 
-pub use cluster::{BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint};
+pub use cluster::{
+    BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, METADATA_FORMAT_FEATURE,
+    supported_features,
+};
 pub use controller::{
     AlteredCredentials, Controller, ControllerConfig, Decision, PRODUCER_ID_BLOCK,
     PRODUCER_IDS_PER_GENERATION, QuotaAlteration, SecurityError, SecurityResult, SourceEpoch,

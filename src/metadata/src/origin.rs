@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
@@ -11,7 +12,7 @@ use crate::MetadataError;
 pub const SOURCE_CONFIG: &str = "shadow.source";
 
 /// The source topic that a shadow topic mirrors.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The source cluster's bootstrap servers, as `HOST:PORT,...`.
     pub source: Arc<str>,
@@ -27,7 +28,7 @@ pub struct Origin {
 }
 
 /// The lifecycle of a shadow topic. It only moves forward.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// Records come only from the source.
     Following,
@@ -46,7 +47,7 @@ pub enum Phase {
 }
 
 /// The point at which mirroring of a partition ended.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The first offset that did not come from the source.
     pub offset: i64,

@@ -1,5 +1,6 @@
 //! The leadership and replicas of a partition.
 
+use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
@@ -10,13 +11,16 @@ use crate::Topic;
 /// A list of broker IDs. The usual replication factors need no allocation.
 pub type BrokerIds = SmallVec<[i32; 4]>;
 
+/// The encoded size of a state whose lists are empty.
+pub(crate) const STATE_BYTES_MIN: usize = 10 * 4;
+
 /// The leader of a partition that has none.
 pub const NO_LEADER: i32 = -1;
 
 /// A partition's leader, epochs and replica sets, like Kafka's `PartitionRegistration`.
 ///
 /// A cluster stores it in [`Topic::states`]. A standalone broker [derives](Self::unreplicated) it on demand.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
     /// The broker ID of the leader, or [`NO_LEADER`].
     pub leader: i32,
@@ -31,8 +35,12 @@ pub struct PartitionState {
     pub isr: BrokerIds,
     /// The eligible leader replicas (KIP-966): replicas outside the ISR that have every committed record.
     pub elr: BrokerIds,
-    /// While the partition has no leader, its last leader; otherwise [`NO_LEADER`].
+    /// While the partition has no leader, the replica to elect if the ISR and the ELR are both empty: normally its last
+    /// leader. Otherwise [`NO_LEADER`].
     pub last_known_leader: i32,
+    /// The members of `replicas` whose log is known to be lost or corrupt, until they rejoin the ISR. Only an unclean
+    /// election can choose them, and only if no other replica is available.
+    pub lost_replicas: BrokerIds,
     /// The members of `replicas` that an ongoing reassignment adds.
     pub adding_replicas: BrokerIds,
     /// The members of `replicas` that an ongoing reassignment removes.
@@ -59,16 +67,21 @@ impl PartitionState {
             isr,
             elr: BrokerIds::new(),
             last_known_leader: NO_LEADER,
+            lost_replicas: BrokerIds::new(),
             adding_replicas: BrokerIds::new(),
             removing_replicas: BrokerIds::new(),
         }
     }
 
     /// Returns the ISR size below which the high watermark does not advance, given `min.insync.replicas`. As in
-    /// Kafka 4, it is capped at the number of replicas.
+    /// Kafka 4, it is capped at the number of replicas, without those that a reassignment is adding.
     pub fn effective_min_isr(&self, configured: i32) -> usize {
         let configured = usize::try_from(configured).unwrap_or(1);
-        configured.min(self.replicas.len())
+        configured.min(
+            self.replicas
+                .len()
+                .saturating_sub(self.adding_replicas.len()),
+        )
     }
 
     pub(crate) fn encode(&self, out: &mut Writer) {
@@ -79,6 +92,7 @@ impl PartitionState {
         encode_ids(&self.isr, out);
         encode_ids(&self.elr, out);
         out.i32(self.last_known_leader);
+        encode_ids(&self.lost_replicas, out);
         encode_ids(&self.adding_replicas, out);
         encode_ids(&self.removing_replicas, out);
     }
@@ -92,6 +106,7 @@ impl PartitionState {
             isr: decode_ids(from)?,
             elr: decode_ids(from)?,
             last_known_leader: from.i32()?,
+            lost_replicas: decode_ids(from)?,
             adding_replicas: decode_ids(from)?,
             removing_replicas: decode_ids(from)?,
         })

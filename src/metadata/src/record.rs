@@ -3,6 +3,7 @@
 use super::Origin;
 use super::security::SecurityRecord;
 use crate::config::BrokerScope;
+use crate::partition_state::STATE_BYTES_MIN;
 use crate::{BrokerRegistration, MetadataError, PartitionState};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -260,7 +261,7 @@ impl MetadataRecord {
             },
             13 => Self::SetPartitionStates {
                 id: from.uuid()?,
-                states: (0..from.count(40)?)
+                states: (0..from.count(4 + STATE_BYTES_MIN)?)
                     .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from)?)))
                     .collect::<Result<_, MetadataError>>()?,
             },

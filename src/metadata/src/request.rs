@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use tailwater_security::{Acl, AclFilter, Token};
 use uuid::Uuid;
 
@@ -35,7 +36,7 @@ pub trait ControllerCall: Into<ControllerRequest> {
 macro_rules! controller_calls {
     ($($name:ident($request:ident) -> $response:ty;)*) => {
         /// A request for [`Controller::handle`](crate::Controller::handle).
-        #[derive(Clone)]
+        #[derive(Clone, Serialize, Deserialize)]
         pub enum ControllerRequest {
             $(
                 #[doc = concat!("See [`", stringify!($request), "`].")]
@@ -44,7 +45,7 @@ macro_rules! controller_calls {
         }
 
         /// The response to the [`ControllerRequest`] variant with the same name.
-        #[derive(Clone, Debug)]
+        #[derive(Clone, Debug, Serialize, Deserialize)]
         pub enum ControllerResponse {
             $(
                 #[doc = concat!("The response to [`", stringify!($request), "`].")]
@@ -178,7 +179,7 @@ fn sum_exceeds(mut counts: impl Iterator<Item = usize>, limit: usize) -> bool {
 pub type ItemResults<K, T> = Vec<(K, Result<T, MetadataError>)>;
 
 /// A request to create topics.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateTopicsRequest {
     /// Each topic, with the new random ID that it gets.
     pub topics: Vec<(CreateTopic, Uuid)>,
@@ -187,14 +188,14 @@ pub struct CreateTopicsRequest {
 }
 
 /// A request to delete topics.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteTopicsRequest {
     /// The topics, by name or ID.
     pub topics: Vec<TopicKey>,
 }
 
 /// A request to add partitions to topics.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatePartitionsRequest {
     /// The topics and their new partition counts.
     pub topics: Vec<CreatePartitions>,
@@ -203,7 +204,7 @@ pub struct CreatePartitionsRequest {
 }
 
 /// A request to change the configuration overrides of topics or brokers.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterConfigsRequest {
     /// The change to each resource.
     pub changes: Vec<ConfigChange>,
@@ -212,25 +213,25 @@ pub struct AlterConfigsRequest {
 }
 
 /// A request for a block of [`PRODUCER_ID_BLOCK`](crate::PRODUCER_ID_BLOCK) producer IDs. The response is the first ID.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AllocateProducerIdsRequest;
 
 /// A request to create ACLs, either all or none.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateAclsRequest {
     /// The ACLs. Those that already exist are ignored.
     pub acls: Vec<Acl>,
 }
 
 /// A request to delete ACLs. The response lists the deleted ACLs for each filter.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteAclsRequest {
     /// The filters that select the ACLs.
     pub filters: Vec<AclFilter>,
 }
 
 /// A request to delete and upsert SCRAM credentials.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterCredentialsRequest {
     /// The user name and mechanism number of each credential to delete.
     pub deletions: Vec<(Arc<str>, i8)>,
@@ -239,7 +240,7 @@ pub struct AlterCredentialsRequest {
 }
 
 /// A request to change client quotas. The response has one result per entity, in order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterQuotasRequest {
     /// The changes to each entity.
     pub alterations: Vec<QuotaAlteration>,
@@ -248,14 +249,14 @@ pub struct AlterQuotasRequest {
 }
 
 /// A request to store a new delegation token.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateTokenRequest {
     /// The token.
     pub token: Token,
 }
 
 /// A request to renew or expire a delegation token. The response is the new expiry as Unix time in ms.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetTokenExpiryRequest {
     /// The token's ID.
     pub token_id: Arc<str>,
@@ -268,14 +269,14 @@ pub struct SetTokenExpiryRequest {
 }
 
 /// A request to remove the delegation tokens that have expired.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RemoveExpiredTokensRequest {
     /// The current Unix time.
     pub now_ms: i64,
 }
 
 /// A request to create a shadow topic, or to update its partitions and configuration to match its source.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SyncShadowRequest {
     /// The topic in the source cluster.
     pub source: SourceTopic,
@@ -284,28 +285,28 @@ pub struct SyncShadowRequest {
 }
 
 /// A request to delete a shadow topic, unless its promotion has started.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteShadowRequest {
     /// The shadow topic's ID.
     pub topic_id: Uuid,
 }
 
 /// A request to raise the leader epochs of shadow partitions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaiseEpochsRequest {
     /// The new epochs. An epoch is never lowered.
     pub epochs: Vec<SourceEpoch>,
 }
 
 /// A request to stop mirroring a shadow topic, which is the first step of its promotion.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BeginPromotionRequest {
     /// The shadow topic's ID.
     pub topic_id: Uuid,
 }
 
 /// A request to make a shadow topic writable, which is the last step of its promotion.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EndPromotionRequest {
     /// The shadow topic's ID.
     pub topic_id: Uuid,

@@ -2,11 +2,12 @@
 
 use crate::TopicKey;
 use crate::config::Overrides;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use uuid::Uuid;
 
 /// One topic of a CreateTopics request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateTopic {
     /// The topic's name.
     pub name: String,
@@ -21,7 +22,7 @@ pub struct CreateTopic {
 }
 
 /// A topic that was created, or only validated (`validate_only`).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatedTopic {
     /// The topic's ID; nil with `validate_only`.
     pub id: Uuid,
@@ -34,7 +35,7 @@ pub struct CreatedTopic {
 }
 
 /// The outcome for one topic of DeleteTopics, with errors of type `E`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeletedTopic<E> {
     /// The name or ID from the request.
     pub key: TopicKey,
@@ -73,7 +74,7 @@ impl<E> DeletedTopic<E> {
 }
 
 /// One topic of a CreatePartitions request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreatePartitions {
     /// The topic's name.
     pub name: String,

@@ -1,5 +1,6 @@
 //! References to topics in requests.
 
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -20,7 +21,7 @@ pub enum TopicTarget {
 }
 
 /// A topic name or ID, as stored by fetch sessions and administrative requests.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TopicKey {
     /// A topic name.
     Name(Arc<str>),

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 /// Defines a Kafka enumeration, with a wire code and a name for each value.
 macro_rules! numbered {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $code:literal $text:literal,)* }) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[repr(i8)]
         #[allow(missing_docs, reason = "the variants are named as in Kafka")]
         pub enum $name {
@@ -137,7 +139,7 @@ impl ResourceType {
 }
 
 /// An ACL entry, which allows or denies an operation on the matching resources to a principal connecting from a host.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Acl {
     /// The resource type.
     pub resource: ResourceType,
@@ -156,7 +158,7 @@ pub struct Acl {
 }
 
 /// A field of an ACL filter, which matches one value or any value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Filter<T> {
     /// Matches any value.
     Any,
@@ -185,7 +187,7 @@ impl<T: Numbered + PartialEq> Filter<T> {
 }
 
 /// The pattern type of an ACL filter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PatternFilter {
     /// Matches ACLs of any pattern type with exactly the filter's name.
     Any,
@@ -207,7 +209,7 @@ impl PatternFilter {
 }
 
 /// A filter that selects the ACLs that match all of its fields.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AclFilter {
     /// The resource type to match.
     pub resource: Filter<ResourceType>,

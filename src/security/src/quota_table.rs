@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync as Map;
+use serde::{Deserialize, Serialize};
 
 /// A quota type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +55,7 @@ impl QuotaKey {
 }
 
 /// The name of a user, client ID or IP address in a quota entity.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EntityName {
     /// The default, which applies to every name without its own quota.
     Default,
@@ -63,7 +64,7 @@ pub enum EntityName {
 }
 
 /// A quota entity: either an IP address, or a user, a client ID or both.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entity {
     /// The user's name.
     pub user: Option<EntityName>,

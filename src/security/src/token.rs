@@ -5,13 +5,14 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
+use serde::{Deserialize, Serialize};
 
 use crate::account::Decoy;
 use crate::scram::{Credential, ITERATIONS_MIN, Scram};
 
 /// A delegation token's stored metadata. Its HMAC, the holder's secret, is derived from the token ID and the cluster's
 /// secret key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The token ID.
     pub id: Arc<str>,

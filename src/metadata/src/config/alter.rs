@@ -7,6 +7,8 @@ use super::{BrokerSettings, ConfigType, TopicConfig};
 use crate::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 /// Configuration values by name, in canonical form.
 pub type Overrides = BTreeMap<String, String>;
 
@@ -21,7 +23,7 @@ const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 /// A change to the configuration overrides of a topic or broker.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Alteration {
     /// AlterConfigs: names and values that replace all existing overrides.
     Replace(Vec<(String, Option<String>)>),

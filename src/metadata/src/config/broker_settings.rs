@@ -1,10 +1,10 @@
 //! The broker's effective settings, resolved from Kafka's broker keys.
 
-use super::ConfigSource;
 use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown_name};
 use super::key::{ConfigType, Effect, Key};
 use super::plugins;
 use super::topic_keys::topic_key;
+use super::{ConfigSource, MIN_ISR_CONFIG};
 use crate::MetadataError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +21,8 @@ pub struct BrokerSettings {
     /// The dynamic cluster-wide defaults (resource name ""). The next field holds this broker's own dynamic values.
     dynamic_default: BTreeMap<String, String>,
     dynamic_broker: BTreeMap<String, String>,
+    /// Whether these are the settings of a cluster's node, which ignores its static [`MIN_ISR_CONFIG`].
+    is_clustered: bool,
     /// `auto.create.topics.enable`.
     pub auto_create_topics: bool,
     /// `delete.topic.enable`.
@@ -190,7 +192,19 @@ impl BrokerSettings {
             BrokerScope::AllBrokers => all = values,
             BrokerScope::ThisBroker => this = values,
         }
-        Self::new(self.statics.clone(), all, this, self.batch_bytes_max)
+        Self {
+            is_clustered: self.is_clustered,
+            ..Self::new(self.statics.clone(), all, this, self.batch_bytes_max)
+        }
+    }
+
+    /// Returns a copy for a node of a cluster. The controller and the leaders must agree on [`MIN_ISR_CONFIG`]
+    /// (KIP-966), so only its dynamic cluster-wide value takes effect.
+    pub(crate) fn for_cluster(&self) -> Self {
+        Self {
+            is_clustered: true,
+            ..self.clone()
+        }
     }
 
     /// Returns the effective form of a configured value: batch size limits are clamped to the largest batch that
@@ -218,6 +232,9 @@ impl BrokerSettings {
                     .map(|value| (Some(value.as_str()), *source))
             })
             .collect();
+        if self.is_clustered && name == MIN_ISR_CONFIG {
+            found.retain(|(_, source)| *source == ConfigSource::DynamicDefaultBroker);
+        }
         if let Some(default) = broker_key(name).and_then(|key| key.key.default) {
             found.push((Some(default), ConfigSource::Default));
         }
@@ -267,6 +284,7 @@ impl BrokerSettings {
             statics,
             dynamic_default,
             dynamic_broker,
+            is_clustered: false,
             auto_create_topics: false,
             delete_topics: false,
             num_partitions: 0,

@@ -17,14 +17,19 @@ mod transaction_keys;
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
+
 pub(crate) use alter::topic_overrides;
 pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub use topic_config::{Compression, TopicConfig};
 
+/// The topic and broker key for the minimum ISR size.
+pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
+
 /// The type of a configuration resource in the Kafka protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ResourceKind {
     /// A topic (type 2).
     Topic,
@@ -56,7 +61,7 @@ impl ResourceKind {
 }
 
 /// A topic by name, or a broker by its id in decimal ("" means every broker).
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ConfigResource {
     /// The resource type.
     pub kind: ResourceKind,
@@ -135,7 +140,7 @@ pub enum ConfigType {
 }
 
 /// One resource of an AlterConfigs or IncrementalAlterConfigs request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ConfigChange {
     /// The resource to change.
     pub resource: ConfigResource,

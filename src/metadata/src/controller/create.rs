@@ -73,6 +73,11 @@ impl Controller {
         if validate_only {
             return Ok((created(Uuid::nil()), None));
         }
+        if id.is_nil() || self.state.image().topic_by_id(id).is_some() {
+            return Err(MetadataError::InvalidRequest(format!(
+                "The topic ID {id} is reserved or in use."
+            )));
+        }
         if mutant::is(Mutant::TopicIdReused) {
             let bytes = topic.name.bytes().cycle().take(16).collect::<Vec<_>>();
             id = Uuid::from_slice(&bytes).unwrap_or(id);

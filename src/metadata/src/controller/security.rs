@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use tailwater_security::{
     Acl, AclFilter, Credential, Entity, ITERATIONS_MAX, ITERATIONS_MIN, QuotaKey, Scram, Token,
     random_bytes,
@@ -23,7 +24,7 @@ const ACLS_PER_CHANGE: usize = 1_000;
 const ACL_BYTES_PER_CHANGE: usize = 256 << 10;
 
 /// A credential to create or replace, from AlterUserScramCredentials.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Upsertion {
     /// The user name.
     pub user: Arc<str>,
@@ -48,7 +49,7 @@ impl std::fmt::Debug for Upsertion {
 pub type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
 
 /// The reason why a change to ACLs, credentials, quotas or delegation tokens was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SecurityError {
     #[error("Attempt to delete a user credential that does not exist")]
@@ -56,7 +57,7 @@ pub enum SecurityError {
     #[error("A user credential cannot be altered twice in the same request")]
     AlteredTwice,
     #[error("{0}")]
-    UnacceptableCredential(&'static str),
+    UnacceptableCredential(String),
     #[error("Unknown SCRAM mechanism")]
     UnknownMechanism,
     #[error("{0}")]
@@ -221,7 +222,7 @@ impl Controller {
 
     fn upsertion(&self, upsertion: &Upsertion) -> SecurityResult<SecurityRecord> {
         let mechanism = check_user(&upsertion.user, upsertion.mechanism)?;
-        let reject = |message| Err(SecurityError::UnacceptableCredential(message));
+        let reject = |message: &str| Err(SecurityError::UnacceptableCredential(message.to_owned()));
         match upsertion.iterations {
             ..ITERATIONS_MIN => return reject("Too few iterations"),
             ITERATIONS_MIN..=ITERATIONS_MAX => {}
@@ -255,7 +256,19 @@ impl Controller {
         changes: &mut Changes,
     ) -> Vec<SecurityResult<()>> {
         let mut usage = self.security().quota_usage;
+        let mut seen = BTreeSet::new();
         let results = request.alterations.into_iter().map(|(entity, quotas)| {
+            let is_client = entity.user.is_some() || entity.client.is_some();
+            if is_client == entity.ip.is_some() {
+                let message =
+                    "A quota entity is either an IP address, or a user, a client ID or both.";
+                return Err(SecurityError::Invalid(message.to_owned()));
+            }
+            // `usage` is computed from the stored quotas, so it would count a second change of an entity twice.
+            if !seen.insert(entity.clone()) {
+                let message = "A quota entity cannot be altered twice in the same request.";
+                return Err(SecurityError::Invalid(message.to_owned()));
+            }
             let change = self.alter_quotas(&entity, quotas, &mut usage)?;
             changes.extend(change.filter(|_| !request.validate_only));
             Ok(())
@@ -304,6 +317,7 @@ impl Controller {
     }
 
     pub(super) fn create_token(&self, token: Token, changes: &mut Changes) -> SecurityResult<()> {
+        check_name("token ID", &token.id)?;
         check_token_size(&token)?;
         let tokens = || self.security().tokens.values().map(|token| &**token);
         if check_token_totals(&token, tokens()).is_err() {
@@ -413,7 +427,7 @@ fn check_token_totals<'a>(
 
 fn check_user(user: &str, mechanism: i8) -> SecurityResult<Scram> {
     if user.is_empty() {
-        let message = "Username must not be empty";
+        let message = "Username must not be empty".to_owned();
         return Err(SecurityError::UnacceptableCredential(message));
     }
     Scram::from_code(mechanism).ok_or(SecurityError::UnknownMechanism)

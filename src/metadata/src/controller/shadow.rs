@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Controller;
@@ -15,7 +16,7 @@ use crate::record::MetadataRecord;
 use crate::{Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name};
 
 /// A topic's metadata in the source cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SourceTopic {
     /// The topic's name, which is the same in both clusters.
     pub name: Arc<str>,
@@ -27,7 +28,7 @@ pub struct SourceTopic {
 }
 
 /// The leader epoch of a shadow partition's source.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SourceEpoch {
     /// The shadow topic's ID in this cluster.
     pub topic_id: Uuid,
@@ -69,6 +70,10 @@ impl Controller {
             mut origin,
             overrides,
         } = source;
+        if self.state.image().cluster().is_some() {
+            let message = "A cluster cannot have shadow topics.";
+            return Err(MetadataError::InvalidRequest(message.to_owned()));
+        }
         check_topic_name(&name)?;
         let already_exists = || MetadataError::TopicAlreadyExists(name.to_string());
         if matches!(&*name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) {

@@ -1,17 +1,21 @@
 //! The authoritative metadata on shard 0: replayed at startup and then changed by the controller.
 
+mod cluster;
+
 use super::Origin;
 use super::image::{MetadataImage, Topic};
 use super::record::MetadataRecord;
 use super::security::SecurityRecord;
+use crate::MetadataError;
 use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
-use crate::{ClusterImage, MetadataError, PartitionState};
 use bytes::Bytes;
 use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-/// The current snapshot format version.
+/// The snapshot format version of a cluster: a standalone snapshot, followed by the cluster's part.
+const WITH_CLUSTER: u8 = 4;
+/// The snapshot format version of a standalone broker.
 const SNAPSHOT_VERSION: u8 = 3;
 /// The last snapshot version without shadow topics.
 const WITHOUT_ORIGINS: u8 = 2;
@@ -103,6 +107,11 @@ impl MetadataState {
         &self.image
     }
 
+    /// Returns the [version](MetadataImage::version) of the current image.
+    pub fn version(&self) -> u64 {
+        self.image.version()
+    }
+
     pub(crate) fn next_producer_id(&self) -> i64 {
         self.next_producer_id
     }
@@ -172,9 +181,12 @@ impl MetadataState {
                 let cluster = self.image.cluster_mut()?;
                 cluster.brokers.remove_mut(id);
                 cluster.broker_configs.remove_mut(id);
+                self.apply_own_configs();
             }
             MetadataRecord::SetBrokerConfigs { id, values } => {
-                self.set_broker_configs(*id, values)?
+                let configs = &mut self.image.cluster_mut()?.broker_configs;
+                configs.insert_mut(*id, values.clone());
+                self.apply_own_configs();
             }
             MetadataRecord::SetPartitionStates { id, states } => self.set_states(*id, states)?,
             MetadataRecord::SetFeatureLevel { name, level } => {
@@ -183,63 +195,6 @@ impl MetadataState {
             }
         }
         self.image.raise_version();
-        Ok(())
-    }
-
-    /// Converts a standalone broker's metadata into the first state of a cluster, in which node `node_id` has the only
-    /// replica of every partition. `generation` is that of the converting process, which must not have served any
-    /// request. Leader epochs and producer IDs continue above their earlier values. A new cluster starts from an empty
-    /// state in the same way.
-    ///
-    /// # Errors
-    /// `Shadowed` if a topic is still a shadow.
-    pub fn into_cluster(
-        self,
-        cluster_id: Uuid,
-        node_id: i32,
-        generation: u64,
-    ) -> Result<Self, MetadataError> {
-        let _ = (
-            cluster_id,
-            node_id,
-            generation,
-            ClusterImage::new,
-            MetadataImage::set_cluster,
-            MetadataImage::set_version,
-        );
-        todo!("controller")
-    }
-
-    fn set_broker_configs(&mut self, id: i32, values: &Overrides) -> Result<(), MetadataError> {
-        let configs = &mut self.image.cluster_mut()?.broker_configs;
-        configs.insert_mut(id, values.clone());
-        let settings = self.image.settings();
-        if settings.value("node.id") == Some(&id.to_string()) {
-            let settings = settings.with_dynamic(BrokerScope::ThisBroker, values.clone());
-            self.image.set_settings(Arc::new(settings));
-        }
-        Ok(())
-    }
-
-    fn set_states(
-        &mut self,
-        id: Uuid,
-        states: &[(i32, PartitionState)],
-    ) -> Result<(), MetadataError> {
-        let invalid = || MetadataError::StoredMetadata(format!("topic {id} has no such partition"));
-        let mut topic = Topic::clone(self.image.topic_by_id(id).ok_or_else(invalid)?);
-        for (index, state) in states {
-            let index = usize::try_from(*index)
-                .ok()
-                .filter(|_| *index < topic.partitions);
-            let index = index.ok_or_else(invalid)?;
-            if index == topic.states.len() {
-                topic.states.push_back_mut(state.clone());
-            } else if !topic.states.set_mut(index, state.clone()) {
-                return Err(invalid());
-            }
-        }
-        self.image.insert(topic);
         Ok(())
     }
 
@@ -296,13 +251,17 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Encodes the whole state for a checkpoint.
+    /// Encodes the whole state for a checkpoint. In a cluster, every node encodes the same bytes for a given version.
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
-        out.u8(SNAPSHOT_VERSION);
+        let cluster = self.image.cluster();
+        out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER));
         out.i64(self.next_producer_id);
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
-        out.string_map(self.image.settings().dynamic(BrokerScope::ThisBroker));
+        match cluster {
+            Some(_) => out.string_map(&Overrides::new()),
+            None => out.string_map(self.image.settings().dynamic(BrokerScope::ThisBroker)),
+        }
         out.count(self.image.topic_count());
         for topic in self.image.topics() {
             out.uuid(topic.id);
@@ -324,13 +283,16 @@ impl MetadataState {
             out.uuid(id);
             origin.encode(&mut out);
         }
+        if let Some(cluster) = cluster {
+            self.encode_cluster(cluster, &mut out);
+        }
         out.into_vec().into()
     }
 
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
-        if !(WITHOUT_SECURITY..=SNAPSHOT_VERSION).contains(&version) {
+        if !(WITHOUT_SECURITY..=WITH_CLUSTER).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
@@ -338,9 +300,12 @@ impl MetadataState {
         let next_producer_id = from.i64()?;
         let all = from.string_map()?;
         let this = from.string_map()?;
-        let settings = settings
+        let mut settings = settings
             .with_dynamic(BrokerScope::AllBrokers, all)
             .with_dynamic(BrokerScope::ThisBroker, this);
+        if version == WITH_CLUSTER {
+            settings = settings.for_cluster();
+        }
         let mut state = Self {
             image: MetadataImage::new(Arc::new(settings)),
             next_producer_id,
@@ -365,6 +330,9 @@ impl MetadataState {
             for _ in 0..from.count(16)? {
                 state.set_origin(from.uuid()?, Origin::decode(&mut from)?);
             }
+        }
+        if version == WITH_CLUSTER {
+            state.decode_cluster(&mut from)?;
         }
         from.finish()?;
         Ok(state)

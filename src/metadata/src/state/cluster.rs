@@ -1,0 +1,149 @@
+//! The parts of the metadata state that only a cluster has: conversion, partition states and the end of the snapshot.
+
+use std::sync::Arc;
+
+use smallvec::smallvec;
+use tailwater_codec::disk::{Reader, Writer};
+use uuid::Uuid;
+
+use super::MetadataState;
+use crate::config::{BrokerScope, MIN_ISR_CONFIG};
+use crate::{
+    BrokerIds, ClusterImage, MetadataError, PRODUCER_IDS_PER_GENERATION, PartitionState, Topic,
+    supported_features,
+};
+
+impl MetadataState {
+    /// Converts a standalone broker's metadata into the first state of a cluster, in which node `node_id` has the only
+    /// replica of every partition. `generation` is that of the converting process, which must not have served any
+    /// request. Leader epochs and producer IDs continue above their earlier values. A new cluster starts from an empty
+    /// state in the same way.
+    ///
+    /// The partitions have no leader until the node has registered and is unfenced.
+    ///
+    /// # Errors
+    /// `Shadowed` if a topic is still a shadow, and `InvalidRequest` if the state already belongs to a cluster.
+    pub fn into_cluster(
+        mut self,
+        cluster_id: Uuid,
+        node_id: i32,
+        generation: u64,
+    ) -> Result<Self, MetadataError> {
+        if let Some(cluster) = self.image.cluster() {
+            return Err(MetadataError::InvalidRequest(format!(
+                "The metadata already belongs to cluster {}.",
+                cluster.id()
+            )));
+        }
+        let topics: Vec<_> = self.image.topics().cloned().collect();
+        for topic in topics {
+            topic.check_writable()?;
+            let state = |partition| converted_state(&topic, partition, generation, node_id);
+            self.image.insert(Topic {
+                origin: None,
+                states: (0..topic.partitions).map(state).collect(),
+                ..Topic::clone(&topic)
+            });
+        }
+
+        let settings = self.image.settings().for_cluster();
+        let mut defaults = settings.dynamic(BrokerScope::AllBrokers).clone();
+        let mut own = settings.dynamic(BrokerScope::ThisBroker).clone();
+        defaults.extend(own.remove_entry(MIN_ISR_CONFIG));
+        let settings = settings.with_dynamic(BrokerScope::AllBrokers, defaults);
+        self.image.set_settings(Arc::new(settings));
+
+        let mut cluster = ClusterImage::new(cluster_id);
+        if !own.is_empty() {
+            cluster.broker_configs.insert_mut(node_id, own);
+        }
+        let features = supported_features().into_iter();
+        cluster.features = features.map(|(name, (_, max))| (name, max)).collect();
+        self.image.set_cluster(cluster);
+        self.apply_own_configs();
+
+        // Corruption may have lost allocation records, so skip the whole range of every generation so far.
+        let generations = i64::try_from(generation)
+            .unwrap_or(i64::MAX)
+            .saturating_add(1);
+        let first_unused = generations.saturating_mul(PRODUCER_IDS_PER_GENERATION);
+        self.next_producer_id = self.next_producer_id.max(first_unused);
+        // Broker epochs are versions, and must be positive.
+        self.image.set_version(self.version() + 1);
+        Ok(self)
+    }
+
+    /// Updates the settings with the dynamic configuration that the cluster has for this node.
+    pub(super) fn apply_own_configs(&mut self) {
+        let settings = self.image.settings();
+        let node_id = settings.value("node.id").and_then(|id| id.parse().ok());
+        let own = node_id.and_then(|id| self.image.cluster()?.broker_configs(id));
+        let own = own.cloned().unwrap_or_default();
+        if own != *settings.dynamic(BrokerScope::ThisBroker) {
+            let settings = settings.with_dynamic(BrokerScope::ThisBroker, own);
+            self.image.set_settings(Arc::new(settings));
+        }
+    }
+
+    pub(super) fn set_states(
+        &mut self,
+        id: Uuid,
+        states: &[(i32, PartitionState)],
+    ) -> Result<(), MetadataError> {
+        let invalid = || MetadataError::StoredMetadata(format!("topic {id} has no such partition"));
+        let mut topic = Topic::clone(self.image.topic_by_id(id).ok_or_else(invalid)?);
+        for (index, state) in states {
+            let index = usize::try_from(*index)
+                .ok()
+                .filter(|_| *index < topic.partitions);
+            let index = index.ok_or_else(invalid)?;
+            if index == topic.states.len() {
+                topic.states.push_back_mut(state.clone());
+            } else if !topic.states.set_mut(index, state.clone()) {
+                return Err(invalid());
+            }
+        }
+        self.image.insert(topic);
+        Ok(())
+    }
+
+    /// Encodes the version, the cluster image, and the partition states of every topic in name order.
+    pub(super) fn encode_cluster(&self, cluster: &ClusterImage, out: &mut Writer) {
+        out.u64(self.version());
+        cluster.encode(out);
+        for topic in self.image.topics() {
+            topic.states.iter().for_each(|state| state.encode(out));
+        }
+    }
+
+    pub(super) fn decode_cluster(&mut self, from: &mut Reader<'_>) -> Result<(), MetadataError> {
+        let version = from.u64()?;
+        // Broker epochs are versions, and must fit in an `i64`.
+        if version > u64::MAX / 4 {
+            let message = format!("metadata version {version} is out of range");
+            return Err(MetadataError::StoredMetadata(message));
+        }
+        self.image.set_cluster(ClusterImage::decode(from)?);
+        self.apply_own_configs();
+        let topics: Vec<_> = self.image.topics().cloned().collect();
+        for topic in topics {
+            let states = (0..topic.partitions).map(|_| PartitionState::decode(from));
+            self.image.insert(Topic {
+                states: states.collect::<Result<_, _>>()?,
+                ..Topic::clone(&topic)
+            });
+        }
+        self.image.set_version(version);
+        Ok(())
+    }
+}
+
+/// Returns the first state of a standalone partition in its cluster. The first election raises the leader epoch.
+fn converted_state(topic: &Topic, partition: i32, generation: u64, node_id: i32) -> PartitionState {
+    let epoch = PartitionState::unreplicated(topic, partition, generation, node_id).leader_epoch;
+    PartitionState {
+        elr: smallvec![node_id],
+        last_known_leader: node_id,
+        ..PartitionState::new(smallvec![node_id], BrokerIds::new(), epoch)
+    }
+}
