@@ -116,6 +116,8 @@ mutant! {
     SnapshotAheadOfLog,
     /// Injected bug (retention): data with a timestamp ahead of the clock is treated as expired.
     RetentionByClockJump,
+    /// Injected bug (replication): retention deletes segments above the high watermark.
+    RetentionPassesHighWatermark,
     /// Injected bug (`write.caching`): unsynced bytes are never scheduled for a flush.
     CachedNeverFlushed,
     /// Injected bug (Produce): acks=1 is acknowledged as soon as the batch is appended in memory.
@@ -187,6 +189,11 @@ mutant! {
     TruncationNotCheckpointed,
     /// Injected bug (truncation): a restart replays WAL entries from before the truncation.
     OldTimelineReplayed,
+    /// Injected bug (replication): a replica that returns to a broker continues the timeline of its dropped log, so a
+    /// restart replays the old log's WAL entries into it.
+    ReturningReplicaReusesTimeline,
+    /// Injected bug (replication): recovery loses acknowledged records without setting the loss mark.
+    LossMarkNotSet,
     /// Injected bug (truncation): a read that overlaps the truncation continues into the new records.
     ReadCrossesTruncation,
     /// Injected bug (truncation): a transaction whose marker was truncated is not reopened.

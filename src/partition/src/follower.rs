@@ -6,7 +6,7 @@ use tailwater_metadata::{Handover, PRODUCER_IDS_PER_GENERATION};
 use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{wall_clock_ms, yield_now};
-use tailwater_storage::BatchSummary;
+use tailwater_storage::{BatchSummary, Durability};
 
 use crate::producer_state::ProducerStates;
 use crate::{Partition, PartitionError};
@@ -54,7 +54,8 @@ impl Partition {
             return Err(PartitionError::UnknownLeaderEpoch { got, current });
         }
         let summary = BatchSummary::of(header, &batch);
-        self.log().append_as_follower(batch, header)?;
+        self.log()
+            .append_as_follower(batch, header, Durability::Durable)?;
         let aborted = summary.and_then(|batch| {
             self.producers()
                 .copy(&batch, wall_clock_ms(), producer_expiration_ms)

@@ -1,5 +1,5 @@
 //! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster ID, node ID,
-//! generation and WAL directory ID.
+//! generation, mode and WAL directory ID.
 //!
 //! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then the directory is
 //! fsynced.
@@ -28,8 +28,36 @@ pub const STAGING_DIR_NAME: &str = "staging";
 /// Name of the subdirectory in which the broker keeps keys and certificates. Storage ignores its contents.
 pub const SECURE_DIR_NAME: &str = "secure";
 
+/// Name of the subdirectory that holds a cluster node's metadata log and identity. Storage leaves it alone.
+pub const CLUSTER_DIR_NAME: &str = "cluster";
+
+/// Bits of the root file's flags.
+const HAS_WAL: u16 = 1;
+const LOSS_MARK: u16 = 2;
+
+/// The kind of broker that a data directory belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Standalone,
+    ClusterNode {
+        /// Whether the directory may lack records that this node acknowledged.
+        has_loss_mark: bool,
+    },
+}
+
+impl Mode {
+    pub(crate) fn is_cluster_node(self) -> bool {
+        self != Self::Standalone
+    }
+
+    pub(crate) fn has_loss_mark(self) -> bool {
+        matches!(self, Self::ClusterNode { has_loss_mark } if has_loss_mark)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataDirMeta {
+    pub(crate) mode: Mode,
     pub(crate) cluster_id: Uuid,
     pub(crate) generation: Generation,
     pub(crate) node_id: i32,
@@ -61,7 +89,7 @@ impl DataDirMeta {
         let mut r = Reader::new(&header.body);
         let fields = (|| Ok::<_, DecodeError>((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
         let staging = StagingLocation::decode(data_dir, &mut r);
-        let Ok((node_id, shards, wal_dir_id, has_wal)) = fields else {
+        let Ok((node_id, shards, wal_dir_id, flags)) = fields else {
             return Err(StorageError::corrupt(path, 0, "the root file is too short"));
         };
         let FileHeader {
@@ -69,13 +97,20 @@ impl DataDirMeta {
             generation,
             ..
         } = header;
+        let mode = match header.kind {
+            FileKind::ClusterDirMeta => Mode::ClusterNode {
+                has_loss_mark: flags & LOSS_MARK != 0,
+            },
+            _ => Mode::Standalone,
+        };
         Ok(Some(Self {
+            mode,
             cluster_id,
             generation,
             node_id,
             shards,
             wal_dir_id,
-            has_wal: has_wal != 0,
+            has_wal: flags & HAS_WAL != 0,
             staging,
         }))
     }
@@ -85,12 +120,17 @@ impl DataDirMeta {
         body.i32(self.node_id);
         body.u16(self.shards);
         body.uuid(self.wal_dir_id);
-        body.u16(u16::from(self.has_wal));
+        body.u16(
+            u16::from(self.has_wal) * HAS_WAL + u16::from(self.mode.has_loss_mark()) * LOSS_MARK,
+        );
         if let Some(staging) = &self.staging {
             staging.encode(data_dir, &mut body);
         }
         FileHeader {
-            kind: FileKind::DataDirMeta,
+            kind: match self.mode {
+                Mode::Standalone => FileKind::DataDirMeta,
+                Mode::ClusterNode { .. } => FileKind::ClusterDirMeta,
+            },
             cluster_id: self.cluster_id,
             generation: self.generation,
             body: body.into_vec(),
@@ -156,7 +196,7 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
         // These directories are created before the root file is written, but stay empty until then.
         let harmless = match entry.name.as_str() {
             NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => true,
-            "wal" | "checkpoint" | STAGING_DIR_NAME if entry.is_dir => {
+            "wal" | "checkpoint" | STAGING_DIR_NAME | CLUSTER_DIR_NAME if entry.is_dir => {
                 let made = data_dir.join(&entry.name);
                 let inside = dir::list(&made).await;
                 inside
@@ -221,6 +261,7 @@ mod tests {
     #[test]
     fn root_file_format_is_stable() {
         let meta = DataDirMeta {
+            mode: Mode::Standalone,
             cluster_id: Uuid::from_u128(1),
             generation: Generation(2),
             node_id: 3,

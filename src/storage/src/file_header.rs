@@ -22,12 +22,17 @@ const CLEANED_SEGMENTS: u32 = 1;
 /// Root file feature bit: the file may reference staging buffers, which hold WAL batches not yet written to disk. A
 /// broker version that ignored them would lose those batches.
 const STAGING_RINGS: u32 = 1;
+/// Root file feature bit: the directory belongs to a cluster node. A broker version that ignored this would find no
+/// metadata and delete every log.
+const CLUSTER_NODE: u32 = 2;
 const CRC_AT: usize = BLOCK_BYTES - 4;
 
-/// File kinds, each with its own magic.
+/// File kinds, identified by their magic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     DataDirMeta,
+    /// The root file of a cluster node. Decoding a [`Self::DataDirMeta`] accepts it too.
+    ClusterDirMeta,
     WalDir,
     Wal,
     EndMarkerFile,
@@ -40,7 +45,7 @@ pub(crate) enum FileKind {
 impl FileKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            FileKind::DataDirMeta => b"TWroot\r\n",
+            FileKind::DataDirMeta | FileKind::ClusterDirMeta => b"TWroot\r\n",
             FileKind::WalDir => b"TWwald\r\n",
             FileKind::Wal => b"TWwal.\r\n",
             FileKind::EndMarkerFile => b"TWends\r\n",
@@ -56,6 +61,7 @@ impl FileKind {
         match self {
             FileKind::Checkpoint => CLEANED_SEGMENTS,
             FileKind::DataDirMeta => STAGING_RINGS,
+            FileKind::ClusterDirMeta => STAGING_RINGS | CLUSTER_NODE,
             FileKind::WalDir
             | FileKind::Wal
             | FileKind::EndMarkerFile
@@ -130,6 +136,10 @@ impl FileHeader {
         let _reserved = r.u16().map_err(short)?;
         let _compatible = r.u32().map_err(short)?;
         let incompatible = r.u32().map_err(short)?;
+        let kind = match kind {
+            FileKind::DataDirMeta if incompatible & CLUSTER_NODE != 0 => FileKind::ClusterDirMeta,
+            kind => kind,
+        };
         let unknown = incompatible & !kind.incompatible();
         if unknown != 0 || version > VERSION {
             let bit = unknown.trailing_zeros();

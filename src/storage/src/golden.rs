@@ -127,6 +127,7 @@ fn full_log_checkpoint() -> LogCheckpoint {
         log_start: 16,
         tail_offset: 40,
         end: 50,
+        high_watermark: 0,
         segments: vec![segment],
         epochs: vec![(17, 18)],
         producers: RecoveredProducers {
@@ -155,7 +156,8 @@ fn full_log_checkpoint() -> LogCheckpoint {
 
 #[test]
 fn checkpoint_format_is_stable() {
-    let dropped = LogCheckpoint::dropped(TopicPartition::new(Uuid::from_u128(1), 2));
+    let dropped =
+        LogCheckpoint::dropped(TopicPartition::new(Uuid::from_u128(1), 2), Timeline::FIRST);
     let record = CheckpointRecord {
         replay_lsn: 4096,
         durable_lsn: 8192,

@@ -47,8 +47,8 @@ impl fmt::Display for Generation {
     }
 }
 
-/// Number of times a log has been truncated. Offsets are reused after a truncation, but never within one timeline. See
-/// docs/decisions/truncation.md.
+/// A counter that increases when a log is truncated, or replaced by a new log of the same partition. Offsets are then
+/// reused, but never within one timeline. See docs/decisions/truncation.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timeline(pub(crate) u32);
 
@@ -57,7 +57,7 @@ impl Timeline {
     pub(crate) const FIRST: Self = Self(0);
 
     pub(crate) fn next(self) -> Self {
-        Self(self.0 + 1)
+        Self(self.0.saturating_add(1))
     }
 }
 

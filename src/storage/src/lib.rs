@@ -1,6 +1,6 @@
 //! Storage engine: per-shard write-ahead log (WAL), segments, checkpoints and recovery.
 //!
-//! This crate owns every file in the data directory. It does not know about topic names, clients or high watermarks,
+//! This crate owns every file in the data directory. It does not know about topic names, clients or other replicas,
 //! and its append and read paths use only record batch headers.
 //!
 //! Startup has two phases. [`recover`] runs on shard 0, reads the data directory and makes the new generation durable.
@@ -44,6 +44,7 @@ mod pacing;
 mod read_retry;
 mod recovery;
 mod replica;
+mod replica_drop;
 mod segment;
 mod segment_flush;
 mod snapshot;
@@ -52,7 +53,7 @@ mod verify;
 mod wal;
 
 pub use config::{Compaction, LogConfig, StorageConfig};
-pub use dir_meta::{SECURE_DIR_NAME, STAGING_DIR_NAME};
+pub use dir_meta::{CLUSTER_DIR_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
@@ -62,8 +63,9 @@ pub use log::{
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{
     MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,
+    recover_cluster_node,
 };
-pub use replica::{CLUSTER_DIR_NAME, recover_cluster_node};
+pub use replica::is_standalone_directory;
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
 pub use verify::{VerifyReport, verify, verify_known};

@@ -1,28 +1,43 @@
-//! Storage for the replicas of a cluster node.
+//! The data directory of a cluster node: its mode, its loss mark, and the conversion from a standalone broker. See
+//! docs/decisions/replica-storage.md.
 
-#![allow(unused_variables)]
+use std::cell::RefCell;
+use std::rc::Rc;
 
-use std::time::Duration;
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Shutdown, spawn};
 
-use futures_util::future::LocalBoxFuture;
+use crate::checkpoint::checkpointer::checkpoint_with_retry;
+use crate::dir_meta::{DataDirMeta, Mode};
+use crate::{Storage, StorageConfig, StorageError, TopicPartition};
 
-use crate::{Log, Recovered, Storage, StorageConfig, StorageError};
-
-/// The name of the directory, inside the data directory, that holds a cluster node's metadata log and identity. Storage
-/// leaves it alone.
-pub const CLUSTER_DIR_NAME: &str = "cluster";
-
-/// Recovers the data directory of a cluster node. Unlike [`recover`](crate::recover) it keeps every log, because only
-/// the controller knows which are still assigned. [`Recovered::cluster_id`] is then the directory ID.
+/// Returns whether the data directory belongs to a standalone broker, as opposed to being new or a cluster node's.
 ///
 /// # Errors
-/// Fails like `recover`, and if the directory belongs to a standalone broker.
-pub fn recover_cluster_node(
-    config: &StorageConfig,
-    node_id: i32,
-    shards: u16,
-) -> LocalBoxFuture<'_, Result<Recovered, StorageError>> {
-    todo!("storage")
+/// Fails if the root file is corrupt or cannot be read.
+pub async fn is_standalone_directory(config: &StorageConfig) -> Result<bool, StorageError> {
+    let dir_meta = DataDirMeta::load(&config.data_dir).await?;
+    Ok(dir_meta.is_some_and(|dir_meta| dir_meta.mode == Mode::Standalone))
+}
+
+/// The root file of a running broker. Only shard 0 has it.
+pub(crate) struct RootFile {
+    /// The file's contents. The loss mark is set here only while it is certain to be durable.
+    contents: RefCell<DataDirMeta>,
+    /// Serializes the replacements of the file.
+    lock: Semaphore,
+    /// Logs of deleted topics that recovery found in checkpoints or WALs and discarded.
+    discarded: Vec<TopicPartition>,
+}
+
+impl RootFile {
+    pub(crate) fn new(contents: DataDirMeta, discarded: Vec<TopicPartition>) -> Self {
+        Self {
+            contents: RefCell::new(contents),
+            lock: Semaphore::new(1),
+            discarded,
+        }
+    }
 }
 
 impl Storage {
@@ -30,43 +45,86 @@ impl Storage {
     /// shard 0, before any log is opened. The standalone metadata is discarded.
     ///
     /// # Errors
-    /// Fails on an I/O error.
+    /// Fails on an I/O error or if the shard shuts down.
     pub async fn convert_to_cluster_node(&self) -> Result<(), StorageError> {
-        todo!("storage")
+        let shared = self.shared();
+        if shared.is_cluster_node() {
+            return Ok(());
+        }
+        // Without the metadata, only a tombstone tells recovery that a log was deleted.
+        let timeline = shared.drops.new_log_timeline();
+        let discarded = self.root().discarded.iter().map(|tp| (*tp, timeline));
+        shared.checkpoints.dropped.borrow_mut().extend(discarded);
+        checkpoint_with_retry(shared).await?;
+        self.store_mode(Mode::ClusterNode {
+            has_loss_mark: shared.previous.handoff.found_loss,
+        })
+        .await?;
+        shared.checkpoints.metadata.borrow_mut().snapshot = None;
+        shared.previous.handoff.set_cluster_node();
+        shared.wal.signals.needs_segment_flush.notify_one();
+        Ok(())
     }
 
     /// Returns whether the data directory is durably marked as possibly lacking acknowledged records. Recovery sets the
     /// mark before it discards or loses anything. Must be called on shard 0.
     #[must_use]
     pub fn has_loss_mark(&self) -> bool {
-        todo!("storage")
+        self.root().contents.borrow().mode.has_loss_mark()
     }
 
-    /// Durably sets or clears the [loss mark](Self::has_loss_mark). Must be called on shard 0, one call at a time.
+    /// Durably sets or clears the [loss mark](Self::has_loss_mark) of a cluster node. Must be called on shard 0, and may
+    /// be called after [`Self::shutdown`]. Concurrent calls take effect in order.
     ///
     /// # Errors
-    /// Fails on an I/O error.
+    /// Fails on an I/O error. The mark on disk may then have either value.
     pub async fn set_loss_mark(&self, is_marked: bool) -> Result<(), StorageError> {
-        todo!("storage")
+        assert!(
+            self.shared().is_cluster_node(),
+            "only a cluster node has a loss mark"
+        );
+        self.store_mode(Mode::ClusterNode {
+            has_loss_mark: is_marked,
+        })
+        .await
     }
 
-    /// Returns how long the oldest WAL write or fsync in flight has been running; zero if there is none.
-    #[must_use]
-    pub fn wal_stall(&self) -> Duration {
-        todo!("storage")
-    }
-}
-
-impl Log {
-    /// Returns the high watermark from the last checkpoint, clamped to the log's offsets. It may be stale.
-    #[must_use]
-    pub fn recovered_high_watermark(&self) -> i64 {
-        todo!("storage")
+    fn root(&self) -> &RootFile {
+        let root = self.shared().root.as_deref();
+        root.expect("the root file belongs to shard 0")
     }
 
-    /// Returns the offset up to which a follower can read now: at least the written offset.
-    #[must_use]
-    pub fn readable_offset(&self) -> i64 {
-        self.written_offset().0
+    /// Replaces the root file in a task of its own, so that a cancelled caller cannot leave a rename in flight that
+    /// overwrites the next replacement.
+    async fn store_mode(&self, mode: Mode) -> Result<(), StorageError> {
+        let permit = self.root().lock.acquire(1).await;
+        let (done, result) = (Shutdown::new(), Rc::new(RefCell::new(Ok(()))));
+        let (storage, stored, outcome) = (self.clone(), done.clone(), Rc::clone(&result));
+        spawn("store-root-file", async move {
+            let replaced = storage.replace_root(mode).await;
+            *outcome.borrow_mut() = replaced;
+            drop(permit);
+            stored.trigger();
+        })
+        .detach();
+        done.triggered().await;
+        result.replace(Ok(()))
+    }
+
+    async fn replace_root(&self, mode: Mode) -> Result<(), StorageError> {
+        let root = self.root();
+        let new = DataDirMeta {
+            mode,
+            ..root.contents.borrow().clone()
+        };
+        if self.has_loss_mark() {
+            if mode.has_loss_mark() {
+                return Ok(());
+            }
+            root.contents.borrow_mut().mode = mode;
+        }
+        new.store(&self.shared().config.data_dir).await?;
+        root.contents.replace(new);
+        Ok(())
     }
 }

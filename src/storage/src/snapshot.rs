@@ -362,6 +362,9 @@ impl SnapshotWriter {
             let directory = directory(&self.shared, tp);
             let synced = sync_upwards(&directory, &self.shared.config.data_dir).await;
             if let Err(error) = synced {
+                if self.log.is_dropped() && !dir::exists(&path).await.unwrap_or(true) {
+                    return Err(StorageError::Dropped);
+                }
                 // Fatal, because the failed fsync may also have lost the directory entries of segments.
                 tailwater_shards::fatal(&format!("directory fsync failed: {error}"));
             }

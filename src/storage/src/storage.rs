@@ -3,7 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,10 +18,12 @@ use crate::compaction::Cleaner;
 use crate::config::{LogConfig, StorageConfig};
 use crate::disk_budget::DiskBudget;
 use crate::error::StorageError;
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::{Log, RecoveredLog};
 use crate::pacing::WriteStep;
 use crate::recovery::{OldFileInfo, RecoveredShard};
+use crate::replica::RootFile;
+use crate::replica_drop::{ReplicaDrops, drop_replica};
 use crate::segment::cache::ReadCache;
 use crate::segment_flush::{PreviousGenerations, WRITERS};
 use crate::wal::file::WalFile;
@@ -51,6 +53,8 @@ pub(crate) struct StorageShard {
     pub(crate) trim_wanted: RefCell<BTreeSet<TopicPartition>>,
     pub(crate) checkpoints: Checkpointer,
     pub(crate) previous: PreviousGenerations,
+    pub(crate) drops: ReplicaDrops,
+    pub(crate) root: Option<Box<RootFile>>,
     /// One permit per concurrent segment flush.
     writers: Semaphore,
     pub(crate) cleaner: Cleaner,
@@ -62,7 +66,11 @@ impl StorageShard {
     /// Installs the recovered logs. `old` are the WAL files of previous broker runs, which hold the logs' unflushed
     /// records.
     fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, RecoveredLog)>, old: &[Rc<WalFile>]) {
-        let config = Rc::default();
+        // Nothing may expire until a log is opened with its topic's configuration.
+        let config = Rc::new(LogConfig {
+            delete: false,
+            ..LogConfig::default()
+        });
         for (tp, log) in logs {
             let log = Log::new(tp, Rc::downgrade(self), Rc::clone(&config), log, old);
             log.mark_changed();
@@ -71,6 +79,20 @@ impl StorageShard {
             }
             self.logs.borrow_mut().insert(tp, log);
         }
+    }
+
+    /// Creates an empty log.
+    fn new_log(self: &Rc<Self>, tp: TopicPartition) -> Log {
+        let mut state = RecoveredLog::default();
+        if self.is_cluster_node() {
+            state.timeline = self.drops.new_log_timeline();
+            self.checkpoints.remove_tombstone(tp);
+        }
+        Log::new(tp, Rc::downgrade(self), Rc::default(), state, &[])
+    }
+
+    pub(crate) fn is_cluster_node(&self) -> bool {
+        self.previous.handoff.is_cluster_node()
     }
 
     /// Returns how urgently the WAL needs background work to free its files.
@@ -182,7 +204,9 @@ impl Storage {
         );
         let wal = wal.await?;
         // Record that a WAL exists before serving anything. From now on, an empty WAL directory means data loss.
-        if let Some(dir_meta) = recovered.mark {
+        let mut root = recovered.root;
+        if let Some(dir_meta) = root.as_mut().filter(|dir_meta| !dir_meta.has_wal) {
+            dir_meta.has_wal = true;
             dir_meta.store(&config.data_dir).await?;
         }
         wal.start_preallocator(recovered.handoff.all_started.clone());
@@ -200,7 +224,9 @@ impl Storage {
             needs_segment_flush: RefCell::default(),
             trim_wanted: RefCell::default(),
             checkpoints: Checkpointer::new(checkpoints, recovered.seals),
-            previous: PreviousGenerations::new(recovered.has_previous, recovered.handoff),
+            previous: PreviousGenerations::new(recovered.handoff),
+            drops: ReplicaDrops::new(recovered.new_log_timeline),
+            root: root.map(|root| Box::new(RootFile::new(root, recovered.discarded))),
             writers: Semaphore::new(WRITERS as u64),
             cleaner: Cleaner::new(),
             stopping: Cell::new(false),
@@ -217,6 +243,10 @@ impl Storage {
         };
         storage.spawn_tasks(recovered.remove);
         Ok(storage)
+    }
+
+    pub(crate) fn shared(&self) -> &Rc<StorageShard> {
+        &self.shared
     }
 
     fn spawn_tasks(&self, remove: Vec<std::path::PathBuf>) {
@@ -237,10 +267,12 @@ impl Storage {
         }
     }
 
-    /// Opens a partition's log, recovered or new. A new log has no files until its first segment flush.
+    /// Opens a partition's log, recovered or new. A new log has no files until its first segment flush. A
+    /// `leader_epoch` above the log's begins at the log end offset; a replica passes -1.
     ///
     /// # Errors
-    /// Returns [`StorageError::ShuttingDown`] during shutdown.
+    /// Returns [`StorageError::ShuttingDown`] during shutdown, and [`StorageError::Dropped`] while a cluster node is
+    /// still [dropping](Self::drop_log) the partition's previous log.
     pub fn open_log(
         &self,
         tp: TopicPartition,
@@ -250,13 +282,15 @@ impl Storage {
         if self.shared.stopping.get() {
             return Err(StorageError::ShuttingDown);
         }
-        let weak: Weak<StorageShard> = Rc::downgrade(&self.shared);
+        if self.shared.drops.is_pending(tp) {
+            return Err(StorageError::Dropped);
+        }
         let log = self
             .shared
             .logs
             .borrow_mut()
             .entry(tp)
-            .or_insert_with(|| Log::new(tp, weak, Rc::default(), RecoveredLog::default(), &[]))
+            .or_insert_with(|| self.shared.new_log(tp))
             .clone();
         log.open(config.into(), leader_epoch);
         Ok(log)
@@ -270,12 +304,23 @@ impl Storage {
 
     /// Closes a log and deletes its files in the background. Call this once the deletion is durable in the metadata.
     /// Later appends and reads fail, and no write to the log's files is in flight on return.
+    ///
+    /// On a cluster node, the drop is durable on return unless the shard is shutting down, and [`Self::open_log`] then
+    /// creates a new, empty log. Once polled, the drop continues even if the future is cancelled, and another call waits
+    /// for it. Concurrent drops share their checkpoint and fsyncs.
     pub async fn drop_log(&self, tp: TopicPartition) {
+        if self.shared.is_cluster_node() {
+            return drop_replica(&self.shared, tp).await;
+        }
         let Some(log) = self.shared.logs.borrow_mut().remove(&tp) else {
             return;
         };
         log.set_dropped();
-        self.shared.checkpoints.dropped.borrow_mut().push(tp);
+        self.shared
+            .checkpoints
+            .dropped
+            .borrow_mut()
+            .push((tp, Timeline::FIRST));
         log.observe();
         let writing = self.shared.lock_all_flushes().await;
         drop(writing);
@@ -334,6 +379,12 @@ impl Storage {
     #[must_use]
     pub fn backpressure_waits(&self) -> u64 {
         self.shared.wal.backpressure_waits()
+    }
+
+    /// Returns how long the oldest WAL write or fsync in flight has been running; zero if there is none.
+    #[must_use]
+    pub fn wal_stall(&self) -> Duration {
+        self.shared.wal.stall()
     }
 
     /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads and deletions

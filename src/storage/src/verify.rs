@@ -54,7 +54,7 @@ pub async fn verify(dir_path: &Path, wal_dir: Option<&Path>) -> VerifyReport {
 }
 
 /// Verifies like [`verify`], but calls `known_topics` once to get the existing topics. All files of their partitions
-/// must be present, and other topics are ignored.
+/// must be present, and other topics are ignored. For a cluster node, it is not called and all logs are verified.
 pub async fn verify_known(
     dir_path: &Path,
     wal_dir: Option<&Path>,

@@ -1,35 +1,51 @@
 //! Takes checkpoints: tracks the changes since the last checkpoint and makes the WAL durable before writing the next.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_shards::fatal;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
 
 use super::format::{CheckpointRecord, Seal};
 use super::writer::CheckpointWriter;
+use crate::background::pause;
 use crate::error::StorageError;
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::{Log, LogCheckpoint};
 use crate::storage::StorageShard;
+
+/// Delay before retrying a checkpoint that failed for lack of space.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Per-shard state that goes into the next checkpoint.
 pub(crate) struct Checkpointer {
     /// Logs changed since the last checkpoint, without duplicates.
     pub(crate) changed: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped since the last checkpoint.
-    pub(crate) dropped: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped before the last checkpoint whose record batches may still be in the WAL, each with the WAL's end
-    /// LSN at that time. Every full checkpoint lists these logs until the WAL below that LSN is freed. Each log appears
-    /// once, so the list is bounded by the number of extents (runs of record batches) that fit in the WAL.
-    tombstones: RefCell<Vec<(TopicPartition, u64)>>,
+    /// Logs dropped since the last checkpoint, each with the timeline for its [tombstone](LogCheckpoint::dropped).
+    pub(crate) dropped: RefCell<Vec<(TopicPartition, Timeline)>>,
+    /// Logs dropped before the last checkpoint whose record batches may still be in the WAL. Every full checkpoint lists
+    /// these logs until that part of the WAL is freed.
+    tombstones: RefCell<BTreeMap<TopicPartition, Tombstone>>,
+    /// Number of checkpoints that have collected their contents, and the number of the last one that became durable.
+    begun: Cell<u64>,
+    completed: Cell<u64>,
     pub(crate) metadata: RefCell<Metadata>,
     pub(crate) seals: RefCell<Vec<Seal>>,
     retired_below: Cell<Generation>,
     writer: RefCell<Option<CheckpointWriter>>,
     /// Serializes checkpoints.
     lock: Semaphore,
+}
+
+/// A dropped log that checkpoints still list.
+struct Tombstone {
+    timeline: Timeline,
+    /// All WAL entries of the log are below this LSN.
+    lsn: u64,
 }
 
 /// Checkpoint state of the cluster metadata (shard 0 only).
@@ -46,6 +62,8 @@ impl Checkpointer {
             changed: RefCell::default(),
             dropped: RefCell::default(),
             tombstones: RefCell::default(),
+            begun: Cell::new(0),
+            completed: Cell::new(0),
             metadata: RefCell::default(),
             seals: RefCell::new(seals),
             retired_below: Cell::new(Generation(0)),
@@ -53,12 +71,21 @@ impl Checkpointer {
             lock: Semaphore::new(1),
         }
     }
+
+    /// Stops listing a partition as dropped, because it has a new log whose entries take the tombstone's place.
+    pub(crate) fn remove_tombstone(&self, tp: TopicPartition) {
+        self.tombstones.borrow_mut().remove(&tp);
+    }
 }
 
-/// Returns whether the metadata entries below `end` are already in a snapshot or can be put in one.
+/// Returns whether the metadata entries below `end` are already in a snapshot, can be put in one, or are no longer
+/// needed because the directory was converted.
 pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
     let metadata = shared.checkpoints.metadata.borrow();
-    end == 0 || metadata.snapshot.is_some() || metadata.covered.is_some_and(|upto| upto >= end)
+    end == 0
+        || shared.is_cluster_node()
+        || metadata.snapshot.is_some()
+        || metadata.covered.is_some_and(|upto| upto >= end)
 }
 
 /// Writes a checkpoint of the changes since the last one.
@@ -73,6 +100,37 @@ pub(crate) async fn checkpoint(
     retire: bool,
 ) -> Result<bool, StorageError> {
     let _permit = shared.checkpoints.lock.acquire(1).await;
+    checkpoint_locked(shared, replay_lsn, retire).await
+}
+
+/// Waits until a checkpoint that includes all changes so far is durable. Concurrent callers share one. Retries while the
+/// WAL or the disk is full, until the shard shuts down.
+pub(crate) async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
+    let checkpoints = &shared.checkpoints;
+    let wanted = checkpoints.begun.get() + 1;
+    loop {
+        let permit = checkpoints.lock.acquire(1).await;
+        if checkpoints.completed.get() >= wanted {
+            return Ok(());
+        }
+        match Box::pin(checkpoint_locked(shared, None, false)).await {
+            Ok(true) => return Ok(()),
+            Ok(false) | Err(StorageError::ShuttingDown) => {}
+            Err(error) if error.is_no_space() => {}
+            Err(error) => fatal(&format!("checkpoint failed: {error}")),
+        }
+        drop(permit);
+        if !pause(shared, RETRY_PAUSE).await {
+            return Err(StorageError::ShuttingDown);
+        }
+    }
+}
+
+async fn checkpoint_locked(
+    shared: &Rc<StorageShard>,
+    replay_lsn: Option<u64>,
+    retire: bool,
+) -> Result<bool, StorageError> {
     let taken = shared.checkpoints.writer.borrow_mut().take();
     // The writer is missing only if shutdown cancelled a checkpoint midway. The WAL still has all the data.
     let Some(mut writer) = taken else {
@@ -93,34 +151,13 @@ async fn write_checkpoint(
         return Ok(false);
     }
     let full = writer.needs_full();
+    shared.checkpoints.begun.update(|begun| begun + 1);
     let changed = std::mem::take(&mut *shared.checkpoints.changed.borrow_mut());
     let dropped = std::mem::take(&mut *shared.checkpoints.dropped.borrow_mut());
     let mut checkpoint_record = CheckpointRecord {
-        partitions: dropped
-            .iter()
-            .map(|tp| LogCheckpoint::dropped(*tp))
-            .collect(),
+        partitions: log_entries(shared, &changed, &dropped, full),
         ..CheckpointRecord::default()
     };
-    {
-        let logs = shared.logs.borrow();
-        for log in changed.iter().filter_map(|tp| logs.get(tp)) {
-            log.clear_changed();
-        }
-        let included: Vec<&Log> = if full {
-            logs.values().collect()
-        } else {
-            changed.iter().filter_map(|tp| logs.get(tp)).collect()
-        };
-        checkpoint_record
-            .partitions
-            .extend(included.into_iter().map(Log::checkpoint_entry));
-    }
-    if full {
-        let tombstones = shared.checkpoints.tombstones.borrow();
-        let tombstones = tombstones.iter().map(|(tp, _)| LogCheckpoint::dropped(*tp));
-        checkpoint_record.partitions.extend(tombstones);
-    }
     let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
     // Everything that the checkpoint and its snapshots refer to must be durable before the checkpoint is written.
     let durable = match replay_lsn {
@@ -148,7 +185,17 @@ async fn write_checkpoint(
         restore_changed(shared, &changed, dropped);
         return Err(error);
     }
-    update_tombstones(shared, dropped, &checkpoint_record, wal_end);
+    update_tombstones(
+        shared,
+        dropped,
+        &checkpoint_record,
+        wal_end,
+        replay_lsn.is_some(),
+    );
+    shared
+        .checkpoints
+        .completed
+        .set(shared.checkpoints.begun.get());
     shared.wal.set_checkpoint(writer.number());
     shared
         .checkpoints
@@ -160,18 +207,57 @@ async fn write_checkpoint(
     Ok(true)
 }
 
-/// Adds the `dropped` logs to the deleted logs that checkpoints list, and removes those whose records can no longer be
-/// replayed from the WAL.
+/// Returns the entries of the dropped and changed logs or, with `full`, of all logs and tombstones.
+fn log_entries(
+    shared: &StorageShard,
+    changed: &[TopicPartition],
+    dropped: &[(TopicPartition, Timeline)],
+    full: bool,
+) -> Vec<LogCheckpoint> {
+    let logs = shared.logs.borrow();
+    let changed = changed.iter().filter_map(|tp| logs.get(tp));
+    changed.clone().for_each(Log::clear_changed);
+    let dropped = dropped.iter();
+    let mut entries: Vec<_> = dropped
+        .map(|(tp, timeline)| LogCheckpoint::dropped(*tp, *timeline))
+        .collect();
+    if full {
+        entries.extend(logs.values().map(Log::checkpoint_entry));
+        for (tp, tombstone) in shared.checkpoints.tombstones.borrow().iter() {
+            entries.push(LogCheckpoint::dropped(*tp, tombstone.timeline));
+        }
+    } else {
+        entries.extend(changed.map(Log::checkpoint_entry));
+    }
+    entries
+}
+
+/// Adds the `dropped` logs to the deleted logs that checkpoints list, and removes those that recovery can no longer find
+/// in a WAL or an older checkpoint. `frees_wal` tells whether the checkpoint advances the replay LSN.
 fn update_tombstones(
     shared: &StorageShard,
-    dropped: Vec<TopicPartition>,
+    dropped: Vec<(TopicPartition, Timeline)>,
     checkpoint_record: &CheckpointRecord,
     wal_end: u64,
+    frees_wal: bool,
 ) {
+    // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster node's would restore
+    // them, so its tombstones must also outlast relocations in flight and other shards' use of previous generations. No
+    // relocation is in flight when a WAL file is freed.
+    let (lsn, has_previous) = match shared.is_cluster_node() {
+        true => (u64::MAX, shared.previous.handoff.has_previous()),
+        false => (wal_end, shared.previous.is_needed.get()),
+    };
     let mut tombstones = shared.checkpoints.tombstones.borrow_mut();
-    tombstones.extend(dropped.into_iter().map(|tp| (tp, wal_end)));
-    let has_previous = shared.previous.is_needed.get();
-    tombstones.retain(|(_, end)| has_previous || *end > checkpoint_record.replay_lsn);
+    for (tp, timeline) in dropped {
+        tombstones.insert(tp, Tombstone { timeline, lsn });
+    }
+    tombstones.retain(|_, tombstone| {
+        if frees_wal {
+            tombstone.lsn = tombstone.lsn.min(wal_end);
+        }
+        has_previous || tombstone.lsn > checkpoint_record.replay_lsn
+    });
 }
 
 /// Restores the changed and dropped sets after a checkpoint was skipped or failed, so that the next one includes these
@@ -179,7 +265,7 @@ fn update_tombstones(
 fn restore_changed(
     shared: &StorageShard,
     changed: &[TopicPartition],
-    dropped: Vec<TopicPartition>,
+    dropped: Vec<(TopicPartition, Timeline)>,
 ) {
     let logs = shared.logs.borrow();
     let known = changed.iter().filter_map(|tp| logs.get(tp));

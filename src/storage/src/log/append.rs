@@ -36,8 +36,8 @@ impl Log {
         self.append_stamped(batch, header, stamp, sync, now_ms)
     }
 
-    /// Appends a batch from another log unchanged. The batch is durable when its WAL batch is. It may start above the
-    /// log end offset, leaving a gap.
+    /// Appends a batch from another log unchanged. It may start above the log end offset, leaving a gap. Wait for it as
+    /// for any append, with [`Log::wait_written`] or [`Log::wait_durable`].
     ///
     /// # Errors
     /// Fails like [`Log::append`], and with [`StorageError::OutOfOrderAppend`] if the batch starts below the log end offset or
@@ -49,6 +49,7 @@ impl Log {
         &self,
         batch: Bytes,
         header: &BatchHeader,
+        sync: Durability,
     ) -> Result<Appended, StorageError> {
         let stamp = BatchStamp {
             base_offset: header.base_offset,
@@ -57,7 +58,7 @@ impl Log {
         self.check_follows(stamp)?;
         let end = self.inner.offsets.end();
         let now_ms = tailwater_shards::wall_clock_ms();
-        let appended = self.append_stamped(batch, header, stamp, Durability::Durable, now_ms)?;
+        let appended = self.append_stamped(batch, header, stamp, sync, now_ms)?;
         if stamp.base_offset > end {
             self.inner.offsets.record_gap(stamp.base_offset);
         }

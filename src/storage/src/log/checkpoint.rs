@@ -102,7 +102,7 @@ impl SegmentMetadata {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LogCheckpoint {
     pub(crate) tp: TopicPartition,
-    /// Whether the log was deleted. If so, the remaining fields are meaningless.
+    /// Whether the log was deleted. If so, the entry is a tombstone, and only `timeline` has a meaning.
     pub(crate) dropped: bool,
     pub(crate) log_start: i64,
     /// All data below this offset is in segment files. WAL replay starts with the extent (run of record batches) that
@@ -110,6 +110,8 @@ pub(crate) struct LogCheckpoint {
     pub(crate) tail_offset: i64,
     /// The log end offset. All data below it was durable before the checkpoint was written.
     pub(crate) end: i64,
+    /// The last known high watermark of a replica; 0 for a log that is not replicated.
+    pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
     pub(crate) epochs: Vec<(i32, i64)>,
     pub(crate) producers: RecoveredProducers,
@@ -134,15 +136,20 @@ const TRANSACTIONS: u8 = 8;
 /// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines (truncation counts), the end
 /// of the last offset gap, and each segment's stable offset.
 const FOLLOWER: u8 = 16;
+/// Flag: the high watermark follows all other fields.
+const HIGH_WATERMARK: u8 = 32;
 
 impl LogCheckpoint {
-    pub(crate) fn dropped(tp: TopicPartition) -> Self {
+    /// Creates a tombstone. WAL entries from `timeline` on belong to a new log of the partition. With
+    /// [`Timeline::FIRST`], the partition never returns.
+    pub(crate) fn dropped(tp: TopicPartition, timeline: Timeline) -> Self {
         Self {
             tp,
             dropped: true,
             log_start: 0,
             tail_offset: 0,
             end: 0,
+            high_watermark: 0,
             segments: Vec::new(),
             epochs: Vec::new(),
             producers: RecoveredProducers::default(),
@@ -151,7 +158,7 @@ impl LogCheckpoint {
             cleaned_upto: 0,
             has_gaps: false,
             gaps_upto: 0,
-            timeline: Timeline::FIRST,
+            timeline,
         }
     }
 
@@ -168,7 +175,8 @@ impl LogCheckpoint {
             + u8::from(self.has_gaps) * CLEANED
             + u8::from(has_append_times) * NO_TIMESTAMPS
             + u8::from(transactions) * TRANSACTIONS
-            + u8::from(self.has_follower_fields()) * FOLLOWER);
+            + u8::from(self.has_follower_fields()) * FOLLOWER
+            + u8::from(self.high_watermark > 0) * HIGH_WATERMARK);
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
@@ -213,6 +221,9 @@ impl LogCheckpoint {
         if self.has_follower_fields() {
             self.encode_follower_fields(w);
         }
+        if self.high_watermark > 0 {
+            w.i64(self.high_watermark);
+        }
     }
 
     fn has_follower_fields(&self) -> bool {
@@ -246,7 +257,9 @@ impl LogCheckpoint {
             partition: r.i32()?,
         };
         let bits = r.u8()?;
-        if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | FOLLOWER) != 0 {
+        if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | FOLLOWER | HIGH_WATERMARK)
+            != 0
+        {
             return Err(r.error(MalformedReason::Invalid("log checkpoint flags")));
         }
         let log_start = r.i64()?;
@@ -293,6 +306,7 @@ impl LogCheckpoint {
             log_start,
             tail_offset,
             end,
+            high_watermark: 0,
             segments,
             epochs,
             producers,
@@ -305,6 +319,9 @@ impl LogCheckpoint {
         };
         if bits & FOLLOWER != 0 {
             record.decode_follower_fields(r)?;
+        }
+        if bits & HIGH_WATERMARK != 0 {
+            record.high_watermark = r.i64()?;
         }
         if !record.is_consistent() {
             return Err(r.error(MalformedReason::Invalid("log state")));
@@ -331,6 +348,7 @@ impl LogCheckpoint {
                 segment.len = segment.durable_len;
             }
         }
+        self.high_watermark = self.high_watermark.clamp(0, self.end);
         self.cleaned_upto = self.cleaned_upto.clamp(0, self.tail_offset);
         self
     }
@@ -344,6 +362,7 @@ impl LogCheckpoint {
         offsets.is_sorted()
             && (0..=self.end).contains(&self.tail_offset)
             && (0..=self.tail_offset).contains(&self.cleaned_upto)
+            && (0..=self.end).contains(&self.high_watermark)
             && bases.is_sorted()
             && self.segments.iter().all(|segment| {
                 let complete = segment.closed && segment.durable_len == segment.len;

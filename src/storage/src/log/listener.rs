@@ -27,6 +27,10 @@ impl WalListener for LogInner {
         self.tail.borrow_mut().push(extent);
     }
 
+    fn is_replica(&self) -> bool {
+        self.is_replica.get()
+    }
+
     fn written(&self, end: i64) {
         self.offsets.advance_written(end);
     }

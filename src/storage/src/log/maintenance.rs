@@ -42,9 +42,7 @@ impl Log {
         let (segments, tail) = (inner.segments.borrow(), inner.tail.borrow());
         let (segment, next) = segments.by_base(tail.first_unflushed_segment()?)?;
         let durable_bytes = tail.durable_position(segment.base, inner.offsets.durable())?;
-        // The segment's aborted transactions are unknown until the recovered producer state has been replayed.
-        let completes =
-            segment.closed && durable_bytes == segment.len && !inner.observer.needs_replay();
+        let completes = segment.closed && durable_bytes == segment.len && !self.awaits_replay();
         let upto = if completes {
             durable_bytes
         } else {
@@ -62,7 +60,16 @@ impl Log {
         })
     }
 
-    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions.
+    /// Returns whether segments must not be completed yet, because their aborted transactions are unknown until the
+    /// recovered producer state has been replayed. A cluster node does not wait: it may not open the log for a long time,
+    /// and the WAL files must be freed meanwhile.
+    fn awaits_replay(&self) -> bool {
+        self.inner.observer.needs_replay()
+            && self.shared().is_ok_and(|shared| !shared.is_cluster_node())
+    }
+
+    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions. If they
+    /// are not all known yet, they stay in the log's checkpoint entry instead.
     pub(crate) async fn write_aborted(
         &self,
         shared: &StorageShard,
@@ -70,6 +77,9 @@ impl Log {
         end: i64,
     ) -> Result<(), StorageError> {
         let inner = &self.inner;
+        if inner.observer.needs_replay() {
+            return Ok(());
+        }
         inner
             .txn_index
             .write_file(shared, inner.tp, name, end)
@@ -140,8 +150,23 @@ impl Log {
     /// See [`retention::retained_from`].
     pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
         let inner = &self.inner;
+        let committed = mutant::mutate(
+            Mutant::RetentionPassesHighWatermark,
+            self.committed_end(),
+            |_| inner.offsets.durable(),
+        );
         let (segments, config) = (inner.segments.borrow(), inner.config.borrow());
-        retention::retained_from(&segments, &inner.offsets, &config, now_ms)
+        retention::retained_from(&segments, &inner.offsets, committed, &config, now_ms)
+    }
+
+    /// Returns the offset below which all records are durable and, in a replica, committed.
+    fn committed_end(&self) -> i64 {
+        let durable = self.inner.offsets.durable();
+        self.high_watermark().unwrap_or(durable).min(durable)
+    }
+
+    fn high_watermark(&self) -> Option<i64> {
+        self.inner.observer.get()?.high_watermark()
     }
 
     /// Returns the first segment's newest timestamp if that timestamp is in the future and is the only reason why
@@ -205,9 +230,9 @@ impl Log {
 
     /// Returns the offset below which compaction may run.
     pub(super) fn cleanable_end(&self) -> i64 {
-        let durable = self.inner.offsets.durable();
+        let committed = self.committed_end();
         let observer = self.inner.observer.get();
-        observer.map_or(durable, |observer| observer.stable_end().min(durable))
+        observer.map_or(committed, |observer| observer.stable_end().min(committed))
     }
 
     /// See [`LogObserver::last_batches`](super::LogObserver::last_batches).
@@ -323,6 +348,13 @@ impl Log {
     /// because the entry holds the producer state as of the log end offset.
     pub(crate) fn checkpoint_entry(&self) -> LogCheckpoint {
         let inner = &self.inner;
+        if let Some(high_watermark) = self.high_watermark() {
+            inner.offsets.record_high_watermark(high_watermark);
+            // The high watermark can still advance without another change to the log.
+            if high_watermark < inner.offsets.end() {
+                self.mark_changed();
+            }
+        }
         let (segments, offsets) = (inner.segments.borrow(), &inner.offsets);
         let mut unflushed = inner
             .tail
@@ -345,6 +377,7 @@ impl Log {
             log_start,
             tail_offset,
             end: offsets.end(),
+            high_watermark: offsets.high_watermark(),
             segments: segments.iter().map(SegmentMetadata::of).collect(),
             epochs: inner.epochs.to_vec(),
             producers: inner.observer.producer_state(offsets.end()),

@@ -1,7 +1,7 @@
 //! The log of one partition: its segments, tail, leader epochs and offsets.
 //!
-//! A log tracks the order and location of its partition's batches. It does not know the high watermark; callers pass
-//! the upper bound of each read. Appends and offset updates are synchronous, and reads await only when the data is no
+//! A log tracks the order and location of its partition's batches. The high watermark does not limit reads; callers pass
+//! the upper bound of each. Appends and offset updates are synchronous, and reads await only when the data is no
 //! longer in memory.
 //!
 //! The state is divided among types that each maintain their own invariants and do not know [`Log`]:
@@ -103,6 +103,21 @@ struct LogInner {
     entry_in_plan: Cell<usize>,
     /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
+    /// Whether the log has an observer and is replicated, so that followers may read records before they are written.
+    is_replica: Cell<bool>,
+}
+
+impl LogInner {
+    /// Returns the end of the records that can be read. For a replica, these include the WAL batches that are built but
+    /// not yet written, which stay in memory until they are.
+    #[inline]
+    fn readable(&self) -> i64 {
+        let written = self.offsets.written();
+        match self.is_replica.get() {
+            true => self.tail.borrow().end_offset().unwrap_or(0).max(written),
+            false => written,
+        }
+    }
 }
 
 impl Log {
@@ -124,17 +139,19 @@ impl Log {
             tail.push(extent);
         }
         let segments = recovered.segments.iter().map(SegmentMetadata::segment);
+        let offsets = LogOffsets::new(
+            recovered.log_start,
+            recovered.end,
+            recovered.gaps_upto,
+            recovered.timeline,
+        );
+        offsets.record_high_watermark(recovered.high_watermark);
         Self {
             inner: Rc::new(LogInner {
                 tp,
                 shared,
                 config: RefCell::new(config),
-                offsets: LogOffsets::new(
-                    recovered.log_start,
-                    recovered.end,
-                    recovered.gaps_upto,
-                    recovered.timeline,
-                ),
+                offsets,
                 epochs: LeaderEpochs::new(recovered.epochs),
                 segments: RefCell::new(segments.collect()),
                 tail: RefCell::new(tail),
@@ -145,6 +162,7 @@ impl Log {
                 observer: ObserverSlot::new(recovered.producers),
                 entry_in_plan: Cell::new(usize::MAX),
                 changed: Cell::new(false),
+                is_replica: Cell::new(false),
             }),
         }
     }
@@ -200,6 +218,18 @@ impl Log {
         DurableOffset(self.inner.offsets.durable())
     }
 
+    /// Returns the offset up to which a follower can read now: at least the written offset.
+    #[must_use]
+    pub fn readable_offset(&self) -> i64 {
+        self.inner.readable()
+    }
+
+    /// Returns the high watermark from the last checkpoint, clamped to the log's offsets. It may be stale.
+    #[must_use]
+    pub fn recovered_high_watermark(&self) -> i64 {
+        self.inner.offsets.high_watermark().max(self.log_start())
+    }
+
     /// Returns the log start offset.
     #[must_use]
     pub fn log_start(&self) -> i64 {
@@ -234,6 +264,12 @@ impl Log {
 
     /// Sets the log's observer and discards the recovered producer state.
     pub fn set_observer(&self, observer: Rc<dyn LogObserver>) {
+        if let Ok(shared) = self.shared()
+            && (shared.is_cluster_node() || observer.high_watermark().is_some())
+        {
+            self.inner.is_replica.set(true);
+            shared.wal.has_replicas.set(true);
+        }
         self.inner.observer.set(observer);
     }
 
@@ -378,6 +414,6 @@ mod tests {
     #[test]
     fn minimal_log_fits_memory_limit() {
         let bytes = size_of::<LogInner>() + size_of::<Segment>() + size_of::<WalExtent>();
-        assert!(bytes <= 640, "{bytes} bytes");
+        assert!(bytes <= 648, "{bytes} bytes");
     }
 }

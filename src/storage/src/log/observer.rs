@@ -10,8 +10,8 @@ use super::RecoveredProducers;
 
 /// Receives a log's offset changes and supplies its producer state. No method may block.
 pub trait LogObserver {
-    /// Called when the written, durable or log start offset changes, or the log goes offline. The observer may append
-    /// and read.
+    /// Called when the written, durable or log start offset changes, or the log goes offline. For a replica, also
+    /// called when the [readable offset](super::Log::readable_offset) advances. The observer may append and read.
     fn moved(&self);
 
     /// Returns the serialized producer state as of the log end offset, for a checkpoint.
@@ -24,8 +24,8 @@ pub trait LogObserver {
     /// Returns the offset below which no transaction is open. Compaction stops at this offset.
     fn stable_end(&self) -> i64;
 
-    /// Returns the offset below which all records are committed, if that depends on other replicas. Retention stops at
-    /// this offset, and checkpoints store it.
+    /// Returns the offset below which all records are committed, if that depends on other replicas. Retention and
+    /// compaction stop at this offset, and checkpoints store it.
     fn high_watermark(&self) -> Option<i64> {
         None
     }

@@ -17,6 +17,8 @@ pub(super) struct LogOffsets {
     end: Cell<i64>,
     written: Cell<i64>,
     durable: Cell<i64>,
+    /// The high watermark of the last checkpoint entry, or 0. Never above the log end offset.
+    high_watermark: Cell<i64>,
     gaps_upto: Cell<i64>,
     timeline: Cell<Timeline>,
 }
@@ -30,6 +32,7 @@ impl LogOffsets {
             end: Cell::new(end),
             written: Cell::new(end),
             durable: Cell::new(end),
+            high_watermark: Cell::new(0),
             gaps_upto: Cell::new(gaps_upto),
             timeline: Cell::new(timeline),
         }
@@ -63,6 +66,15 @@ impl LogOffsets {
     #[inline]
     pub(super) fn durable(&self) -> i64 {
         self.durable.get()
+    }
+
+    /// Returns the last high watermark that was recorded, or 0.
+    pub(super) fn high_watermark(&self) -> i64 {
+        self.high_watermark.get()
+    }
+
+    pub(super) fn record_high_watermark(&self, offset: i64) {
+        self.high_watermark.set(offset.min(self.end()).max(0));
     }
 
     /// Returns the end of the last offset gap created by a follower append.
@@ -120,6 +132,7 @@ impl LogOffsets {
         self.end.set(end);
         self.written.set(end);
         self.durable.set(end);
+        self.high_watermark.update(|before| before.min(end));
         self.gaps_upto.update(|before| before.min(end));
         self.timeline.update(Timeline::next);
     }

@@ -70,7 +70,7 @@ impl Log {
         at_least_one: bool,
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
-            let upto = upto.min(self.inner.offsets.written());
+            let upto = upto.min(self.inner.readable());
             let limits = ReadLimits {
                 upto,
                 max_bytes,
@@ -142,7 +142,7 @@ impl Log {
         if let Err(error) = self.check_range(from) {
             return Some(Err(error));
         }
-        let upto = upto.min(self.inner.offsets.written());
+        let upto = upto.min(self.inner.readable());
         let limits = ReadLimits {
             upto,
             max_bytes,

@@ -41,6 +41,7 @@ impl RecoveredExtent {
 pub(crate) struct RecoveredLog {
     pub(crate) log_start: i64,
     pub(crate) end: i64,
+    pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
     pub(crate) extents: Vec<RecoveredExtent>,
     pub(crate) epochs: Epochs,

@@ -18,10 +18,11 @@ fn age(now_ms: i64, newest_ms: i64) -> i64 {
 
 /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. This is the current log start
 /// offset if nothing has expired or `cleanup.policy` lacks `delete`. Only whole segments expire. If the active segment
-/// has expired too, the result is the durable offset.
+/// has expired too, the result is the durable offset. No segment that ends above `committed` expires.
 pub(super) fn retained_from(
     segments: &SegmentList,
     offsets: &LogOffsets,
+    committed: i64,
     config: &LogConfig,
     now_ms: i64,
 ) -> i64 {
@@ -36,7 +37,7 @@ pub(super) fn retained_from(
         let active = end == offsets.end();
         let too_large = u64::try_from(config.retention_bytes)
             .is_ok_and(|keep| !active && bytes - segment.len >= keep);
-        if end > offsets.durable() || segment.len == 0 || !(too_old || too_large) {
+        if end > committed || segment.len == 0 || !(too_old || too_large) {
             break;
         }
         bytes -= segment.len;

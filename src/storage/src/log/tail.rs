@@ -33,6 +33,11 @@ impl Tail {
         self.extents.front().map(|extent| extent.span.base)
     }
 
+    /// Returns the end offset of the last extent.
+    pub(crate) fn end_offset(&self) -> Option<i64> {
+        self.extents.back().map(|extent| extent.span.end)
+    }
+
     pub(crate) fn front(&self) -> Option<&WalExtent> {
         self.extents.front()
     }

@@ -7,14 +7,12 @@
 //! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is deleted.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{fatal, spawn};
+use tailwater_shards::spawn;
 
 use super::{AbortedTransaction, CleanSource, Log, ObsoleteSegment, Tail};
-use crate::background::pause;
-use crate::checkpoint::checkpointer::checkpoint;
+use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::compaction::{self, CleanerError};
 use crate::error::{ReadError, StorageError};
 use crate::ids::Timeline;
@@ -22,9 +20,6 @@ use crate::segment::Segment;
 use crate::segment::writer::{flush_segments, remove_segment};
 use crate::storage::StorageShard;
 use crate::wal::write_queue::{Mark, PendingEntry};
-
-/// Delay before retrying a checkpoint that failed for lack of space.
-const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The requested result of a truncation.
 #[derive(Clone, Copy)]
@@ -75,7 +70,8 @@ impl Log {
         self.inner.health.check_writable()?;
         let end = self.inner.offsets.end();
         let latest_epoch = self.inner.epochs.latest();
-        if offset >= end && latest_epoch.is_none_or(|(_, start)| start < offset) {
+        let offset = offset.min(end);
+        if offset == end && latest_epoch.is_none_or(|(_, start)| start < offset) {
             return Ok(end);
         }
         let target = match offset > self.log_start() {
@@ -150,6 +146,11 @@ impl Log {
         let shared = self.shared()?;
         self.inner.health.begin_truncation();
         let remainder = match self.prepare(&shared, target).await {
+            // The next timeline may belong to a new log of the partition.
+            Ok(_) if self.is_dropped() => {
+                self.inner.health.end_truncation();
+                return Err(StorageError::Dropped);
+            }
             Ok(remainder) => remainder,
             Err(cleaner_error) => {
                 self.inner.health.end_truncation();
@@ -282,20 +283,5 @@ impl Log {
         inner.observer.clear_recovered_producers();
         self.mark_changed();
         obsolete
-    }
-}
-
-/// Takes a checkpoint, retrying while the WAL or the disk is full, until the shard shuts down.
-async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
-    loop {
-        match Box::pin(checkpoint(shared, None, false)).await {
-            Ok(true) => return Ok(()),
-            Ok(false) | Err(StorageError::ShuttingDown) => {}
-            Err(error) if error.is_no_space() => {}
-            Err(error) => fatal(&format!("checkpoint after truncation failed: {error}")),
-        }
-        if !pause(shared, CHECKPOINT_PAUSE).await {
-            return Err(StorageError::ShuttingDown);
-        }
     }
 }

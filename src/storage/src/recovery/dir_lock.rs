@@ -14,7 +14,7 @@ use super::handoff::StartupCoordination;
 use crate::checkpoint::reader;
 use crate::checkpoint::writer::directory;
 use crate::config::{BLOCK, StorageConfig};
-use crate::dir_meta::{self, DataDirMeta, LOCK_NAME};
+use crate::dir_meta::{self, DataDirMeta, LOCK_NAME, Mode};
 use crate::error::StorageError;
 use crate::ids::Generation;
 
@@ -27,16 +27,18 @@ pub(super) struct DirLock {
     pub(super) previous: Vec<File>,
 }
 
-/// Locks the data directory and loads its root file, or prepares one for a new directory.
+/// Locks the data directory and loads its root file, or prepares one for a new directory with `mode`.
 pub(super) async fn lock_and_load(
     config: &StorageConfig,
     node_id: i32,
+    mode: Mode,
     report: &mut RecoveryReport,
 ) -> Result<(DataDirMeta, DirLock), StorageError> {
     // Validate before creating anything, so that a wrong directory is left untouched.
     check_dir_meta(
         config,
         node_id,
+        mode,
         DataDirMeta::load(&config.data_dir).await?.as_ref(),
     )
     .await?;
@@ -47,11 +49,11 @@ pub(super) async fn lock_and_load(
     };
     // Validate again under the lock, because another process may have changed the directory in the meantime.
     let dir_meta = DataDirMeta::load(&config.data_dir).await?;
-    check_dir_meta(config, node_id, dir_meta.as_ref()).await?;
+    check_dir_meta(config, node_id, mode, dir_meta.as_ref()).await?;
     report.new_directory = dir_meta.is_none();
     let dir_meta = match dir_meta {
         Some(dir_meta) => dir_meta,
-        None => new_dir_meta(config, node_id).await?,
+        None => new_dir_meta(config, node_id, mode).await?,
     };
     Ok((dir_meta, held))
 }
@@ -67,11 +69,27 @@ pub(super) async fn timed<T>(sum_ms: &mut u64, future: impl Future<Output = T>) 
 async fn check_dir_meta(
     config: &StorageConfig,
     node_id: i32,
+    mode: Mode,
     dir_meta: Option<&DataDirMeta>,
 ) -> Result<(), StorageError> {
     let Some(dir_meta) = dir_meta else {
         return dir_meta::require_empty(&config.data_dir).await;
     };
+    if dir_meta.mode.is_cluster_node() != mode.is_cluster_node() {
+        let what = match dir_meta.mode {
+            Mode::Standalone => {
+                "the data directory belongs to a standalone broker; convert it with `tailwater serve \
+                 --convert-to-cluster --voters ID@HOST:PORT`, or use an empty directory"
+            }
+            Mode::ClusterNode { .. } => {
+                "the data directory belongs to a cluster node; pass --voters to start it"
+            }
+        };
+        return Err(StorageError::Foreign {
+            path: config.data_dir.clone(),
+            what: what.to_owned(),
+        });
+    }
     if dir_meta.node_id != node_id {
         return Err(StorageError::Foreign {
             path: dir_meta::path(&config.data_dir),
@@ -85,7 +103,11 @@ async fn check_dir_meta(
 }
 
 /// Creates the metadata of a new data directory. Its generation is incremented before it is stored.
-async fn new_dir_meta(config: &StorageConfig, node_id: i32) -> Result<DataDirMeta, StorageError> {
+async fn new_dir_meta(
+    config: &StorageConfig,
+    node_id: i32,
+    mode: Mode,
+) -> Result<DataDirMeta, StorageError> {
     let cluster_id = Uuid::from_bytes(tailwater_shards::random_uuid());
     let mut wal_dir_id = Uuid::nil();
     if let Some(wal_dir) = &config.wal_dir {
@@ -106,6 +128,7 @@ async fn new_dir_meta(config: &StorageConfig, node_id: i32) -> Result<DataDirMet
         dir_meta::store_wal_dir_id(wal_dir, cluster_id, wal_dir_id).await?;
     }
     Ok(DataDirMeta {
+        mode,
         cluster_id,
         generation: Generation(0),
         node_id,

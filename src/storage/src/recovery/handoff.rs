@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use tailwater_shards::Shutdown;
 use uuid::Uuid;
 
 use crate::checkpoint::format::Seal;
 use crate::dir_meta::DataDirMeta;
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::RecoveredLog;
 use crate::wal::StreamStart;
 use crate::wal::file::WalName;
@@ -23,7 +23,7 @@ pub(crate) struct OldFileInfo {
     pub(crate) start_lsn: u64,
 }
 
-/// Tracks the two startup milestones that all shards must reach.
+/// The state that all shards share: the startup milestones and the directory's mode.
 pub(crate) struct StartupCoordination {
     shards: u16,
     started: AtomicU16,
@@ -32,12 +32,21 @@ pub(crate) struct StartupCoordination {
     retired: AtomicU16,
     /// Triggered when no shard needs files of previous generations.
     pub(crate) all_retired: Shutdown,
+    /// Whether a recovery could still read files of previous generations.
+    has_previous: AtomicBool,
+    /// Changes only when a standalone directory is converted.
+    is_cluster_node: AtomicBool,
+    /// Whether recovery found that acknowledged records may be missing.
+    pub(crate) found_loss: bool,
 }
 
 impl StartupCoordination {
-    pub(crate) fn new(shards: u16) -> Arc<Self> {
+    pub(crate) fn new(dir_meta: &DataDirMeta, has_previous: bool, found_loss: bool) -> Arc<Self> {
         Arc::new(Self {
-            shards,
+            shards: dir_meta.shards,
+            has_previous: AtomicBool::new(has_previous),
+            is_cluster_node: AtomicBool::new(dir_meta.mode.is_cluster_node()),
+            found_loss,
             started: AtomicU16::new(0),
             all_started: Shutdown::new(),
             retired: AtomicU16::new(0),
@@ -47,6 +56,23 @@ impl StartupCoordination {
 
     pub(crate) fn shards(&self) -> u16 {
         self.shards
+    }
+
+    pub(crate) fn has_previous(&self) -> bool {
+        self.has_previous.load(Ordering::Acquire)
+    }
+
+    /// Records that a durable checkpoint retires the previous generations.
+    pub(crate) fn clear_has_previous(&self) {
+        self.has_previous.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn is_cluster_node(&self) -> bool {
+        self.is_cluster_node.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_cluster_node(&self) {
+        self.is_cluster_node.store(true, Ordering::Release);
     }
 
     pub(crate) fn started(&self) {
@@ -69,16 +95,17 @@ pub struct RecoveredShard {
     pub(crate) shard: u16,
     pub(crate) logs: Vec<(TopicPartition, RecoveredLog)>,
     pub(crate) old_files: Arc<Vec<OldFileInfo>>,
-    /// Whether WAL or checkpoint files of previous generations remain to be removed.
-    pub(crate) has_previous: bool,
     pub(crate) stream: StreamStart,
     pub(crate) metadata_next: u64,
     /// Shard 0 only: the end LSNs of previous broker runs' WALs. Shard 0 records them in its checkpoints until those
     /// WALs are no longer needed.
     pub(crate) seals: Vec<Seal>,
-    /// Shard 0 only: the root file contents to store once a WAL file has been created. `None` if the root file already
-    /// records that a WAL exists.
-    pub(crate) mark: Option<DataDirMeta>,
+    /// Shard 0 only: the contents of the root file.
+    pub(crate) root: Option<DataDirMeta>,
+    /// Shard 0 only: the logs of deleted topics that were found in checkpoints or WALs.
+    pub(crate) discarded: Vec<TopicPartition>,
+    /// A timeline above that of every dropped log whose entries may remain in a WAL.
+    pub(crate) new_log_timeline: Timeline,
     /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,
     /// Location of the memory-mapped file that holds the shard's WAL batches until they are written, if there is one.

@@ -25,7 +25,7 @@ pub(crate) struct Inspection {
     pub(crate) wal_files: usize,
     pub(crate) wal_batches: u64,
     pub(crate) checkpoints: usize,
-    /// Whether `logs` is restricted to existing topics.
+    /// Whether `logs` is free of deleted logs, so that all their files must exist.
     pub(crate) topics_known: bool,
     /// Corruption that cannot be attributed to a single log.
     pub(crate) corruption: Vec<Corrupt>,
@@ -36,7 +36,8 @@ pub(crate) type KnownTopics<'a> =
     Box<dyn FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String> + 'a>;
 
 /// Reads the root file, checkpoints and WALs. With `known_topics`, returns only the logs of existing topics.
-/// Unreadable metadata is reported as corruption, and all logs are returned in that case.
+/// Unreadable metadata is reported as corruption, and all logs are returned in that case. A cluster node has no
+/// metadata here, so `known_topics` is not called for it.
 pub(crate) async fn inspect(
     config: &StorageConfig,
     known_topics: Option<KnownTopics<'_>>,
@@ -52,7 +53,7 @@ pub(crate) async fn inspect(
     let (slots, invalid_checkpoints) =
         reader::read_all(&config.data_dir, dir_meta.cluster_id).await?;
     let checkpoints_read = slots.len();
-    let mut replay = Replay::default();
+    let mut replay = Replay::new(dir_meta.mode);
     let mut checkpoints = take_checkpoints(slots, &mut replay);
     checkpoints.invalid_checkpoints = invalid_checkpoints;
     let retired = checkpoints.retired_below;
@@ -72,7 +73,11 @@ pub(crate) async fn inspect(
     .await?;
     let mut corruption = std::mem::take(&mut report.corruption);
     corruption.append(&mut replay.unattributed_losses);
-    let topics = topics_of(config, &mut replay, known_topics, &mut corruption)?;
+    let is_cluster_node = dir_meta.mode.is_cluster_node();
+    let topics = match is_cluster_node {
+        true => None,
+        false => topics_of(config, &mut replay, known_topics, &mut corruption)?,
+    };
     let now_ms = wall_clock_ms();
     let partitions = std::mem::take(&mut replay.partitions);
     let is_live = |tp| {
@@ -89,7 +94,7 @@ pub(crate) async fn inspect(
         wal_files: wals.iter().map(|wal| wal.files.len()).sum(),
         wal_batches: report.wal_batches,
         checkpoints: checkpoints_read,
-        topics_known: topics.is_some(),
+        topics_known: topics.is_some() || is_cluster_node,
         corruption,
     })
 }

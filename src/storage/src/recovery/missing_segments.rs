@@ -2,7 +2,8 @@
 //!
 //! Compaction deletes a segment file once a checkpoint references its replacement. If that checkpoint is lost, the
 //! previous one still references the deleted file, and the records are in an unreferenced file that the cleaner would
-//! delete as an orphan. Startup therefore fails, before any of that data is deleted.
+//! delete as an orphan. Startup therefore fails, before any of that data is deleted. A cluster node has other replicas
+//! to fetch the records from, so it only takes the log offline.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;
@@ -11,7 +12,7 @@ use std::path::Path;
 use tailwater_shards::dir;
 
 use super::previous::Checkpoints;
-use super::{RecoveredLog, checkpoint_validation};
+use super::{RecoveredLog, RecoveryReport, checkpoint_validation};
 use crate::config::StorageConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
@@ -36,6 +37,35 @@ pub(super) async fn check_replaced_segments(
             let causes = possible_causes(paths.collect(), lost.collect());
             let what = format!("{causes}: segment {} of {tp} is missing", name.stem());
             return Err(StorageError::corrupt(file.clone(), *position, what));
+        }
+    }
+    Ok(())
+}
+
+/// Takes the logs that are missing a segment file offline, if a checkpoint is invalid.
+pub(super) async fn take_offline(
+    config: &StorageConfig,
+    checkpoints: &Checkpoints,
+    logs: &mut [(TopicPartition, RecoveredLog)],
+    report: &mut RecoveryReport,
+) -> Result<(), StorageError> {
+    let invalid_locations = checkpoint_validation::invalid_locations(&config.data_dir, checkpoints);
+    let Some((file, position)) = invalid_locations.first() else {
+        return Ok(());
+    };
+    for (tp, log) in logs.iter_mut().filter(|(_, log)| log.corruption.is_none()) {
+        if let Some(name) = missing(config, *tp, log).await? {
+            let corruption = Corrupt {
+                file: file.clone(),
+                position: *position,
+                what: format!(
+                    "a previously durable checkpoint is corrupt: segment {} of {tp} is missing",
+                    name.stem()
+                ),
+            };
+            report.corruption.push(corruption.clone());
+            report.offline_partitions.push(*tp);
+            log.corruption = Some(corruption);
         }
     }
     Ok(())

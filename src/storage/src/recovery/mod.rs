@@ -10,6 +10,7 @@
 mod checkpoint_validation;
 mod classification;
 mod dir_lock;
+mod directories;
 mod handoff;
 mod inspect;
 mod missing_segments;
@@ -29,7 +30,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{File, OpenOptions, dir, wall_clock_ms};
+use tailwater_shards::{dir, wall_clock_ms};
 use uuid::Uuid;
 
 pub use self::handoff::RecoveredShard;
@@ -38,9 +39,9 @@ pub(crate) use self::inspect::{KnownTopics, inspect};
 use self::previous::PreviousState;
 use self::replay::{Partition, Replay};
 use crate::config::StorageConfig;
-use crate::dir_meta::{DataDirMeta, LOCK_NAME};
+use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
 use crate::error::{Corrupt, StorageError};
-use crate::ids::{Generation, TopicPartition, owner};
+use crate::ids::{Generation, Timeline, TopicPartition, owner};
 use crate::log::RecoveredLog;
 use crate::wal::StreamStart;
 use crate::wal::staging::StagingLocation;
@@ -118,15 +119,43 @@ pub fn recover<'a>(
     shards: u16,
     known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String> + 'a,
 ) -> LocalBoxFuture<'a, Result<Recovered, StorageError>> {
-    recover_boxed(config, node_id, shards, Box::new(known_topics))
+    recover_boxed(config, node_id, shards, Some(Box::new(known_topics)))
 }
 
-/// Non-generic wrapper, so that the recovery future is compiled only once, in this crate.
+/// Recovers the data directory of a cluster node. Unlike [`recover`] it keeps every log, because only the controller
+/// knows which are still assigned. [`Recovered::cluster_id`] is then the directory ID.
+///
+/// If acknowledged records may be missing, it durably sets the [loss mark](crate::Storage::has_loss_mark) first.
+///
+/// # Errors
+/// Fails like `recover`, and if the directory belongs to a standalone broker.
+pub fn recover_cluster_node(
+    config: &StorageConfig,
+    node_id: i32,
+    shards: u16,
+) -> LocalBoxFuture<'_, Result<Recovered, StorageError>> {
+    Box::pin(async move {
+        match recover_boxed(config, node_id, shards, None).await {
+            Err(StorageError::Corrupt(mut corruption)) => {
+                corruption.what += CLUSTER_REMEDY;
+                Err(corruption.into())
+            }
+            other => other,
+        }
+    })
+}
+
+/// Remedy appended to the error for corruption that stops a cluster node from starting.
+const CLUSTER_REMEDY: &str = "; move the data directory aside and restart this node with an empty one, so that it \
+                              fetches its partitions from the other replicas";
+
+/// Non-generic wrapper, so that the recovery future is compiled only once, in this crate. A cluster node has no
+/// `known_topics`.
 fn recover_boxed<'a>(
     config: &'a StorageConfig,
     node_id: i32,
     shards: u16,
-    known_topics: KnownTopics<'a>,
+    known_topics: Option<KnownTopics<'a>>,
 ) -> LocalBoxFuture<'a, Result<Recovered, StorageError>> {
     Box::pin(recover_all(config, node_id, shards, known_topics))
 }
@@ -135,93 +164,126 @@ async fn recover_all(
     config: &StorageConfig,
     node_id: i32,
     shards: u16,
-    known_topics: KnownTopics<'_>,
+    known_topics: Option<KnownTopics<'_>>,
 ) -> Result<Recovered, StorageError> {
     assert!(shards > 0, "a broker has at least one shard");
     let mut report = RecoveryReport::default();
-    let (mut dir_meta, mut held) = dir_lock::lock_and_load(config, node_id, &mut report).await?;
-    let PreviousState {
-        mut replay,
-        checkpoints,
-        wals,
-        mut previous,
-        has_checkpoints,
-    } = Box::pin(previous::read_previous_generations(
-        config,
-        &mut dir_meta,
-        &mut held,
-        &mut report,
-    ))
-    .await?;
-
-    let (entries, metadata_next) = replay.metadata_entries()?;
-    let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
-    let metadata = MetadataReplay { snapshot, entries };
-    let topics = known_topics(&metadata).map_err(StorageError::MetadataUnreadable)?;
-    let mut logs = assemble(&mut replay, &topics, &mut report);
-    let unknown = match report.unknown_losses {
-        true => report.corruption.as_slice(),
-        false => &[],
+    let mode = match known_topics {
+        Some(_) => Mode::Standalone,
+        None => Mode::ClusterNode {
+            has_loss_mark: false,
+        },
     };
-    missing_segments::check_replaced_segments(config, &checkpoints, &logs, unknown).await?;
-    let (remove, uncertain) = classify_directories(config, &topics, &mut report).await?;
+    let (mut dir_meta, mut held) =
+        dir_lock::lock_and_load(config, node_id, mode, &mut report).await?;
+    let reading =
+        previous::read_previous_generations(config, &mut dir_meta, &mut held, &mut report);
+    let mut state = Box::pin(reading).await?;
+    let selecting = select_logs(config, &mut state, known_topics, &mut report);
+    let mut selected = Box::pin(selecting).await?;
 
-    dir_meta.node_id = node_id;
+    // The root file of the new generation carries the mark, and no evidence of the loss is removed before it is durable.
+    let found_loss = report.unknown_losses || !report.offline_partitions.is_empty();
+    if let Mode::ClusterNode { has_loss_mark } = &mut dir_meta.mode {
+        *has_loss_mark |= found_loss && !mutant::is(Mutant::LossMarkNotSet);
+    }
     let shards_before = begin_generation(config, &mut dir_meta, shards).await?;
-    mark_kept(&uncertain).await?;
+    directories::mark_kept(&selected.uncertain).await?;
+    if mode.is_cluster_node() {
+        let moving = directories::move_orphans_away(config, &selected.logs, &mut report);
+        selected.remove = Box::pin(moving).await?;
+    }
     let rewriting = rewrite_tail::rewrite_tail(
         config,
         dir_meta.cluster_id,
-        &wals,
-        &checkpoints,
-        &mut previous,
-        &mut logs,
+        &state.wals,
+        &state.checkpoints,
+        &mut state.previous,
+        &mut selected.logs,
         &mut held,
     );
     Box::pin(rewriting).await?;
+    let previous = state.previous;
     let stream = seal::seal_previous_wals(config, &dir_meta, &previous.seals, &mut held).await?;
 
-    let handoff = StartupCoordination::new(shards);
+    let has_previous = state.has_checkpoints || !previous.files.is_empty();
+    let handoff = StartupCoordination::new(&dir_meta, has_previous, found_loss);
     dir_lock::hold_locks(held, Arc::clone(&handoff));
-    let has_previous = has_checkpoints || !previous.files.is_empty();
-    let files = Arc::new(previous.files);
-    let mut shard_states = empty_shard_states(&dir_meta, &files, has_previous, &handoff);
-    assign_to_shards(logs, shards_before, &mut shard_states);
+    let (files, timeline) = (Arc::new(previous.files), state.replay.new_log_timeline);
+    let mut shard_states = empty_shard_states(&dir_meta, &files, timeline, &handoff);
+    assign_to_shards(selected.logs, shards_before, &mut shard_states);
     let first = shard_states
         .first_mut()
         .expect("there is at least one shard");
+    let (generation, cluster_id) = (dir_meta.generation, dir_meta.cluster_id);
     first.stream = stream;
-    first.mark = (!dir_meta.has_wal).then_some(DataDirMeta {
-        has_wal: true,
-        ..dir_meta
-    });
-    first.metadata_next = metadata_next;
+    first.root = Some(dir_meta);
+    first.metadata_next = selected.metadata_next;
     first.seals = previous.seals;
-    first.remove = remove;
+    first.remove = selected.remove;
+    first.discarded = selected.discarded;
     Ok(Recovered {
-        generation: dir_meta.generation,
-        cluster_id: dir_meta.cluster_id,
-        metadata,
+        generation,
+        cluster_id,
+        metadata: selected.metadata,
         shard_states,
         report,
     })
 }
 
-/// Returns the directories of unknown topics, split into those to delete and those to keep. A directory is kept if the
-/// metadata entry that created its topic may have been lost to corruption.
-async fn classify_directories(
+/// The logs that recovery keeps and, for a standalone broker, the metadata and what it rules out.
+#[derive(Default)]
+struct Selected {
+    logs: Vec<(TopicPartition, RecoveredLog)>,
+    metadata: MetadataReplay,
+    metadata_next: u64,
+    /// Logs of deleted topics.
+    discarded: Vec<TopicPartition>,
+    /// Directories to delete.
+    remove: Vec<PathBuf>,
+    /// Directories to mark as kept.
+    uncertain: Vec<PathBuf>,
+}
+
+/// Assembles the logs of the known topics, or all logs of a cluster node. Modifies no file.
+async fn select_logs(
     config: &StorageConfig,
-    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
+    state: &mut PreviousState,
+    known_topics: Option<KnownTopics<'_>>,
     report: &mut RecoveryReport,
-) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
-    let (mut remove, mut kept) = unknown_directories(config, topics).await?;
-    let uncertain = match report.unknown_losses {
-        true => std::mem::take(&mut remove),
-        false => Vec::new(),
+) -> Result<Selected, StorageError> {
+    let (replay, checkpoints) = (&mut state.replay, &state.checkpoints);
+    let Some(known_topics) = known_topics else {
+        let mut logs = assemble(replay, report);
+        missing_segments::take_offline(config, checkpoints, &mut logs, report).await?;
+        return Ok(Selected {
+            logs,
+            ..Selected::default()
+        });
     };
-    kept.extend_from_slice(&uncertain);
-    report.kept_directories = kept;
-    Ok((remove, uncertain))
+    let (entries, metadata_next) = replay.metadata_entries()?;
+    let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
+    let metadata = MetadataReplay { snapshot, entries };
+    let topics = known_topics(&metadata).map_err(StorageError::MetadataUnreadable)?;
+    if mutant::is(Mutant::DeletedTopicReplayed) {
+        reassign_deleted_log(&mut replay.partitions, &topics);
+    }
+    let discarded = replay.discard(|tp| !is_live_partition(&topics, tp));
+    let logs = assemble(replay, report);
+    let unknown = match report.unknown_losses {
+        true => report.corruption.as_slice(),
+        false => &[],
+    };
+    missing_segments::check_replaced_segments(config, checkpoints, &logs, unknown).await?;
+    let (remove, uncertain) = directories::classify(config, &topics, report).await?;
+    Ok(Selected {
+        logs,
+        metadata,
+        metadata_next,
+        discarded,
+        remove,
+        uncertain,
+    })
 }
 
 /// Durably increments the generation. Returns the previous generation's shard count.
@@ -254,7 +316,7 @@ async fn begin_generation(
 fn empty_shard_states(
     dir_meta: &DataDirMeta,
     files: &Arc<Vec<OldFileInfo>>,
-    has_previous: bool,
+    new_log_timeline: Timeline,
     handoff: &Arc<StartupCoordination>,
 ) -> Vec<RecoveredShard> {
     let seed = |shard| RecoveredShard {
@@ -263,14 +325,15 @@ fn empty_shard_states(
         shard,
         logs: Vec::new(),
         old_files: Arc::clone(files),
-        has_previous,
+        new_log_timeline,
         stream: StreamStart {
             next_seq: 1,
             ..StreamStart::default()
         },
         metadata_next: 0,
         seals: Vec::new(),
-        mark: None,
+        root: None,
+        discarded: Vec::new(),
         remove: Vec::new(),
         staging: dir_meta.staging.clone(),
         handoff: Arc::clone(handoff),
@@ -322,19 +385,12 @@ fn reassign_deleted_log(
 
 fn assemble(
     replay: &mut Replay,
-    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
     report: &mut RecoveryReport,
 ) -> Vec<(TopicPartition, RecoveredLog)> {
     let now_ms = wall_clock_ms();
-    let mut partitions = std::mem::take(&mut replay.partitions);
+    let partitions = std::mem::take(&mut replay.partitions);
     let mut logs = Vec::with_capacity(partitions.len());
-    if mutant::is(Mutant::DeletedTopicReplayed) {
-        reassign_deleted_log(&mut partitions, topics);
-    }
     for (tp, partition) in partitions {
-        if !is_live_partition(topics, tp) {
-            continue;
-        }
         let log = partition.assemble(tp, now_ms, replay);
         report.replayed_bytes += log
             .extents
@@ -354,51 +410,4 @@ fn assemble(
     report.unknown_losses = !replay.unattributed_losses.is_empty();
     report.corruption.append(&mut replay.unattributed_losses);
     logs
-}
-
-/// Name of the marker file that stops recovery from ever deleting its directory.
-const KEPT_NAME: &str = "kept";
-
-/// Returns the directories of unknown topics, split into those to delete and those that an earlier recovery marked as
-/// kept.
-async fn unknown_directories(
-    config: &StorageConfig,
-    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
-) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
-    let data_dir = &config.data_dir;
-    let entries = dir::list(data_dir)
-        .await
-        .map_err(StorageError::io("cannot list", data_dir))?;
-    let (mut unknown, mut kept) = (Vec::new(), Vec::new());
-    for entry in entries.iter().filter(|entry| entry.is_dir) {
-        let Ok(topic) = Uuid::try_parse(&entry.name) else {
-            continue;
-        };
-        if topic.as_hyphenated().to_string() == entry.name && !topics.contains_key(&topic) {
-            let path = data_dir.join(&entry.name);
-            let mark = path.join(KEPT_NAME);
-            let is_kept = dir::exists(&mark).await;
-            match is_kept.map_err(StorageError::io("cannot check the existence of", &mark))? {
-                true => kept.push(path),
-                false => unknown.push(path),
-            }
-        }
-    }
-    Ok((unknown, kept))
-}
-
-/// Durably marks directories of unknown topics as kept. Without the mark, a later recovery would delete them, because
-/// it would no longer see the corruption that justified keeping them.
-async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
-    for path in directories {
-        let mark = path.join(KEPT_NAME);
-        let made = File::open(&mark, OpenOptions::CREATE).await;
-        made.map_err(StorageError::io("cannot create", &mark))?
-            .close()
-            .await;
-        dir::sync(path)
-            .await
-            .map_err(StorageError::io("cannot sync", path))?;
-    }
-    Ok(())
 }

@@ -54,7 +54,7 @@ pub(super) async fn read_previous_generations(
     held: &mut DirLock,
     report: &mut RecoveryReport,
 ) -> Result<PreviousState, StorageError> {
-    let mut replay = Replay::default();
+    let mut replay = Replay::new(dir_meta.mode);
     timed(
         &mut report.waited_ms,
         dir_lock::lock_checkpoints(config, held),
@@ -126,14 +126,7 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
                 }
             }
             for record in checkpoint_record.partitions {
-                let tp = record.tp;
-                if record.dropped {
-                    replay.partitions.remove(&tp);
-                    replay.dropped.insert(tp);
-                } else {
-                    replay.dropped.remove(&tp);
-                    replay.partitions.entry(tp).or_default().record = Some(record);
-                }
+                replay.take_checkpoint_entry(record);
             }
         }
     }

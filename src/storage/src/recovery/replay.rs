@@ -5,12 +5,13 @@
 //! Relocation, which copies an extent to a newer WAL file, leaves duplicates; these are detected by offset and dropped.
 #![deny(clippy::indexing_slicing)]
 
-use std::collections::{BTreeMap, BTreeSet};
+mod timelines;
+
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use tailwater_record::batches;
-use tailwater_shards::mutant::{self, Mutant};
 
 use super::reconcile::{extend_segments, fits_segments, length_fits};
 use super::scan::{LostRange, ScanSink};
@@ -25,6 +26,8 @@ use crate::wal::write_queue::LogSpan;
 #[derive(Default)]
 pub(crate) struct Partition {
     pub(crate) record: Option<LogCheckpoint>,
+    /// The timeline whose WAL entries belong to the log.
+    timeline: Timeline,
     extents: Vec<RecoveredExtent>,
     /// Leader epochs that start inside extents, with their start offsets.
     epochs: Vec<(i32, i64)>,
@@ -44,8 +47,11 @@ pub(crate) struct Partition {
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) partitions: BTreeMap<TopicPartition, Partition>,
-    /// Deleted partitions, whose remaining WAL entries are ignored.
-    pub(crate) dropped: BTreeSet<TopicPartition>,
+    /// Dropped logs, each with the timeline from its tombstone.
+    dropped: BTreeMap<TopicPartition, Timeline>,
+    /// A timeline above that of every entry that belongs to no log.
+    pub(crate) new_log_timeline: Timeline,
+    is_cluster_node: bool,
     pub(crate) metadata: BTreeMap<u64, Bytes>,
     pub(crate) metadata_snapshot: Option<(u64, Bytes)>,
     /// Metadata entries with a valid header but a corrupt body, by entry number.
@@ -138,7 +144,11 @@ impl ScanSink for Replay {
                 let epoch = i32::try_from(header.segment).ok();
                 partition.epoch_starts.extend(epoch.zip(Some(header.base)));
             }
-            EntryKind::Seal | EntryKind::Truncated => {}
+            EntryKind::Truncated => {
+                let partition = self.partitions.entry(header.tp).or_default();
+                partition.lacks_truncation |= partition.record.is_none();
+            }
+            EntryKind::Seal => {}
         }
     }
 
@@ -249,7 +259,10 @@ impl Partition {
         replay: &Replay,
     ) -> RecoveredLog {
         let record = self.record.take();
-        let mut log = RecoveredLog::default();
+        let mut log = RecoveredLog {
+            timeline: self.timeline,
+            ..RecoveredLog::default()
+        };
         let mut expected_end = 0;
         let mut epochs = Vec::new();
         if let Some(record) = record {
@@ -262,7 +275,7 @@ impl Partition {
             log.cleaned_upto = record.cleaned_upto;
             log.has_gaps = record.has_gaps;
             log.gaps_upto = record.gaps_upto;
-            log.timeline = record.timeline;
+            log.high_watermark = record.high_watermark;
             expected_end = record.end;
             epochs = record.epochs;
         }
@@ -427,26 +440,6 @@ impl Partition {
 }
 
 impl Replay {
-    /// Returns whether a WAL entry with this timeline (truncation count) belongs to the log in the partition's
-    /// checkpoint. If the entry's timeline is newer, records that the checkpoint of that truncation is missing.
-    fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
-        if self.dropped.contains(&tp) {
-            return false;
-        }
-        let record = self
-            .partitions
-            .get(&tp)
-            .and_then(|partition| partition.record.as_ref());
-        let known = record.map_or(Timeline::FIRST, |record| record.timeline);
-        if timeline > known {
-            self.partitions.entry(tp).or_default().lacks_truncation = true;
-        }
-        if mutant::is(Mutant::OldTimelineReplayed) {
-            return true;
-        }
-        timeline == known
-    }
-
     /// Compares the WAL just scanned with its end marker. Rows below `from_lsn` are skipped, because the checkpoint
     /// covers them.
     pub(crate) fn compare(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {

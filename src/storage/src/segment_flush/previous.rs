@@ -24,13 +24,13 @@ pub(crate) struct PreviousGenerations {
     pub(crate) is_needed: Cell<bool>,
     /// Whether all shards have stopped needing the previous generations' files, so that the files can be deleted.
     pub(super) is_removable: Cell<bool>,
-    handoff: Arc<StartupCoordination>,
+    pub(crate) handoff: Arc<StartupCoordination>,
 }
 
 impl PreviousGenerations {
-    pub(crate) fn new(is_needed: bool, handoff: Arc<StartupCoordination>) -> Self {
+    pub(crate) fn new(handoff: Arc<StartupCoordination>) -> Self {
         Self {
-            is_needed: Cell::new(is_needed),
+            is_needed: Cell::new(handoff.has_previous()),
             is_removable: Cell::new(false),
             handoff,
         }
@@ -42,7 +42,8 @@ impl PreviousGenerations {
 pub(super) async fn retire_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
-    if shared.wal.shard == 0 && shared.checkpoints.metadata.borrow().snapshot.is_none() {
+    let has_metadata = shared.wal.shard == 0 && !shared.is_cluster_node();
+    if has_metadata && shared.checkpoints.metadata.borrow().snapshot.is_none() {
         // Keep the old WAL for now: until a metadata snapshot can be taken, it holds the only copy of the metadata.
         return Ok(());
     }
@@ -83,6 +84,7 @@ pub(super) async fn remove_previous_generations(
         return Ok(());
     }
     shared.previous.is_removable.set(false);
+    shared.previous.handoff.clear_has_previous();
     shared.checkpoints.seals.borrow_mut().clear();
     let wal_dir = shared.config.wal_path();
     let entries = dir::list(&wal_dir)

@@ -92,6 +92,7 @@ impl Wal {
                     self.writes.group_commit_delay.on_batch_sent(outgoing.built);
                     self.stage_if_wanted();
                     self.send(outgoing);
+                    self.notify_replicas();
                 }
                 FlusherAction::Wait => notified.await,
                 FlusherAction::WaitUntil(next) => {
@@ -115,6 +116,20 @@ impl Wal {
         self.end_marker.notified.notify_one();
         self.signals.ended.notify_all();
         self.signals.capacity_freed.notify_all();
+    }
+
+    /// Tells the replicas with records in the batch just built that followers can read them.
+    fn notify_replicas(&self) {
+        if !self.has_replicas.get() {
+            return;
+        }
+        let replicas: SmallVec<[_; 8]> = {
+            let progress = self.progress.borrow();
+            let updates = progress.last_log_updates().iter();
+            let extents = updates.filter(|update| update.end.is_some() && update.log.is_replica());
+            extents.map(|update| Rc::clone(&update.log)).collect()
+        };
+        replicas.iter().for_each(|log| log.observe());
     }
 
     /// Applies the group commit delay, if it is active and a write is in flight. Batches that only need to reach the
@@ -492,6 +507,7 @@ impl Wal {
             written: false,
             covered: false,
             durable: false,
+            io_began: built_at,
         };
         if mutant::is(Mutant::EndMarkerAhead) {
             self.end_marker.note(&batch);

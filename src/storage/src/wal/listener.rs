@@ -23,6 +23,9 @@ pub(crate) trait WalListener {
     /// Called when a run of the log's record batches (an extent) has been placed in a WAL batch.
     fn placed(&self, extent: WalExtent);
 
+    /// Returns whether the log's placed extents are readable at once, so that [`WalListener::observe`] is wanted then.
+    fn is_replica(&self) -> bool;
+
     /// Called when all data below offset `end` survives a process crash.
     fn written(&self, end: i64);
 

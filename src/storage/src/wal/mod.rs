@@ -95,6 +95,8 @@ pub(crate) struct Wal {
     stopping: Cell<bool>,
     stopped: Cell<bool>,
     backpressure_waits: Cell<u64>,
+    /// Whether any of the shard's logs is or was a replica.
+    pub(crate) has_replicas: Cell<bool>,
     pub(crate) signals: WalSignals,
 }
 
@@ -231,6 +233,7 @@ impl Wal {
             stopping: Cell::new(false),
             stopped: Cell::new(false),
             backpressure_waits: Cell::new(0),
+            has_replicas: Cell::new(false),
             signals: WalSignals::default(),
         });
         wal.spawn_tasks();
@@ -364,6 +367,12 @@ impl Wal {
 
     pub(crate) fn backpressure_waits(&self) -> u64 {
         self.backpressure_waits.get()
+    }
+
+    /// Returns how long the oldest write or fsync in flight has been running.
+    pub(crate) fn stall(&self) -> Duration {
+        let began = self.progress.borrow().oldest_io_began();
+        began.map_or(Duration::ZERO, |began| tailwater_shards::now() - began)
     }
 
     /// Returns the size of a regular WAL file.

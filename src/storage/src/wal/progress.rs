@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::task::Waker;
 
 use smallvec::SmallVec;
-use tailwater_shards::SharedBuf;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Instant, SharedBuf};
 
 use super::cache::BatchMemory;
 use super::file::WalFile;
@@ -65,6 +65,8 @@ pub(crate) struct InFlightBatch {
     /// Whether an fsync that covers this batch (one submitted after its write completed) is in flight or done.
     pub(crate) covered: bool,
     pub(crate) durable: bool,
+    /// When the batch was built or, later, when its separate fsync began.
+    pub(crate) io_began: Instant,
 }
 
 impl InFlightBatch {
@@ -233,6 +235,19 @@ impl Progress {
         last.zip(first).map_or(0, |(last, first)| last - first)
     }
 
+    /// Returns when the oldest write or fsync that has not completed began.
+    pub(crate) fn oldest_io_began(&self) -> Option<Instant> {
+        let in_flight =
+            |batch: &&InFlightBatch| !batch.written || (batch.covered && !batch.durable);
+        let batches = self.batches.iter().filter(in_flight);
+        batches.map(|batch| batch.io_began).min()
+    }
+
+    /// Returns the logs of the last batch built.
+    pub(crate) fn last_log_updates(&self) -> &[LogUpdate] {
+        self.batches.back().map_or(&[], |batch| &batch.log_updates)
+    }
+
     /// Returns whether a caller is waiting for a batch to survive a process crash.
     pub(crate) fn wants_staging(&self) -> bool {
         let mut waiting = self.batches.range(self.kept_prefix..);
@@ -296,7 +311,11 @@ impl Progress {
     }
 
     /// Marks the written batches that an fsync submitted now covers. Returns their IDs and the files to fsync.
-    pub(crate) fn begin_sync(&mut self, for_id: u64) -> Option<(Vec<u64>, Vec<Rc<WalFile>>)> {
+    pub(crate) fn begin_sync(
+        &mut self,
+        for_id: u64,
+        now: Instant,
+    ) -> Option<(Vec<u64>, Vec<Rc<WalFile>>)> {
         let mut files: Vec<Rc<WalFile>> = Vec::new();
         let wanted = |batch: &&InFlightBatch| batch.id <= for_id && batch.written && !batch.covered;
         for batch in self.batches.iter().filter(wanted) {
@@ -315,6 +334,7 @@ impl Progress {
         {
             if files.iter().any(|file| Rc::ptr_eq(file, &batch.file)) {
                 batch.covered = true;
+                batch.io_began = now;
                 ids.push(batch.id);
             }
         }

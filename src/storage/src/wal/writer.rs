@@ -261,7 +261,7 @@ impl Wal {
             if last_wanted < *ids.start() {
                 None
             } else {
-                progress.begin_sync(last_wanted)
+                progress.begin_sync(last_wanted, poll_began())
             }
         };
         let Some((ids, files)) = sync else { return };

@@ -12,6 +12,7 @@
 
 mod bit_rot;
 mod checks;
+mod cluster_node;
 mod compaction;
 mod compaction_edges;
 mod compaction_model;
@@ -28,6 +29,7 @@ mod metadata;
 mod mutants;
 mod reads;
 mod real_disk;
+mod returning_replicas;
 mod single_shard;
 mod staging;
 mod startup;

@@ -7,10 +7,13 @@ use std::sync::Mutex;
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{bit_rot, compaction, corruption, crashes, reads};
+use crate::{bit_rot, cluster_node, compaction, corruption, crashes, reads, returning_replicas};
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 39] = [
+const BUGS: [Mutant; 42] = [
+    Mutant::ReturningReplicaReusesTimeline,
+    Mutant::LossMarkNotSet,
+    Mutant::RetentionPassesHighWatermark,
     Mutant::TruncationNotCheckpointed,
     Mutant::OldTimelineReplayed,
     Mutant::ReadCrossesTruncation,
@@ -92,6 +95,13 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         }
         // Use a targeted test, because random corruption rarely hits an index that is read again.
         _ if bug == Mutant::CorruptIndexTrusted => reads::check_index_bit_flip(seed),
+        _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
+        _ if bug == Mutant::LossMarkNotSet => {
+            cluster_node::check_loss_mark_survives_crash(seed, cluster_node::CUTS[0]);
+        }
+        _ if bug == Mutant::RetentionPassesHighWatermark => {
+            cluster_node::check_retention_stops_at_high_watermark(seed);
+        }
         _ if COMPACTION_BUGS.contains(&bug) => compaction::history(seed),
         _ if TRUNCATION_BUGS.contains(&bug) => crate::truncation::history(seed),
         3 if (seed / 4).is_multiple_of(2) => bit_rot::history(seed / 8),

@@ -13,7 +13,7 @@ use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
 use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
 use tailwater_shards::{random_u64, sleep, spawn};
 use tailwater_storage::{
-    AbortedTransaction, Compaction, Log, LogConfig, ReadError, StorageError, verify,
+    AbortedTransaction, Compaction, Durability, Log, LogConfig, ReadError, StorageError, verify,
 };
 
 use crate::harness::{DATA, small};
@@ -218,7 +218,8 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();
             model.appended.batches.push((header, bytes.clone()));
-            log.append_as_follower(bytes, &header).unwrap()
+            log.append_as_follower(bytes, &header, Durability::Durable)
+                .unwrap()
         };
         if below(3) == 0 {
             log.wait_durable(appended.end_offset()).await.unwrap();
@@ -308,7 +309,9 @@ fn truncation_survives_crash_at_every_io() {
 async fn copy(log: &Log, offsets: std::ops::Range<i64>, epoch: i32) {
     for offset in offsets {
         let (header, bytes) = batch(offset, epoch, 1, 3_000);
-        let appended = log.append_as_follower(bytes, &header).unwrap();
+        let appended = log
+            .append_as_follower(bytes, &header, Durability::Durable)
+            .unwrap();
         log.wait_durable(appended.end_offset()).await.unwrap();
     }
 }
@@ -330,7 +333,7 @@ fn empty_epoch_survives_power_loss_and_is_truncated() {
         );
         for (header, bytes) in [batch(3, 5, 1, 8), batch(2, 7, 1, 8)] {
             assert!(matches!(
-                log.append_as_follower(bytes, &header),
+                log.append_as_follower(bytes, &header, Durability::Durable),
                 Err(StorageError::OutOfOrderAppend { .. })
             ));
         }

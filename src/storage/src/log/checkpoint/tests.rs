@@ -20,6 +20,7 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
         log_start: 2,
         tail_offset: 11,
         end: 12,
+        high_watermark: 0,
         segments: vec![SegmentMetadata {
             base: 0,
             durable_len: 4096,
@@ -115,7 +116,7 @@ fn rejects_inconsistent_log_checkpoint() {
         has_gaps: true,
         gaps_upto: 3,
         timeline: Timeline(2),
-        ..LogCheckpoint::dropped(TopicPartition::new(Uuid::from_u128(1), 3))
+        ..LogCheckpoint::dropped(TopicPartition::new(Uuid::from_u128(1), 3), Timeline::FIRST)
     };
     type Change = fn(&mut LogCheckpoint);
     let changes: [Change; 10] = [

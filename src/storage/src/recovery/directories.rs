@@ -1,0 +1,104 @@
+//! Finds the directories that belong to no recovered log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use tailwater_shards::{File, OpenOptions, dir};
+use uuid::Uuid;
+
+use super::{RecoveredLog, RecoveryReport, RecoveryTopicInfo};
+use crate::config::StorageConfig;
+use crate::error::StorageError;
+use crate::ids::TopicPartition;
+use crate::replica_drop::{DELETED_SUFFIX, move_away};
+
+/// Name of the marker file that stops recovery from ever deleting its directory.
+const KEPT_NAME: &str = "kept";
+
+/// Returns a standalone broker's directories of unknown topics, split into those to delete and those to mark as kept. A
+/// directory is kept if the metadata entry that created its topic may have been lost to corruption.
+pub(super) async fn classify(
+    config: &StorageConfig,
+    topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
+    report: &mut RecoveryReport,
+) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
+    let (mut remove, mut kept) = (Vec::new(), Vec::new());
+    for name in subdirectories(&config.data_dir).await? {
+        if topic_of(&name).is_some_and(|topic| !topics.contains_key(&topic)) {
+            let path = config.data_dir.join(name);
+            match is_kept(&path).await? {
+                true => kept.push(path),
+                false => remove.push(path),
+            }
+        }
+    }
+    let uncertain = match report.unknown_losses {
+        true => std::mem::take(&mut remove),
+        false => Vec::new(),
+    };
+    kept.extend_from_slice(&uncertain);
+    report.kept_directories = kept;
+    Ok((remove, uncertain))
+}
+
+/// Completes a cluster node's interrupted drops: moves away the partition directories that have no log. Returns the
+/// directories to delete.
+pub(super) async fn move_orphans_away(
+    config: &StorageConfig,
+    logs: &[(TopicPartition, RecoveredLog)],
+    report: &mut RecoveryReport,
+) -> Result<Vec<PathBuf>, StorageError> {
+    let recovered: BTreeSet<_> = logs.iter().map(|(tp, _)| *tp).collect();
+    let (mut remove, mut orphans) = (Vec::new(), Vec::new());
+    for name in subdirectories(&config.data_dir).await? {
+        let path = config.data_dir.join(&name);
+        match topic_of(&name) {
+            None if name.ends_with(DELETED_SUFFIX) => remove.push(path),
+            None => {}
+            Some(_) if is_kept(&path).await? => report.kept_directories.push(path),
+            Some(topic) => {
+                let names = subdirectories(&path).await?;
+                let indexes = names.iter().filter_map(|name| name.parse().ok());
+                let partitions = indexes.map(|index| TopicPartition::new(topic, index));
+                orphans.extend(partitions.filter(|tp| !recovered.contains(tp)));
+            }
+        }
+    }
+    remove.extend(move_away(&config.data_dir, &orphans).await?);
+    Ok(remove)
+}
+
+/// Durably marks directories of unknown topics as kept. Without the mark, a later recovery would delete them, because
+/// it would no longer see the corruption that justified keeping them.
+pub(super) async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
+    for path in directories {
+        let mark = path.join(KEPT_NAME);
+        let made = File::open(&mark, OpenOptions::CREATE).await;
+        made.map_err(StorageError::io("cannot create", &mark))?
+            .close()
+            .await;
+        dir::sync(path)
+            .await
+            .map_err(StorageError::io("cannot sync", path))?;
+    }
+    Ok(())
+}
+
+async fn subdirectories(path: &Path) -> Result<Vec<String>, StorageError> {
+    let entries = dir::list(path).await;
+    let entries = entries.map_err(StorageError::io("cannot list", path))?;
+    let directories = entries.into_iter().filter(|entry| entry.is_dir);
+    Ok(directories.map(|entry| entry.name).collect())
+}
+
+/// Returns the topic whose directory has this name.
+fn topic_of(name: &str) -> Option<Uuid> {
+    let topic = Uuid::try_parse(name).ok()?;
+    (topic.as_hyphenated().to_string() == name).then_some(topic)
+}
+
+async fn is_kept(directory: &Path) -> Result<bool, StorageError> {
+    let mark = directory.join(KEPT_NAME);
+    let exists = dir::exists(&mark).await;
+    exists.map_err(StorageError::io("cannot check the existence of", &mark))
+}
