@@ -48,6 +48,10 @@ mutant! {
     /// Injected bug (staging buffer): an entry of the staging buffer (shared memory that survives a process kill) is
     /// overwritten before its WAL batch has been written.
     StagingOverwritten,
+    /// Injected bug (replication): a Raft vote is written but not fsynced before it is reported.
+    RaftVoteNotSynced,
+    /// Injected bug (replication): a Raft member accepts requests that are addressed to an earlier copy of its log.
+    RaftTargetNotChecked,
     /// Injected bug (recovery): the staging buffer, the shared memory in which a killed process left its unwritten WAL
     /// entries, is ignored.
     StagingNotReplayed,

@@ -15,8 +15,9 @@ use crate::escape::one_line;
 /// untrusted text.
 pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
 
-/// The log filter if `TAILWATER_LOG` is not set.
-const LOG_DEFAULT: &str = "warn,tailwater::counters=info";
+/// The log filter if `TAILWATER_LOG` is not set. openraft would log every failed heartbeat, 20 times a second for each
+/// stopped broker; its fatal errors are reported by the broker.
+const LOG_DEFAULT: &str = "warn,tailwater::counters=info,openraft=off";
 
 /// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
 ///

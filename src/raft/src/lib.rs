@@ -1,17 +1,37 @@
 //! A replicated log of opaque entries: openraft on a shard.
 //!
-//! openraft's types stay inside this crate, and out of the file and wire formats.
+//! openraft's types stay inside this crate, and out of the file and wire formats. Start at [`RaftNode`].
 
-#![allow(unused_variables)]
+mod encoding;
+mod inbound;
+mod machine;
+mod message;
+mod network;
+mod node;
+mod runtime;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod types;
 
-use std::path::Path;
-use std::rc::Rc;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::Instant;
 use uuid::Uuid;
+
+pub use self::node::RaftNode;
+
+/// The size limit of an entry.
+pub const ENTRY_BYTES_MAX: usize = 16 << 20;
+
+/// The size limit of a request between members. Responses are less than 100 bytes.
+pub const REQUEST_BYTES_MAX: usize = 20 << 20;
+
+/// The size limit of a snapshot.
+pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
 /// The identity of one copy of the log (KIP-853). A node that loses its copy gets a new directory ID, so it never votes
 /// under its old identity.
@@ -33,6 +53,12 @@ pub struct MemberId {
     pub node_id: i32,
     /// The random ID of the copy.
     pub directory: Uuid,
+}
+
+impl fmt::Display for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (directory {})", self.node_id, self.directory)
+    }
 }
 
 /// A voter or learner.
@@ -120,7 +146,8 @@ pub struct QuorumStatus {
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<MemberId>,
-    /// Whether this member leads, and has applied every entry of earlier terms and the first of its own.
+    /// Whether this member leads, and has applied every entry of earlier terms and the first of its own. A leader
+    /// that loses contact with a majority is not ready until it regains that contact and has applied its whole log.
     pub is_ready_leader: bool,
     /// The last other leader that this member heard from, and when.
     pub last_leader_contact: Option<(MemberId, Instant)>,
@@ -141,96 +168,4 @@ pub struct MemberStatus {
     pub matched: Option<u64>,
     /// When it last responded.
     pub last_contact: Option<Instant>,
-}
-
-/// This node's member of the quorum. Clones are handles to the same member.
-#[derive(Clone)]
-pub struct RaftNode;
-
-impl RaftNode {
-    /// Opens or creates the log in `dir`, restores the last snapshot and starts the member.
-    pub async fn open(
-        dir: &Path,
-        node_id: i32,
-        config: RaftConfig,
-        state_machine: Rc<dyn StateMachine>,
-        transport: Rc<dyn Transport>,
-    ) -> Result<Self, RaftError> {
-        todo!("raft")
-    }
-
-    /// Sets the corrupt log in `dir` aside, so that the next [`Self::open`] creates a new member.
-    pub async fn discard(dir: &Path) -> Result<(), RaftError> {
-        todo!("raft")
-    }
-
-    /// Returns this member's identity.
-    pub fn id(&self) -> MemberId {
-        todo!("raft")
-    }
-
-    /// Returns whether this member has no vote, entry or snapshot.
-    pub fn is_empty(&self) -> bool {
-        todo!("raft")
-    }
-
-    /// Creates a quorum of `voters`, which must all be empty and include this member.
-    pub async fn initialize(&self, voters: Vec<Member>) -> Result<(), RaftError> {
-        todo!("raft")
-    }
-
-    /// Handles a request from another member's [`Link`], and returns the response.
-    pub async fn handle(&self, request: Bytes) -> Result<Bytes, RaftError> {
-        todo!("raft")
-    }
-
-    /// Appends an entry of any size up to 16 MiB, and returns once it is committed and applied here.
-    pub async fn propose(&self, entry: Bytes) -> Result<(), RaftError> {
-        todo!("raft")
-    }
-
-    /// Returns the current status.
-    pub fn status(&self) -> QuorumStatus {
-        todo!("raft")
-    }
-
-    /// Returns the term if this member [is a ready leader](QuorumStatus::is_ready_leader). Does not allocate.
-    pub fn ready_leader_term(&self) -> Option<u64> {
-        todo!("raft")
-    }
-
-    /// Waits until the term, the leader, its readiness or the membership changes.
-    pub async fn changed(&self) {
-        todo!("raft")
-    }
-
-    /// Waits until the member stops because of a storage failure, and returns that failure.
-    pub async fn failed(&self) -> RaftError {
-        todo!("raft")
-    }
-
-    /// Adds a learner, or changes the address of an existing member. Does not wait for it to catch up.
-    pub async fn set_member(&self, member: Member) -> Result<(), RaftError> {
-        todo!("raft")
-    }
-
-    /// Replaces the set of voters, all of which must be members. Former voters become learners.
-    pub async fn set_voters(&self, voters: Vec<MemberId>) -> Result<(), RaftError> {
-        todo!("raft")
-    }
-
-    /// Removes a learner.
-    pub async fn remove_learner(&self, id: MemberId) -> Result<(), RaftError> {
-        todo!("raft")
-    }
-
-    /// If this member leads, asks the most up-to-date responsive voter to take over.
-    pub async fn resign(&self) {
-        todo!("raft")
-    }
-
-    /// Stops the member and closes its files.
-    pub async fn shutdown(&self) {
-        todo!("raft")
-    }
 }

@@ -1,0 +1,398 @@
+//! Requests from other members. openraft asserts that its peers follow the protocol, so each request is first checked
+//! against this member's vote and log.
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, poll};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
+use openraft::{AsyncRuntime, LogIdOptionExt, RaftState};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Instant, now};
+
+use crate::machine::Machine;
+use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
+use crate::runtime::ShardRuntime;
+use crate::storage::LogStore;
+use crate::types::{Entry, LogId, Raft, Snapshot, SnapshotMeta, Types, Vote, can_precede, term_of};
+use crate::{MemberId, RaftError};
+
+/// How long one write may take before all requests are rejected, so that the leader stops counting on this member.
+const WRITE_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// The size of the log above which entries are rejected until a snapshot has shortened it.
+const LOG_BYTES_MAX: usize = 512 << 20;
+
+/// How long a partly received snapshot is kept without a new chunk.
+const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// The reason why a request goes no further.
+enum Rejection {
+    /// The sender's term is over.
+    Superseded(Vote),
+    Error(RaftError),
+}
+
+fn invalid(reason: impl ToString) -> Rejection {
+    Rejection::Error(RaftError::InvalidRequest(reason.to_string()))
+}
+
+fn stopped<E>(_: E) -> Rejection {
+    Rejection::Error(RaftError::Stopped)
+}
+
+/// A partly received snapshot.
+struct Transfer {
+    vote: Vote,
+    meta: SnapshotMeta,
+    total_bytes: usize,
+    data: Vec<u8>,
+    last_chunk_at: Instant,
+}
+
+/// The handler of requests.
+pub(crate) struct Inbound {
+    raft: Raft,
+    log: LogStore,
+    machine: Machine,
+    /// Held from the check of a request against the log until openraft has the request, so that no other request changes
+    /// the log in between.
+    log_lock: Semaphore,
+    transfer: RefCell<Option<Transfer>>,
+    last_leader_contact: Cell<Option<(MemberId, Instant)>>,
+    /// The latest leader with a request that openraft has been given, but may not have processed yet.
+    admitted_leader: Cell<Option<Vote>>,
+}
+
+impl Inbound {
+    pub(crate) fn new(raft: Raft, log: LogStore, machine: Machine) -> Self {
+        Inbound {
+            raft,
+            log,
+            machine,
+            log_lock: Semaphore::new(1),
+            transfer: RefCell::new(None),
+            last_leader_contact: Cell::new(None),
+            admitted_leader: Cell::new(None),
+        }
+    }
+
+    pub(crate) fn last_leader_contact(&self) -> Option<(MemberId, Instant)> {
+        self.last_leader_contact.get()
+    }
+
+    /// Frees a partly received snapshot whose sender has stopped.
+    pub(crate) fn expire_transfer(&self) {
+        let is_idle = |it: &mut Transfer| it.last_chunk_at.elapsed() > TRANSFER_IDLE_MAX;
+        self.transfer.borrow_mut().take_if(is_idle);
+    }
+
+    pub(crate) async fn handle(self: &Rc<Self>, request: Bytes) -> Result<Bytes, RaftError> {
+        match self.dispatch(request).await {
+            Ok(response) => Ok(response.encode()),
+            Err(Rejection::Superseded(vote)) => Ok(Response::Superseded(vote).encode()),
+            Err(Rejection::Error(error)) => Err(error),
+        }
+    }
+
+    async fn dispatch(self: &Rc<Self>, bytes: Bytes) -> Result<Response, Rejection> {
+        let Request { target, vote, body } = Request::decode(&bytes).map_err(invalid)?;
+        drop(bytes);
+        let id = self.log.id();
+        if target != id && !mutant::is(Mutant::RaftTargetNotChecked) {
+            return Err(invalid(format!("it is for member {target}, not {id}")));
+        }
+        if vote.leader_id.voted_for == id {
+            return Err(invalid("it names this member as its sender"));
+        }
+        if self.log.write_delay() > WRITE_DELAY_MAX {
+            let error = RaftError::Storage("the disk is not responding".to_owned());
+            return Err(Rejection::Error(error));
+        }
+        match body {
+            Body::Append {
+                previous,
+                committed,
+                entries,
+            } => self.append(vote, previous, committed, entries).await,
+            Body::Heartbeat {
+                previous,
+                committed,
+            } => self.heartbeat(vote, previous, committed).await,
+            Body::Vote { last, is_transfer } => {
+                self.check(move |state| check_term(state, &vote)).await?;
+                let mut request = VoteRequest::new(vote, last);
+                request.leadership_transfer = is_transfer;
+                self.raft.vote(request).await.map(ballot).map_err(stopped)
+            }
+            Body::PreVote { last } => {
+                let response = self.raft.pre_vote(VoteRequest::new(vote, last)).await;
+                response.map(ballot).map_err(stopped)
+            }
+            Body::Transfer { successor, last } => self.take_over(vote, successor, last).await,
+            Body::Snapshot(chunk) => self.receive_chunk(vote, chunk).await,
+        }
+    }
+
+    /// Runs `check` on openraft's state, after all requests that it already has.
+    async fn check<T: 'static>(
+        &self,
+        check: impl FnOnce(&RaftState<Types>) -> Result<T, Rejection> + 'static,
+    ) -> Result<T, Rejection> {
+        self.raft.with_raft_state(check).await.map_err(stopped)?
+    }
+
+    fn record_contact(&self, leader: &Vote) {
+        let contact = (leader.leader_id.voted_for, now());
+        self.last_leader_contact.set(Some(contact));
+    }
+
+    /// Rejects the second of two concurrent requests from different leaders of one term. Both pass [`check_leader`].
+    fn admit(&self, leader: Vote) -> Result<(), Rejection> {
+        let term = leader.leader_id.term;
+        match self.admitted_leader.get() {
+            Some(admitted) if admitted.leader_id.term > term => {}
+            Some(admitted) if admitted.leader_id.term == term && admitted != leader => {
+                return Err(invalid(format!("term {term} has another leader")));
+            }
+            _ => self.admitted_leader.set(Some(leader)),
+        }
+        Ok(())
+    }
+
+    async fn checked_append(
+        &self,
+        vote: Vote,
+        previous: Option<LogId>,
+        committed: u64,
+        entries: Vec<Entry>,
+    ) -> Result<AppendEntriesRequest<Types>, Rejection> {
+        let request = self.check(move |state| {
+            check_leader(state, &vote)?;
+            for id in previous.iter().chain(entries.iter().map(|it| &it.log_id)) {
+                check_position(state, &vote, id)?;
+            }
+            Ok(AppendEntriesRequest {
+                vote,
+                prev_log_id: previous,
+                leader_commit: commit_position(state, previous, &entries, committed),
+                entries,
+            })
+        });
+        let request = request.await?;
+        self.admit(vote)?;
+        self.record_contact(&vote);
+        Ok(request)
+    }
+
+    async fn append(
+        &self,
+        vote: Vote,
+        previous: Option<LogId>,
+        committed: u64,
+        entries: Vec<Entry>,
+    ) -> Result<Response, Rejection> {
+        if !entries.is_empty() && self.log.bytes() > LOG_BYTES_MAX {
+            let error = RaftError::Storage("the log is too long without a snapshot".to_owned());
+            return Err(Rejection::Error(error));
+        }
+        let lock = self.log_lock.acquire(1).await;
+        let request = self.checked_append(vote, previous, committed, entries);
+        let mut response = pin!(self.raft.append_entries(request.await?));
+        // The first poll queues the request. Heartbeats must not wait for the disk as well.
+        let first_poll = poll!(&mut response);
+        drop(lock);
+        let response = match first_poll {
+            Poll::Ready(response) => response,
+            Poll::Pending => response.await,
+        };
+        Ok(match response.map_err(stopped)? {
+            AppendEntriesResponse::Success => Response::Accepted,
+            AppendEntriesResponse::Conflict => Response::Conflict,
+            AppendEntriesResponse::HigherVote(later) => Response::Superseded(later),
+            AppendEntriesResponse::PartialSuccess(_) => {
+                unreachable!("openraft appends all entries of a request or none")
+            }
+        })
+    }
+
+    /// Responds without waiting for openraft, which would wait for earlier writes. A slow fsync would then cost the leader
+    /// its lease. This is safe because the response commits nothing, and the lease is not used for reads.
+    async fn heartbeat(
+        &self,
+        vote: Vote,
+        previous: Option<LogId>,
+        committed: u64,
+    ) -> Result<Response, Rejection> {
+        // Without the lock, the heartbeat only defers the election: with no position it cannot affect the log.
+        let lock = self.log_lock.try_acquire(1);
+        let previous = previous.filter(|_| lock.is_some());
+        let request = self.checked_append(vote, previous, committed, Vec::new());
+        self.raft.append_entries(request.await?).now_or_never();
+        Ok(Response::Accepted)
+    }
+
+    async fn take_over(
+        &self,
+        vote: Vote,
+        successor: MemberId,
+        last: Option<LogId>,
+    ) -> Result<Response, Rejection> {
+        let id = self.log.id();
+        let check = self.check(move |state| {
+            check_leader(state, &vote)?;
+            let mut voters = state.membership_state.effective().voter_ids();
+            if successor == id && !voters.any(|voter| voter == id) {
+                return Err(invalid("it transfers the leadership to a learner"));
+            }
+            Ok(())
+        });
+        check.await?;
+        self.admit(vote)?;
+        let request = TransferLeaderRequest::new(vote, successor, last);
+        let outcome = self.raft.handle_transfer_leader(request).await;
+        outcome.map_err(stopped)?.map_err(invalid)?;
+        Ok(Response::Accepted)
+    }
+
+    async fn receive_chunk(
+        self: &Rc<Self>,
+        vote: Vote,
+        chunk: SnapshotChunk,
+    ) -> Result<Response, Rejection> {
+        self.check(move |state| check_leader(state, &vote)).await?;
+        self.record_contact(&vote);
+        let Some(snapshot) = self.add_chunk(vote, chunk)? else {
+            return Ok(Response::Accepted);
+        };
+        // The installation must finish even if the connection closes. The lock limits these tasks to one.
+        let (this, lock) = (self.clone(), self.log_lock.acquire(1).await);
+        let install = ShardRuntime::spawn(async move {
+            let _lock = lock;
+            this.install(vote, snapshot).await
+        });
+        install.await.map_err(stopped)?
+    }
+
+    /// Returns the snapshot if `chunk` completes it. A first chunk replaces any transfer in progress.
+    fn add_chunk(&self, vote: Vote, chunk: SnapshotChunk) -> Result<Option<Snapshot>, Rejection> {
+        let mut current = self.transfer.borrow_mut();
+        if chunk.offset == 0 {
+            *current = Some(Transfer {
+                vote,
+                meta: chunk.meta.clone(),
+                total_bytes: chunk.total_bytes,
+                data: Vec::new(),
+                last_chunk_at: now(),
+            });
+        }
+        let continued = current.as_mut().filter(|it| {
+            (it.vote, it.total_bytes, it.data.len()) == (vote, chunk.total_bytes, chunk.offset)
+                && it.meta == chunk.meta
+        });
+        let transfer = continued.ok_or_else(|| invalid("the snapshot chunk is out of order"))?;
+        transfer.data.extend_from_slice(&chunk.data);
+        transfer.last_chunk_at = now();
+        let complete = current.take_if(|it| it.data.len() == it.total_bytes);
+        Ok(complete.map(|transfer| Snapshot {
+            meta: transfer.meta,
+            snapshot: transfer.data.into(),
+        }))
+    }
+
+    async fn install(&self, vote: Vote, snapshot: Snapshot) -> Result<Response, Rejection> {
+        let last = snapshot.meta.last_log_id;
+        let membership = *snapshot.meta.last_membership.log_id();
+        let is_needed = self.check(move |state| {
+            check_leader(state, &vote)?;
+            for id in last.iter().chain(&membership) {
+                check_position(state, &vote, id)?;
+            }
+            Ok(last.as_ref() > state.local_committed())
+        });
+        if !is_needed.await? {
+            return Ok(Response::Accepted);
+        }
+        self.machine.restore(&snapshot).await.map_err(invalid)?;
+        // Heartbeats and elections may have changed the vote meanwhile.
+        self.check(move |state| check_leader(state, &vote)).await?;
+        self.admit(vote)?;
+        let response = self.raft.install_full_snapshot(vote, snapshot).await;
+        Ok(match response.map_err(stopped)?.vote {
+            own if own == vote => Response::Accepted,
+            later => Response::Superseded(later),
+        })
+    }
+}
+
+fn ballot(response: VoteResponse<Types>) -> Response {
+    Response::Ballot {
+        granted: response.vote_granted,
+        vote: response.vote,
+        last: response.last_log_id,
+    }
+}
+
+fn check_term(state: &RaftState<Types>, vote: &Vote) -> Result<(), Rejection> {
+    let term = vote.leader_id.term;
+    if term > state.vote_ref().leader_id.term + TERM_STEP_MAX {
+        return Err(invalid(format!("term {term} is too far ahead")));
+    }
+    Ok(())
+}
+
+/// Checks that the sender can be the current leader.
+fn check_leader(state: &RaftState<Types>, leader: &Vote) -> Result<(), Rejection> {
+    let (own, term) = (*state.vote_ref(), leader.leader_id.term);
+    if term < own.leader_id.term {
+        return Err(Rejection::Superseded(own));
+    }
+    if term == own.leader_id.term && own.committed && own != *leader {
+        return Err(invalid(format!("term {term} has another leader")));
+    }
+    check_term(state, leader)
+}
+
+/// Checks that the current leader's log can hold the entry `id`. That log has every committed entry, and all of this
+/// member's entries if the last of them is from that leader.
+fn check_position(state: &RaftState<Types>, leader: &Vote, id: &LogId) -> Result<(), Rejection> {
+    let last = state.log_ids.last();
+    let from_leader = last.filter(|last| term_of(last) == leader.leader_id.term);
+    let is_possible = match from_leader.or(state.local_committed()) {
+        None => true,
+        Some(shared) if id.index > shared.index => can_precede(shared, id),
+        Some(shared) => match state.log_ids.get(id.index) {
+            Some(own) => own == *id,
+            None => can_precede(id, shared),
+        },
+    };
+    if !is_possible {
+        return Err(invalid(format!("entry {id} contradicts this member's log")));
+    }
+    Ok(())
+}
+
+/// Returns the last of the `committed` entries that this request proves to be in the log. openraft would apply up to any
+/// position that it is given.
+fn commit_position(
+    state: &RaftState<Types>,
+    previous: Option<LogId>,
+    entries: &[Entry],
+    committed: u64,
+) -> Option<LogId> {
+    if previous.is_some_and(|id| state.log_ids.get(id.index) != Some(id)) {
+        return None;
+    }
+    let mut sent = entries.iter().map(|entry| entry.log_id);
+    sent.rfind(|id| id.index < committed).or_else(|| {
+        let known = committed.min(previous.next_index());
+        state.log_ids.get(known.checked_sub(1)?)
+    })
+}

@@ -1,0 +1,367 @@
+//! Requests to other members, and the validation of their responses.
+//!
+//! openraft abandons a heartbeat after one interval and a vote request after one election timeout. Connecting and
+//! authenticating can take longer, and dropping a call closes its connection, so such calls outlive openraft's wait.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, LocalBoxFuture, select};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{AsyncRuntime, LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
+use tailwater_shards::{Instant, now};
+
+use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
+use crate::runtime::ShardRuntime;
+use crate::types::{LogId, Metrics, Snapshot, Types, Vote};
+use crate::{Link, Member, MemberId, RaftConfig, Transport};
+
+/// The timeout of a small request. A member keeps the entries of a request that timed out, so a slower disk only causes
+/// retries.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The transfer rate for which a timeout allows.
+const BYTES_PER_MS_MIN: u64 = 1000;
+
+const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
+
+type Failure = Unreachable<Types>;
+
+fn unexpected(response: &Response) -> Failure {
+    Failure::from_string(format!("invalid response: {response:?}"))
+}
+
+fn timeout_for(bytes: usize) -> Duration {
+    CALL_TIMEOUT + Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN)
+}
+
+/// A link and the address that it leads to.
+struct Connection {
+    address: String,
+    link: Box<dyn Link>,
+}
+
+impl Connection {
+    async fn call(&mut self, request: Bytes, timeout: Duration) -> Result<Response, Failure> {
+        let response = self.link.call(request, timeout).await;
+        Response::decode(&response.map_err(Failure::from_string)?).map_err(|it| Failure::new(&it))
+    }
+}
+
+struct Shared {
+    transport: Rc<dyn Transport>,
+    config: RaftConfig,
+    metrics: OnceCell<WatchReceiverOf<Types, Metrics>>,
+    /// At most one idle connection per member for elections, for which openraft creates a new [`Peer`] each time.
+    idle: RefCell<BTreeMap<MemberId, Connection>>,
+}
+
+/// The source of [`Peer`]s.
+#[derive(Clone)]
+pub(crate) struct Network(Rc<Shared>);
+
+impl Network {
+    pub(crate) fn new(transport: Rc<dyn Transport>, config: RaftConfig) -> Self {
+        Network(Rc::new(Shared {
+            transport,
+            config,
+            metrics: OnceCell::new(),
+            idle: RefCell::default(),
+        }))
+    }
+
+    /// Sets the source of the members' current addresses and progress.
+    pub(crate) fn set_metrics(&self, metrics: WatchReceiverOf<Types, Metrics>) {
+        self.0.metrics.get_or_init(|| metrics);
+    }
+
+    /// Closes the idle connections to members for which `keep` returns false.
+    pub(crate) fn retain_idle(&self, keep: impl Fn(&MemberId) -> bool) {
+        self.0.idle.borrow_mut().retain(|id, _| keep(id));
+    }
+
+    fn peer(&self, id: MemberId, address: &str, sends_heartbeats: bool) -> Peer {
+        let address = address.to_owned();
+        Peer {
+            network: self.0.clone(),
+            member: Member { id, address },
+            sends_heartbeats,
+            connection: None,
+            heartbeat: None,
+        }
+    }
+}
+
+impl RaftNetworkFactory<Types> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, id: MemberId, address: &String) -> Peer {
+        self.peer(id, address, false)
+    }
+
+    async fn new_heartbeat_client(&mut self, id: MemberId, address: &String) -> Peer {
+        self.peer(id, address, true)
+    }
+}
+
+/// A heartbeat in flight.
+struct Heartbeat {
+    sent_at: Instant,
+    call: LocalBoxFuture<'static, (Connection, Result<Response, Failure>)>,
+}
+
+/// The sender of one sequence of requests to one member.
+pub(crate) struct Peer {
+    network: Rc<Shared>,
+    member: Member,
+    sends_heartbeats: bool,
+    connection: Option<Connection>,
+    heartbeat: Option<Heartbeat>,
+}
+
+impl Peer {
+    fn request(&self, vote: Vote, body: Body) -> Bytes {
+        let target = self.member.id;
+        Request { target, vote, body }.encode()
+    }
+
+    /// Takes the connection, or creates one if there is none to the current address. openraft does not replace a peer
+    /// when its address changes.
+    fn take_connection(&mut self) -> Connection {
+        if let Some(metrics) = self.network.metrics.get()
+            && let metrics = metrics.borrow_watched()
+            && let Some(address) = metrics.membership_config.get_node(&self.member.id)
+        {
+            self.member.address.clone_from(address);
+        }
+        let current = self.connection.take();
+        let current = current.filter(|it| it.address == self.member.address);
+        current.unwrap_or_else(|| Connection {
+            address: self.member.address.clone(),
+            link: self.network.transport.link(&self.member),
+        })
+    }
+
+    async fn call(&mut self, request: Bytes, timeout: Duration) -> Result<Response, Failure> {
+        let connection = self.take_connection();
+        let connection = self.connection.insert(connection);
+        connection.call(request, timeout).await
+    }
+
+    /// Sends a heartbeat, or waits for the previous one if openraft abandoned it. A response that is older than the
+    /// leader's lease is no sign of life, and is discarded.
+    async fn call_heartbeat(&mut self, request: Bytes) -> Result<Response, Failure> {
+        loop {
+            let mut is_previous = true;
+            if self.heartbeat.is_none() {
+                is_previous = false;
+                let (mut connection, request) = (self.take_connection(), request.clone());
+                let call = Box::pin(async move {
+                    let response = connection.call(request, CALL_TIMEOUT).await;
+                    (connection, response)
+                });
+                let sent_at = now();
+                self.heartbeat = Some(Heartbeat { sent_at, call });
+            }
+            let heartbeat = self.heartbeat.as_mut().expect("a heartbeat is in flight");
+            let (connection, response) = heartbeat.call.as_mut().await;
+            let is_recent = heartbeat.sent_at.elapsed() < 2 * self.network.config.election_timeout;
+            (self.connection, self.heartbeat) = (Some(connection), None);
+            if is_recent || !is_previous {
+                return response;
+            }
+        }
+    }
+
+    /// Sends a request of an election in a task of its own, on the shared idle connection if there is one.
+    async fn call_detached(&mut self, request: Bytes) -> Result<Response, Failure> {
+        let (network, id) = (self.network.clone(), self.member.id);
+        self.connection = network.idle.borrow_mut().remove(&id);
+        let was_idle = self.connection.is_some();
+        let mut connection = self.take_connection();
+        let call = ShardRuntime::spawn(async move {
+            let mut response = connection.call(request.clone(), CALL_TIMEOUT).await;
+            // The member may have closed the connection while it was idle.
+            if response.is_err() && was_idle {
+                response = connection.call(request, CALL_TIMEOUT).await;
+            }
+            if response.is_ok() {
+                network.idle.borrow_mut().insert(id, connection);
+            }
+            response
+        });
+        call.await.map_err(|error| Failure::new(&error))?
+    }
+
+    /// Asks for a vote or a pre-vote. `term` is the candidate's durable term.
+    async fn call_election(
+        &mut self,
+        own: Vote,
+        term: u64,
+        body: Body,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        match self.call_detached(self.request(own, body)).await? {
+            Response::Ballot {
+                granted,
+                vote,
+                last,
+            } if vote.leader_id.term <= term || supersedes(&vote, &own, term) => {
+                Ok(VoteResponse::new(vote, last, granted))
+            }
+            response => Err(unexpected(&response).into()),
+        }
+    }
+
+    /// Returns whether the member has acknowledged the entry `id` to this leader.
+    fn has_acknowledged(&self, id: LogId) -> bool {
+        self.network.metrics.get().is_some_and(|metrics| {
+            let metrics = metrics.borrow_watched();
+            let progress = metrics.replication.as_ref();
+            let matched = progress.and_then(|all| *all.get(&self.member.id)?);
+            id.index < matched.next_index()
+        })
+    }
+
+    async fn send_snapshot(&mut self, vote: Vote, snapshot: Snapshot) -> Result<Vote, Failure> {
+        let total_bytes = snapshot.snapshot.len();
+        for offset in (0..total_bytes.max(1)).step_by(SNAPSHOT_CHUNK_BYTES) {
+            let end = total_bytes.min(offset + SNAPSHOT_CHUNK_BYTES);
+            let chunk = SnapshotChunk {
+                meta: snapshot.meta.clone(),
+                total_bytes,
+                offset,
+                data: snapshot.snapshot.slice(offset..end),
+            };
+            // The response to the last chunk waits until the whole snapshot is installed.
+            let timeout = timeout_for(if end == total_bytes {
+                end
+            } else {
+                end - offset
+            });
+            let request = self.request(vote, Body::Snapshot(chunk));
+            match self.call(request, timeout).await? {
+                Response::Accepted => {}
+                Response::Superseded(later) if supersedes(&later, &vote, vote.leader_id.term) => {
+                    return Ok(later);
+                }
+                response => return Err(unexpected(&response)),
+            }
+        }
+        Ok(vote)
+    }
+}
+
+/// Returns whether `vote` can follow the term `term` of the member that `own` names. No one can have voted for that
+/// member in a term that it has not reached.
+fn supersedes(vote: &Vote, own: &Vote, term: u64) -> bool {
+    (term + 1..=term + TERM_STEP_MAX).contains(&vote.leader_id.term)
+        && vote.leader_id.voted_for != own.leader_id.voted_for
+}
+
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = Bytes;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        let (vote, previous) = (request.vote, request.prev_log_id);
+        let committed = request.leader_commit.next_index();
+        let response = if self.sends_heartbeats {
+            let body = Body::Heartbeat {
+                previous,
+                committed,
+            };
+            self.call_heartbeat(self.request(vote, body)).await?
+        } else {
+            let body = Body::Append {
+                previous,
+                committed,
+                entries: request.entries,
+            };
+            let request = self.request(vote, body);
+            let timeout = timeout_for(request.len());
+            self.call(request, timeout).await?
+        };
+        match response {
+            Response::Accepted => Ok(AppendEntriesResponse::Success),
+            // A member cannot lose an entry that it has acknowledged.
+            Response::Conflict if previous.is_some_and(|id| !self.has_acknowledged(id)) => {
+                Ok(AppendEntriesResponse::Conflict)
+            }
+            Response::Superseded(later) if supersedes(&later, &vote, vote.leader_id.term) => {
+                Ok(AppendEntriesResponse::HigherVote(later))
+            }
+            response => Err(unexpected(&response).into()),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let body = Body::Vote {
+            last: request.last_log_id,
+            is_transfer: request.leadership_transfer,
+        };
+        let term = request.vote.leader_id.term;
+        self.call_election(request.vote, term, body).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let last = request.last_log_id;
+        let term = request.vote.leader_id.term - 1;
+        self.call_election(request.vote, term, Body::PreVote { last })
+            .await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        match select(pin!(cancel), pin!(self.send_snapshot(vote, snapshot))).await {
+            Either::Left((closed, _)) => Err(closed.into()),
+            Either::Right((vote, _)) => Ok(SnapshotResponse::new(vote?)),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        let body = Body::Transfer {
+            successor: *request.to_node_id(),
+            last: request.last_log_id().copied(),
+        };
+        let request = self.request(*request.from_leader(), body);
+        // openraft only logs the outcome: after a failed transfer, the voters elect a leader as usual.
+        self.call_detached(request).await?;
+        Ok(Ok(()))
+    }
+
+    fn backoff(&self) -> Option<Backoff> {
+        let interval = self.network.config.heartbeat_interval;
+        Some(Backoff::new(std::iter::repeat(interval)))
+    }
+}

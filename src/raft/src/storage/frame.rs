@@ -1,0 +1,108 @@
+//! Frames, the unit of all writes: a `u32` length, a CRC-32C of the length and the payload, the payload, and zeros up to
+//! the end of a block.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+use tailwater_codec::disk::Reader;
+use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, dir};
+
+use super::corrupt;
+
+const HEADER_BYTES: usize = 8;
+
+/// The size limit of one read or write.
+const IO_BYTES_MAX: usize = 1 << 20;
+
+/// Returns the space that a frame takes in a file.
+pub(super) fn size(payload: &[u8]) -> u64 {
+    (HEADER_BYTES + payload.len()).next_multiple_of(BLOCK_BYTES) as u64
+}
+
+/// Returns the CRC-32C of `prefix` and `payload`.
+pub(super) fn checksum(prefix: u32, payload: &[u8]) -> u32 {
+    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    digest.update(&prefix.to_le_bytes());
+    digest.update(payload);
+    digest.finalize() as u32
+}
+
+/// Writes a frame at `position`, without syncing it.
+pub(super) async fn write(
+    file: &File,
+    class: IoClass,
+    mut position: u64,
+    payload: &[u8],
+) -> io::Result<()> {
+    let len = u32::try_from(payload.len()).map_err(io::Error::other)?;
+    let header = [len, checksum(len, payload)].map(u32::to_le_bytes);
+    let (mut header, mut rest) = (header.as_flattened(), payload);
+    while !header.is_empty() || !rest.is_empty() {
+        let (piece, after) = rest.split_at(rest.len().min(IO_BYTES_MAX - header.len()));
+        let padded = (header.len() + piece.len()).next_multiple_of(BLOCK_BYTES);
+        let buffer = DmaBuf::gathered(padded, 0, [header, piece]).freeze();
+        file.write(class, position, &buffer).await?;
+        position += padded as u64;
+        (header, rest) = (&[], after);
+    }
+    Ok(())
+}
+
+/// Reads the payload of the frame at `position`, which must end at or before `limit`.
+pub(super) async fn read(file: &File, position: u64, limit: u64) -> io::Result<Bytes> {
+    let damaged = || corrupt(format!("the frame at byte {position} is damaged"));
+    let first = file
+        .read(IoClass::Maintenance, position, BLOCK_BYTES)
+        .await?;
+    let mut header = Reader::new(&first);
+    let (Ok(len), Ok(expected)) = (header.u32(), header.u32()) else {
+        return Err(damaged());
+    };
+    let frame_bytes = HEADER_BYTES + len as usize;
+    let padded = frame_bytes.next_multiple_of(BLOCK_BYTES);
+    if position + padded as u64 > limit || first.len() < BLOCK_BYTES {
+        return Err(damaged());
+    }
+    let mut frame = Vec::with_capacity(padded);
+    frame.extend_from_slice(&first);
+    while frame.len() < padded {
+        let wanted = (padded - frame.len()).min(IO_BYTES_MAX);
+        let at = position + frame.len() as u64;
+        let piece = file.read(IoClass::Maintenance, at, wanted).await?;
+        if piece.len() < wanted {
+            return Err(damaged());
+        }
+        frame.extend_from_slice(&piece);
+    }
+    let payload = Bytes::from(frame).slice(HEADER_BYTES..frame_bytes);
+    if checksum(len, &payload) != expected {
+        return Err(damaged());
+    }
+    Ok(payload)
+}
+
+fn replacement_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(name).with_extension("new")
+}
+
+/// Creates an empty file that [`install_replacement`] will rename to `name`.
+pub(super) async fn create_replacement(dir: &Path, name: &str) -> io::Result<File> {
+    remove_replacement(dir, name).await?;
+    File::open(&replacement_path(dir, name), OpenOptions::CREATE).await
+}
+
+/// Removes an unfinished replacement of `name`, if there is one.
+pub(super) async fn remove_replacement(dir: &Path, name: &str) -> io::Result<()> {
+    match dir::remove_file(&replacement_path(dir, name)).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Durably renames the replacement, which must be synced, to `name`.
+pub(super) async fn install_replacement(dir: &Path, name: &str) -> io::Result<()> {
+    dir::rename(&replacement_path(dir, name), &dir.join(name)).await?;
+    dir::sync(dir).await
+}

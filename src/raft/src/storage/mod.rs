@@ -1,0 +1,70 @@
+//! A member's two files: `log`, with its identity, vote and entries, and `snapshot`.
+//!
+//! Because the identity is in the same file as the vote and the entries, a node cannot lose those and keep its identity.
+
+mod frame;
+mod log_file;
+mod log_store;
+mod snapshot_store;
+
+use std::io;
+use std::path::Path;
+
+use tailwater_shards::dir;
+
+pub(crate) use self::log_store::LogStore;
+pub(crate) use self::snapshot_store::SnapshotStore;
+use crate::RaftError;
+
+const LOG: &str = "log";
+const SNAPSHOT: &str = "snapshot";
+
+/// Opens or creates the files in `path`, and checks that they belong together.
+pub(crate) async fn open(path: &Path, node_id: i32) -> io::Result<(LogStore, SnapshotStore)> {
+    dir::create_all(path).await?;
+    sync_parent(path).await?;
+    // A killed process may have renamed a file without syncing the directory.
+    dir::sync(path).await?;
+    let snapshots = SnapshotStore::open(path).await?;
+    let snapshot_end = snapshots.last_log_id();
+    if !dir::exists(&path.join(LOG)).await? {
+        if snapshot_end.is_some() {
+            return Err(corrupt("the log file is missing"));
+        }
+        log_file::LogFile::create(path, node_id).await?;
+    }
+    let log = LogStore::open(path, node_id, snapshot_end).await?;
+    Ok((log, snapshots))
+}
+
+/// Renames the directory `path` to `path.corrupt`, which replaces an earlier one.
+pub(crate) async fn discard(path: &Path) -> io::Result<()> {
+    if !dir::exists(path).await? {
+        return Ok(());
+    }
+    let aside = path.with_added_extension("corrupt");
+    if dir::exists(&aside).await? {
+        dir::remove_dir_all(&aside).await?;
+    }
+    dir::rename(path, &aside).await?;
+    sync_parent(path).await
+}
+
+async fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    dir::sync(parent.unwrap_or(Path::new("."))).await
+}
+
+/// Returns an error that [`to_raft_error`] reports as corruption.
+fn corrupt(reason: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
+}
+
+/// Converts an error of [`open`] or [`discard`].
+pub(crate) fn to_raft_error(path: &Path, error: &io::Error) -> RaftError {
+    let message = format!("{}: {error}", path.display());
+    match error.kind() {
+        io::ErrorKind::InvalidData => RaftError::Corrupt(message),
+        _ => RaftError::Storage(message),
+    }
+}
