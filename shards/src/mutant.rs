@@ -164,6 +164,12 @@ mutant! {
     GroupEpochNotWritten,
     /// Injected bug (groups): an offset commit from a stale generation gets a success response.
     StaleOffsetCommitAcked,
+    /// Injected bug (replication): a new coordinator serves requests before the records that it inherited are committed.
+    CoordinatorServesUncommittedTail,
+    /// Injected bug (replication): a coordinator keeps its state when its broker leads again in a new leader epoch.
+    CoordinatorNotReloaded,
+    /// Injected bug (replication): a coordinator snapshot is completed before the records that it reflects are committed.
+    SnapshotAboveHighWatermark,
     /// Injected bug (transactions): EndTxn responds before the decision is durable.
     EndTxnAckedEarly,
     /// Injected bug (transactions): partitions on other shards receive markers before the decision is durable.
@@ -178,6 +184,10 @@ mutant! {
     /// Injected bug (transactions): a partition accepts records of a transaction that has already ended in that
     /// partition.
     LateRecordAccepted,
+    /// Injected bug (replication): a new leader accepts a batch whose verification began before a marker that it copied.
+    VerificationGuardIgnored,
+    /// Injected bug (replication): a delayed marker of a client without epoch bumps ends the producer's next transaction.
+    DelayedMarkerAccepted,
     /// Injected bug (transactions): a restart does not recover the aborted transactions.
     AbortedForgotten,
     /// Injected bug (transactions): read_committed consumers also see records of open transactions.

@@ -8,15 +8,15 @@ use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
+use crate::transaction::TransactionChannel;
 use crate::{BrokerError, ControlPlane, fetch};
 use bytes::Bytes;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::request::AllocateProducerIdsRequest;
 use tailwater_metadata::{
     Controller, MetadataImage, MetadataState, Nodes, PartitionState, Topic, TopicTarget,
 };
@@ -88,6 +88,20 @@ pub struct Broker {
     pub(crate) routing: Routing,
 }
 
+/// A handle that does not keep the broker alive, for objects that the broker owns.
+#[derive(Clone)]
+pub struct WeakBroker(Weak<BrokerShard>);
+
+impl WeakBroker {
+    /// Returns the broker, unless it has been dropped.
+    pub fn upgrade(&self) -> Option<Broker> {
+        Some(Broker {
+            inner: self.0.upgrade()?,
+            routing: Routing::AnyShard,
+        })
+    }
+}
+
 /// The per-shard state that all broker modules share.
 pub(crate) struct BrokerShard {
     pub(crate) shard: ShardId,
@@ -104,6 +118,8 @@ pub(crate) struct BrokerShard {
     pub(crate) groups: Coordinators<GroupCoordinatorShard>,
     /// The transaction coordinators for the `__transaction_state` partitions that this shard owns.
     pub(crate) transactions: Coordinators<TransactionCoordinatorShard>,
+    /// The connections for transaction requests to other brokers; present in a cluster only.
+    pub(crate) transaction_channel: OnceCell<Rc<dyn TransactionChannel>>,
     /// The memory budget shared by this shard's coordinators.
     pub(crate) coordinator_memory: Rc<CoordinatorMemory>,
     pub(crate) workspace: RefCell<Workspace>,
@@ -158,6 +174,7 @@ impl Broker {
             fetches,
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
+            transaction_channel: OnceCell::new(),
             coordinator_memory: CoordinatorMemory::new(storage.clone()),
             storage,
             workspace: RefCell::new(Workspace::new()),
@@ -194,6 +211,11 @@ impl Broker {
     /// Returns this shard's metadata image. The image is immutable; hold it for the duration of a request.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.inner.image()
+    }
+
+    /// Returns a handle that does not keep the broker alive.
+    pub fn downgrade(&self) -> WeakBroker {
+        WeakBroker(Rc::downgrade(&self.inner))
     }
 
     /// Returns the cluster ID.
@@ -287,20 +309,6 @@ impl Broker {
     /// Returns the approximate memory used by this shard's coordinators, in bytes.
     pub fn coordinator_bytes(&self) -> u64 {
         self.inner.coordinator_memory.bytes()
-    }
-
-    /// Allocates a producer ID that has never been used.
-    pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
-        let request_block = async || {
-            Ok(self
-                .inner
-                .send_to_controller_within(
-                    &self.inner.producer_id_requests,
-                    AllocateProducerIdsRequest,
-                )
-                .await??)
-        };
-        self.inner.producer_ids.allocate(request_block).await
     }
 
     /// Returns statistics for each partition of this shard.

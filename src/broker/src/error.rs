@@ -207,9 +207,7 @@ fn producer_error_code(error: ProducerError) -> i16 {
     match error {
         ProducerError::OutOfOrderSequence { .. } => code::OUT_OF_ORDER_SEQUENCE_NUMBER,
         ProducerError::InvalidEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
-        ProducerError::NotTransactional { .. } | ProducerError::TransactionEnded => {
-            code::INVALID_TXN_STATE
-        }
+        ProducerError::NotTransactional { .. } => code::INVALID_TXN_STATE,
         ProducerError::VerificationExpired => code::NOT_ENOUGH_REPLICAS,
         ProducerError::CoordinatorFenced { .. } => code::TRANSACTION_COORDINATOR_FENCED,
     }

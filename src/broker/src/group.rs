@@ -3,18 +3,19 @@
 
 use std::sync::Arc;
 
-use tailwater_coordinator::CoordinatorError;
+use tailwater_coordinator::{CoordinatorError, Topics};
 use tailwater_group::{
     GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply, Request,
 };
-use tailwater_metadata::OFFSETS_TOPIC;
-use tailwater_partition::Partition;
+use tailwater_metadata::{NO_LEADER, OFFSETS_TOPIC};
+use tailwater_partition::{Partition, ProducerError, VerificationGuard};
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::ResponseBudget;
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
     CoordinatorKind, Coordinators, InternalTopic, call_all, call_each, call_one, call_parked,
+    leader_of,
 };
 
 /// A group coordinator's reply or error.
@@ -37,18 +38,35 @@ impl CoordinatorKind for GroupCoordinatorShard {
         Arc::new(broker.settings().groups.clone())
     }
 
-    fn rejection(partition: &Partition, request: &Request) -> Option<Reply> {
+    fn rejection(partition: &Partition, _: &dyn Topics, request: &Request) -> Option<Reply> {
         let Request::Commit(commit) = request else {
             return None;
         };
         let of = commit.transaction?;
-        let is_open = partition.accepts_transaction(of.producer_id, of.epoch, of.txn_guard);
-        let rejected = |_| Err(GroupError::TransactionEnded);
-        (!is_open).then(|| Reply::Committed(commit.offsets.iter().map(rejected).collect()))
+        let guard = VerificationGuard {
+            taken_ns: of.verified_ns,
+            coordinator_epoch: of.coordinator_epoch,
+        };
+        let error = match partition
+            .check_transaction(of.producer_id, of.epoch, guard)
+            .err()?
+        {
+            // The client retries, and the retry is verified again.
+            ProducerError::VerificationExpired => GroupError::CoordinatorNotAvailable,
+            _ => GroupError::TransactionEnded,
+        };
+        Some(Reply::Committed(vec![Err(error); commit.offsets.len()]))
     }
 }
 
 impl Broker {
+    /// Returns the ID of the broker that leads a group's `__consumer_offsets` partition in a cluster, or `None` if there
+    /// is none.
+    pub fn group_coordinator_node(&self, group: &str) -> Option<i32> {
+        let (leader, _) = leader_of::<GroupCoordinatorShard>(&self.inner, group)?;
+        (leader != NO_LEADER).then_some(leader)
+    }
+
     /// Sends each request to the coordinator of its group and returns the replies in order. Replies that do not
     /// fit in `budget` are replaced by [`GroupError::ResponseTooLarge`].
     pub async fn call_group_coordinators(

@@ -33,7 +33,7 @@ pub mod transaction;
 
 pub use admin::{ConfigOutcome, CreateTopicOutcome};
 pub use broker::{
-    Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, broker_mesh,
+    Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, WeakBroker, broker_mesh,
     recovery_topics,
 };
 pub use cluster::{BrokerHealth, ControlPlane};

@@ -2,11 +2,25 @@
 //!
 //! Shard 0 allocates blocks of IDs, each durable before use, and each shard assigns IDs from its block. The rest of a
 //! block is discarded at restart, so no ID is assigned twice in the life of a data directory.
+//!
+//! In a cluster the active controller allocates the blocks, and each shard keeps a spare one, so that producers can
+//! start while there is no controller quorum.
 
-use crate::BrokerError;
+use crate::broker::BrokerShard;
+use crate::{Broker, BrokerError};
 use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
 use tailwater_metadata::PRODUCER_ID_BLOCK;
-use tailwater_shards::sync::Semaphore;
+use tailwater_metadata::request::AllocateProducerIdsRequest;
+use tailwater_shards::sync::{Notify, Semaphore};
+use tailwater_shards::{sleep, spawn, timeout};
+use tailwater_transaction::TransactionError;
+
+/// The longest time that a request waits for a block in a cluster.
+const BLOCK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The pause before a cluster node tries again to fetch a block.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The unused part of a shard's producer ID block.
 pub(crate) struct ProducerIds {
@@ -14,6 +28,10 @@ pub(crate) struct ProducerIds {
     end: Cell<i64>,
     /// Allows one block request at a time.
     block_request: Semaphore,
+    /// The first ID of the block that was fetched ahead.
+    spare: Cell<Option<i64>>,
+    is_fetching_ahead: Cell<bool>,
+    spare_arrived: Notify,
 }
 
 impl ProducerIds {
@@ -23,6 +41,9 @@ impl ProducerIds {
             next: Cell::new(0),
             end: Cell::new(0),
             block_request: Semaphore::new(1),
+            spare: Cell::new(None),
+            is_fetching_ahead: Cell::new(false),
+            spare_arrived: Notify::new(),
         }
     }
 
@@ -36,7 +57,7 @@ impl ProducerIds {
 
     /// Allocates a producer ID that has never been used. `request_block` gets a new block from the controller and returns
     /// its first ID; at most one such request is in flight.
-    pub(crate) async fn allocate(
+    async fn allocate(
         &self,
         request_block: impl AsyncFn() -> Result<i64, BrokerError>,
     ) -> Result<i64, BrokerError> {
@@ -53,4 +74,65 @@ impl ProducerIds {
             self.end.set(first + PRODUCER_ID_BLOCK);
         }
     }
+}
+
+impl Broker {
+    /// Allocates a producer ID that has never been used.
+    ///
+    /// # Errors
+    /// In a cluster, the retriable COORDINATOR_LOAD_IN_PROGRESS if this shard has no IDs left and gets none in time.
+    pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
+        let (broker, ids) = (&self.inner, &self.inner.producer_ids);
+        if !broker.is_cluster_node {
+            return ids.allocate(async || request_block(broker).await).await;
+        }
+        let allocated = ids.allocate(async || Ok(take_spare(broker).await));
+        let allocated = Box::pin(timeout(BLOCK_WAIT_MAX, allocated)).await;
+        allocated.unwrap_or(Err(BrokerError::Transaction(
+            TransactionError::CoordinatorLoadInProgress,
+        )))
+    }
+}
+
+async fn request_block(broker: &BrokerShard) -> Result<i64, BrokerError> {
+    let limit = &broker.producer_id_requests;
+    Ok(broker
+        .send_to_controller_within(limit, AllocateProducerIdsRequest)
+        .await??)
+}
+
+/// Waits for the spare block, and starts to fetch the next one. Returns its first ID.
+async fn take_spare(broker: &Rc<BrokerShard>) -> i64 {
+    loop {
+        let arrived = broker.producer_ids.spare_arrived.notified();
+        let spare = broker.producer_ids.spare.take();
+        fetch_ahead(broker);
+        match spare {
+            Some(first) => return first,
+            None => arrived.await,
+        }
+    }
+}
+
+/// Starts a task that fetches a spare block, unless one is running. It retries until it succeeds.
+pub(crate) fn fetch_ahead(broker: &Rc<BrokerShard>) {
+    if broker.producer_ids.is_fetching_ahead.replace(true) {
+        return;
+    }
+    let broker = broker.clone();
+    spawn("producer ID block", async move {
+        let ids = &broker.producer_ids;
+        while ids.spare.get().is_none() && !broker.is_stopping() {
+            // The control plane may not be running until the node has joined its cluster.
+            let has_joined = broker.image.borrow().cluster().is_some();
+            if has_joined && let Ok(first) = request_block(&broker).await {
+                ids.spare.set(Some(first));
+                ids.spare_arrived.notify_all();
+            } else {
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+        ids.is_fetching_ahead.set(false);
+    })
+    .detach();
 }

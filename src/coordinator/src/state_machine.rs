@@ -27,8 +27,8 @@ pub struct StepContext {
     pub new_id: Uuid,
     /// The memory that the state machine may still allocate.
     pub memory_budget: MemoryBudget,
-    /// Whether the disk is full. The state machine then receives no ticks and only read-only requests, and must defer
-    /// any writes that it would initiate itself.
+    /// Whether the disk is full or replication has stalled. The state machine then receives no ticks and only read-only
+    /// requests, and must defer any writes that it would initiate itself.
     pub is_disk_full: bool,
 }
 

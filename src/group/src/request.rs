@@ -185,9 +185,11 @@ pub struct CommitTransaction {
     pub producer_id: i64,
     /// The producer epoch.
     pub epoch: i16,
-    /// The number that the transaction coordinator gave this transaction, used to reject writes that arrive after the
-    /// transaction has ended.
-    pub txn_guard: u64,
+    /// When the broker began to verify the transaction, on its monotonic clock. With this and the next field the broker
+    /// rejects a commit that arrives after its transaction has ended; the state machine ignores both.
+    pub verified_ns: u64,
+    /// The epoch of the transaction coordinator that verified the transaction.
+    pub coordinator_epoch: i32,
 }
 
 /// An offset to commit.

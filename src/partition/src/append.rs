@@ -5,10 +5,14 @@
 
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, TxnMarker};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::now;
 use tailwater_storage::{Durability, StorageError};
 
 use crate::producer_state::SequenceCheck;
-use crate::{ActiveProducer, Partition, PartitionError, TxnVerification};
+use crate::{
+    ActiveProducer, Partition, PartitionError, ProducerError, TxnVerification, VerificationGuard,
+};
 
 /// The context of a client's append.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +71,13 @@ impl Partition {
                 });
             }
             if let Some(verification) = transaction {
-                producers.check_transaction(header, verification)?;
+                self.check_copied_markers(verification.guard)
+                    .and_then(|()| producers.check_transaction(header, verification))
+                    .inspect_err(|error| {
+                        if *error == ProducerError::VerificationExpired {
+                            producers.rejected(header);
+                        }
+                    })?;
             }
         }
         let durability = match self.write_caching() {
@@ -114,7 +124,8 @@ impl Partition {
         Ok(appended)
     }
 
-    /// Appends a marker that commits or aborts a producer's transaction. `now_ms` is in Unix ms.
+    /// Appends a marker that commits or aborts a producer's transaction, unless it is a duplicate. `now_ms` is in Unix
+    /// ms.
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not led here, if the marker's producer or coordinator epoch is stale,
@@ -125,21 +136,54 @@ impl Partition {
         now_ms: i64,
     ) -> Result<AppendedBatch, PartitionError> {
         self.check_leader()?;
-        self.producers().check_marker(marker)?;
+        let is_in_cluster = self.topic().state(self.tp().partition).is_some();
+        if let Some(offset) = self.producers().check_marker(marker, is_in_cluster)? {
+            return Ok(AppendedBatch {
+                base_offset: offset,
+                end_offset: offset + 1,
+                is_duplicate: true,
+            });
+        }
         let batch = marker.to_batch(now_ms);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let appended = self.append_to_log(batch, &header, Durability::Durable, now_ms)?;
         let aborted = self.producers().end(marker, appended.base_offset, now_ms);
+        self.producers()
+            .invalidate_guards(marker, || now().as_nanos());
         if let Some(aborted) = aborted {
             self.log().record_aborted(aborted);
         }
         Ok(appended)
     }
 
-    /// Returns whether the transaction numbered `txn_guard` may still append here: it has not ended, and its producer
-    /// is not fenced.
-    pub fn accepts_transaction(&self, producer_id: i64, epoch: i16, txn_guard: u64) -> bool {
-        self.producers().may_extend(producer_id, epoch, txn_guard)
+    /// Checks that a transaction that was verified under `guard` may still append here.
+    ///
+    /// # Errors
+    /// Fails if its producer is fenced, or if it may have ended since.
+    pub fn check_transaction(
+        &self,
+        producer_id: i64,
+        epoch: i16,
+        guard: VerificationGuard,
+    ) -> Result<(), ProducerError> {
+        self.check_copied_markers(guard)?;
+        self.producers().check_may_extend(producer_id, epoch, guard)
+    }
+
+    /// Returns whether this replica leads and the producer has an open transaction in the given epoch. Its further
+    /// batches then need no verification, because a marker is certain to follow.
+    pub fn has_open_transaction(&self, producer_id: i64, epoch: i16) -> bool {
+        self.is_leader() && self.producers().has_open_transaction(producer_id, epoch)
+    }
+
+    /// Rejects a guard that was taken before this replica, as a follower, copied its last marker.
+    fn check_copied_markers(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
+        if guard.taken_ns < self.guards_valid_from_ns.get()
+            && !mutant::is(Mutant::VerificationGuardIgnored)
+        {
+            return Err(ProducerError::VerificationExpired);
+        }
+        Ok(())
     }
 
     /// Returns the tracked producers, sorted by ID.

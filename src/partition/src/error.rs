@@ -91,10 +91,7 @@ pub enum ProducerError {
         /// The producer ID.
         producer_id: i64,
     },
-    /// The batch arrived after its transaction had ended.
-    #[error("the batch's transaction has already ended")]
-    TransactionEnded,
-    /// The producer may have been evicted since the coordinator verified the batch. A retry is verified again.
+    /// The batch's transaction may have ended since the coordinator verified it. A retry is verified again.
     #[error("the batch must be verified with the transaction coordinator again")]
     VerificationExpired,
     /// The marker came from a coordinator with a stale epoch.

@@ -53,6 +53,10 @@ impl Partition {
         if got > current {
             return Err(PartitionError::UnknownLeaderEpoch { got, current });
         }
+        if header.attributes.is_control() {
+            let now_ns = tailwater_shards::now().as_nanos();
+            self.guards_valid_from_ns.set(now_ns + 1);
+        }
         let summary = BatchSummary::of(header, &batch);
         self.log()
             .append_as_follower(batch, header, Durability::Durable)?;

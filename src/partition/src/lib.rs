@@ -59,7 +59,7 @@ pub use follower::Truncation;
 pub use log_config::log_config;
 pub use offsets::{EpochEnd, OffsetFound, OffsetSpec};
 pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats};
-pub use producer_state::{ActiveProducer, TxnVerification};
+pub use producer_state::{ActiveProducer, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
 pub use replication::{FollowedLeader, FollowerFetch, FollowerStatus};
 pub use role::Role;

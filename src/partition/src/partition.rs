@@ -75,6 +75,8 @@ pub struct Partition {
     /// The end offset and size of each batch above the high watermark.
     uncommitted: RefCell<VecDeque<(i64, usize)>>,
     producers: RefCell<ProducerStates>,
+    /// The monotonic time from which verification guards are valid: just after the last marker that was copied.
+    pub(crate) guards_valid_from_ns: Cell<u64>,
     watchers: RefCell<Watchers>,
     tail: TailPublisher,
     appended_bytes: Cell<u64>,
@@ -119,6 +121,7 @@ impl Partition {
             notified_log_start: Cell::new(log.log_start()),
             uncommitted: RefCell::default(),
             producers: RefCell::new(producers),
+            guards_valid_from_ns: Cell::new(0),
             watchers: RefCell::default(),
             tail: TailPublisher::default(),
             appended_bytes: Cell::new(0),

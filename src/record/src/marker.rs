@@ -25,9 +25,9 @@ pub struct TxnMarker {
     pub coordinator_epoch: i32,
     /// The client's `transaction.version` (KIP-1228), or 0 if unknown. It is not stored in the log.
     pub transaction_version: i8,
-    /// The number that this broker's coordinator gave the transaction, with which partitions reject late batches, or 0
-    /// for a marker from elsewhere. It is not stored in the log.
-    pub txn_guard: u64,
+    /// The offset after the decision in the coordinator's log, which orders the markers of one coordinator epoch; 0 for
+    /// a marker from an administrator or another cluster. It is not stored in the log.
+    pub decision_end: i64,
 }
 
 impl TxnMarker {
@@ -39,7 +39,7 @@ impl TxnMarker {
             commits: record.commits,
             coordinator_epoch: record.coordinator_epoch,
             transaction_version: 0,
-            txn_guard: 0,
+            decision_end: 0,
         }
     }
 

@@ -52,9 +52,6 @@ pub(crate) enum Timer {
 #[derive(Debug)]
 pub(crate) struct TxnEntry {
     pub(crate) metadata: TransactionMetadata,
-    /// The number that identifies the current transaction, so that partitions can reject writes that arrive after it
-    /// has ended.
-    txn_guard: u64,
     /// The log offset after the last record that added partitions to the transaction.
     recorded: i64,
     timeout: Option<TimerId>,
@@ -67,7 +64,6 @@ impl TxnEntry {
     pub(crate) fn new(metadata: TransactionMetadata) -> Self {
         Self {
             metadata,
-            txn_guard: 0,
             recorded: 0,
             timeout: None,
             deferred: Vec::new(),
@@ -98,7 +94,6 @@ pub struct TransactionCoordinatorShard {
     expiry: Option<TimerId>,
     /// The position of the current scan over all transactional IDs.
     scan_position: ScanPosition,
-    last_txn_guard: u64,
     bytes: u64,
 }
 
@@ -292,17 +287,14 @@ impl TransactionCoordinatorShard {
         let entry = self.ids.get(&add.id);
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
         Ok(Added {
-            txn_guard: entry.txn_guard,
             missing: Partitions::new(),
             recorded: entry.recorded,
         })
     }
 
-    /// Assigns a new transaction its identifying number (`txn_guard`) and starts its timeout.
+    /// Starts the timeout of a new transaction.
     fn begin(&mut self, inputs: &StepContext, id: &Arc<str>) {
-        let txn_guard = self.next_txn_guard(inputs);
         if let Some(entry) = self.ids.get_mut(id) {
-            entry.txn_guard = txn_guard;
             let timeout = u64::try_from(entry.metadata.timeout_ms).unwrap_or(0);
             let at = inputs.now + Duration::from_millis(timeout);
             let timer = self.timers.set(at, Timer::Timeout(id.clone()));
@@ -310,14 +302,6 @@ impl TransactionCoordinatorShard {
                 self.timers.cancel(old);
             }
         }
-    }
-
-    /// Returns the identifying number (`txn_guard`) for a new transaction. Within one process, the numbers keep
-    /// increasing across coordinator reloads.
-    pub(crate) fn next_txn_guard(&mut self, inputs: &StepContext) -> u64 {
-        let now = u64::try_from(inputs.now.as_nanos()).unwrap_or(u64::MAX);
-        self.last_txn_guard = now.max(self.last_txn_guard + 1);
-        self.last_txn_guard
     }
 
     fn verify(&self, add: &AddPartitions) -> Result<Added, TransactionError> {
@@ -328,7 +312,6 @@ impl TransactionCoordinatorShard {
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
         check_producer(&entry.metadata, add.producer_id, add.epoch)?;
         Ok(Added {
-            txn_guard: entry.txn_guard,
             missing: entry.metadata.missing(&add.partitions),
             recorded: entry.recorded,
         })
@@ -375,23 +358,18 @@ impl TransactionCoordinatorShard {
                 commits: metadata.state == State::PrepareCommit,
                 coordinator_epoch: inputs.leader_epoch,
                 transaction_version: i8::try_from(metadata.version).unwrap_or(i8::MAX),
-                txn_guard: entry.txn_guard,
+                decision_end: 0,
             },
             partitions: metadata.partitions.clone(),
         })
     }
 
     /// Completes a transaction after its markers have been written to all partitions, and resumes deferred requests.
-    pub fn ended(
-        &mut self,
-        inputs: &StepContext,
-        id: &Arc<str>,
-        txn_guard: u64,
-    ) -> CoordinatorResult {
+    /// Call it once per [`TxnMarkerRequest`], on the instance that emitted it.
+    pub fn ended(&mut self, inputs: &StepContext, id: &Arc<str>) -> CoordinatorResult {
         let mut outcome = CoordinatorResult::default();
-        let is_current =
-            |entry: &TxnEntry| entry.txn_guard == txn_guard && entry.metadata.state.is_ending();
-        if self.ids.get(id).is_some_and(is_current) {
+        let is_ending = |entry: &TxnEntry| entry.metadata.state.is_ending();
+        if self.ids.get(id).is_some_and(is_ending) {
             self.change(&mut outcome, id, |metadata| {
                 metadata.complete(inputs.wall_ms);
             });

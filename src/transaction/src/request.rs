@@ -24,6 +24,9 @@ pub struct TransactionConfig {
     pub batch_bytes_max: u64,
     /// The minimum number of bytes written to the log between two snapshots.
     pub snapshot_bytes_min: u64,
+    /// Whether a load gives open transactions their full timeout again. A cluster needs this, because their start times
+    /// may come from another broker's clock.
+    pub restarts_timeouts: bool,
 }
 
 /// A request to the coordinator of a transactional id.
@@ -117,9 +120,6 @@ pub enum Reply {
 /// The result of adding partitions to a transaction, or of verifying them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Added {
-    /// The number that identifies the transaction. The transaction's writes carry it, so that a partition can reject
-    /// those that arrive after the commit or abort marker.
-    pub txn_guard: u64,
     /// For `Verify`, the partitions that are not part of the transaction.
     pub missing: Partitions,
     /// The coordinator log offset that must be durable before anything is written to the added partitions.
@@ -160,7 +160,7 @@ pub struct Listed {
 pub struct TxnMarkerRequest {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The marker to write.
+    /// The marker to write. The broker sets its `decision_end`.
     pub marker: TxnMarker,
     /// The partitions, by topic.
     pub partitions: Partitions,

@@ -49,6 +49,7 @@ const MINUTE_MS: i32 = 60_000;
 
 fn config() -> Arc<TransactionConfig> {
     Arc::new(TransactionConfig {
+        restarts_timeouts: false,
         timeout_max_ms: 15 * MINUTE_MS,
         expiration_ms: 7 * 24 * 3_600_000,
         expiration_check_ms: 3_600_000,
@@ -194,9 +195,7 @@ impl Harness {
     fn write_markers(&mut self) -> TxnMarkerRequest {
         let work = self.work.pop().expect("expected markers to write");
         let inputs = self.inputs();
-        let outcome = self
-            .coordinator
-            .ended(&inputs, &work.id, work.marker.txn_guard);
+        let outcome = self.coordinator.ended(&inputs, &work.id);
         self.take(outcome);
         work
     }
@@ -227,9 +226,9 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
     let mut harness = Harness::new();
     let producer = harness.init(None).unwrap();
     assert_eq!(producer, (101, 0));
-    let first = harness.add(producer, &[0, 1]).unwrap().txn_guard;
+    let first = harness.add(producer, &[0, 1]).unwrap();
     let records = harness.log.len();
-    assert_eq!(harness.add(producer, &[1]).unwrap().txn_guard, first);
+    assert_eq!(harness.add(producer, &[1]).unwrap(), first);
     assert_eq!(
         harness.log.len(),
         records,
@@ -253,7 +252,7 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
     let Some(Reply::Added(Ok(added))) = harness.replies.remove(&next) else {
         panic!("deferred request did not resume");
     };
-    assert!(added.txn_guard > first);
+    assert!(added.recorded > first.recorded);
     assert_eq!(
         harness.end(producer, true, 2),
         Err(TransactionError::ProducerFenced)
@@ -285,10 +284,9 @@ fn older_clients_keep_their_epoch() {
         harness.end(producer, true, 0),
         Err(TransactionError::InvalidTxnState)
     );
-    let first = harness.add(producer, &[0]).unwrap().txn_guard;
+    harness.add(producer, &[0]).unwrap();
     let verify = Request::Verify(add_request(producer, &[0, 5]));
     let expected = Added {
-        txn_guard: first,
         missing: partitions(&[5]),
         recorded: 2,
     };
@@ -312,7 +310,7 @@ fn older_clients_keep_their_epoch() {
         partitions(&[0]),
         "a completed transaction has no partitions"
     );
-    assert!(harness.add(producer, &[0]).unwrap().txn_guard > first);
+    harness.add(producer, &[0]).unwrap();
 }
 
 #[test]
@@ -414,17 +412,7 @@ fn rewrites_markers_after_restart() {
     let before = harness.work[0].clone();
     harness.restart();
     let rewritten = harness.write_markers();
-    assert!(rewritten.marker.txn_guard != before.marker.txn_guard);
-    let mut expected = before.clone();
-    expected.marker.txn_guard = rewritten.marker.txn_guard;
-    assert_eq!(rewritten, expected);
-    let outcome = harness
-        .coordinator
-        .ended(&harness.inputs(), &before.id, before.marker.txn_guard);
-    assert!(
-        outcome.records.is_empty(),
-        "a completion from before the restart must be ignored"
-    );
+    assert_eq!(rewritten, before);
     assert_eq!(harness.state(), State::CompleteCommit);
 }
 

@@ -1,7 +1,9 @@
 //! WriteTxnMarkers decoding. The `kafka-protocol` crate lacks version 2, which adds the transaction version.
+//!
+//! The nodes of a cluster therefore send each other version 1, with a [private tagged field](FENCING_TAG) in each marker.
 
-use bytes::Bytes;
-use tailwater_codec::kafka::{LengthEncoding, Reader};
+use bytes::{BufMut, Bytes};
+use tailwater_codec::kafka::{LengthEncoding, Reader, Write};
 use tailwater_record::TxnMarker;
 
 use crate::error::WireError;
@@ -15,6 +17,23 @@ use kafka_protocol::protocol::StrBytes;
 /// The first WriteTxnMarkers version that includes the client's `transaction.version`.
 const TRANSACTION_VERSION_FROM: i16 = 2;
 
+/// The tag of a marker's private field in version 1: the transaction version (`i8`), [`TxnMarker::decision_end`] (`i64`)
+/// and [`WritableTxnMarker::leader_epochs`] (a compact array of `i32`).
+pub const FENCING_TAG: u16 = 10_000;
+
+/// Encodes the value of the field with [`FENCING_TAG`].
+pub fn encode_fencing(marker: &TxnMarker, leader_epochs: &[i32]) -> Bytes {
+    let mut out = Vec::new();
+    out.put_i8(marker.transaction_version);
+    out.put_i64(marker.decision_end);
+    out.put_array(
+        LengthEncoding::Compact,
+        leader_epochs.iter().copied(),
+        Vec::put_i32,
+    );
+    out.into()
+}
+
 /// A WriteTxnMarkers request, versions 1 and 2.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WriteTxnMarkersRequest {
@@ -25,10 +44,13 @@ pub struct WriteTxnMarkersRequest {
 /// One marker of a WriteTxnMarkers request, with its partitions.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WritableTxnMarker {
-    /// The marker. Its transaction version is 0 in a version 1 request.
+    /// The marker. Its transaction version is 0 in a client's version 1 request.
     pub marker: TxnMarker,
     /// The topic names and partition indexes to write the marker to.
     pub topics: Vec<(StrBytes, Vec<i32>)>,
+    /// The leader epoch that another node knows for each partition, in order. Empty in a client's request. The length is
+    /// not validated.
+    pub leader_epochs: Vec<i32>,
 }
 
 /// Prevalidates and decodes a WriteTxnMarkers request body.
@@ -60,16 +82,28 @@ pub(crate) fn write_txn_markers(
             true => reader.i8()?,
             false => 0,
         };
-        reader.skip_tagged(lengths)?;
-        let marker = TxnMarker {
+        let mut marker = TxnMarker {
             producer_id,
             producer_epoch,
             commits,
             coordinator_epoch,
             transaction_version,
-            txn_guard: 0,
+            decision_end: 0,
         };
-        markers.push(WritableTxnMarker { marker, topics });
+        let mut leader_epochs = Vec::new();
+        reader.tagged(|reader, tag| {
+            if tag != u32::from(FENCING_TAG) {
+                return Ok(false);
+            }
+            (marker.transaction_version, marker.decision_end) = (reader.i8()?, reader.i64()?);
+            leader_epochs = reader.array(lengths, 4, Reader::i32)?;
+            Ok(true)
+        })?;
+        markers.push(WritableTxnMarker {
+            marker,
+            topics,
+            leader_epochs,
+        });
     }
     Ok(WriteTxnMarkersRequest { markers })
 }
@@ -109,7 +143,7 @@ mod tests {
             body.extend([0, 0]);
             let header = header(ApiKey::WriteTxnMarkers, version);
             let read = write_txn_markers(&header, body.into()).unwrap();
-            let WritableTxnMarker { marker, topics } = &read.markers[0];
+            let WritableTxnMarker { marker, topics, .. } = &read.markers[0];
             assert_eq!((marker.producer_id, marker.producer_epoch), (7, 3));
             assert_eq!(*topics, [(StrBytes::from_static_str("t"), vec![5])]);
             assert_eq!((marker.commits, marker.coordinator_epoch), (true, 9));

@@ -16,6 +16,9 @@ use crate::coordinator::{CoordinatorKind, InternalTopic};
 /// The timeout for creating the topic during a FindCoordinator request.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// The same in a cluster, which may have no controller for a long time. The client retries.
+const CLUSTER_CREATE_WAIT_MAX: Duration = Duration::from_secs(3);
+
 /// The internal topics of all kinds of coordinator.
 pub(super) const INTERNAL_TOPICS: &[&InternalTopic] = &[
     GroupCoordinatorShard::TOPIC,
@@ -55,15 +58,18 @@ pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
     }
 }
 
-/// Creates the topic if it does not exist. On return, every shard knows the topic.
+/// Creates the topic if it does not exist. On return, every shard of a standalone broker knows the topic. A cluster
+/// node's metadata may still lack it.
 async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(), BrokerError> {
     if let Some(topic) = broker.image().topic(definition.name).cloned() {
         return ensure_policy(broker, &topic).await;
     }
     let topic = internal_topic(definition, &broker.inner.settings());
-    let mut outcomes = broker
-        .create_topics(vec![topic], false, CREATE_WAIT_MAX)
-        .await;
+    let wait_max = match broker.is_cluster_node() {
+        true => CLUSTER_CREATE_WAIT_MAX,
+        false => CREATE_WAIT_MAX,
+    };
+    let mut outcomes = broker.create_topics(vec![topic], false, wait_max).await;
     match outcomes.pop() {
         Some((_, Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))))) => {
             Ok(())

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_coordinator::Record;
-use tailwater_partition::{Acks, Partition};
+use tailwater_partition::Partition;
 use tailwater_record::{EndTxnMarker, Limits, RecordStream, Workspace, batches};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{now, sleep, yield_now};
 
 use super::runtime::CoordinatorRuntime;
@@ -70,36 +71,38 @@ async fn read<M: CoordinatorKind>(
     let partition = runtime.partition();
     // Wait until the whole log is committed, including the appends of the previous state machine or leader, so that
     // the new state machine acts on nothing that could still be lost.
-    partition
-        .wait_committed(partition.log_end(), Acks::Durable)
-        .await?;
+    if !mutant::is(Mutant::CoordinatorServesUncommittedTail) {
+        runtime
+            .wait_committed_indefinitely(partition.log_end())
+            .await?;
+    }
     // If corruption removed all data, no read would report it.
     partition.check_online()?;
     let mut workspace = Workspace::new();
-    let restored = from_snapshot(broker, runtime, &mut workspace).await;
-    let snapshot_bytes = restored.as_ref().map_or(0, |restored| restored.bytes);
-    let (mut machine, mut at) = match restored {
-        Some(restored) => (restored.machine, restored.from),
-        None => (M::new(M::config(broker)), partition.log_start()),
-    };
-    let upto = partition.log_end();
-    let (mut records, mut bytes) = (0_u64, 0_u64);
-    while at < upto {
-        let found = partition.replay(at, upto, READ_BYTES).await?;
-        if found.next == at {
-            return Err(BrokerError::Storage {
-                detail: format!("no batch found at offset {at}, below the log end offset {upto}"),
-            });
+    let (mut loaded, mut snapshot_bytes) = (None, 0);
+    if let Some(mut restored) = from_snapshot(broker, runtime, &mut workspace).await {
+        let replayed = replay_log(
+            runtime,
+            &mut workspace,
+            restored.from,
+            &mut restored.machine,
+        )
+        .await?;
+        // A follower may have copied these records from a leader that had compacted them, and so may have missed the
+        // tombstone of a key in the snapshot.
+        if replayed.is_complete {
+            (loaded, snapshot_bytes) = (Some((restored.machine, replayed)), restored.bytes);
         }
-        bytes += found.bytes as u64;
-        for slice in joined(found.slices.into_vec()) {
-            let from = partition.log_start();
-            records +=
-                replay_batches(&mut workspace, partition, &slice, from, &mut machine).await?;
-        }
-        runtime.note_loading(machine.bytes());
-        at = found.next;
     }
+    let (mut machine, Replayed { records, bytes, .. }) = match loaded {
+        Some(loaded) => loaded,
+        None => {
+            let mut machine = M::new(M::config(broker));
+            let replayed =
+                replay_log(runtime, &mut workspace, partition.log_start(), &mut machine).await?;
+            (machine, replayed)
+        }
+    };
     while runtime.prepare(&mut machine, &*broker.image()) {
         yield_now().await;
     }
@@ -114,6 +117,50 @@ async fn read<M: CoordinatorKind>(
         );
     }
     Ok((machine, (snapshot_bytes, bytes)))
+}
+
+/// The result of replaying a part of the log.
+struct Replayed {
+    /// The number of records, including transaction markers.
+    records: u64,
+    bytes: u64,
+    /// Whether every offset had a record, which means that compaction has removed none.
+    is_complete: bool,
+}
+
+/// Replays the log from offset `from` to its end.
+async fn replay_log<M: CoordinatorKind>(
+    runtime: &CoordinatorRuntime<M>,
+    workspace: &mut Workspace,
+    from: i64,
+    machine: &mut M,
+) -> Result<Replayed, BrokerError> {
+    let partition = runtime.partition();
+    let (mut at, upto) = (from, partition.log_end());
+    let (mut records, mut bytes) = (0_u64, 0_u64);
+    while at < upto {
+        if runtime.is_closed() {
+            return Err(BrokerError::NotLeaderOrFollower);
+        }
+        let found = partition.replay(at, upto, READ_BYTES).await?;
+        if found.next == at {
+            return Err(BrokerError::Storage {
+                detail: format!("no batch found at offset {at}, below the log end offset {upto}"),
+            });
+        }
+        bytes += found.bytes as u64;
+        for slice in joined(found.slices.into_vec()) {
+            let from = partition.log_start();
+            records += replay_batches(workspace, partition, &slice, from, machine).await?;
+        }
+        runtime.note_loading(machine.bytes());
+        at = found.next;
+    }
+    Ok(Replayed {
+        records,
+        bytes,
+        is_complete: records >= upto.abs_diff(from),
+    })
 }
 
 /// A state machine restored from a snapshot.
@@ -192,6 +239,7 @@ async fn replay_batches<M: CoordinatorKind>(
         if attributes.is_control() {
             if let Some(marker) = EndTxnMarker::of_batch(&found.header, batch) {
                 machine.replay_txn_marker(found.header.producer_id, marker.commits);
+                records += 1;
             }
             continue;
         }

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::CoordinatorShard;
+use tailwater_coordinator::{CoordinatorShard, Topics};
 use tailwater_metadata::MetadataRecord;
 use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
@@ -32,7 +32,9 @@ use runtime::since_start;
 pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
-pub(crate) use routing::{call_all, call_each, call_local, call_one, call_parked, coordinator_of};
+pub(crate) use routing::{
+    call_all, call_each, call_local, call_one, call_parked, coordinator_of, leader_of,
+};
 pub(crate) use runtime::CoordinatorRuntime;
 
 /// Limit on a shard's parked requests: those in a long wait (such as JoinGroup) at another shard's coordinator. The
@@ -42,8 +44,8 @@ const PARKED_MAX: usize = 1 << 20;
 /// The timer task's sleep when there is no deadline.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
-/// The timer task's minimum sleep while the disk is full, even if a deadline has passed.
-const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
+/// The minimum time until the timers of a coordinator that cannot write are checked again.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The definition of an internal topic. As in Kafka it is compacted, because old records stay valid until superseded.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,10 +74,13 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     /// Returns the configuration for the state machines.
     fn config(broker: &BrokerShard) -> Arc<Self::Config>;
 
-    /// Returns an error reply if the partition's state shows that the request arrived too late.
-    fn rejection(_partition: &Partition, _request: &Self::Request) -> Option<Self::Reply> {
-        None
-    }
+    /// Returns an error reply if the partition's state or the metadata shows that the request arrived too late or too
+    /// early.
+    fn rejection(
+        partition: &Partition,
+        topics: &dyn Topics,
+        request: &Self::Request,
+    ) -> Option<Self::Reply>;
 
     /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
     /// external effect until the coordinator's partition has committed the records below `end_offset`.
@@ -219,8 +224,11 @@ pub(crate) fn stop<M: CoordinatorKind>(broker: &BrokerShard) {
 }
 
 /// Makes the coordinators match the partitions of the internal topic that this shard leads: closes those whose partition
-/// is deleted or no longer led here, and loads one for each newly led partition.
+/// is deleted or whose leader epoch has ended, and loads one for each partition that is led here and has none.
 pub(crate) fn follow_leadership<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
+    if broker.is_stopping() {
+        return;
+    }
     let coordinators = M::coordinators(broker);
     let led = |tp| {
         broker
@@ -232,7 +240,8 @@ pub(crate) fn follow_leadership<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
     };
     for runtime in coordinators.all() {
         let tp = runtime.partition().tp();
-        if led(tp).is_none() {
+        let is_replaced = led(tp).is_none_or(|led| !Rc::ptr_eq(&led, runtime.partition()));
+        if is_replaced || runtime.is_closed() {
             coordinators.runtimes.borrow_mut().remove(&tp.partition);
             runtime.close();
         }
@@ -268,12 +277,15 @@ async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
         yield_now().await;
     }
     let all = coordinators.all();
-    let next = all.iter().filter_map(|runtime| runtime.deadline()).min();
     let at = since_start(now());
-    let mut wait = next.map_or(IDLE_SLEEP, |due| due.saturating_sub(at));
-    if broker.coordinator_memory.is_disk_full() {
-        wait = wait.max(DISK_FULL_PAUSE);
-    }
+    let waits = all.iter().filter_map(|runtime| {
+        let wait = runtime.deadline()?.saturating_sub(at);
+        Some(match runtime.is_write_blocked() {
+            true => wait.max(BLOCKED_PAUSE),
+            false => wait,
+        })
+    });
+    let wait = waits.min().unwrap_or(IDLE_SLEEP);
     coordinators.armed.set(at + wait);
     wait
 }

@@ -84,6 +84,16 @@ pub(crate) fn coordinator_of<M: CoordinatorKind>(
     Ok((partition, owner))
 }
 
+/// Returns the broker ID and leader epoch of the coordinator of `id` in a cluster. The ID is `NO_LEADER` if its partition
+/// has no leader. Returns `None` on a standalone broker, and until the internal topic exists.
+pub(crate) fn leader_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Option<(i32, i32)> {
+    let image = broker.image.borrow();
+    image.cluster()?;
+    let topic = image.topic(M::TOPIC.name)?;
+    let state = topic.state(partition_of(id, topic.partitions))?;
+    Some((state.leader, state.leader_epoch))
+}
+
 /// Like [`coordinator_of`], but fails if `routing` does not allow forwarding to that shard.
 fn route_to_coordinator<M: CoordinatorKind>(
     broker: &BrokerShard,

@@ -10,7 +10,9 @@
 //! WAL's limit is bounded by the request frames that caused it, which stay charged until the response is sent, and by
 //! the state machine's memory limit.
 //!
-//! While the disk is full, requests that may write are rejected and timers are postponed.
+//! While the disk is full or replication has stalled, requests that may write are rejected and timers are postponed.
+//!
+//! A runtime belongs to one leader epoch of its partition, and closes when that ends.
 //!
 //! If an append fails anyway, the state machine is ahead of its log. It is discarded, all pending requests fail with
 //! COORDINATOR_NOT_AVAILABLE, and the state is reloaded from the log.
@@ -27,7 +29,7 @@ use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Acks, Partition, PartitionError};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
+use tailwater_shards::{Counter, Instant, count, now, random_uuid, sleep, wall_clock_ms};
 use uuid::Uuid;
 
 use super::CoordinatorKind;
@@ -36,6 +38,12 @@ use super::pending::{CompletedReply, PendingRequests, Slot};
 
 /// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.
 const PENDING_MAX: usize = 65_536;
+
+/// The longest time that a reply waits for its records to be committed in a cluster, where that may never happen.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause before a failed commit wait without a deadline is repeated.
+const COMMIT_RETRY: Duration = Duration::from_millis(50);
 
 /// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 40;
@@ -46,13 +54,18 @@ enum Phase<M> {
         failed: bool,
     },
     Serving(Box<M>),
-    /// The partition was removed from this shard, or the broker is shutting down.
+    /// The leader epoch has ended, the partition was removed from this shard, or the broker is shutting down.
     Closed,
 }
 
 /// One coordinator: a state machine bound to its partition.
 pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     partition: Rc<Partition>,
+    leader_epoch: i32,
+    /// Whether the partition may have other replicas.
+    is_in_cluster: bool,
+    /// The end offset of the last commit wait that timed out. Replication counts as stalled until it is committed.
+    overdue_end: Cell<i64>,
     state: RefCell<Phase<M>>,
     waiting: PendingRequests<M::Reply>,
     /// Follow-up work from the state machine, each item with the offset up to which the log must be committed first.
@@ -89,7 +102,11 @@ pub(crate) enum Submission<R> {
 impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Creates a coordinator in the loading state.
     pub(crate) fn new(partition: Rc<Partition>, memory: Rc<CoordinatorMemory>) -> Rc<Self> {
+        let is_in_cluster = partition.topic().state(partition.tp().partition).is_some();
         Rc::new(Self {
+            leader_epoch: partition.leader_epoch(),
+            is_in_cluster,
+            overdue_end: Cell::new(0),
             partition,
             state: RefCell::new(Phase::Loading { failed: false }),
             waiting: PendingRequests::new(PENDING_MAX),
@@ -104,35 +121,73 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self.partition
     }
 
+    pub(super) fn is_in_cluster(&self) -> bool {
+        self.is_in_cluster
+    }
+
     /// Waits until the coordinator's records below `end_offset` are committed. Fails if the coordinator is closed,
-    /// because another leader may have reused those offsets since.
+    /// because another leader may have reused those offsets since. In a cluster it also fails after [`COMMIT_TIMEOUT`],
+    /// or at once if replication has stalled.
     pub(crate) async fn wait_committed(&self, end_offset: i64) -> Result<(), CoordinatorError> {
         if self.is_closed() {
             return Err(CoordinatorError::NotCoordinator);
         }
-        match self
-            .partition
-            .wait_committed(end_offset, Acks::Durable)
-            .await
-        {
+        let mut wait = self.partition.wait_committed(end_offset, Acks::Durable);
+        if self.is_in_cluster && end_offset > self.partition.high_watermark().0 {
+            if self.is_replication_stalled() {
+                return Err(CoordinatorError::NotAvailable);
+            }
+            wait = wait.with_deadline(now() + COMMIT_TIMEOUT);
+        }
+        match wait.await {
             Ok(()) => Ok(()),
             Err(PartitionError::WrongRole) => Err(CoordinatorError::NotCoordinator),
+            Err(PartitionError::TimedOut) => {
+                self.overdue_end.update(|end| end.max(end_offset));
+                Err(CoordinatorError::NotAvailable)
+            }
             Err(_) => Err(CoordinatorError::NotAvailable),
         }
     }
 
-    /// Returns whether the state still has to be loaded from the log.
-    pub(crate) fn is_loading(&self) -> bool {
-        matches!(&*self.state.borrow(), Phase::Loading { .. })
+    /// Waits until the records below `end_offset` are committed, however long the followers take.
+    ///
+    /// # Errors
+    /// Fails if the coordinator is closed or its partition is unavailable.
+    pub(crate) async fn wait_committed_indefinitely(
+        &self,
+        end_offset: i64,
+    ) -> Result<(), PartitionError> {
+        while !self.is_closed() {
+            let wait = self.partition.wait_committed(end_offset, Acks::Durable);
+            match wait.await {
+                Err(_) if self.is_in_cluster => self.partition.check_available()?,
+                result => return result,
+            }
+            sleep(COMMIT_RETRY).await;
+        }
+        Err(PartitionError::WrongRole)
     }
 
-    /// Returns whether the coordinator is permanently closed.
+    /// Returns whether the state still has to be loaded from the log.
+    pub(crate) fn is_loading(&self) -> bool {
+        !self.is_closed() && matches!(&*self.state.borrow(), Phase::Loading { .. })
+    }
+
+    /// Returns whether the coordinator is permanently closed, or is about to be because its leader epoch has ended.
     pub(crate) fn is_closed(&self) -> bool {
-        matches!(&*self.state.borrow(), Phase::Closed)
+        let has_new_epoch = self.partition.leader_epoch() != self.leader_epoch
+            && !mutant::is(Mutant::CoordinatorNotReloaded);
+        has_new_epoch
+            || !self.partition.is_leader()
+            || matches!(&*self.state.borrow(), Phase::Closed)
     }
 
     /// Returns the error for new requests if the coordinator is not active.
     pub(crate) fn rejection(&self) -> Option<CoordinatorError> {
+        if self.is_closed() {
+            return Some(CoordinatorError::NotCoordinator);
+        }
         match &*self.state.borrow() {
             Phase::Loading { failed: false } => Some(CoordinatorError::Loading),
             Phase::Serving(_) => None,
@@ -199,13 +254,13 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         if let Some(rejection) = self.rejection() {
             return (Submission::Rejected(rejection), true);
         }
-        if M::may_write(&request) && self.reservation.memory().is_disk_full() {
+        if M::may_write(&request) && self.is_write_blocked() {
             return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         }
         let Some((number, slot)) = self.waiting.begin() else {
             return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         };
-        if let Some(reply) = M::rejection(&self.partition, &request) {
+        if let Some(reply) = M::rejection(&self.partition, topics, &request) {
             let result = Ok(reply);
             let end_offset = None;
             self.waiting
@@ -236,11 +291,11 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
     }
 
-    /// Returns whether a timer has expired. Always false while the disk is full.
+    /// Returns whether a timer has expired. Always false while writes are blocked.
     pub(crate) fn is_due(&self) -> bool {
         let now = since_start(now());
         let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
-        is_late && !self.reservation.memory().is_disk_full()
+        is_late && !self.is_write_blocked()
     }
 
     /// Runs the expired timers. Returns false if the state machine must be reloaded.
@@ -271,18 +326,33 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         let memory = self.reservation.memory();
         StepContext {
             log_end: self.partition.log_end(),
-            leader_epoch: self.partition.leader_epoch(),
+            leader_epoch: self.leader_epoch,
             memory_budget: memory.room(M::MEMORY_DIVISOR),
-            is_disk_full: memory.is_disk_full(),
+            is_disk_full: self.is_write_blocked(),
             now: since_start(now()),
             wall_ms: wall_clock_ms(),
             new_id: Uuid::from_bytes(random_uuid()),
         }
     }
 
-    /// Returns whether the disk is too full to accept writes.
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.reservation.memory().is_disk_full()
+    /// Returns whether an append would fail or would not be committed soon. The state machine must then not write,
+    /// because each failed append costs a reload, and the uncommitted records must stay bounded.
+    pub(crate) fn is_write_blocked(&self) -> bool {
+        self.reservation.memory().is_disk_full() || self.is_replication_stalled()
+    }
+
+    fn is_replication_stalled(&self) -> bool {
+        self.is_in_cluster
+            && (self.partition.high_watermark().0 < self.overdue_end.get()
+                || self.is_under_min_isr())
+    }
+
+    fn is_under_min_isr(&self) -> bool {
+        let topic = self.partition.topic();
+        let state = topic.state(self.partition.tp().partition);
+        state.is_some_and(|state| {
+            state.isr.len() < state.effective_min_isr(topic.config.min_insync_replicas)
+        })
     }
 
     /// Runs one state machine step. Returns false if its records could not be appended and it must be reloaded.
@@ -290,6 +360,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self,
         event: impl FnOnce(&mut M, &StepContext) -> CoordinatorResult<M::Reply, M::Work>,
     ) -> bool {
+        if self.is_closed() {
+            self.close();
+        }
         let outcome = {
             let mut state = self.state.borrow_mut();
             let Phase::Serving(machine) = &mut *state else {
@@ -371,6 +444,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         // A request that can never be written gets a non-retriable error.
         let rejection = match error {
             PartitionError::BatchTooLarge(_) => CoordinatorError::TooLarge,
+            PartitionError::WrongRole => CoordinatorError::NotCoordinator,
             _ => CoordinatorError::NotAvailable,
         };
         for (to, _) in replies {

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use tailwater_partition::PartitionError;
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{spawn, yield_now};
 
 use super::CoordinatorKind;
@@ -33,7 +34,8 @@ async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
     runtime.end_snapshot(covered, written.ok().flatten());
 }
 
-/// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in the meantime.
+/// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in the meantime or
+/// its records were not committed in time.
 async fn write<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
 ) -> Result<Option<u64>, PartitionError> {
@@ -53,6 +55,13 @@ async fn write<M: CoordinatorKind>(
         }
         after = next;
         yield_now().await;
+    }
+    // The snapshot may reflect any record appended so far, and a later leader may lack those that are not committed.
+    if runtime.is_in_cluster() && !mutant::is(Mutant::SnapshotAboveHighWatermark) {
+        let end_offset = runtime.partition().log_end();
+        if runtime.wait_committed(end_offset).await.is_err() {
+            return Ok(None);
+        }
     }
     Ok(Some(writer.finish().await?))
 }

@@ -2,7 +2,7 @@
 //! is appended (KIP-890). This happens while the produce is submitted, so that the producer's next request is ordered
 //! after it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use tailwater_partition::TxnVerification;
@@ -12,6 +12,7 @@ use tailwater_transaction::{Partitions, TransactionError};
 use super::append::ShardAppend;
 use super::part::{PendingBatch, ProducePartition};
 use crate::broker::BrokerShard;
+use crate::cross_shard::CallKind;
 use crate::transaction::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
 use crate::{BrokerError, Parts};
 
@@ -45,7 +46,12 @@ pub(super) async fn add_or_verify_first(
     let added =
         match add_or_verify_partitions(broker, transaction, producer, partitions, &tps).await {
             Ok(added) => added,
-            Err(error) => return all.reject(|part| producer_of(part).map(|_| error.clone())),
+            Err(error) => {
+                if matches!(error, BrokerError::NotVerified(_)) {
+                    expect_retries(broker, all).await;
+                }
+                return all.reject(|part| producer_of(part).map(|_| error.clone()));
+            }
         };
     all.reject(|part| {
         let missing = added.missing.get(&image.topic_by_id(part.tp.topic)?.name)?;
@@ -53,7 +59,7 @@ pub(super) async fn add_or_verify_first(
         is_missing.then(|| not_in_transaction(transaction))
     });
     let verification = TxnVerification {
-        txn_guard: added.txn_guard,
+        guard: added.guard,
         requested_ms,
         begins_at_zero: transaction.adds,
     };
@@ -61,5 +67,30 @@ pub(super) async fn add_or_verify_first(
         if let ProducePartition::Open(part) = part {
             part.transaction = producer_of(part).map(|_| verification);
         }
+    }
+}
+
+/// Tells the partitions that the transactional batches will be retried. A partition that does not know their producer
+/// would otherwise accept its next batch first.
+async fn expect_retries(broker: &Rc<BrokerShard>, all: &ShardAppend) {
+    let mut by_owner: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for part in all.open() {
+        if let (Some(_), Ok(batch)) = (part.transactional_producer(), &part.batch) {
+            by_owner
+                .entry(part.owner)
+                .or_default()
+                .push((part.tp, batch.header));
+        }
+    }
+    for (owner, headers) in by_owner {
+        let expect = async move |broker: &Rc<BrokerShard>| {
+            for (tp, header) in headers {
+                if let Ok(partition) = broker.partitions.borrow().find(tp) {
+                    partition.expect_retry(&header);
+                }
+            }
+        };
+        // A shard that has stopped appends nothing more.
+        let _ = broker.invoke_on(owner, CallKind::Internal, expect).await;
     }
 }

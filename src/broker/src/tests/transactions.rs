@@ -240,7 +240,7 @@ fn markers_repeated_after_a_restart_change_nothing() {
         commits,
         coordinator_epoch: known.coordinator_epoch,
         transaction_version: 2,
-        txn_guard: 0,
+        decision_end: 0,
     };
     for commits in [true, false, true] {
         let end = end(commits);

@@ -51,7 +51,7 @@ fn external_marker_does_not_block_later_commits() {
         commits: true,
         coordinator_epoch: i32::MAX,
         transaction_version: 2,
-        txn_guard: 0,
+        decision_end: 0,
     };
     let written = machine.on(1, move |broker| async move {
         broker.write_txn_marker(stranger, &[("t".into(), 0)]).await

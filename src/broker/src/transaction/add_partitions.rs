@@ -1,24 +1,41 @@
 //! Confirms with the coordinator that partitions belong to a transaction before their batches are appended (KIP-890).
 //!
 //! With `transaction.version` 2, the first produce adds the partition implicitly. Older clients must have added it
-//! already, which is only verified. Either way the batches get the transaction's number, with which a partition detects
+//! already, which is only verified. Either way the batches get a [`VerificationGuard`], with which a partition detects
 //! batches that arrive after their transaction has ended.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tailwater_partition::Partition;
+use tailwater_partition::{Partition, VerificationGuard};
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{now, sleep};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
-    AddPartitions, Added, Partitions, Request, TransactionCoordinatorShard, TransactionError,
+    AddPartitions, Added, DEFER_TIMEOUT, Partitions, Request, TransactionCoordinatorShard,
+    TransactionError,
 };
 
-use super::{added, commits_after};
+use super::{Attempt, added, commits_after};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::coordinator::{call_local, call_parked, coordinator_of};
+use crate::coordinator::{call_local, call_parked, coordinator_of, leader_of};
+use crate::cross_shard::{CallKind, scatter_gather};
 use crate::routing::Routing;
+
+/// How long another broker's coordinator is asked again while it completes the previous transaction.
+const REMOTE_RETRY_MAX: Duration = DEFER_TIMEOUT;
+/// The pause before it is asked again.
+const REMOTE_RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// The result of adding or verifying partitions.
+pub(crate) struct Verified {
+    /// The partitions that are not in the transaction.
+    pub(crate) missing: Partitions,
+    /// The guard to append the batches of the other partitions with.
+    pub(crate) guard: VerificationGuard,
+}
 
 /// The transaction that a Produce request names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +56,7 @@ pub(crate) async fn add_or_verify_partitions(
     producer: (i64, i16),
     partitions: Partitions,
     tps: &[TopicPartition],
-) -> Result<Added, BrokerError> {
+) -> Result<Verified, BrokerError> {
     let add = AddPartitions {
         id: transaction.id.clone(),
         producer_id: producer.0,
@@ -47,14 +64,85 @@ pub(crate) async fn add_or_verify_partitions(
         version: if transaction.adds { 2 } else { 0 },
         partitions,
     };
-    let request = match transaction.adds {
-        true => Request::Add(add),
-        false => Request::Verify(add),
+    let leader = leader_of::<TransactionCoordinatorShard>(broker, &transaction.id);
+    let guard = VerificationGuard {
+        taken_ns: now().as_nanos(),
+        coordinator_epoch: leader.map_or(i32::MAX, |(_, epoch)| epoch),
     };
-    let result = call_coordinator(broker, &transaction.id, tps, request).await;
-    result.map_err(|error| to_produce_error(error, transaction))
+    let missing = match leader {
+        Some((leader, _)) if leader != broker.broker_id() => {
+            Box::pin(call_remote_coordinator(
+                broker,
+                leader,
+                add,
+                !transaction.adds,
+                tps,
+            ))
+            .await
+        }
+        _ => {
+            let request = match transaction.adds {
+                true => Request::Add(add),
+                false => Request::Verify(add),
+            };
+            let result = call_coordinator(broker, &transaction.id, tps, request).await;
+            result.map(|added| added.missing)
+        }
+    };
+    let missing = missing.map_err(|error| to_produce_error(error, transaction))?;
+    Ok(Verified { missing, guard })
 }
 
+/// Calls the coordinator on broker `leader`, unless the transaction is open in all of `tps` already. Returns the
+/// partitions that are not in the transaction.
+async fn call_remote_coordinator(
+    broker: &Rc<BrokerShard>,
+    leader: i32,
+    add: AddPartitions,
+    verify_only: bool,
+    tps: &[TopicPartition],
+) -> Result<Partitions, TransactionError> {
+    if is_open_in_all(broker, add.producer_id, add.epoch, tps).await {
+        return Ok(Partitions::new());
+    }
+    let channel = broker.transaction_channel.get();
+    let channel = channel.ok_or(TransactionError::CoordinatorNotAvailable)?;
+    let (mut attempt, deadline) = (Attempt::First, now() + REMOTE_RETRY_MAX);
+    loop {
+        let call = channel.add_partitions(leader, attempt, add.clone(), verify_only);
+        match call.await {
+            Err(TransactionError::ConcurrentTransactions) if now() < deadline => {}
+            result => return result,
+        }
+        attempt = Attempt::Retry;
+        sleep(REMOTE_RETRY_PAUSE).await;
+    }
+}
+
+async fn is_open_in_all(
+    broker: &Rc<BrokerShard>,
+    producer_id: i64,
+    epoch: i16,
+    tps: &[TopicPartition],
+) -> bool {
+    let routed = tps.iter().map(|tp| Ok((broker.owner(*tp), *tp)));
+    let results = scatter_gather(routed, async |owner, tps: Vec<_>| {
+        let check = async move |broker: &Rc<BrokerShard>| {
+            let partitions = broker.partitions.borrow();
+            let is_open = |tp| {
+                Ok(partitions
+                    .find(tp)?
+                    .has_open_transaction(producer_id, epoch))
+            };
+            tps.into_iter().map(is_open).collect()
+        };
+        Ok::<_, BrokerError>(broker.invoke_on(owner, CallKind::Internal, check).await?)
+    })
+    .await;
+    results.iter().all(|result| *result == Ok(true))
+}
+
+/// Calls a coordinator of this broker.
 async fn call_coordinator(
     broker: &Rc<BrokerShard>,
     id: &str,

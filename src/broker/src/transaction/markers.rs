@@ -1,35 +1,59 @@
 //! Completes a decided transaction by writing a marker to each of its partitions.
 //!
 //! The coordinator's shard retries until every partition has committed its marker, and then notifies the coordinator.
+//! Each attempt looks up the partitions' leaders again. If the coordinator is closed first, the next one starts over.
 //!
 //! Invariant: no marker is committed unless the decision is. Markers are therefore written once the decision is
 //! committed, except in partitions that [cannot commit first](commits_after).
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_group::GroupCoordinatorShard;
-use tailwater_metadata::{MetadataError, MetadataImage};
-use tailwater_partition::{Acks, CommitWait, Partition, ProducerError};
+use futures_util::future::{join, join_all};
+use tailwater_metadata::{MetadataImage, Topic, error_code as code};
 use tailwater_record::TxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{sleep, spawn, wall_clock_ms};
+use tailwater_shards::{now, sleep, spawn};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{Partitions, TransactionCoordinatorShard, TxnMarkerRequest};
 
-use super::commits_after;
-use crate::BrokerError;
+use super::marker_append::{LocalTarget, append_markers, append_markers_local, wait_for_markers};
+use super::{Attempt, MarkerTarget, PEER_WAIT_MAX, commits_after};
 use crate::broker::BrokerShard;
-use crate::coordinator::{CoordinatorKind, CoordinatorRuntime, Coordinators};
-use crate::cross_shard::{CallKind, scatter_gather};
+use crate::code_of;
+use crate::coordinator::{CoordinatorRuntime, Coordinators};
 
 /// The initial backoff after a failed marker write. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 /// The maximum backoff after a failed marker write.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// The result for each partition.
-type MarkerResults = Vec<Result<(), BrokerError>>;
+/// A partition that needs a marker.
+struct Unwritten {
+    /// The topic's metadata at the last attempt.
+    topic: Arc<Topic>,
+    partition: i32,
+}
+
+impl Unwritten {
+    /// Returns `None` for a deleted partition, and for a shadow topic, which accepts no produces. Neither needs a
+    /// marker.
+    fn find(image: &MetadataImage, topic: &str, partition: i32) -> Option<Self> {
+        let topic = image.topic(topic)?;
+        (topic.shadow().is_none() && partition < topic.partitions).then(|| Self {
+            topic: topic.clone(),
+            partition,
+        })
+    }
+
+    fn local_target(&self) -> LocalTarget {
+        let state = self.topic.state(self.partition);
+        let tp = TopicPartition::new(self.topic.id, self.partition);
+        (tp, state.map_or(-1, |state| state.leader_epoch))
+    }
+}
 
 /// Writes the markers of a decided transaction. The decision is in the coordinator's log below `decision_end`.
 pub(super) fn write_markers(
@@ -38,26 +62,35 @@ pub(super) fn write_markers(
     request: TxnMarkerRequest,
     decision_end: i64,
 ) {
-    let (marker, coordinator) = (request.marker, runtime.partition());
-    let (early_tps, mut remaining): (Vec<_>, Vec<_>) =
-        resolve(&broker.image(), &request.partitions)
-            .partition(|tp| commits_after(&broker.partitions.borrow(), coordinator, *tp));
-    let early_results = append_ahead_of_decision(broker, coordinator, marker, &early_tps);
-    let decision = coordinator.wait_committed(decision_end, Acks::Durable);
+    let marker = TxnMarker {
+        decision_end,
+        ..request.marker
+    };
+    let (early, mut remaining): (Vec<_>, Vec<_>) = resolve(&broker.image(), &request.partitions)
+        .partition(|unwritten| {
+            let (tp, _) = unwritten.local_target();
+            commits_after(&broker.partitions.borrow(), runtime.partition(), tp)
+        });
+    // These markers are appended while the decision may be uncommitted, so that one fsync covers both.
+    let early_waits =
+        append_markers_local(broker, marker, early.iter().map(Unwritten::local_target));
     let (broker, runtime) = (broker.clone(), runtime.clone());
     let load_count = runtime.load_count();
     spawn("transaction markers", async move {
         // A reloaded coordinator has already restarted all pending marker writes.
         let is_obsolete =
             || runtime.load_count() != load_count || runtime.is_closed() || broker.is_stopping();
-        if !mutant::is(Mutant::MarkersBeforeDecision) && decision.await.is_err() {
+        if !mutant::is(Mutant::MarkersBeforeDecision)
+            && runtime
+                .wait_committed_indefinitely(decision_end)
+                .await
+                .is_err()
+        {
             return;
         }
-        remaining = to_retry(
-            &remaining,
-            append_markers(&broker, marker, &remaining).await,
-        );
-        remaining.extend(to_retry(&early_tps, early_results.await));
+        remaining = write_once(&broker, marker, Attempt::First, remaining).await;
+        let early_results = wait_for_markers(early_waits, None).await;
+        remaining.extend(to_retry(&broker, early, early_results.iter().map(code_of)));
         let mut backoff = RETRY_MIN;
         while !remaining.is_empty() {
             sleep(backoff).await;
@@ -65,129 +98,99 @@ pub(super) fn write_markers(
             if is_obsolete() {
                 return;
             }
-            remaining = to_retry(
-                &remaining,
-                append_markers(&broker, marker, &remaining).await,
-            );
+            remaining = refresh(&broker.image(), remaining);
+            remaining = write_once(&broker, marker, Attempt::Retry, remaining).await;
         }
-        while runtime.is_disk_full() {
-            sleep(RETRY_MAX).await;
+        while !is_obsolete() && runtime.is_write_blocked() {
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(RETRY_MAX);
         }
-        if is_obsolete() {
-            return;
+        if !is_obsolete() {
+            let step_ok = runtime.step(|machine, context| machine.ended(context, &request.id));
+            Coordinators::after_step(&broker, &runtime, step_ok);
         }
-        let step_ok =
-            runtime.step(|machine, context| machine.ended(context, &request.id, marker.txn_guard));
-        Coordinators::after_step(&broker, &runtime, step_ok);
     })
     .detach();
 }
 
-/// Appends markers while the decision in `coordinator`'s log may be uncommitted, so that one fsync covers both.
-fn append_ahead_of_decision(
-    broker: &BrokerShard,
-    coordinator: &Partition,
-    marker: TxnMarker,
-    tps: &[TopicPartition],
-) -> impl Future<Output = MarkerResults> + use<> {
-    assert!(
-        tps.iter()
-            .all(|tp| commits_after(&broker.partitions.borrow(), coordinator, *tp)),
-        "a marker may precede the commit of its decision only in the same WAL, and with one replica of each partition"
-    );
-    append_markers_local(broker, marker, tps)
+fn resolve(image: &MetadataImage, partitions: &Partitions) -> impl Iterator<Item = Unwritten> {
+    partitions.iter().flat_map(move |(name, indexes)| {
+        indexes
+            .iter()
+            .filter_map(move |index| Unwritten::find(image, name, *index))
+    })
 }
 
-/// Returns the partitions that need a marker. Deleted partitions need none, nor do shadow topics, which accept no
-/// produces.
-fn resolve(image: &MetadataImage, partitions: &Partitions) -> impl Iterator<Item = TopicPartition> {
-    let by_topic = partitions.iter().filter_map(|(name, indexes)| {
-        let topic = image.topic(name).filter(|topic| topic.shadow().is_none())?;
-        let existing = indexes.iter().filter(|index| **index < topic.partitions);
-        Some(existing.map(|index| TopicPartition::new(topic.id, *index)))
-    });
-    by_topic.flatten()
+fn refresh(image: &MetadataImage, partitions: Vec<Unwritten>) -> Vec<Unwritten> {
+    let find = |old: Unwritten| Unwritten::find(image, &old.topic.name, old.partition);
+    partitions.into_iter().filter_map(find).collect()
 }
 
-/// Returns the partitions to retry: all that failed, except those that were deleted or have seen a newer producer or
-/// coordinator epoch.
-fn to_retry(tps: &[TopicPartition], results: MarkerResults) -> Vec<TopicPartition> {
-    let is_final = |result: &Result<(), BrokerError>| {
-        matches!(
-            result,
-            Ok(())
-                | Err(
-                    BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)
-                        | BrokerError::Producer(
-                            ProducerError::InvalidEpoch { .. }
-                                | ProducerError::CoordinatorFenced { .. }
-                        )
-                )
-        )
-    };
-    let failed = tps
-        .iter()
-        .zip(results)
-        .filter(|(_, result)| !is_final(result));
-    failed.map(|(tp, _)| *tp).collect()
-}
-
-/// Writes a marker to partitions on any shards. Returns one result per partition, in order.
-pub(super) async fn append_markers(
+/// Makes one attempt to write the marker to each partition. Returns the partitions to retry.
+async fn write_once(
     broker: &Rc<BrokerShard>,
     marker: TxnMarker,
-    tps: &[TopicPartition],
-) -> MarkerResults {
-    let routed = tps.iter().map(|tp| Ok((broker.owner(*tp), *tp)));
-    scatter_gather(routed, async |owner, tps| {
-        let append =
-            async move |broker: &Rc<BrokerShard>| append_markers_local(broker, marker, &tps).await;
-        Ok(broker.invoke_on(owner, CallKind::Internal, append).await?)
-    })
-    .await
-}
-
-/// Appends a marker to partitions of this shard before returning. The future completes when each partition has
-/// committed its marker or failed.
-fn append_markers_local(
-    broker: &BrokerShard,
-    marker: TxnMarker,
-    tps: &[TopicPartition],
-) -> impl Future<Output = MarkerResults> + use<> {
-    let waits: Vec<_> = tps
-        .iter()
-        .map(|tp| append_marker(broker, &marker, *tp))
-        .collect();
-    async move {
-        let mut results = Vec::with_capacity(waits.len());
-        for wait in waits {
-            results.push(match wait {
-                Ok(wait) => wait.await.map_err(BrokerError::from),
-                Err(error) => Err(error),
-            });
+    attempt: Attempt,
+    mut local: Vec<Unwritten>,
+) -> Vec<Unwritten> {
+    let mut remote: BTreeMap<i32, Vec<Unwritten>> = BTreeMap::new();
+    let leader_of = |of: &Unwritten| of.topic.state(of.partition).map(|state| state.leader);
+    let is_remote = |of: &mut Unwritten| leader_of(of).is_some_and(|id| id != broker.broker_id());
+    for unwritten in local.extract_if(.., is_remote) {
+        if let Some(leader) = leader_of(&unwritten) {
+            remote.entry(leader).or_default().push(unwritten);
         }
-        results
     }
+    let write_local = async {
+        // The wait holds a mesh credit, so it must end even if the partition's followers never respond.
+        let deadline = broker.is_cluster_node.then(|| now() + PEER_WAIT_MAX);
+        let targets = local.iter().map(Unwritten::local_target);
+        let results = append_markers(broker, marker, targets, deadline).await;
+        to_retry(broker, local, results.iter().map(code_of))
+    };
+    let write_remote = remote
+        .into_iter()
+        .map(|(leader, partitions)| write_remote(broker, leader, marker, attempt, partitions));
+    let (mut failed, others) = join(write_local, join_all(write_remote)).await;
+    failed.extend(others.into_iter().flatten());
+    failed
 }
 
-fn append_marker(
+/// Sends the marker to the partitions of broker `leader`. Returns the partitions to retry.
+async fn write_remote(
     broker: &BrokerShard,
-    marker: &TxnMarker,
-    tp: TopicPartition,
-) -> Result<CommitWait, BrokerError> {
-    let partition = broker.partitions.borrow().find(tp)?;
-    partition.topic().check_writable()?;
-    let has_groups = &*partition.topic().name == GroupCoordinatorShard::TOPIC.name;
-    let groups = has_groups
-        .then(|| broker.groups.find(tp.partition))
-        .flatten();
-    // A group coordinator that is still loading would miss the marker.
-    if groups.as_ref().is_some_and(|groups| groups.is_loading()) {
-        return Err(BrokerError::NotLeaderOrFollower);
-    }
-    let appended = partition.append_marker(marker, wall_clock_ms())?;
-    if let Some(groups) = groups {
-        groups.transaction_ended(marker.producer_id, marker.commits);
-    }
-    Ok(partition.wait_committed(appended.end_offset, Acks::Durable))
+    leader: i32,
+    marker: TxnMarker,
+    attempt: Attempt,
+    partitions: Vec<Unwritten>,
+) -> Vec<Unwritten> {
+    let Some(channel) = broker.transaction_channel.get() else {
+        return partitions;
+    };
+    let targets = partitions.iter().map(|unwritten| MarkerTarget {
+        topic: unwritten.topic.name.clone(),
+        partition: unwritten.partition,
+        leader_epoch: unwritten.local_target().1,
+    });
+    let codes = channel
+        .write_marker(leader, attempt, marker, targets.collect())
+        .await;
+    to_retry(broker, partitions, codes.into_iter())
+}
+
+/// Returns the partitions to retry: all that failed, except those that have seen a newer producer epoch.
+///
+/// In a cluster, an unknown partition is retried, because the metadata of its leader may lag. So is a marker that a
+/// newer coordinator has fenced, until this broker learns that it was replaced.
+fn to_retry(
+    broker: &BrokerShard,
+    mut partitions: Vec<Unwritten>,
+    mut codes: impl Iterator<Item = i16>,
+) -> Vec<Unwritten> {
+    partitions.retain(|_| match codes.next() {
+        Some(code::NONE | code::INVALID_PRODUCER_EPOCH) => false,
+        Some(code::UNKNOWN_TOPIC_OR_PARTITION) => broker.is_cluster_node,
+        _ => true,
+    });
+    partitions
 }

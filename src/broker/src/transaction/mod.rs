@@ -4,21 +4,22 @@
 //! batches. The first batch is appended once that record is committed, or
 //! is certain to be committed first (`commits_after`). Every started transaction therefore ends, despite any failure:
 //! the coordinator decides on EndTxn or on timeout, and retries the markers until all are written, also across
-//! restarts.
+//! restarts and changes of leader.
 
 mod add_partitions;
+mod channel;
+mod marker_append;
 mod markers;
 mod offsets;
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tailwater_coordinator::CoordinatorError;
-use tailwater_metadata::{MetadataError, TRANSACTIONS_TOPIC};
+use tailwater_coordinator::{CoordinatorError, Topics};
+use tailwater_metadata::{NO_LEADER, TRANSACTIONS_TOPIC};
 use tailwater_partition::{Partition, PartitionTable};
-use tailwater_record::TxnMarker;
+use tailwater_shards::ShardId;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{ShardId, YieldBudget};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
     Added, Init, Reply, Request, TransactionConfig, TransactionCoordinatorShard, TxnMarkerRequest,
@@ -27,13 +28,13 @@ use tailwater_transaction::{
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
     CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
-    call_one, call_parked, coordinator_of,
+    call_one, call_parked, coordinator_of, leader_of,
 };
 use crate::{BrokerError, ResponseBudget};
-use markers::append_markers;
 
 pub use add_partitions::ProducerTransaction;
 pub(crate) use add_partitions::{add_or_verify_partitions, not_in_transaction};
+pub use channel::{Attempt, MarkerTarget, PEER_WAIT_MAX, TransactionChannel};
 pub use tailwater_transaction::{
     AddPartitions, Described, EndRequest, Filters, Listed, Partitions, State, TransactionError,
 };
@@ -58,7 +59,26 @@ impl CoordinatorKind for TransactionCoordinatorShard {
     }
 
     fn config(broker: &BrokerShard) -> Arc<TransactionConfig> {
-        Arc::new(broker.settings().transaction_config())
+        Arc::new(TransactionConfig {
+            restarts_timeouts: broker.is_cluster_node,
+            ..broker.settings().transaction_config()
+        })
+    }
+
+    /// In a cluster, a transaction gets only partitions that this shard knows. Any later coordinator has newer metadata,
+    /// so a partition that it does not know was deleted and needs no marker.
+    fn rejection(partition: &Partition, topics: &dyn Topics, request: &Request) -> Option<Reply> {
+        let Request::Add(add) = request else {
+            return None;
+        };
+        partition.topic().state(partition.tp().partition)?;
+        let is_known = add.partitions.iter().all(|(name, indexes)| {
+            let count = topics.by_name(name).map_or(0, |topic| topic.partitions);
+            indexes.last().is_none_or(|last| *last < count)
+        });
+        (!is_known).then_some(Reply::Added(Err(
+            TransactionError::CoordinatorLoadInProgress,
+        )))
     }
 
     fn run_follow_up(
@@ -72,15 +92,12 @@ impl CoordinatorKind for TransactionCoordinatorShard {
 
     fn required_commit_offset(reply: &Reply, end: i64) -> i64 {
         match reply {
-            Reply::Added(Ok(added)) => added.recorded,
+            Reply::Added(Ok(added)) if added.missing.is_empty() => added.recorded,
             Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => 0,
             _ => end,
         }
     }
 }
-
-/// The number of markers of a WriteTxnMarkers request that are appended between yields.
-const MARKERS_PER_STEP: usize = 512;
 
 type TxnResult<T> = Result<T, TransactionError>;
 
@@ -116,6 +133,13 @@ impl Broker {
     pub fn transaction_coordinator(&self, id: &str) -> Option<ShardId> {
         let found = coordinator_of::<TransactionCoordinatorShard>(&self.inner, id).ok();
         found.map(|(_, shard)| shard)
+    }
+
+    /// Returns the ID of the broker that leads a transactional ID's `__transaction_state` partition in a cluster, or
+    /// `None` if there is none.
+    pub fn transaction_coordinator_node(&self, id: &str) -> Option<i32> {
+        let (leader, _) = leader_of::<TransactionCoordinatorShard>(&self.inner, id)?;
+        (leader != NO_LEADER).then_some(leader)
     }
 
     /// Handles InitProducerId with a transactional ID and returns the producer ID and epoch. `expected` is the current
@@ -175,7 +199,10 @@ impl Broker {
 
     async fn new_producer_id(&self) -> TxnResult<i64> {
         let allocated = self.allocate_producer_id().await;
-        allocated.map_err(|_| TransactionError::CoordinatorNotAvailable)
+        allocated.map_err(|error| match error {
+            BrokerError::Transaction(error) => error,
+            _ => TransactionError::CoordinatorNotAvailable,
+        })
     }
 
     /// Sends a request that may wait until the ID's previous transaction has completed. Dropping the future cancels it.
@@ -222,33 +249,5 @@ impl Broker {
             other => unexpected_response(&other),
         });
         Ok(listed.flatten().collect())
-    }
-
-    /// Writes a transaction marker of another broker or an administrator to partitions, given by topic name. Returns
-    /// one result per partition, in order, once the markers are committed.
-    pub async fn write_txn_marker(
-        &self,
-        marker: TxnMarker,
-        partitions: &[(Arc<str>, i32)],
-    ) -> Vec<Result<(), BrokerError>> {
-        let image = self.inner.image();
-        let resolve = |(name, partition): &(Arc<str>, i32)| {
-            let topic = image.topic(name)?;
-            let exists = (0..topic.partitions).contains(partition);
-            exists.then(|| TopicPartition::new(topic.id, *partition))
-        };
-        let tps: Vec<_> = partitions.iter().map(resolve).collect();
-        let known: Vec<_> = tps.iter().flatten().copied().collect();
-        let (mut results, mut work) = (Vec::new(), YieldBudget::default());
-        for chunk in known.chunks(MARKERS_PER_STEP) {
-            results.extend(append_markers(&self.inner, marker, chunk).await);
-            work.spend(chunk.len()).await;
-        }
-        let mut results = results.into_iter();
-        let result_of = |tp: &Option<TopicPartition>| match tp {
-            Some(_) => results.next().expect("each partition has a result"),
-            None => Err(MetadataError::UnknownTopicOrPartition.into()),
-        };
-        tps.iter().map(result_of).collect()
     }
 }

@@ -45,16 +45,17 @@ impl Broker {
             return rejected(CoordinatorError::NotAvailable.into());
         };
         let tps = [TopicPartition::new(topic_id, partition)];
-        let added =
+        let verified =
             add_or_verify_partitions(broker, transaction, producer, of_groups(partition), &tps)
                 .await?;
-        if !added.missing.is_empty() {
+        if !verified.missing.is_empty() {
             return Err(not_in_transaction(transaction));
         }
         commit.transaction = Some(CommitTransaction {
             producer_id: producer.0,
             epoch: producer.1,
-            txn_guard: added.txn_guard,
+            verified_ns: verified.guard.taken_ns,
+            coordinator_epoch: verified.guard.coordinator_epoch,
         });
         let group = commit.group.clone();
         match self

@@ -379,6 +379,7 @@ impl BrokerSettings {
                 .number("transaction.remove.expired.transaction.cleanup.interval.ms"),
             batch_bytes_max: self.groups.batch_bytes_max,
             snapshot_bytes_min: self.groups.snapshot_bytes_min,
+            restarts_timeouts: false,
         }
     }
 

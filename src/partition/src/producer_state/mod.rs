@@ -31,7 +31,7 @@ use tailwater_shards::mutant::{self, Mutant};
 
 use transactions::{LastMarker, PartitionTransactions};
 
-pub use transactions::{ActiveProducer, TxnVerification};
+pub use transactions::{ActiveProducer, TxnVerification, VerificationGuard};
 
 /// The most producers that one partition tracks.
 pub(crate) const PRODUCERS_MAX: usize = 8192;

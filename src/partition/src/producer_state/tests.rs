@@ -17,14 +17,14 @@ fn header(id: i64, epoch: i16, base_sequence: i32, records: i32) -> BatchHeader 
     header
 }
 
-fn commit_marker(producer_id: i64, producer_epoch: i16, txn_guard: u64) -> TxnMarker {
+fn commit_marker(producer_id: i64, producer_epoch: i16, decision_end: i64) -> TxnMarker {
     TxnMarker {
         producer_id,
         producer_epoch,
         commits: true,
         coordinator_epoch: 0,
         transaction_version: 0,
-        txn_guard,
+        decision_end,
     }
 }
 
@@ -284,28 +284,77 @@ fn batch_lost_from_log_is_not_a_duplicate() {
     assert_eq!(log.produce(2, 0, 0, 1), Ok(SequenceCheck::New));
 }
 
-/// Before `transaction.version` 2 the producer epoch stays the same between transactions, so late batches are detected
-/// by the coordinator's transaction number.
-#[test]
-fn rejects_batch_of_ended_transaction() {
-    let mut log = Log::default();
+fn guard(taken_ns: u64, coordinator_epoch: i32) -> VerificationGuard {
+    VerificationGuard {
+        taken_ns,
+        coordinator_epoch,
+    }
+}
+
+/// Returns the state after `marker` has ended a transaction of producer 1 at offset 1 and time 5.
+fn ended_by(marker: &TxnMarker) -> ProducerStates {
+    let mut states = ProducerStates::default();
     let mut first = header(1, 0, 0, 1);
     first.attributes = first.attributes.with_transactional(true);
-    log.states.append(&first, 0, 0, DAY_MS);
-    log.states.end(&commit_marker(1, 0, 5), 1, 0);
-    let check = |txn_guard| {
+    states.append(&first, 0, 0, DAY_MS);
+    states.end(marker, 1, 0);
+    states.invalidate_guards(marker, || 5);
+    states
+}
+
+/// Before `transaction.version` 2 the producer epoch stays the same between transactions, so late batches are detected
+/// by the verification guard.
+#[test]
+fn rejects_batch_of_ended_transaction() {
+    let states = ended_by(&commit_marker(1, 0, 7));
+    let check = |guard| {
         let verification = TxnVerification {
-            txn_guard,
+            guard,
             requested_ms: 0,
             begins_at_zero: false,
         };
-        let late = header(1, 0, 1, 1);
-        log.states.check_transaction(&late, verification)
+        states.check_transaction(&header(1, 0, 1, 1), verification)
     };
-    assert!(matches!(check(5), Err(ProducerError::TransactionEnded)));
-    assert_eq!(check(6), Ok(()));
+    assert_eq!(check(guard(5, 0)), Err(ProducerError::VerificationExpired));
+    assert_eq!(check(guard(6, 0)), Ok(()));
+    assert_eq!(
+        check(guard(6, -1)),
+        Err(ProducerError::VerificationExpired),
+        "a deposed coordinator verified the batch"
+    );
     mutant::set(Some(Mutant::LateRecordAccepted));
-    assert_eq!(check(5), Ok(()), "the mutant accepts the late batch");
+    assert_eq!(check(guard(5, 0)), Ok(()), "the mutant accepts it");
+    mutant::set(None);
+}
+
+#[test]
+fn marker_with_epoch_bump_fences_only_its_own_transaction() {
+    let states = ended_by(&TxnMarker {
+        transaction_version: 2,
+        ..commit_marker(1, 1, 7)
+    });
+    assert!(states.check_may_extend(1, 0, guard(9, 0)).is_err());
+    assert_eq!(states.check_may_extend(1, 1, guard(4, 0)), Ok(()));
+}
+
+#[test]
+fn delayed_marker_does_not_end_next_transaction() {
+    let marker = |coordinator_epoch, decision_end| TxnMarker {
+        coordinator_epoch,
+        ..commit_marker(1, 0, decision_end)
+    };
+    let mut states = ended_by(&marker(3, 7));
+    let mut next = header(1, 0, 1, 1);
+    next.attributes = next.attributes.with_transactional(true);
+    states.append(&next, 2, 0, DAY_MS);
+    let check = |marker| states.check_marker(&marker, true);
+    assert_eq!(check(marker(3, 6)), Ok(Some(1)));
+    assert_eq!(check(marker(3, 7)), Ok(Some(1)));
+    assert!(check(marker(2, 7)).is_err());
+    assert_eq!(check(marker(3, 8)), Ok(None));
+    assert_eq!(check(marker(4, 8)), Ok(None));
+    mutant::set(Some(Mutant::DelayedMarkerAccepted));
+    assert_eq!(check(marker(3, 7)), Ok(None), "the mutant accepts it");
     mutant::set(None);
 }
 
@@ -324,7 +373,7 @@ fn rejects_late_batch_after_producer_expired() {
     );
     let check = |requested_ms| {
         let verification = TxnVerification {
-            txn_guard: 5,
+            guard: guard(0, 0),
             requested_ms,
             begins_at_zero: true,
         };

@@ -3,10 +3,13 @@
 //! Below the last stable offset, no transaction is open and every marker is visible, so what a `read_committed`
 //! consumer sees never changes.
 //!
-//! A late batch is one whose transaction has already ended. With `transaction.version` 2 its epoch is stale by then.
-//! With older clients the epoch is unchanged, so the coordinator numbers transactions ([`TxnMarker::txn_guard`]). A
-//! verified batch carries that number and is rejected once that transaction, or a later one, has ended in the
-//! partition.
+//! A late batch or marker is one whose transaction has already ended. With `transaction.version` 2 its producer epoch
+//! is stale by then. With older clients the epoch is unchanged, so:
+//!
+//! - a batch is rejected if a marker of its producer was appended after its verification began (the verification guard
+//!   of KIP-890, see [`TxnVerification`]);
+//! - a marker is rejected if its coordinator epoch is stale, and is not appended if the partition has a marker of the
+//!   same or a later [decision](TxnMarker::decision_end).
 
 use std::collections::BTreeMap;
 
@@ -34,7 +37,7 @@ pub(super) struct PartitionTransactions {
 impl PartitionTransactions {
     /// Records that `producer` was evicted.
     pub(super) fn forget(&mut self, producer: &Producer) {
-        if producer.last_marker.txn_guard > 0 {
+        if producer.last_marker.offset >= 0 {
             self.forgotten_ms = self.forgotten_ms.max(Some(producer.last_used_ms));
         }
     }
@@ -51,9 +54,12 @@ pub(super) struct LastMarker {
     /// The marker's offset, or -1 if there is none.
     pub(super) offset: i64,
     pub(super) coordinator_epoch: i32,
-    /// The number of the transaction that the marker ended; see [`TxnMarker::txn_guard`]. Not persisted, because no
-    /// batch is in flight across a restart.
-    txn_guard: u64,
+    /// The last [`TxnMarker::decision_end`] that this replica appended as the leader, or 0. Not persisted, because a
+    /// marker is valid in one leader epoch only.
+    decision_end: i64,
+    /// When this replica last appended a marker that did not bump the producer epoch, on the monotonic clock. Not
+    /// persisted, because no batch is in flight across a restart.
+    same_epoch_ns: Option<u64>,
 }
 
 impl Default for LastMarker {
@@ -61,17 +67,43 @@ impl Default for LastMarker {
         Self {
             offset: -1,
             coordinator_epoch: -1,
-            txn_guard: 0,
+            decision_end: 0,
+            same_epoch_ns: None,
         }
     }
+}
+
+impl LastMarker {
+    fn check_guard(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
+        let is_invalid = self.same_epoch_ns >= Some(guard.taken_ns)
+            || self.coordinator_epoch > guard.coordinator_epoch;
+        if is_invalid && !mutant::is(Mutant::LateRecordAccepted) {
+            return Err(ProducerError::VerificationExpired);
+        }
+        Ok(())
+    }
+}
+
+fn bumps_epoch(marker: &TxnMarker) -> bool {
+    marker.transaction_version >= EPOCH_BUMP_VERSION
+}
+
+/// KIP-890's verification guard: it is taken before the coordinator is asked about a transaction, and a later marker of
+/// the producer invalidates it. It is a time rather than an object of the partition, so that any shard can take one
+/// without a message to the partition's shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VerificationGuard {
+    /// When the guard was taken, in nanoseconds on the process's monotonic clock.
+    pub taken_ns: u64,
+    /// The epoch of the coordinator that is asked. A marker from a later one shows that its response may be stale.
+    pub coordinator_epoch: i32,
 }
 
 /// The coordinator's confirmation that a batch's partition is in its producer's transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct TxnVerification {
-    /// The coordinator's number for the transaction, used to reject batches that arrive after the transaction has
-    /// ended.
-    pub txn_guard: u64,
+    /// The guard that was taken before the coordinator was asked.
+    pub guard: VerificationGuard,
     /// When verification was requested, in Unix ms. The transaction was still open then.
     pub requested_ms: i64,
     /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its sequences start at 0.
@@ -128,36 +160,48 @@ impl ProducerStates {
                 false => Ok(()),
             };
         };
-        if mutant::is(Mutant::LateRecordAccepted) {
-            return Ok(());
-        }
-        if producer.last_marker.txn_guard >= verification.txn_guard {
-            return Err(ProducerError::TransactionEnded);
-        }
-        Ok(())
+        producer.last_marker.check_guard(verification.guard)
     }
 
-    /// Returns whether the transaction may still append here: it has not ended, and its producer is not fenced.
-    pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, txn_guard: u64) -> bool {
+    /// Checks that a verified transaction may still append here: it has not ended, and its producer is not fenced.
+    pub(crate) fn check_may_extend(
+        &self,
+        producer_id: i64,
+        epoch: i16,
+        guard: VerificationGuard,
+    ) -> Result<(), ProducerError> {
+        match self.producers.get(&producer_id) {
+            None => Ok(()),
+            Some(known) if epoch < known.epoch => Err(ProducerError::InvalidEpoch {
+                producer_id,
+                got: epoch,
+                current: known.epoch,
+            }),
+            Some(known) => known.last_marker.check_guard(guard),
+        }
+    }
+
+    /// Returns whether the producer has an open transaction in the given epoch.
+    pub(crate) fn has_open_transaction(&self, producer_id: i64, epoch: i16) -> bool {
         let producer = self.producers.get(&producer_id);
-        producer.is_none_or(|known| epoch >= known.epoch && txn_guard > known.last_marker.txn_guard)
+        producer.is_some_and(|known| known.epoch == epoch && known.open_from.is_some())
     }
 
-    /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo`: a stale producer or coordinator epoch is
-    /// fenced.
-    pub(crate) fn check_marker(&self, marker: &TxnMarker) -> Result<(), ProducerError> {
+    /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo` (KIP-1228): a stale producer or coordinator
+    /// epoch is fenced. If the marker's transaction has already ended here, returns the offset of the producer's last
+    /// marker.
+    pub(crate) fn check_marker(
+        &self,
+        marker: &TxnMarker,
+        is_in_cluster: bool,
+    ) -> Result<Option<i64>, ProducerError> {
         let Some(producer) = self.producers.get(&marker.producer_id) else {
-            return Ok(());
+            return Ok(None);
         };
-        // A reloaded coordinator may resend an old marker, which must not end a transaction that started later.
-        let is_outdated =
-            marker.txn_guard != 0 && marker.txn_guard < producer.last_marker.txn_guard;
         let is_retry = marker.producer_epoch == producer.epoch
             && (producer.open_from.is_none() || marker.producer_epoch == i16::MAX);
-        let bumps_epoch = marker.transaction_version >= EPOCH_BUMP_VERSION;
-        if is_outdated
-            || marker.producer_epoch < producer.epoch
-            || (bumps_epoch && marker.producer_epoch == producer.epoch && !is_retry)
+        if marker.producer_epoch < producer.epoch
+            || (bumps_epoch(marker) && marker.producer_epoch == producer.epoch && !is_retry)
         {
             return Err(ProducerError::InvalidEpoch {
                 producer_id: marker.producer_id,
@@ -165,16 +209,34 @@ impl ProducerStates {
                 current: producer.epoch,
             });
         }
-        // Markers from this broker's coordinator carry a transaction number and need no coordinator epoch check.
-        if marker.txn_guard == 0
-            && marker.coordinator_epoch < producer.last_marker.coordinator_epoch
+        if mutant::is(Mutant::DelayedMarkerAccepted) {
+            return Ok(None);
+        }
+        let (last, is_from_coordinator) = (producer.last_marker, marker.decision_end != 0);
+        // A standalone broker's coordinator cannot have been replaced, whatever epoch an administrator's marker had.
+        if marker.coordinator_epoch < last.coordinator_epoch
+            && (is_in_cluster || !is_from_coordinator)
         {
             return Err(ProducerError::CoordinatorFenced {
                 got: marker.coordinator_epoch,
-                current: producer.last_marker.coordinator_epoch,
+                current: last.coordinator_epoch,
             });
         }
-        Ok(())
+        let is_duplicate = is_from_coordinator
+            && marker.coordinator_epoch == last.coordinator_epoch
+            && marker.decision_end <= last.decision_end;
+        Ok(is_duplicate.then_some(last.offset))
+    }
+
+    /// Invalidates the verification guards of a marker's producer that were taken up to `now_ns`. Call it after
+    /// [`Self::end`]. A marker that bumps the epoch leaves them valid: it fences its own transaction's batches, and the
+    /// verification of the next transaction's first batch usually waits for it.
+    pub(crate) fn invalidate_guards(&mut self, marker: &TxnMarker, now_ns: impl FnOnce() -> u64) {
+        if !bumps_epoch(marker)
+            && let Some(producer) = self.producers.get_mut(&marker.producer_id)
+        {
+            producer.last_marker.same_epoch_ns = Some(now_ns());
+        }
     }
 
     /// Records a marker appended at `offset`. Returns the transaction if it was aborted.
@@ -194,7 +256,13 @@ impl ProducerStates {
         producer.last_marker = LastMarker {
             offset,
             coordinator_epoch: marker.coordinator_epoch,
-            txn_guard: marker.txn_guard.max(producer.last_marker.txn_guard),
+            decision_end: match marker.decision_end {
+                0 if marker.coordinator_epoch == producer.last_marker.coordinator_epoch => {
+                    producer.last_marker.decision_end
+                }
+                decision_end => decision_end,
+            },
+            same_epoch_ns: producer.last_marker.same_epoch_ns,
         };
         let first_offset = producer.open_from.take()?;
         self.transactions.open.remove(&first_offset);

@@ -1,14 +1,16 @@
 //! AddPartitionsToTxn: one transaction from a client, or, from version 4, several from another broker.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 
-use tailwater_broker::transaction::{AddPartitions, Partitions, TransactionError};
+use tailwater_broker::transaction::{AddPartitions, PEER_WAIT_MAX, Partitions, TransactionError};
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, NONE, OPERATION_NOT_ATTEMPTED, TOPIC_AUTHORIZATION_FAILED,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use tailwater_security::Operation;
+use tailwater_shards::timeout;
 use tailwater_wire::Response;
 use tailwater_wire::messages::add_partitions_to_txn_request::{
     AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction,
@@ -38,7 +40,7 @@ pub(crate) async fn handle(
     let response = AddPartitionsToTxnResponse::default();
     let authorizer = &context.authorizer(shard);
     Response::AddPartitionsToTxn(if version >= BATCHED_FROM {
-        if !authorizer.authorize_cluster(Operation::ClusterAction) {
+        if !shard.serves_peers && !authorizer.authorize_cluster(Operation::ClusterAction) {
             let denied = response.with_error_code(CLUSTER_AUTHORIZATION_FAILED);
             return Response::AddPartitionsToTxn(denied);
         }
@@ -111,12 +113,21 @@ async fn one(
         version: transaction_version(version),
         partitions,
     };
-    let missing = match transaction.verify_only {
-        true => shard.broker.verify_in_transaction(add).await,
-        false => {
-            let added = shard.broker.add_to_transaction(add).await;
-            added.map(|()| Partitions::new())
+    let missing = pin!(async {
+        match transaction.verify_only {
+            true => shard.broker.verify_in_transaction(add).await,
+            false => {
+                let added = shard.broker.add_to_transaction(add).await;
+                added.map(|()| Partitions::new())
+            }
         }
+    });
+    let missing = match shard.serves_peers {
+        true => {
+            let missing = timeout(PEER_WAIT_MAX, missing).await;
+            missing.unwrap_or(Err(TransactionError::ConcurrentTransactions))
+        }
+        false => missing.await,
     };
     match missing {
         Err(error) => reply(topics, |_, _| code(error, version, FENCED_FROM)),

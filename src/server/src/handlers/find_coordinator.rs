@@ -11,6 +11,7 @@ use tailwater_wire::messages::{BrokerId, FindCoordinatorRequest, FindCoordinator
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::{broker_id, text};
+use crate::config::advertised_brokers::Node;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -60,24 +61,46 @@ pub(crate) async fn handle(
 
 /// Returns the coordinator of a group or transactional ID, or an entry with the error code.
 fn found(shard: &Shard, rejection: i16, key_type: i8, key: StrBytes) -> Coordinator {
-    let owner = match key_type {
-        TRANSACTION => shard.broker.transaction_coordinator(&key),
-        _ => shard.broker.coordinator(&key),
-    };
+    let node = coordinator_node(shard, key_type, &key);
     let reply = Coordinator::default()
         .with_key(key)
         .with_node_id(BrokerId::from(-1))
         .with_port(-1)
         .with_error_message(Some(StrBytes::new()));
-    match (rejection, owner.map(|owner| shard.identity.of_shard(owner))) {
+    match (rejection, node) {
         (NONE, Some(node)) => reply
-            .with_node_id(broker_id(node))
-            .with_host(node.host.clone())
+            .with_node_id(broker_id(&node))
+            .with_host(node.host)
             .with_port(i32::from(node.port)),
-        // The coordinators' internal topic was deleted in the meantime.
+        // The internal topic is not in this broker's metadata, or the key's partition has no reachable leader.
         (NONE, None) => reply.with_error_code(COORDINATOR_NOT_AVAILABLE),
         _ => reply.with_error_code(rejection),
     }
+}
+
+/// Returns the broker that coordinates a key, with its address on the request's listener.
+fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
+    let broker = &shard.broker;
+    if !broker.is_cluster_node() {
+        let owner = match key_type {
+            TRANSACTION => broker.transaction_coordinator(key),
+            _ => broker.coordinator(key),
+        };
+        return Some(shard.identity.of_shard(owner?).clone());
+    }
+    let id = match key_type {
+        TRANSACTION => broker.transaction_coordinator_node(key),
+        _ => broker.group_coordinator_node(key),
+    }?;
+    let image = broker.image();
+    let registration = image.cluster()?.broker(id)?;
+    let endpoint = registration.endpoint(&shard.listener_security.name)?;
+    Some(Node {
+        id,
+        host: text(&endpoint.host),
+        port: endpoint.port,
+        rack: None,
+    })
 }
 
 /// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use tailwater_broker::transaction::{MarkerTarget, PEER_WAIT_MAX};
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
+use tailwater_shards::{Instant, now};
 use tailwater_wire::Response;
 use tailwater_wire::markers::{WritableTxnMarker, WriteTxnMarkersRequest};
 use tailwater_wire::messages::write_txn_markers_response::{
@@ -21,12 +23,14 @@ pub(crate) async fn handle(
     request: WriteTxnMarkersRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let is_authorized = authorizer.is_allowed_on_cluster(Operation::Alter)
+    let is_authorized = shard.serves_peers
+        || authorizer.is_allowed_on_cluster(Operation::Alter)
         || authorizer.authorize_cluster(Operation::ClusterAction);
+    let peer_deadline = now() + PEER_WAIT_MAX;
     let markers = request
         .markers
         .into_iter()
-        .map(|marker| one(shard, is_authorized, marker));
+        .map(|marker| one(shard, is_authorized, peer_deadline, marker));
     let response = WriteTxnMarkersResponse::default().with_markers(join_in_chunks(markers).await);
     Response::WriteTxnMarkers(response)
 }
@@ -34,15 +38,33 @@ pub(crate) async fn handle(
 async fn one(
     shard: &Shard,
     is_authorized: bool,
+    peer_deadline: Instant,
     writable: WritableTxnMarker,
 ) -> WritableTxnMarkerResult {
-    let WritableTxnMarker { marker, topics } = writable;
+    let WritableTxnMarker {
+        marker,
+        topics,
+        leader_epochs,
+    } = writable;
     let partitions = topics.iter().flat_map(|(name, partitions)| {
         let name: Arc<str> = Arc::from(&**name);
         partitions.iter().map(move |index| (name.clone(), *index))
     });
     let partitions: Vec<_> = partitions.collect();
     let written = match is_authorized {
+        true if shard.serves_peers => {
+            let epochs = leader_epochs.into_iter().chain(std::iter::repeat(-1));
+            let targets = partitions.into_iter().zip(epochs);
+            let targets = targets.map(|((topic, partition), leader_epoch)| MarkerTarget {
+                topic,
+                partition,
+                leader_epoch,
+            });
+            shard
+                .broker
+                .write_peer_txn_marker(marker, targets, peer_deadline)
+                .await
+        }
         true => shard.broker.write_txn_marker(marker, &partitions).await,
         false => vec![Err(BrokerError::ClusterDenied); partitions.len()],
     };

@@ -33,7 +33,6 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             unwritten_markers: Vec::new(),
             expiry: None,
             scan_position: ScanPosition::None,
-            last_txn_guard: 0,
             bytes: 0,
         }
     }
@@ -95,16 +94,17 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         let (ids, scan_position) = self.next_scan_slice();
         self.scan_position = scan_position;
         for id in ids {
-            let txn_guard = self.next_txn_guard(inputs);
             let Some(entry) = self.ids.get_mut(&id) else {
                 continue;
             };
-            entry.txn_guard = txn_guard;
             if entry.metadata.state == State::Ongoing {
                 let metadata = &entry.metadata;
                 let timeout_ms = i64::from(metadata.timeout_ms);
-                // The wall clock may have moved backwards since the transaction started.
-                let open_ms = inputs.wall_ms.saturating_sub(metadata.started_ms).max(0);
+                let open_ms = match self.config.restarts_timeouts {
+                    true => 0,
+                    // The wall clock may have moved backwards since the transaction started.
+                    false => inputs.wall_ms.saturating_sub(metadata.started_ms).max(0),
+                };
                 let left_ms = u64::try_from(timeout_ms - open_ms).unwrap_or(0);
                 let at = inputs.now + Duration::from_millis(left_ms);
                 entry.timeout = Some(self.timers.set(at, Timer::Timeout(id)));

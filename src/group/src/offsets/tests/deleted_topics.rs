@@ -21,7 +21,8 @@ fn commit_pending(harness: &mut Harness, group: &str, offset: i64) -> Vec<Record
         transaction: Some(CommitTransaction {
             producer_id: PRODUCER_ID,
             epoch: 0,
-            txn_guard: 1,
+            verified_ns: 0,
+            coordinator_epoch: 0,
         }),
         ..simple_commit(group, vec![to_commit("alpha", 0, offset)])
     };

@@ -1,0 +1,172 @@
+//! Appends transaction markers to the partitions that this broker leads.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_group::GroupCoordinatorShard;
+use tailwater_metadata::MetadataError;
+use tailwater_partition::{Acks, CommitWait};
+use tailwater_record::TxnMarker;
+use tailwater_shards::{Instant, YieldBudget, now, wall_clock_ms};
+use tailwater_storage::TopicPartition;
+
+use super::MarkerTarget;
+use crate::broker::BrokerShard;
+use crate::coordinator::CoordinatorKind;
+use crate::cross_shard::{CallKind, scatter_gather};
+use crate::{Broker, BrokerError};
+
+/// The number of markers of a WriteTxnMarkers request that are appended between yields.
+const MARKERS_PER_STEP: usize = 512;
+
+/// The longest wait for an administrator's marker to be committed in a cluster.
+const ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// A partition, and the [leader epoch](MarkerTarget::leader_epoch) that the marker's sender knows.
+pub(super) type LocalTarget = (TopicPartition, i32);
+
+/// The result for each partition.
+pub(super) type MarkerResults = Vec<Result<(), BrokerError>>;
+
+impl Broker {
+    /// Writes an administrator's transaction marker to partitions, given by topic name. Returns one result per
+    /// partition, in order, once the markers are committed.
+    pub async fn write_txn_marker(
+        &self,
+        marker: TxnMarker,
+        partitions: &[(Arc<str>, i32)],
+    ) -> Vec<Result<(), BrokerError>> {
+        let marker = TxnMarker {
+            decision_end: 0,
+            ..marker
+        };
+        let targets = partitions.iter().map(|(topic, partition)| MarkerTarget {
+            topic: topic.clone(),
+            partition: *partition,
+            leader_epoch: -1,
+        });
+        let deadline = self.inner.is_cluster_node.then(|| now() + ADMIN_WAIT_MAX);
+        append_by_name(&self.inner, marker, targets, deadline).await
+    }
+
+    /// Like [`Self::write_txn_marker`], for the marker of another broker's coordinator. A marker that is not committed at
+    /// `deadline` fails with `RequestTimedOut`.
+    pub async fn write_peer_txn_marker(
+        &self,
+        marker: TxnMarker,
+        targets: impl Iterator<Item = MarkerTarget>,
+        deadline: Instant,
+    ) -> Vec<Result<(), BrokerError>> {
+        append_by_name(&self.inner, marker, targets, Some(deadline)).await
+    }
+}
+
+async fn append_by_name(
+    broker: &Rc<BrokerShard>,
+    marker: TxnMarker,
+    targets: impl Iterator<Item = MarkerTarget>,
+    deadline: Option<Instant>,
+) -> MarkerResults {
+    let image = broker.image();
+    let resolve = |target: MarkerTarget| {
+        let topic = image.topic(&target.topic);
+        let topic = topic.filter(|topic| (0..topic.partitions).contains(&target.partition));
+        let topic = topic.ok_or(MetadataError::UnknownTopicOrPartition)?;
+        let state = topic.state(target.partition);
+        if state.is_some_and(|state| state.leader != broker.broker_id()) {
+            return Err(BrokerError::NotLeaderOrFollower);
+        }
+        Ok((
+            TopicPartition::new(topic.id, target.partition),
+            target.leader_epoch,
+        ))
+    };
+    let resolved: Vec<_> = targets.map(resolve).collect();
+    let known: Vec<_> = resolved.iter().flatten().copied().collect();
+    let (mut results, mut work) = (Vec::new(), YieldBudget::default());
+    for chunk in known.chunks(MARKERS_PER_STEP) {
+        results.extend(append_markers(broker, marker, chunk.iter().copied(), deadline).await);
+        work.spend(chunk.len()).await;
+    }
+    let mut results = results.into_iter();
+    let result_of = |target: Result<LocalTarget, BrokerError>| {
+        target.and_then(|_| results.next().expect("each partition has a result"))
+    };
+    resolved.into_iter().map(result_of).collect()
+}
+
+/// Writes a marker to partitions on any shards. Returns one result per partition, in order.
+pub(super) async fn append_markers(
+    broker: &Rc<BrokerShard>,
+    marker: TxnMarker,
+    targets: impl Iterator<Item = LocalTarget>,
+    deadline: Option<Instant>,
+) -> MarkerResults {
+    let routed = targets.map(|target| Ok((broker.owner(target.0), target)));
+    scatter_gather(routed, async |owner, targets: Vec<_>| {
+        let append = async move |broker: &Rc<BrokerShard>| {
+            let waits = append_markers_local(broker, marker, targets.into_iter());
+            wait_for_markers(waits, deadline).await
+        };
+        Ok(broker.invoke_on(owner, CallKind::Internal, append).await?)
+    })
+    .await
+}
+
+/// Appends a marker to partitions of this shard. Returns the wait for each marker's commit.
+pub(super) fn append_markers_local(
+    broker: &BrokerShard,
+    marker: TxnMarker,
+    targets: impl Iterator<Item = LocalTarget>,
+) -> Vec<Result<CommitWait, BrokerError>> {
+    targets
+        .map(|target| append_marker(broker, &marker, target))
+        .collect()
+}
+
+/// Waits until each partition has committed its marker or failed.
+pub(super) async fn wait_for_markers(
+    waits: Vec<Result<CommitWait, BrokerError>>,
+    deadline: Option<Instant>,
+) -> MarkerResults {
+    let mut results = Vec::with_capacity(waits.len());
+    for wait in waits {
+        let wait = wait.map(|wait| match deadline {
+            Some(deadline) => wait.with_deadline(deadline),
+            None => wait,
+        });
+        results.push(match wait {
+            Ok(wait) => wait.await.map_err(BrokerError::from),
+            Err(error) => Err(error),
+        });
+    }
+    results
+}
+
+fn append_marker(
+    broker: &BrokerShard,
+    marker: &TxnMarker,
+    (tp, leader_epoch): LocalTarget,
+) -> Result<CommitWait, BrokerError> {
+    let partition = broker.partitions.borrow().find(tp)?;
+    partition.topic().check_writable()?;
+    let current = partition.leader_epoch();
+    if (0..current).contains(&leader_epoch) {
+        let got = leader_epoch;
+        return Err(BrokerError::FencedLeaderEpoch { got, current });
+    }
+    let has_groups = &*partition.topic().name == GroupCoordinatorShard::TOPIC.name;
+    let groups = has_groups
+        .then(|| broker.groups.find(tp.partition))
+        .flatten();
+    // A group coordinator that is still loading would miss the marker.
+    if groups.as_ref().is_some_and(|groups| groups.is_loading()) {
+        return Err(BrokerError::NotLeaderOrFollower);
+    }
+    let appended = partition.append_marker(marker, wall_clock_ms())?;
+    if let Some(groups) = groups.filter(|_| !appended.is_duplicate) {
+        groups.transaction_ended(marker.producer_id, marker.commits);
+    }
+    Ok(partition.wait_committed(appended.end_offset, Acks::Durable))
+}
