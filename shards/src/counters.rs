@@ -111,6 +111,12 @@ counters! {
     /// Client requests for records, offsets or groups that were forwarded to another shard. Excludes metadata and
     /// follow-up messages.
     CrossShardRequests => "cross_shard_requests",
+    /// Record bytes sent to followers.
+    ReplicationBytesOut => "replication_bytes_out",
+    /// Record bytes fetched from leaders and appended.
+    ReplicationBytesIn => "replication_bytes_in",
+    /// Truncations of a follower's log to match its leader's.
+    ReplicaTruncations => "replica_truncations",
     /// Partitions taken offline because of corruption.
     CorruptPartitions => "corrupt_partitions",
 }

@@ -134,6 +134,14 @@ mutant! {
     FetchPassesHighWatermark,
     /// Injected bug: a delayed fetch is not woken when the high watermark advances.
     FetchNotWoken,
+    /// Injected bug (replication): a follower's fetch offset is its log end offset instead of its durable end.
+    FollowerAcksBeforeSync,
+    /// Injected bug (replication): the fetch offset of a follower whose log diverges counts as an acknowledgement.
+    DivergingFetchAcknowledged,
+    /// Injected bug (replication): a follower whose log diverges does not truncate it, and continues at its end.
+    FollowerDoesNotTruncate,
+    /// Injected bug (replication): a follower applies a fetch response that it requested in an older leader epoch.
+    StaleFetchResponseApplied,
     /// Injected bug: producer state keeps the last four batches instead of five.
     DedupWindowOffByOne,
     /// Injected bug: a duplicate batch is acknowledged before the original is durable.

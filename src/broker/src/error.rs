@@ -58,6 +58,9 @@ pub enum BrokerError {
         /// The highest offset that may be requested.
         end: i64,
     },
+    /// This replica's high watermark has not caught up yet.
+    #[error("The high watermark has not caught up yet. Retry the request.")]
+    OffsetNotAvailable,
     /// A batch's CRC or framing is invalid; the message says where.
     #[error("{0}")]
     CorruptMessage(String),
@@ -181,6 +184,7 @@ impl BrokerError {
             Self::FencedLeaderEpoch { .. } => code::FENCED_LEADER_EPOCH,
             Self::UnknownLeaderEpoch { .. } => code::UNKNOWN_LEADER_EPOCH,
             Self::OffsetOutOfRange { .. } => code::OFFSET_OUT_OF_RANGE,
+            Self::OffsetNotAvailable => code::OFFSET_NOT_AVAILABLE,
             Self::CorruptMessage(_) => code::CORRUPT_MESSAGE,
             Self::MessageTooLarge { .. } | Self::BatchTooLarge(_) => code::MESSAGE_TOO_LARGE,
             Self::InvalidTimestamp(_) => code::INVALID_TIMESTAMP,
@@ -250,6 +254,7 @@ impl From<PartitionError> for BrokerError {
                 log_start,
                 end,
             },
+            PartitionError::OffsetNotAvailable => Self::OffsetNotAvailable,
             PartitionError::Producer(error) => Self::Producer(error),
             PartitionError::BatchTooLarge(message) => Self::BatchTooLarge(message),
             PartitionError::OutOfOrderAppend(message) => Self::CorruptMessage(message),

@@ -33,6 +33,8 @@ pub struct Connection<S> {
     sent: VecDeque<Sent>,
     /// The buffer of the last large response, kept for reuse. At most [`STEP_BYTES`].
     spare: Bytes,
+    /// The length prefix of the next response, and how many of its bytes have arrived.
+    length_prefix: ([u8; 4], usize),
 
     /// The SASL credentials, and when re-authentication is due.
     sasl: Option<(SaslCredentials, Option<Duration>)>,
@@ -105,6 +107,7 @@ impl<S: Stream> Connection<S> {
             request_timeout: config.request_timeout,
             served: Vec::new(),
             spare: Bytes::new(),
+            length_prefix: ([0; 4], 0),
             correlation: 0,
             sent: VecDeque::new(),
             sasl: None,
@@ -240,6 +243,31 @@ impl<S: Stream> Connection<S> {
         self.sent.pop_back();
     }
 
+    /// Raises the limit on the size of a response to at least `bytes`.
+    pub fn accept_responses_up_to(&mut self, bytes: usize) {
+        self.response_bytes_max = self.response_bytes_max.max(bytes);
+    }
+
+    /// Waits until the next response begins to arrive. Unlike [`Connection::receive`], this can be cancelled, for example
+    /// to send another request.
+    ///
+    /// # Errors
+    /// After an error the connection must not be used again.
+    pub async fn wait_for_response(&mut self, at_most: Duration) -> Result<(), Error> {
+        if self.length_prefix.1 == 0 {
+            let received = match self
+                .stream
+                .receive(&mut self.length_prefix.0, at_most)
+                .await
+            {
+                Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
+                received => received,
+            };
+            self.length_prefix.1 = received.map_err(|reason| self.broken(reason, at_most))?;
+        }
+        Ok(())
+    }
+
     /// Waits for the next response, which must belong to a request of type `Q`.
     ///
     /// # Errors
@@ -282,8 +310,8 @@ impl<S: Stream> Connection<S> {
     }
 
     async fn frame(&mut self, at_most: Duration) -> Result<Bytes, Error> {
-        let mut length = [0; 4];
-        self.fill(&mut length, at_most).await?;
+        let (mut length, arrived) = std::mem::take(&mut self.length_prefix);
+        self.fill(&mut length[arrived..], at_most).await?;
         let announced = usize::try_from(i32::from_be_bytes(length)).ok();
         let announced = announced.filter(|bytes| (4..=self.response_bytes_max).contains(bytes));
         let announced = announced.ok_or_else(|| Error::Malformed {

@@ -44,6 +44,9 @@ pub enum PartitionError {
         /// The highest offset that may be requested.
         end: i64,
     },
+    /// The offset is not committed on this replica yet.
+    #[error("the high watermark has not caught up yet")]
+    OffsetNotAvailable,
     /// The batch or marker does not fit its producer's state.
     #[error(transparent)]
     Producer(#[from] ProducerError),

@@ -45,6 +45,7 @@ mod offsets;
 mod partition;
 mod producer_state;
 mod read;
+mod replica_fetch;
 mod replication;
 mod role;
 mod table;

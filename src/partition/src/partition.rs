@@ -398,6 +398,12 @@ impl Partition {
         self.watchers.borrow_mut().add(set, marker, in_session);
     }
 
+    /// Like [`Self::watch`], for a follower's fetch session: signals `marker` when records become readable.
+    pub fn watch_as_follower(&self, set: u64, marker: ReadyMarker, wakes_on_high_watermark: bool) {
+        let (mut watchers, offsets) = (self.watchers.borrow_mut(), self.replicated_offsets());
+        watchers.add_follower(set, marker, offsets, wakes_on_high_watermark);
+    }
+
     /// Removes the watchers of the fetch that `set` identifies.
     pub fn unwatch(&self, set: u64) {
         self.watchers.borrow_mut().remove(set);
@@ -487,6 +493,7 @@ impl Partition {
             .set(LastStableOffset(stable_end.max(log_start)));
         let bytes = self.take_committed_bytes(high_watermark);
         let log_start_moved = log_start != self.notified_log_start.replace(log_start);
+        (self.watchers.borrow_mut()).notify_followers(|| self.replicated_offsets());
         if mutant::is(Mutant::FetchNotWoken) && bytes > 0 {
             return;
         }

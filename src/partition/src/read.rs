@@ -38,7 +38,7 @@ pub enum FetchStart {
     Diverging(EpochEnd),
 }
 
-/// A non-empty range of offsets that a fetch may read. Only [`Partition::validate_fetch`] creates one.
+/// A non-empty range of offsets that a fetch may read. Only the validation of a fetch creates one.
 #[derive(Debug)]
 pub struct ReadRange {
     from: i64,
@@ -111,16 +111,21 @@ impl Partition {
         if !(log_start..=end).contains(&offset) {
             return Err(out_of_range());
         }
-        let upto = self.visible_end(isolation);
-        if offset >= upto {
-            return Ok(FetchStart::CaughtUp);
+        Ok(self.fetch_start(offset, self.visible_end(isolation), isolation))
+    }
+
+    /// Returns what a validated fetch from offset `from` finds below `upto`.
+    #[inline]
+    pub(crate) fn fetch_start(&self, from: i64, upto: i64, isolation: Isolation) -> FetchStart {
+        if from >= upto {
+            return FetchStart::CaughtUp;
         }
-        Ok(FetchStart::Records(ReadRange {
-            from: offset,
+        FetchStart::Records(ReadRange {
+            from,
             upto,
             isolation,
             timeline: self.log().timeline(),
-        }))
+        })
     }
 
     /// Like [`Self::read`], but returns `None` if the read needs the disk.

@@ -4,7 +4,7 @@
 //! the record and one to learn that there are no more.
 //!
 //! Invariants: the owning shard publishes before it signals a watch or acknowledges a record, and invalidates the
-//! snapshot while the partition is offline. The snapshot serves a read only if the owner would return the same result;
+//! snapshot while the partition is offline and when its role changes. The snapshot serves a read only if the owner would return the same result;
 //! all other reads go to the owner.
 
 use crate::{FetchPosition, Isolation, Partition, PartitionOffsets};
@@ -112,6 +112,10 @@ impl TailPublisher {
         let Some(cell) = self.0.get().filter(|cell| Arc::strong_count(cell) > 1) else {
             return self.invalidate();
         };
+        // Whether a follower may serve a consumer depends on more than the snapshot holds.
+        if !partition.is_leader() && partition.topic().shadow().is_none() {
+            return self.invalidate();
+        }
         let (log, offsets) = (partition.log(), partition.offsets());
         let end = offsets.high_watermark;
         let read =

@@ -12,12 +12,32 @@ struct Watcher {
     marker: ReadyMarker,
 }
 
+/// The offsets of a leader that its followers learn from fetch responses.
+#[derive(Clone, Copy)]
+pub(crate) struct ReplicatedOffsets {
+    pub(crate) log_start: i64,
+    pub(crate) high_watermark: i64,
+    /// The offset up to which followers can read.
+    pub(crate) readable: i64,
+}
+
+/// The fetch sessions of a partition's followers.
+struct FollowerWatchers {
+    watchers: Vec<Watcher>,
+    /// The offsets that were last signalled.
+    notified: ReplicatedOffsets,
+    /// Whether a new high watermark alone completes a follower's fetch, because consumers read from followers.
+    wakes_on_high_watermark: bool,
+}
+
 /// The watchers of one partition.
 #[derive(Default)]
 pub(crate) struct Watchers {
     watchers: Vec<Watcher>,
     /// The watcher count at which the watchers of finished fetches are next removed.
     sweep_at: usize,
+    /// Present once a follower has fetched.
+    followers: Option<Box<FollowerWatchers>>,
 }
 
 impl Watchers {
@@ -32,13 +52,58 @@ impl Watchers {
         self.watchers.push(Watcher { set, marker });
     }
 
-    /// Removes the watchers of one fetch, and those of finished fetches.
-    pub(crate) fn remove(&mut self, set: u64) {
-        self.watchers
-            .retain(|watcher| watcher.set != set && !watcher.marker.is_dead());
+    /// Adds the watcher of a follower's fetch session, replacing its previous one. `offsets` are the current ones.
+    pub(crate) fn add_follower(
+        &mut self,
+        set: u64,
+        marker: ReadyMarker,
+        offsets: ReplicatedOffsets,
+        wakes_on_high_watermark: bool,
+    ) {
+        self.remove(set);
+        // The offsets may have moved backwards while this replica did not lead.
+        self.notify_followers(|| offsets);
+        let followers = self.followers.get_or_insert_with(|| {
+            Box::new(FollowerWatchers {
+                watchers: Vec::new(),
+                notified: offsets,
+                wakes_on_high_watermark,
+            })
+        });
+        followers.watchers.push(Watcher { set, marker });
     }
 
-    /// Tells the watchers that `bytes` have become visible.
+    /// Removes the watchers of one fetch, and those of finished fetches.
+    pub(crate) fn remove(&mut self, set: u64) {
+        let remains = |watcher: &Watcher| watcher.set != set && !watcher.marker.is_dead();
+        self.watchers.retain(remains);
+        if let Some(followers) = &mut self.followers {
+            followers.watchers.retain(remains);
+        }
+    }
+
+    /// Tells the followers' fetches which offsets have changed. A new high watermark usually does not wake them: it is
+    /// sent with the next response, so that a produce request costs each follower one fetch instead of two.
+    #[inline]
+    pub(crate) fn notify_followers(&mut self, offsets: impl FnOnce() -> ReplicatedOffsets) {
+        let Some(followers) = &mut self.followers else {
+            return;
+        };
+        let offsets = offsets();
+        let before = std::mem::replace(&mut followers.notified, offsets);
+        let high_watermark_moved = offsets.high_watermark != before.high_watermark;
+        let wakes = offsets.readable != before.readable
+            || offsets.log_start != before.log_start
+            || high_watermark_moved && followers.wakes_on_high_watermark;
+        if wakes || high_watermark_moved {
+            for watcher in &followers.watchers {
+                // A follower's fetch waits for one byte.
+                watcher.marker.mark(u64::from(wakes));
+            }
+        }
+    }
+
+    /// Tells the consumers' watchers that `bytes` have become visible.
     pub(crate) fn notify(&self, bytes: u64) {
         for watcher in &self.watchers {
             watcher.marker.mark(bytes);
@@ -47,7 +112,8 @@ impl Watchers {
 
     /// Wakes the watchers regardless of how many bytes they wait for.
     pub(crate) fn wake_all(&self) {
-        for watcher in &self.watchers {
+        let followers = self.followers.iter().flat_map(|of| &of.watchers);
+        for watcher in self.watchers.iter().chain(followers) {
             watcher.marker.mark_urgent();
         }
     }

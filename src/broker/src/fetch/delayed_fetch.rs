@@ -7,6 +7,7 @@
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
 use super::read::{ReadMode, ReadOutcome, ReadResults, read_partitions};
+use super::replica::ReplicaParams;
 use super::session::{FetchPartitions, SlotIndexes};
 use super::{FetchParams, FetchedPartition};
 use crate::Parts;
@@ -42,16 +43,16 @@ pub(super) async fn read_until_complete(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
+    memory: &ResponseMemory,
     lags: &dyn Fn() -> bool,
 ) -> (ReadResults, Option<ResponseReservation>) {
-    let memory = broker.fetches.memory();
     // Without a session, the first round does not watch the partitions for new records, because most fetches find
     // enough data immediately.
     let mut watch = params.in_session;
     let mut needed = None;
     let mut results = ReadResults::default();
     loop {
-        let plan = ReadPlan::new(&memory, params, needed.take(), lags()).await;
+        let plan = ReadPlan::new(memory, params, needed.take(), lags()).await;
         let decision =
             match read_partitions(broker, partitions, params, plan.bytes_max, watch, plan.mode)
                 .await
@@ -60,8 +61,8 @@ pub(super) async fn read_until_complete(
                 None => FetchDecision::Reserve(memory.reservation(params.bytes_max)),
                 Some(found) => {
                     results.update(found);
-                    let may_wait = partitions.borrow().len() > 0 && !broker.is_stopping();
-                    try_complete(&results, params, plan.record_bytes_max(&memory), may_wait)
+                    let may_wait = may_wait(broker, &partitions.borrow(), params, &results);
+                    try_complete(&results, params, plan.record_bytes_max(memory), may_wait)
                 }
             };
         match decision {
@@ -72,7 +73,7 @@ pub(super) async fn read_until_complete(
             FetchDecision::Reserve(bytes) => needed = Some(bytes),
             FetchDecision::Wait(_) if !watch => watch = true,
             FetchDecision::Wait(bytes) => {
-                mark_idle(partitions, &results);
+                mark_idle(partitions, params, &results);
                 // Release the records and the reservation before waiting.
                 results.forget_records();
                 drop(plan);
@@ -86,7 +87,8 @@ pub(super) async fn read_until_complete(
 impl ReadPlan {
     /// Plans a read round. Reserves the response memory that the previous round asked for (`needed`), or else the
     /// default amount. If the default amount is not available and the client has read its earlier responses, plans a
-    /// small read without a reservation instead of waiting.
+    /// small read without a reservation instead of waiting. A follower's first round never waits, because it records the
+    /// follower's acknowledgements.
     async fn new(
         memory: &ResponseMemory,
         params: &FetchParams,
@@ -94,7 +96,7 @@ impl ReadPlan {
         lags: bool,
     ) -> Self {
         let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
-        let reservation = match needed.is_some() || lags {
+        let reservation = match needed.is_some() || lags && params.replica.is_none() {
             true => Some(memory.reserve(bytes, lags).await),
             false => memory.try_reserve(bytes, lags),
         };
@@ -134,6 +136,17 @@ impl ReadPlan {
     }
 }
 
+/// Returns false if the fetch must complete even without records.
+fn may_wait(
+    broker: &BrokerShard,
+    partitions: &FetchPartitions,
+    params: &FetchParams,
+    results: &ReadResults,
+) -> bool {
+    let has_news = |replica: &ReplicaParams| replica.has_new_offsets(partitions, results);
+    partitions.len() > 0 && !broker.is_stopping() && !params.replica.as_ref().is_some_and(has_news)
+}
+
 fn try_complete(
     results: &ReadResults,
     params: &FetchParams,
@@ -146,17 +159,16 @@ fn try_complete(
     }
     let missing = params.bytes_min.saturating_sub(bytes as u64);
     // Respond at once if the available data did not all fit in the response, so that the client fetches the rest.
-    let cannot_wait = |outcome: &ReadOutcome| {
-        outcome.error.is_some() || outcome.diverging_epoch.is_some() || (outcome.more && bytes > 0)
-    };
-    match missing > 0 && may_wait && !results.values().any(cannot_wait) && now() < params.deadline {
+    let cannot_wait = |outcome: &ReadOutcome| outcome.is_rejected() || (outcome.more && bytes > 0);
+    let waits = missing > 0 && may_wait && !results.values().any(cannot_wait);
+    match waits && now() < params.deadline.get() {
         true => FetchDecision::Wait(missing),
         false => FetchDecision::Respond,
     }
 }
 
 /// Marks partitions with nothing to read as idle, so that they are skipped until their owning shard signals a change.
-fn mark_idle(partitions: &RefCell<FetchPartitions>, results: &ReadResults) {
+fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, results: &ReadResults) {
     let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
         if let (Some(tail_snapshot), Some(slot)) =
@@ -164,16 +176,21 @@ fn mark_idle(partitions: &RefCell<FetchPartitions>, results: &ReadResults) {
         {
             slot.tail_snapshot = Some(tail_snapshot.clone());
         }
-        if outcome.bytes == 0
-            && outcome.error.is_none()
-            && has_no_more(&partitions, *slot_index, outcome)
-        {
+        let has_no_more = match params.replica {
+            Some(_) => outcome.is_caught_up,
+            None => has_reached_high_watermark(&partitions, *slot_index, outcome),
+        };
+        if outcome.bytes == 0 && outcome.error.is_none() && has_no_more {
             partitions.make_idle(*slot_index);
         }
     }
 }
 
-fn has_no_more(partitions: &FetchPartitions, slot_index: usize, outcome: &ReadOutcome) -> bool {
+fn has_reached_high_watermark(
+    partitions: &FetchPartitions,
+    slot_index: usize,
+    outcome: &ReadOutcome,
+) -> bool {
     partitions
         .slot(slot_index)
         .is_none_or(|slot| slot.request.fetch_offset >= outcome.high_watermark)
@@ -191,7 +208,7 @@ async fn park(
     let marked = set.wait();
     let stopped = broker.stopping.notified();
     futures_util::pin_mut!(marked, stopped);
-    let left = params.deadline - now();
+    let left = params.deadline.get() - now();
     // The next round reads again, whether signalled or timed out.
     let _ = timeout(left, select(marked, stopped)).await;
 }
@@ -200,10 +217,11 @@ async fn park(
 /// records, an error, or a changed high watermark or log start offset.
 pub(super) fn build_response(
     partitions: &RefCell<FetchPartitions>,
+    params: &FetchParams,
     results: ReadResults,
     changes_only: bool,
 ) -> Parts<FetchedPartition> {
-    mark_idle(partitions, &results);
+    mark_idle(partitions, params, &results);
     let mut partitions = partitions.borrow_mut();
     let mut response = Parts::with_capacity(results.len());
     let mut served = SlotIndexes::new();
@@ -213,7 +231,11 @@ pub(super) fn build_response(
         };
         let changed = outcome.high_watermark != slot.sent_high_watermark
             || outcome.log_start_offset != slot.sent_log_start;
-        let is_error = outcome.error.is_some() || outcome.diverging_epoch.is_some();
+        let is_error = outcome.is_rejected();
+        if outcome.error.is_some() {
+            // The replica may be missing, and one that is opened later has no watch.
+            slot.watched_epoch = None;
+        }
         // An error is repeated in every response until it clears.
         slot.sent_high_watermark = if is_error { -1 } else { outcome.high_watermark };
         slot.sent_log_start = outcome.log_start_offset;
@@ -230,6 +252,7 @@ pub(super) fn build_response(
                 log_start_offset: outcome.log_start_offset,
                 diverging_epoch: outcome.diverging_epoch,
                 leader_epoch: outcome.leader_epoch,
+                preferred_read_replica: outcome.preferred_read_replica,
                 records: outcome.records,
                 aborted: outcome.aborted,
             });

@@ -3,10 +3,14 @@
 //! - `session` resolves its partitions, from the request or from a fetch session (KIP-227).
 //! - `delayed_fetch` reserves response memory, and decides after each read whether to respond or to wait.
 //! - `read` reads the ready partitions on the shards that own them.
+//!
+//! A follower's fetch enters through `replica`, which has its own sessions and memory, and is limited by `throttle`.
 
 mod delayed_fetch;
 mod read;
+mod replica;
 mod session;
+mod throttle;
 
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
@@ -15,9 +19,11 @@ use crate::routing::Routing;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use delayed_fetch::{build_response, read_until_complete};
+use replica::{ReplicaMemory, ReplicaParams};
 use session::FetchScope;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::TopicKey;
 use tailwater_metadata::config::BrokerSettings;
@@ -25,9 +31,12 @@ use tailwater_partition::Isolation;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Instant, ShardId, YieldBudget, now};
 use tailwater_storage::AbortedTransaction;
+use throttle::Throttles;
 
 pub(crate) use read::{ReadOutcome, ReadRequest, read};
+pub use replica::{ReplicaId, ReplicaSession};
 pub(crate) use session::SessionCache;
+pub use throttle::ThrottleSide;
 
 /// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each may long-poll
 /// there, and meanwhile holds a mesh credit (a slot for one cross-shard request). Further fetches get
@@ -37,7 +46,7 @@ pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
 /// A shard's response memory limit until one is configured.
 const RESPONSE_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// A Fetch request of a consumer.
+/// A Fetch request.
 #[derive(Clone, Debug)]
 pub struct FetchRequest {
     /// The longest wait for `min_bytes`.
@@ -58,6 +67,8 @@ pub struct FetchRequest {
     pub partitions: Parts<FetchPartition>,
     /// The partitions to remove from the session.
     pub forgotten: Vec<(TopicKey, i32)>,
+    /// The rack of a consumer that may read from a follower (KIP-392). Without it, only leaders serve the fetch.
+    pub rack: Option<Arc<str>>,
 }
 
 /// One partition of a Fetch request.
@@ -73,6 +84,8 @@ pub struct FetchPartition {
     pub fetch_offset: i64,
     /// The epoch of the client's last fetched record, which enables the log divergence check; -1 for none.
     pub last_fetched_epoch: i32,
+    /// A follower's log start offset; -1 for a consumer.
+    pub log_start_offset: i64,
     /// The partition's byte limit, which only the response's first batch may exceed.
     pub max_bytes: i32,
 }
@@ -109,6 +122,8 @@ pub struct FetchedPartition {
     pub diverging_epoch: Option<(i32, i64)>,
     /// The current leader epoch; set with leader and epoch errors.
     pub leader_epoch: Option<i32>,
+    /// The follower from which the consumer should fetch instead (KIP-392). If set, nothing was read.
+    pub preferred_read_replica: Option<i32>,
     /// Whole batches, as slices to be sent in order without copying.
     pub records: Parts<Bytes>,
     /// The aborted transactions in `records`, which a `read_committed` consumer must skip.
@@ -127,6 +142,7 @@ impl FetchedPartition {
             log_start_offset: -1,
             diverging_epoch: None,
             leader_epoch: None,
+            preferred_read_replica: None,
             records: Parts::new(),
             aborted: Vec::new(),
         }
@@ -153,6 +169,9 @@ pub(crate) struct Fetches {
     sessions: RefCell<SessionCache>,
     forwarded: Semaphore,
     memory: RefCell<ResponseMemory>,
+    replica_memory: ReplicaMemory,
+    /// The broker's replication throttles; used on shard 0 only.
+    throttles: Throttles,
     watch_set_last: Cell<u64>,
 }
 
@@ -162,6 +181,8 @@ impl Fetches {
             sessions: RefCell::new(SessionCache::new(sessions_max, shard, shards)),
             forwarded: Semaphore::new(FORWARDED_FETCHES_MAX),
             memory: RefCell::new(ResponseMemory::new(RESPONSE_BYTES_DEFAULT)),
+            replica_memory: ReplicaMemory::default(),
+            throttles: Throttles::default(),
             watch_set_last: Cell::new(u64::from(shard.0) << 48),
         }
     }
@@ -196,7 +217,11 @@ struct FetchParams {
     isolation: Isolation,
     bytes_max: usize,
     bytes_min: u64,
-    deadline: Instant,
+    deadline: Cell<Instant>,
+    /// The rack of a consumer that may read from a follower.
+    rack: Option<Arc<str>>,
+    /// Present if a follower fetches.
+    replica: Option<ReplicaParams>,
     /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
     in_session: bool,
     /// The time spent waiting for other shards so far.
@@ -216,7 +241,9 @@ impl FetchParams {
             isolation: request.isolation,
             bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(limit),
             bytes_min: u64::try_from(request.min_bytes).unwrap_or(0),
-            deadline: now() + request.max_wait,
+            deadline: Cell::new(now() + request.max_wait),
+            rack: (request.rack.clone()).filter(|_| settings.replica_fetch.is_rack_aware),
+            replica: None,
             in_session,
             cross_shard_time: Cell::default(),
         }
@@ -267,13 +294,14 @@ pub(crate) async fn fetch(
         scope.is_in_session(),
     );
     work.spend(partition_count).await;
+    let memory = broker.fetches.memory();
     let (results, reservation) =
-        read_until_complete(broker, scope.partitions(), &params, lags).await;
+        read_until_complete(broker, scope.partitions(), &params, &memory, lags).await;
     work.spend(partition_count).await;
     let changes_only = matches!(scope, FetchScope::Incremental(_));
     let outcome = FetchOutcome {
         error: None,
-        partitions: build_response(scope.partitions(), results, changes_only),
+        partitions: build_response(scope.partitions(), &params, results, changes_only),
         session_id: scope.close(broker, request.uses_topic_ids),
         cross_shard_time: params.cross_shard_time.get(),
     };

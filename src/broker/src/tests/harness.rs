@@ -349,6 +349,7 @@ pub(super) fn fetch_request(partitions: &[(&str, i32, i64)]) -> FetchRequest {
             .map(|(topic, partition, from)| fetch_partition(topic, *partition, *from))
             .collect(),
         forgotten: Vec::new(),
+        rack: None,
     }
 }
 
@@ -359,6 +360,7 @@ pub(super) fn fetch_partition(topic: &str, partition: i32, fetch_offset: i64) ->
         current_leader_epoch: -1,
         fetch_offset,
         last_fetched_epoch: -1,
+        log_start_offset: -1,
         max_bytes: 1 << 20,
     }
 }

@@ -1,11 +1,111 @@
-//! Followers' fetchers.
+//! Followers' fetchers. Each shard has one per leader for its in-sync replicas, and one per leader for the replicas that
+//! are catching up, so that those never delay an acknowledgement.
+//!
+//! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
+//! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
+//! - `session` builds incremental requests, and matches responses to them.
+//! - `connection` sends a fetch, and interrupts it when the partitions change.
+//! - `response` validates what the leader returned for a partition, and `replica` applies it to the log.
+//!
+//! # Invariants
+//!
+//! - A fetch offset is both the log end offset and stored, because it acknowledges all records below it.
+//! - A response changes a replica only in the leader epoch, and at the offset, for which it was requested.
+
+mod assignment;
+mod connection;
+mod error;
+mod fetcher;
+mod replica;
+mod response;
+mod session;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use tailwater_broker::Broker;
+use tailwater_shards::{Task, spawn};
+use tailwater_storage::TopicPartition;
 
+use self::assignment::{Assignment, FetcherId};
+use self::fetcher::Fetcher;
 use crate::PeerConnector;
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
-/// yet appended use at most `memory_bytes`.
+/// yet appended use at most `memory_bytes`, plus one batch per fetcher.
 pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_bytes: u64) {
-    let _ = (broker, peers, memory_bytes);
+    let mut fetchers = Fetchers {
+        shared: Rc::new(Shared {
+            broker,
+            peers,
+            memory_bytes,
+            fetcher_count: Cell::new(0),
+        }),
+        running: BTreeMap::new(),
+        assigned: BTreeMap::new(),
+    };
+    loop {
+        for tp in fetchers.shared.broker.changed_replicas().await {
+            fetchers.reassign(tp);
+        }
+        fetchers.close_unused();
+    }
+}
+
+/// What all fetchers of a shard use.
+struct Shared {
+    broker: Broker,
+    peers: PeerConnector,
+    memory_bytes: u64,
+    /// The number of fetchers that share `memory_bytes`.
+    fetcher_count: Cell<u64>,
+}
+
+/// The fetchers of one shard.
+struct Fetchers {
+    shared: Rc<Shared>,
+    running: BTreeMap<FetcherId, (Rc<Assignment>, Task<()>)>,
+    /// The fetcher of each followed partition.
+    assigned: BTreeMap<TopicPartition, FetcherId>,
+}
+
+impl Fetchers {
+    /// Gives a partition to the fetcher that its current state calls for, if any.
+    fn reassign(&mut self, tp: TopicPartition) {
+        let followed = self.shared.broker.replica(tp).and_then(|partition| {
+            let leader = partition.followed_leader()?;
+            let id = FetcherId {
+                leader_id: leader.broker_id,
+                is_in_sync: leader.is_in_sync,
+            };
+            Some((id, partition, leader.leader_epoch))
+        });
+        let id = followed.as_ref().map(|(id, ..)| *id);
+        if let Some(before) = self.assigned.remove(&tp).filter(|of| Some(*of) != id) {
+            self.running[&before].0.remove(tp);
+        }
+        let Some((id, partition, leader_epoch)) = followed else {
+            return;
+        };
+        self.assigned.insert(tp, id);
+        let (assignment, _) = self.running.entry(id).or_insert_with(|| {
+            let assignment = Rc::new(Assignment::new(id));
+            let fetcher = Fetcher::new(Rc::clone(&self.shared), Rc::clone(&assignment));
+            (
+                assignment,
+                spawn("replica fetcher", Box::pin(fetcher.run())),
+            )
+        });
+        assignment.insert(partition, leader_epoch);
+    }
+
+    /// Ends the fetchers that have no partitions. They stop by themselves, because a truncation must not be cancelled.
+    fn close_unused(&mut self) {
+        let unused = self.running.extract_if(.., |_, (of, _)| of.is_empty());
+        for (_, (_, task)) in unused {
+            task.detach();
+        }
+        self.shared.fetcher_count.set(self.running.len() as u64);
+    }
 }

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use super::group_keys::GROUP_KEYS;
 use super::key::{ANY, Effect, Key, STRING};
+use super::replica_fetch::REPLICA_FETCH_KEYS;
 use super::server_keys::SERVER_KEYS;
 use super::text_tables::text_tables;
 use super::topic_keys::TOPIC_KEYS;
@@ -41,6 +42,7 @@ pub(super) const fn dynamic(key: Key) -> BrokerKey {
 
 static BROKER_KEYS: LazyLock<BTreeMap<&'static str, BrokerKey>> = LazyLock::new(|| {
     let own = SERVER_KEYS.iter().chain(GROUP_KEYS);
+    let own = own.chain(REPLICA_FETCH_KEYS);
     let own = own.chain(TRANSACTION_KEYS).copied();
     let of_topics = TOPIC_KEYS.iter().filter_map(|topic| {
         let broker = topic.broker.as_ref()?;

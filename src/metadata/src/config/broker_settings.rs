@@ -3,6 +3,7 @@
 use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown_name};
 use super::key::{ConfigType, Effect, Key};
 use super::plugins;
+use super::replica_fetch::ReplicaFetchConfig;
 use super::topic_keys::topic_key;
 use super::{ConfigSource, MIN_ISR_CONFIG};
 use crate::MetadataError;
@@ -33,6 +34,8 @@ pub struct BrokerSettings {
     pub fetch_bytes_max: usize,
     /// `max.incremental.fetch.session.cache.slots`, over all shards.
     pub fetch_sessions_max: usize,
+    /// `replica.fetch.*`, `replica.selector.class` and `*.replication.throttled.rate`.
+    pub replica_fetch: ReplicaFetchConfig,
     /// `max.request.partition.size.limit`: the page size limit of DescribeTopicPartitions.
     pub described_partitions_max: i32,
     /// `producer.id.expiration.ms`.
@@ -290,6 +293,7 @@ impl BrokerSettings {
             num_partitions: 0,
             fetch_bytes_max: 0,
             fetch_sessions_max: 0,
+            replica_fetch: ReplicaFetchConfig::default(),
             described_partitions_max: 0,
             producer_id_expiration_ms: 0,
             retention_check_interval_ms: 0,
@@ -312,6 +316,7 @@ impl BrokerSettings {
         settings.num_partitions = settings.number("num.partitions");
         settings.fetch_bytes_max = settings.number("fetch.max.bytes");
         settings.fetch_sessions_max = settings.number("max.incremental.fetch.session.cache.slots");
+        settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");
         settings.producer_id_expiration_ms = settings.number("producer.id.expiration.ms");
         settings.retention_check_interval_ms = settings.number("log.retention.check.interval.ms");

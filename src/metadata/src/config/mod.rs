@@ -9,6 +9,7 @@ mod double;
 mod group_keys;
 mod key;
 mod plugins;
+mod replica_fetch;
 mod server_keys;
 mod text_tables;
 mod topic_config;
@@ -23,6 +24,7 @@ pub(crate) use alter::topic_overrides;
 pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
+pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
 pub use topic_config::{Compression, TopicConfig};
 
 /// The topic and broker key for the minimum ISR size.

@@ -4,7 +4,7 @@
 //! Kafka's own classes whose behaviour this broker implements. The authorizer, principal builder, policy and quota
 //! callback keys are restricted in the same way by their key tables.
 //!
-//! Plug-ins that cannot restrict access have no effect: metric reporters, the replica selector, tiered storage, the
+//! Plug-ins that cannot restrict access have no effect: metric reporters, custom replica selectors, tiered storage, the
 //! share persister, and the classes with which a broker obtains its own client credentials.
 
 use crate::MetadataError;

@@ -59,6 +59,7 @@ fn has_all_kafka_broker_keys_once_plus_three() {
     let tables = server_keys::SERVER_KEYS.len() + coordinators;
     let of_topics = topic_keys::TOPIC_KEYS.iter();
     let of_topics = of_topics.filter(|key| key.broker.is_some()).count();
+    let tables = tables + replica_fetch::REPLICA_FETCH_KEYS.len();
     let rows = tables + of_topics + text_tables::text_tables().count();
     let keys = broker_keys::broker_keys;
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
@@ -93,6 +94,8 @@ fn default_topic_config_matches_kafka() {
         flush_ms: 100,
         flush_bytes: 262_144,
         validate_records: true,
+        leader_throttled: ThrottledReplicas::NONE,
+        follower_throttled: ThrottledReplicas::NONE,
     };
     assert_eq!(config, expected);
 }

@@ -1,6 +1,6 @@
 //! The parsed, effective configuration of a topic.
 
-use super::BrokerSettings;
+use super::{BrokerSettings, ThrottledReplicas};
 use std::collections::BTreeMap;
 
 /// A topic's effective configuration: its overrides applied on top of the broker's defaults.
@@ -44,6 +44,10 @@ pub struct TopicConfig {
     pub flush_bytes: i64,
     /// `record.validation=full`: every record is parsed, also in compressed batches.
     pub validate_records: bool,
+    /// `leader.replication.throttled.replicas`.
+    pub leader_throttled: ThrottledReplicas,
+    /// `follower.replication.throttled.replicas`.
+    pub follower_throttled: ThrottledReplicas,
     /// `min.insync.replicas`; see [`PartitionState::effective_min_isr`](crate::PartitionState::effective_min_isr).
     pub min_insync_replicas: i32,
     /// `unclean.leader.election.enable`: a replica that may lack committed records can become the leader.
@@ -87,6 +91,7 @@ impl TopicConfig {
         let policy = resolver.text("cleanup.policy");
         // Any `flush.messages` limit is satisfied by disabling write caching, which leaves no record unsynced.
         let may_wait = resolver.number("flush.messages") == i64::MAX;
+        let throttled = |name| ThrottledReplicas::parse(&resolver.text(name));
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);
         Self {
             delete: has_policy("delete"),
@@ -114,6 +119,8 @@ impl TopicConfig {
             flush_ms: resolver.number("flush.ms"),
             flush_bytes: resolver.number("flush.bytes"),
             validate_records: resolver.text("record.validation") == "full",
+            leader_throttled: throttled("leader.replication.throttled.replicas"),
+            follower_throttled: throttled("follower.replication.throttled.replicas"),
             min_insync_replicas: level("min.insync.replicas"),
             unclean_leader_election: resolver.text("unclean.leader.election.enable") == "true",
         }

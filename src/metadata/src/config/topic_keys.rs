@@ -144,12 +144,12 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("log.flush.interval.ms").null_until_set()
     .broker_doc("Default of flush.ms for topics that do not set it, in milliseconds."),
-    Key::no_effect(
+    Key::works(
         "follower.replication.throttled.replicas",
         LIST,
         "",
         Check::Replicas,
-        "Has no effect: each partition has one replica.",
+        "Replicas, as PARTITION:BROKER or *, whose fetches count against follower.replication.throttled.rate while they are outside the ISR.",
     ).without_broker_default(),
     Key::no_effect(
         "index.interval.bytes",
@@ -159,12 +159,12 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         "Has no effect: Tailwater chooses the density of segment indexes itself.",
     )
     .default_from("log.index.interval.bytes"),
-    Key::no_effect(
+    Key::works(
         "leader.replication.throttled.replicas",
         LIST,
         "",
         Check::Replicas,
-        "Has no effect: each partition has one replica.",
+        "Replicas, as PARTITION:BROKER or *, that send to followers outside the ISR within leader.replication.throttled.rate while they lead.",
     ).without_broker_default(),
     Key::no_effect(
         "local.retention.bytes",

@@ -1,9 +1,12 @@
 //! Fetch: waits until enough data is available. Records beyond 2 KiB are sent without copying.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_broker::fetch::{FetchOutcome, FetchPartition, FetchRequest, FetchedPartition};
+use tailwater_broker::fetch::{
+    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ReplicaId,
+};
 use tailwater_broker::{BrokerError, Parts};
 use tailwater_metadata::TopicKey;
 use tailwater_metadata::error_code::{
@@ -31,6 +34,8 @@ use crate::shard::Shard;
 
 /// The first version that identifies topics by ID.
 const TOPIC_IDS_FROM: i16 = 13;
+/// The first version in which a follower names its broker epoch (KIP-903).
+const REPLICA_EPOCH_FROM: i16 = 15;
 
 /// Handles a fetch. The reply holds the records' memory until they are sent. `lags` returns whether the client has yet
 /// to read earlier responses.
@@ -42,12 +47,16 @@ pub(crate) async fn handle(
     stages: &mut Stages,
 ) -> Reply {
     let header = &context.header;
-    if let Some(error_code) = rejection(&request) {
+    let accepts_followers = shard.serves_peers && header.version >= REPLICA_EPOCH_FROM;
+    if let Some(error_code) = rejection(&request, accepts_followers) {
         stages.stamp_done();
         let rejected = Response::Fetch(rejected(request, error_code));
         return context.reply(encode(header, rejected), None);
     }
-    let mut request = translate(header.version, request);
+    if request.replica_id >= 0 {
+        return Box::pin(handle_follower(shard, context, request, stages)).await;
+    }
+    let mut request = translate(shard, header.version, request);
     // Each stage below takes time proportional to the number of partitions, so yield periodically.
     let mut work = YieldBudget::default();
     work.spend(request.partitions.len()).await;
@@ -84,6 +93,34 @@ pub(crate) async fn handle(
     let read = (QuotaKey::Fetch, records.map(Bytes::len).sum());
     let wait_ms = context.throttle(shard, Some(read));
     let response = response(shard, header, isolation, outcome, wait_ms);
+    context.reply(encoded(header, response), held)
+}
+
+/// Handles a follower's fetch, to which no ACLs or quotas apply. It stops waiting when the follower sends another
+/// request, so that a follower can change its partitions without a new connection.
+async fn handle_follower(
+    shard: &Shard,
+    context: &RequestContext,
+    request: WireRequest,
+    stages: &mut Stages,
+) -> Reply {
+    let (header, session) = (&context.header, &context.session);
+    let replica = ReplicaId {
+        broker_id: request.replica_id,
+        broker_epoch: request.replica_epoch,
+    };
+    let mut request = translate(shard, header.version, request);
+    if !context.admission.borrow_mut().park(&shard.request_memory) {
+        request.max_wait = Duration::ZERO;
+    }
+    let interrupt = session.control.next_request();
+    let fetch = shard
+        .broker
+        .fetch_as_replica(&session.replica_fetch, replica, request, interrupt);
+    let (outcome, held) = fetch.await;
+    stages.record_cross_shard_time(outcome.cross_shard_time);
+    stages.stamp_done();
+    let response = response(shard, header, Isolation::ReadUncommitted, outcome, 0);
     context.reply(encoded(header, response), held)
 }
 
@@ -134,13 +171,13 @@ fn admit(
     Ok(denied.map(rejected).collect())
 }
 
-/// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a follower fetch,
-/// since there are no other replicas.
-fn rejection(request: &WireRequest) -> Option<i16> {
+/// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a follower's fetch
+/// unless `accepts_followers`.
+fn rejection(request: &WireRequest, accepts_followers: bool) -> Option<i16> {
     if !matches!(request.isolation_level, 0 | 1) {
         return Some(UNKNOWN_SERVER_ERROR);
     }
-    (request.replica_id >= 0).then_some(NOT_LEADER_OR_FOLLOWER)
+    (request.replica_id >= 0 && !accepts_followers).then_some(NOT_LEADER_OR_FOLLOWER)
 }
 
 fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
@@ -164,7 +201,7 @@ fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
     }
 }
 
-fn translate(version: i16, request: WireRequest) -> FetchRequest {
+fn translate(shard: &Shard, version: i16, request: WireRequest) -> FetchRequest {
     let count = request
         .topics
         .iter()
@@ -179,6 +216,7 @@ fn translate(version: i16, request: WireRequest) -> FetchRequest {
             current_leader_epoch: requested.current_leader_epoch,
             fetch_offset: requested.fetch_offset,
             last_fetched_epoch: requested.last_fetched_epoch,
+            log_start_offset: requested.log_start_offset,
             max_bytes: requested.partition_max_bytes,
         }));
     }
@@ -187,7 +225,9 @@ fn translate(version: i16, request: WireRequest) -> FetchRequest {
         let key = topic_key(&topic.topic);
         forgotten.extend(topic.partitions.iter().map(|index| (key.clone(), *index)));
     }
+    let has_rack = !request.rack_id.is_empty() && shard.broker.is_cluster_node();
     FetchRequest {
+        rack: has_rack.then(|| Arc::from(&*request.rack_id)),
         max_wait: milliseconds(request.max_wait_ms).min(FETCH_WAIT_MAX),
         min_bytes: request.min_bytes,
         max_bytes: request.max_bytes,
@@ -244,17 +284,9 @@ fn partition(
 ) -> FetchPartitionResponse {
     let error_code = fetched.error.as_ref().map_or(NONE, BrokerError::code);
     let has_stale_leader = matches!(error_code, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH);
-    let leader = fetched
-        .leader_epoch
-        .filter(|_| has_stale_leader)
-        .and_then(|epoch| {
-            let image = shard.broker.image();
-            let topic = image.topic_by_key(&fetched.topic)?;
-            Some(CurrentLeader {
-                leader_epoch: epoch,
-                ..current_leader(shard, topic, fetched.partition)
-            })
-        });
+    let leader = has_stale_leader
+        .then(|| leader_hint(shard, fetched))
+        .flatten();
     FetchPartitionResponse {
         high_watermark: fetched.high_watermark,
         last_stable_offset: fetched.last_stable_offset,
@@ -265,8 +297,22 @@ fn partition(
             .diverging_epoch
             .map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
         current_leader: leader,
+        preferred_read_replica: fetched.preferred_read_replica.unwrap_or(-1),
         ..FetchPartitionResponse::with_error(fetched.partition, error_code)
     }
+}
+
+/// Returns the leader that a client should use after it has used the wrong broker or leader epoch (KIP-951).
+fn leader_hint(shard: &Shard, fetched: &FetchedPartition) -> Option<CurrentLeader> {
+    let image = shard.broker.image();
+    let topic = image.topic_by_key(&fetched.topic)?;
+    if let Some(state) = topic.state(fetched.partition) {
+        return (state.leader >= 0).then(|| current_leader(shard, topic, fetched.partition));
+    }
+    Some(CurrentLeader {
+        leader_epoch: fetched.leader_epoch?,
+        ..current_leader(shard, topic, fetched.partition)
+    })
 }
 
 /// Returns the aborted transactions that may overlap the records, for read-committed consumers. Otherwise returns null

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tailwater_broker::fetch::ReplicaSession;
 use tailwater_shards::now;
 
 use crate::constants::AUTH_TIMEOUT;
@@ -21,6 +22,8 @@ pub(crate) struct Session {
     explains: Cell<bool>,
     /// The ACL version at which the connection's fetch session was authorized, and the session's ID.
     pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
+    /// The fetch session of a follower, on the cluster listener.
+    pub(crate) replica_fetch: ReplicaSession,
     /// The principal and its cached authorization decisions.
     pub(crate) access: Access,
     /// The SASL authentication state.
@@ -41,6 +44,7 @@ impl Session {
             client_id: RefCell::default(),
             explains: Cell::new(false),
             fetches_at: Cell::new(None),
+            replica_fetch: ReplicaSession::default(),
             access,
             sasl,
             quotas: QuotaTracker::default(),

@@ -157,6 +157,7 @@ pub(crate) fn request(
         current_leader_epoch: -1,
         fetch_offset: *from,
         last_fetched_epoch: *epoch,
+        log_start_offset: -1,
         max_bytes: bytes_max,
     };
     FetchRequest {
@@ -169,6 +170,7 @@ pub(crate) fn request(
         uses_topic_ids: true,
         partitions: wants.iter().map(partition).collect(),
         forgotten: Vec::new(),
+        rack: None,
     }
 }
 

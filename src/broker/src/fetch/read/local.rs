@@ -1,5 +1,6 @@
 //! The owning shard's side of a fetch: registers watches, and reads the partitions within the fetch's byte limit.
 
+use super::reader::Reader;
 use crate::response_memory::RetainedBuffers;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
@@ -37,6 +38,7 @@ pub(crate) struct ReadRequest {
 pub(crate) struct ReadPart {
     pub(crate) tp: TopicPartition,
     pub(crate) position: FetchPosition,
+    pub(crate) reader: Reader,
     pub(crate) bytes_max: usize,
     /// A watch to register before the partition is read, so that later appends signal the fetch.
     pub(crate) watch: Option<ReadyMarker>,
@@ -63,9 +65,12 @@ pub(crate) struct ReadOutcome {
     pub(crate) log_start_offset: i64,
     pub(crate) diverging_epoch: Option<(i32, i64)>,
     pub(crate) leader_epoch: Option<i32>,
+    pub(crate) preferred_read_replica: Option<i32>,
     pub(crate) records: Parts<Bytes>,
     pub(crate) aborted: Vec<AbortedTransaction>,
     pub(crate) bytes: usize,
+    /// Whether the owning shard found no records that the client may read.
+    pub(crate) is_caught_up: bool,
     /// Whether data is available but not even one batch fit.
     pub(crate) starved: bool,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
@@ -88,6 +93,13 @@ impl ReadOutcome {
         }
     }
 
+    /// Returns whether the client must change its request: it got an error, a divergence or another replica.
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.error.is_some()
+            || self.diverging_epoch.is_some()
+            || self.preferred_read_replica.is_some()
+    }
+
     /// Creates a result without records.
     fn empty(offsets: PartitionOffsets) -> Self {
         Self {
@@ -98,6 +110,8 @@ impl ReadOutcome {
             log_start_offset: offsets.log_start,
             diverging_epoch: None,
             leader_epoch: None,
+            preferred_read_replica: None,
+            is_caught_up: false,
             records: Parts::new(),
             aborted: Vec::new(),
             bytes: 0,
@@ -254,15 +268,49 @@ fn watch_and_validate(
     set: u64,
     in_session: bool,
 ) -> Validated {
-    let partition = match partitions.borrow().find(part.tp) {
-        Ok(partition) => partition,
-        Err(error) => return Validated::Done(ReadOutcome::failed(error.into())),
+    let partition = match (partitions.borrow().find(part.tp), &part.reader) {
+        (Ok(partition), _) => partition,
+        (Err(error), Reader::Consumer) => {
+            return Validated::Done(ReadOutcome::failed(error.into()));
+        }
+        // The topic exists, so the replica has moved or is not open yet.
+        (Err(_), _) => {
+            return Validated::Done(ReadOutcome::failed(BrokerError::NotLeaderOrFollower));
+        }
     };
-    if let Some(marker) = part.watch.clone() {
-        partition.watch(set, marker, in_session);
+    match (part.watch.clone(), &part.reader) {
+        (None, _) => {}
+        (
+            Some(marker),
+            Reader::Follower {
+                wakes_on_high_watermark,
+                ..
+            },
+        ) => {
+            partition.watch_as_follower(set, marker, *wakes_on_high_watermark);
+        }
+        (Some(marker), _) => partition.watch(set, marker, in_session),
     }
     let empty = || ReadOutcome::empty(partition.offsets());
-    Validated::Done(match partition.validate_fetch(part.position, isolation) {
+    let start = validate(&partition, &part, isolation);
+    if let (Reader::RackConsumer { candidates }, Ok(FetchStart::Records(_) | FetchStart::CaughtUp)) =
+        (&part.reader, &start)
+        && let Some(follower) = partition.preferred_read_replica(candidates, part.position.offset)
+    {
+        return Validated::Done(ReadOutcome {
+            preferred_read_replica: Some(follower),
+            ..empty()
+        });
+    }
+    let is_throttled = matches!(
+        part.reader,
+        Reader::Follower {
+            is_throttled: true,
+            ..
+        }
+    );
+    Validated::Done(match start {
+        Ok(FetchStart::Records(_)) if is_throttled => empty(),
         Ok(FetchStart::Records(range)) => {
             return Validated::Readable(Readable {
                 partition,
@@ -272,16 +320,47 @@ fn watch_and_validate(
         }
         Ok(FetchStart::CaughtUp) => ReadOutcome {
             tail_snapshot: part.wants_tail_snapshot.then(|| partition.tail_snapshot()),
+            is_caught_up: true,
             ..empty()
         },
         Ok(FetchStart::Diverging(end)) => ReadOutcome {
             diverging_epoch: Some((end.leader_epoch, end.end_offset)),
             ..empty()
         },
-        Err(error @ PartitionError::FencedLeaderEpoch { current, .. }) => ReadOutcome {
-            leader_epoch: Some(current),
-            ..ReadOutcome::failed(error.into())
-        },
-        Err(error) => ReadOutcome::failed(error.into()),
+        Err(error) => rejection(error, &part.reader),
     })
+}
+
+#[inline]
+fn validate(
+    partition: &Partition,
+    part: &ReadPart,
+    isolation: Isolation,
+) -> Result<FetchStart, PartitionError> {
+    match &part.reader {
+        Reader::Follower {
+            acknowledgement, ..
+        } => partition.validate_replica_fetch(part.position, *acknowledgement),
+        Reader::LeaderConsumer if !partition.is_leader() => Err(PartitionError::WrongRole),
+        Reader::RackConsumer { .. } if !partition.is_leader() => {
+            partition.validate_fetch_on_follower(part.position, isolation)
+        }
+        _ => partition.validate_fetch(part.position, isolation),
+    }
+}
+
+/// Returns the result of a read that failed its validation, with what the client needs in order to recover.
+fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
+    let mut outcome = ReadOutcome::failed(error.clone().into());
+    match (error, reader) {
+        (PartitionError::FencedLeaderEpoch { current, .. }, _) => {
+            outcome.leader_epoch = Some(current)
+        }
+        // This saves the follower a ListOffsets request per partition.
+        (PartitionError::OffsetOutOfRange { log_start, .. }, Reader::Follower { .. }) => {
+            outcome.log_start_offset = log_start;
+        }
+        _ => {}
+    }
+    outcome
 }

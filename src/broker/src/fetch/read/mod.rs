@@ -1,6 +1,7 @@
 //! One read pass over the ready partitions of a fetch, across their owning shards.
 
 mod local;
+mod reader;
 mod results;
 
 use super::FetchParams;
@@ -11,6 +12,7 @@ use crate::response_memory::SLACK_BYTES;
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
 use local::{PendingReads, ReadPart};
+use reader::Reader;
 use std::cell::RefCell;
 use std::rc::Rc;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicKey};
@@ -98,6 +100,9 @@ pub(super) async fn read_partitions(
     };
     read_all(broker, params, by_shard, request_of, &mut found).await;
     let mut results = ReadResults::new(found);
+    if params.replica.is_some() {
+        clear_acknowledgements(partitions, &results);
+    }
     let found = results.bytes();
     assert!(
         owners == 1 || found <= bytes_max,
@@ -132,6 +137,16 @@ pub(super) async fn read_partitions(
     }
     keep_within(&ready, &mut results, bytes_max);
     Some(results)
+}
+
+/// Clears the acknowledgements that were recorded, so that each counts once.
+fn clear_acknowledgements(partitions: &RefCell<FetchPartitions>, results: &ReadResults) {
+    let mut partitions = partitions.borrow_mut();
+    for (slot_index, outcome) in results.iter() {
+        if let Some(slot) = partitions.slot_mut(*slot_index) {
+            slot.has_acknowledgement &= outcome.is_rejected();
+        }
+    }
 }
 
 /// Groups the reads by owning shard. Reads that fail immediately, or that tail snapshots serve within a total of
@@ -172,6 +187,9 @@ fn read_tail_snapshot(
     params: &FetchParams,
     bytes_max: usize,
 ) -> Option<ReadOutcome> {
+    if !part.reader.may_use_tail_snapshot() {
+        return None;
+    }
     let partitions = partitions.borrow();
     partitions
         .slot(slot_index)?
@@ -279,6 +297,13 @@ fn part_of(
             ..ReadOutcome::failed(BrokerError::NotLeaderOrFollower)
         }));
     }
+    let state = topic.state(tp.partition);
+    let reader = match state {
+        Some(state) => {
+            Reader::in_cluster(broker, params, image, topic, state, slot).map_err(rejected)?
+        }
+        None => Reader::Consumer,
+    };
     let part = ReadPart {
         tp,
         position: FetchPosition {
@@ -290,9 +315,14 @@ fn part_of(
         watch: None,
         wants_tail_snapshot: watch
             && slot.tail_snapshot.is_none()
-            && broker.owner(tp) != broker.shard,
+            && broker.owner(tp) != broker.shard
+            && reader.may_use_tail_snapshot(),
+        reader,
     };
-    let watch = watch.then(|| partitions.watch(slot_index, tp)).flatten();
+    let partition_epoch = state.map_or(0, |state| state.partition_epoch);
+    let watch = watch
+        .then(|| partitions.watch(slot_index, tp, partition_epoch))
+        .flatten();
     Ok(ReadPart { watch, ..part })
 }
 

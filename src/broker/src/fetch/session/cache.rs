@@ -18,9 +18,9 @@ const EVICTION_AGE: Duration = Duration::from_secs(120);
 /// The estimated memory per session partition: its request, its index entry and its watch.
 const PARTITION_BYTES: u64 = 256;
 /// The fetch session epoch of a request that closes its session.
-pub(super) const FINAL_EPOCH: i32 = -1;
+pub(crate) const FINAL_EPOCH: i32 = -1;
 /// The fetch session epoch of a request that asks for a new session.
-pub(super) const INITIAL_EPOCH: i32 = 0;
+pub(crate) const INITIAL_EPOCH: i32 = 0;
 
 /// A fetch session.
 pub(crate) struct Session {
@@ -253,7 +253,7 @@ impl SessionCache {
 }
 
 /// Returns the next session epoch, wrapping from `i32::MAX` to 1.
-fn next_epoch(epoch: i32) -> i32 {
+pub(crate) fn next_epoch(epoch: i32) -> i32 {
     if epoch == i32::MAX { 1 } else { epoch + 1 }
 }
 

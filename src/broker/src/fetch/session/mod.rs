@@ -7,7 +7,7 @@ use super::FetchRequest;
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use cache::{FINAL_EPOCH, INITIAL_EPOCH, SessionGuard};
+use cache::SessionGuard;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,6 +15,7 @@ use tailwater_shards::{ShardId, now, random_u64, spawn};
 use tailwater_storage::TopicPartition;
 
 pub(crate) use cache::SessionCache;
+pub(super) use cache::{FINAL_EPOCH, INITIAL_EPOCH, next_epoch};
 pub(super) use partitions::{FetchPartitions, Slot, SlotIndexes};
 
 /// The partitions that one fetch covers.
@@ -145,7 +146,7 @@ async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &Fetc
 
 /// Unregisters a session's watches on the owning shards. The removal is ordered before any message sent after this
 /// function returns. Otherwise a new watch of the same session could arrive first and be removed too.
-async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<TopicPartition>) {
+pub(super) async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<TopicPartition>) {
     let mut by_shard: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
     for tp in watched {
         by_shard.entry(broker.owner(tp)).or_default().push(tp);

@@ -25,6 +25,11 @@ pub(crate) struct Slot {
     pub(crate) sent_log_start: i64,
     /// The partition that this slot watches for new records, if any.
     pub(crate) watched: Option<TopicPartition>,
+    /// The partition epoch at which the watch was registered, or `None` if it must be registered again. A replica can
+    /// be closed and reopened, which drops its watches.
+    pub(crate) watched_epoch: Option<i32>,
+    /// Whether a follower has sent `request` and the leader has yet to record its offset as an acknowledgement.
+    pub(crate) has_acknowledgement: bool,
     /// The watched partition's tail snapshot (a shared copy of its offsets and newest batches), if another shard owns
     /// the partition.
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
@@ -120,6 +125,27 @@ impl FetchPartitions {
 
     /// Adds a partition or updates its request, and marks it ready.
     pub(crate) fn put(&mut self, request: FetchPartition) {
+        self.put_slot(request);
+    }
+
+    /// Like [`Self::put`], for a follower. Its offset is an acknowledgement. Unless it has advanced, the follower may
+    /// have discarded the last response, so the next one repeats the partition's offsets.
+    pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition) {
+        let before = self.index_of(&request.topic, request.partition);
+        let has_advanced = before.and_then(|at| self.slot(at)).is_some_and(|slot| {
+            slot.request.current_leader_epoch == request.current_leader_epoch
+                && slot.request.fetch_offset < request.fetch_offset
+        });
+        let slot_index = self.put_slot(request);
+        let slot = self.slot_mut(slot_index).expect("the slot was just filled");
+        slot.has_acknowledgement = true;
+        if !has_advanced {
+            (slot.sent_high_watermark, slot.sent_log_start) = (-1, -1);
+        }
+    }
+
+    #[inline]
+    fn put_slot(&mut self, request: FetchPartition) -> usize {
         let slot_index = match self.index_of(&request.topic, request.partition) {
             Some(slot_index) => {
                 let slot = self.slots[slot_index].as_mut();
@@ -129,6 +155,7 @@ impl FetchPartitions {
             None => self.insert_slot(request),
         };
         self.make_ready(slot_index);
+        slot_index
     }
 
     fn insert_slot(&mut self, request: FetchPartition) -> usize {
@@ -142,6 +169,8 @@ impl FetchPartitions {
             sent_high_watermark: -1,
             sent_log_start: -1,
             watched: None,
+            watched_epoch: None,
+            has_acknowledgement: false,
             tail_snapshot: None,
             topic_name: None,
             ready: false,
@@ -230,13 +259,19 @@ impl FetchPartitions {
     }
 
     /// Returns the `ReadyMarker` with which the owning shard signals new data for this slot, or `None` if the slot
-    /// already watches `tp`.
-    pub(crate) fn watch(&mut self, slot_index: usize, tp: TopicPartition) -> Option<ReadyMarker> {
+    /// already watches `tp` at this partition epoch.
+    pub(crate) fn watch(
+        &mut self,
+        slot_index: usize,
+        tp: TopicPartition,
+        partition_epoch: i32,
+    ) -> Option<ReadyMarker> {
         let slot = self.slots.get_mut(slot_index).and_then(Option::as_mut)?;
-        if slot.watched == Some(tp) {
+        if slot.watched == Some(tp) && slot.watched_epoch == Some(partition_epoch) {
             return None;
         }
         (slot.watched, slot.tail_snapshot) = (Some(tp), None);
+        slot.watched_epoch = Some(partition_epoch);
         Some(self.set().marker(slot_index))
     }
 

@@ -1,10 +1,11 @@
 //! Connection state that is visible to the rest of the shard, and commands to the connection.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tailwater_shards::{Instant, now, poll_began};
@@ -31,6 +32,9 @@ pub(crate) struct ConnectionControl {
     last_active: Cell<Instant>,
     busy: Cell<bool>,
     parked: Cell<bool>,
+    /// Whether a request has been read ahead, and whether the running request waits for that.
+    has_next_request: Cell<bool>,
+    awaits_next_request: Cell<bool>,
     opened: Instant,
     peer: Option<SocketAddr>,
     /// The client ID.
@@ -61,6 +65,8 @@ impl ConnectionControl {
             last_active: Cell::new(now()),
             busy: Cell::new(false),
             parked: Cell::new(false),
+            has_next_request: Cell::new(false),
+            awaits_next_request: Cell::new(false),
             opened: now(),
             peer,
             client: RefCell::default(),
@@ -106,6 +112,28 @@ impl ConnectionControl {
             Some(held) => held.clone_from(cx.waker()),
             None => *waker = Some(cx.waker().clone()),
         }
+    }
+
+    /// Records whether a request has been read and waits for the running one.
+    #[inline]
+    pub(crate) fn set_has_next_request(&self, has_next_request: bool) {
+        self.has_next_request.set(has_next_request);
+        if self.awaits_next_request.take() && self.is_parked() {
+            self.wake();
+        }
+    }
+
+    /// Waits until the client has sent another request. Must be awaited on the connection's task.
+    pub(crate) async fn next_request(&self) {
+        poll_fn(|cx| {
+            if self.has_next_request.get() {
+                return Poll::Ready(());
+            }
+            self.register(cx);
+            self.awaits_next_request.set(true);
+            Poll::Pending
+        })
+        .await;
     }
 
     /// Records that `bytes` bytes were received.

@@ -227,7 +227,10 @@ impl<S: Service> Connection<'_, S> {
         }
         match self.frames.poll_next(cx) {
             Poll::Pending => self.may_read = false,
-            Poll::Ready(Ok(Some(frame))) => self.next = Some(frame),
+            Poll::Ready(Ok(Some(frame))) => {
+                self.next = Some(frame);
+                self.control.set_has_next_request(true);
+            }
             Poll::Ready(Ok(None)) => self.end_input(CloseReason::ByPeer),
             Poll::Ready(Err(error)) => self.end_input(error.into()),
         }
@@ -285,6 +288,7 @@ impl<S: Service> Connection<'_, S> {
             self.ordered = Ordered::Ended;
             return;
         };
+        self.control.set_has_next_request(false);
         let mut pending = match self.service.decode(frame) {
             Ok(pending) => pending,
             // Earlier requests still get responses; later bytes cannot be parsed.

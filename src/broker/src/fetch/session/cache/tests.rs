@@ -11,6 +11,7 @@ fn fetch_partitions(partitions: i32) -> FetchPartitions {
         current_leader_epoch: -1,
         fetch_offset: 0,
         last_fetched_epoch: -1,
+        log_start_offset: -1,
         max_bytes: 1,
     };
     FetchPartitions::new(1, (0..partitions).map(partition).collect())

@@ -8,6 +8,7 @@ fn request(partition: i32, fetch_offset: i64) -> FetchPartition {
         current_leader_epoch: -1,
         fetch_offset,
         last_fetched_epoch: -1,
+        log_start_offset: -1,
         max_bytes: 1,
     }
 }
@@ -29,7 +30,7 @@ fn of(partitions: i32) -> FetchPartitions {
 fn watch_all_and_idle(partitions: &mut FetchPartitions) -> Vec<ReadyMarker> {
     let mut markers = Vec::new();
     for slot_index in partitions.take_ready() {
-        markers.extend(partitions.watch(slot_index, tp(i32::try_from(slot_index).unwrap())));
+        markers.extend(partitions.watch(slot_index, tp(i32::try_from(slot_index).unwrap()), 0));
         partitions.make_idle(slot_index);
     }
     markers
@@ -84,7 +85,7 @@ fn forgotten_partition_frees_its_slot() {
     partitions.put(request(9, 0));
     assert_eq!(partitions.take_ready().as_slice(), [1]);
     assert!(
-        partitions.watch(1, tp(9)).is_some(),
+        partitions.watch(1, tp(9), 0).is_some(),
         "a reused slot needs a new watch"
     );
 }
@@ -104,9 +105,9 @@ fn growing_ready_set_rewatches_all_partitions() {
 fn recreated_topic_is_watched_again() {
     let mut partitions = of(1);
     watch_all_and_idle(&mut partitions);
-    assert!(partitions.watch(0, tp(0)).is_none());
+    assert!(partitions.watch(0, tp(0), 0).is_none());
     let other = TopicPartition::new(Uuid::from_u128(2), 0);
-    assert!(partitions.watch(0, other).is_some());
+    assert!(partitions.watch(0, other, 0).is_some());
 }
 
 #[test]

@@ -1,0 +1,97 @@
+//! The kind of client that reads a partition, which decides which replicas may serve it and how far it may read.
+
+use tailwater_metadata::{BrokerIds, MetadataImage, PartitionState, Topic};
+use tailwater_partition::FollowerFetch;
+
+use crate::BrokerError;
+use crate::broker::BrokerShard;
+use crate::fetch::FetchParams;
+use crate::fetch::session::Slot;
+
+/// The client of one partition read.
+pub(crate) enum Reader {
+    /// A consumer of a standalone broker.
+    Consumer,
+    /// A consumer in a cluster that only the leader may serve.
+    LeaderConsumer,
+    /// A consumer that a follower may serve (KIP-392).
+    RackConsumer {
+        /// The followers to which the leader should redirect the consumer if it can.
+        candidates: BrokerIds,
+    },
+    /// A follower.
+    Follower {
+        /// Present in the first read after the follower has sent its offset.
+        acknowledgement: Option<FollowerFetch>,
+        /// Whether the replication throttle allows no records now.
+        is_throttled: bool,
+        /// Whether a new high watermark alone completes the fetch.
+        wakes_on_high_watermark: bool,
+    },
+}
+
+impl Reader {
+    /// Returns the reader of a partition of a cluster. The owning shard checks the replica's role again, because its
+    /// metadata may be newer.
+    ///
+    /// # Errors
+    /// Fails if this broker has no replica that may serve the client.
+    pub(super) fn in_cluster(
+        broker: &BrokerShard,
+        params: &FetchParams,
+        image: &MetadataImage,
+        topic: &Topic,
+        state: &PartitionState,
+        slot: &Slot,
+    ) -> Result<Self, BrokerError> {
+        let (local_id, request) = (broker.broker_id(), &slot.request);
+        let may_serve =
+            state.leader == local_id || params.rack.is_some() && state.replicas.contains(&local_id);
+        if !may_serve {
+            let (got, current) = (request.current_leader_epoch, state.leader_epoch);
+            return Err(match got > current {
+                true => BrokerError::UnknownLeaderEpoch { got, current },
+                false => BrokerError::NotLeaderOrFollower,
+            });
+        }
+        Ok(match (&params.replica, &params.rack) {
+            (Some(replica), _) => Self::Follower {
+                acknowledgement: slot.has_acknowledgement.then_some(FollowerFetch {
+                    broker_id: replica.id.broker_id,
+                    broker_epoch: replica.id.broker_epoch,
+                    offset: request.fetch_offset,
+                    log_start: request.log_start_offset,
+                }),
+                is_throttled: replica.exceeds_throttle
+                    && replica.counts_against_throttle(topic, request.partition),
+                wakes_on_high_watermark: replica.wakes_on_high_watermark,
+            },
+            (None, Some(rack)) => Self::RackConsumer {
+                candidates: followers_in_rack(image, state, rack),
+            },
+            (None, None) => Self::LeaderConsumer,
+        })
+    }
+
+    /// Returns whether a leader's tail snapshot gives this client the same result as the leader would.
+    #[inline]
+    pub(super) fn may_use_tail_snapshot(&self) -> bool {
+        match self {
+            Self::Consumer | Self::LeaderConsumer => true,
+            Self::RackConsumer { candidates } => candidates.is_empty(),
+            Self::Follower { .. } => false,
+        }
+    }
+}
+
+/// Returns the active in-sync followers in `rack`, or none if the leader is in that rack.
+fn followers_in_rack(image: &MetadataImage, state: &PartitionState, rack: &str) -> BrokerIds {
+    let is_in_rack = |id: &i32| {
+        let broker = image.cluster().and_then(|cluster| cluster.broker(*id));
+        broker.is_some_and(|of| of.is_active() && of.identity.rack.as_deref() == Some(rack))
+    };
+    match is_in_rack(&state.leader) {
+        true => BrokerIds::new(),
+        false => state.isr.iter().copied().filter(is_in_rack).collect(),
+    }
+}

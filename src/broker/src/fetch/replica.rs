@@ -1,0 +1,337 @@
+//! The leader's side of a follower's fetch.
+//!
+//! A follower's fetch session belongs to its connection instead of the shard's session cache. Consumers therefore
+//! cannot evict it, and it ends with the connection.
+//!
+//! Invariants: only the offsets that a request lists are acknowledgements, and each is recorded in the leader epoch that
+//! it names, before the fetch waits for anything.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::future::{Either, select};
+use tailwater_metadata::{MetadataError, MetadataImage, Topic};
+use tailwater_shards::{Counter, count_many, now};
+
+use super::delayed_fetch::{build_response, read_until_complete};
+use super::read::ReadResults;
+use super::session::{FINAL_EPOCH, FetchPartitions, INITIAL_EPOCH, next_epoch, unwatch};
+use super::throttle::{self, ThrottleSide};
+use super::{FetchOutcome, FetchParams, FetchRequest, FetchedPartition};
+use crate::broker::{Broker, BrokerShard};
+use crate::response_memory::{ResponseMemory, ResponseReservation};
+use crate::routing::Routing;
+use crate::{BrokerError, Parts};
+
+/// A shard's response memory for followers until a limit is configured.
+const RESPONSE_BYTES_DEFAULT: u64 = 64 << 20;
+
+/// The ID of every follower's session. A connection has only one.
+const SESSION_ID: i32 = 1;
+
+/// The partitions that a session may have beyond those in the metadata, since the follower's may be newer or older.
+const UNKNOWN_PARTITIONS_MAX: usize = 1024;
+
+/// The follower that sends a fetch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaId {
+    /// Its broker ID.
+    pub broker_id: i32,
+    /// Its broker epoch (KIP-903).
+    pub broker_epoch: i64,
+}
+
+/// The fetch session of one connection from a follower (KIP-227). It is empty at first.
+#[derive(Default)]
+pub struct ReplicaSession(Cell<Option<Box<SessionState>>>);
+
+struct SessionState {
+    replica: ReplicaId,
+    /// The fetch session epoch that the next request must have.
+    epoch: i32,
+    partitions: RefCell<FetchPartitions>,
+    /// Whether the follower uses this session for replicas outside the ISR.
+    is_catching_up: bool,
+    /// Whether the replication throttle was exceeded when it was last checked.
+    exceeds_throttle: bool,
+}
+
+/// The parameters that only a follower's fetch has.
+pub(super) struct ReplicaParams {
+    pub(super) id: ReplicaId,
+    /// Whether throttled partitions return no records.
+    pub(super) exceeds_throttle: bool,
+    /// Whether a new high watermark alone completes the fetch, because consumers read from followers.
+    pub(super) wakes_on_high_watermark: bool,
+}
+
+impl ReplicaParams {
+    /// Returns whether the leader's replication throttle applies to what this follower reads from a partition.
+    pub(super) fn counts_against_throttle(&self, topic: &Topic, partition: i32) -> bool {
+        topic.state(partition).is_some_and(|state| {
+            !state.isr.contains(&self.id.broker_id)
+                && topic
+                    .config
+                    .leader_throttled
+                    .contains(partition, state.leader)
+        })
+    }
+
+    /// Returns whether the results have offsets that the follower must learn without delay.
+    pub(super) fn has_new_offsets(
+        &self,
+        partitions: &FetchPartitions,
+        results: &ReadResults,
+    ) -> bool {
+        results.iter().any(|(slot_index, outcome)| {
+            partitions.slot(*slot_index).is_some_and(|slot| {
+                outcome.log_start_offset != slot.sent_log_start
+                    || self.wakes_on_high_watermark
+                        && outcome.high_watermark != slot.sent_high_watermark
+            })
+        })
+    }
+
+    /// Returns the record bytes of a response that count against the throttle.
+    fn throttled_bytes(&self, image: &MetadataImage, response: &[FetchedPartition]) -> usize {
+        let is_throttled = |fetched: &&FetchedPartition| {
+            let topic = image.topic_by_key(&fetched.topic);
+            topic.is_some_and(|topic| self.counts_against_throttle(topic, fetched.partition))
+        };
+        response
+            .iter()
+            .filter(is_throttled)
+            .map(FetchedPartition::bytes)
+            .sum()
+    }
+}
+
+/// A shard's response memory for followers, which is separate from that for clients. Each follower has an equal share,
+/// so one that stops reading does not delay the others. Half of a share is for catching up.
+pub(super) struct ReplicaMemory {
+    bytes_max: Cell<u64>,
+    /// The size and the budget of each follower's share, by broker ID.
+    shares: RefCell<BTreeMap<i32, (u64, ResponseMemory)>>,
+}
+
+impl Default for ReplicaMemory {
+    fn default() -> Self {
+        Self {
+            bytes_max: Cell::new(RESPONSE_BYTES_DEFAULT),
+            shares: RefCell::default(),
+        }
+    }
+}
+
+impl ReplicaMemory {
+    /// Returns the share of a registered broker, given the number of registered brokers.
+    fn share(&self, broker_id: i32, brokers: usize) -> ResponseMemory {
+        let bytes = self.bytes_max.get() / brokers.saturating_sub(1).max(1) as u64;
+        let mut shares = self.shares.borrow_mut();
+        if shares
+            .get(&broker_id)
+            .is_none_or(|(size, _)| *size != bytes)
+        {
+            shares.retain(|_, (size, _)| *size == bytes);
+            shares.insert(broker_id, (bytes, ResponseMemory::new(bytes)));
+        }
+        shares[&broker_id].1.clone()
+    }
+}
+
+impl Broker {
+    /// Sets this shard's memory limit for the records in responses to followers.
+    pub fn set_replica_response_memory_limit(&self, bytes_max: u64) {
+        self.inner.fetches.replica_memory.bytes_max.set(bytes_max);
+    }
+
+    /// Handles the fetch of a follower that the caller has authenticated, and returns the response with the memory
+    /// reserved for its records. The fetch stops waiting when `interrupt` completes. Dropping the future ends the session.
+    pub async fn fetch_as_replica(
+        &self,
+        session: &ReplicaSession,
+        replica: ReplicaId,
+        mut request: FetchRequest,
+        interrupt: impl Future<Output = ()>,
+    ) -> (FetchOutcome, Option<ResponseReservation>) {
+        let (broker, image) = (&self.inner, self.image());
+        let opened = async {
+            let memory = memory_of(broker, &image, replica)?;
+            let state = open(broker, &image, session.0.take(), replica, &mut request).await?;
+            Ok::<_, BrokerError>((memory, state))
+        };
+        let (memory, mut state) = match opened.await {
+            Ok(opened) => opened,
+            Err(error) => return (error.into(), None),
+        };
+        let params = params_of(broker, &image, &state, &request).await;
+        drop(image);
+        let is_catching_up = || state.is_catching_up;
+        let (results, reservation) = {
+            let read =
+                read_until_complete(broker, &state.partitions, &params, &memory, &is_catching_up);
+            match select(pin!(read), pin!(interrupt)).await {
+                Either::Left((read, _)) => read,
+                Either::Right(((), read)) => {
+                    params.deadline.set(now());
+                    state.partitions.borrow_mut().set().marker(0).mark_urgent();
+                    read.await
+                }
+            }
+        };
+        let changes_only = request.session_epoch > INITIAL_EPOCH;
+        let partitions = build_response(&state.partitions, &params, results, changes_only);
+        if let Some(replica) = &params.replica {
+            state.exceeds_throttle = account(broker, replica, &partitions).await;
+        }
+        let continues = request.session_epoch != FINAL_EPOCH && fits(&broker.image(), &state);
+        session.0.set(continues.then_some(state));
+        let outcome = FetchOutcome {
+            error: None,
+            session_id: if continues { SESSION_ID } else { 0 },
+            partitions,
+            cross_shard_time: params.cross_shard_time.get(),
+        };
+        (outcome, reservation)
+    }
+
+    /// Waits until the WAL accepts a follower's append. Followers do not queue behind produce requests, because other
+    /// brokers' acknowledgements wait for them.
+    pub async fn wait_for_wal_capacity(&self) {
+        self.inner.storage.wait_for_capacity().await;
+    }
+
+    /// Returns whether appends are rejected because the disk is nearly full.
+    pub fn is_disk_full(&self) -> bool {
+        self.inner.storage.is_full()
+    }
+
+    /// Returns the broker ID of this shard. In a cluster it is the node ID.
+    pub fn local_broker_id(&self) -> i32 {
+        self.inner.broker_id()
+    }
+}
+
+/// Returns the response memory of a follower.
+///
+/// # Errors
+/// Fails if the follower is not registered, or has registered again since.
+fn memory_of(
+    broker: &BrokerShard,
+    image: &MetadataImage,
+    replica: ReplicaId,
+) -> Result<ResponseMemory, BrokerError> {
+    let cluster = image.cluster().ok_or(BrokerError::NotLeaderOrFollower)?;
+    let registration = cluster.broker(replica.broker_id);
+    if registration.ok_or(BrokerError::NotLeaderOrFollower)?.epoch > replica.broker_epoch {
+        return Err(MetadataError::StaleBrokerEpoch.into());
+    }
+    let brokers = cluster.brokers().count();
+    Ok(broker
+        .fetches
+        .replica_memory
+        .share(replica.broker_id, brokers))
+}
+
+/// Continues the connection's session or starts one, and moves the request's partitions into it. A session that is
+/// dropped leaves its watches behind, and the next session that watches the same partition removes them.
+async fn open(
+    broker: &Rc<BrokerShard>,
+    image: &MetadataImage,
+    before: Option<Box<SessionState>>,
+    replica: ReplicaId,
+    request: &mut FetchRequest,
+) -> Result<Box<SessionState>, BrokerError> {
+    let (id, got) = (request.session_id, request.session_epoch);
+    let mut state = if got == INITIAL_EPOCH || got == FINAL_EPOCH {
+        let partitions = FetchPartitions::new(broker.fetches.next_watch_set(), Parts::new());
+        Box::new(SessionState {
+            replica,
+            epoch: INITIAL_EPOCH,
+            partitions: RefCell::new(partitions),
+            is_catching_up: false,
+            exceeds_throttle: before.is_some_and(|before| before.exceeds_throttle),
+        })
+    } else {
+        let state = before.filter(|state| id == SESSION_ID && state.replica == replica);
+        let state = state.ok_or(BrokerError::FetchSessionIdNotFound { id })?;
+        let expected = state.epoch;
+        if got != expected {
+            return Err(BrokerError::InvalidFetchSessionEpoch { got, expected });
+        }
+        state
+    };
+    state.epoch = next_epoch(state.epoch);
+    if let Some(first) = request.partitions.first() {
+        let topic = image.topic_by_key(&first.topic);
+        let of_first = topic.and_then(|topic| topic.state(first.partition));
+        state.is_catching_up = of_first.is_some_and(|of| !of.isr.contains(&replica.broker_id));
+    }
+    let partitions = state.partitions.get_mut();
+    for requested in std::mem::take(&mut request.partitions) {
+        partitions.put_acknowledgement(requested);
+    }
+    let forgotten = request.forgotten.iter();
+    let watched = forgotten.filter_map(|(topic, partition)| partitions.forget(topic, *partition));
+    let watched: Vec<_> = watched.collect();
+    if !watched.is_empty() {
+        Box::pin(unwatch(Rc::clone(broker), partitions.id, watched)).await;
+    }
+    Ok(state)
+}
+
+/// Returns whether a session is small enough to be kept. Otherwise its follower sends full requests.
+fn fits(image: &MetadataImage, state: &SessionState) -> bool {
+    state.partitions.borrow().len() <= image.partition_count() + UNKNOWN_PARTITIONS_MAX
+}
+
+async fn params_of(
+    broker: &Rc<BrokerShard>,
+    image: &MetadataImage,
+    state: &SessionState,
+    request: &FetchRequest,
+) -> FetchParams {
+    let throttle_wait = match state.exceeds_throttle {
+        true => throttle::charge(broker, ThrottleSide::Leader, 0).await,
+        false => None,
+    };
+    let params = FetchParams::new(image.settings(), Routing::AnyShard, request, true);
+    if let Some(wait) = throttle_wait {
+        params
+            .deadline
+            .update(|deadline| deadline.min(now() + wait));
+    }
+    FetchParams {
+        bytes_min: params.bytes_min.min(1),
+        rack: None,
+        replica: Some(ReplicaParams {
+            id: state.replica,
+            exceeds_throttle: throttle_wait.is_some(),
+            wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
+        }),
+        ..params
+    }
+}
+
+/// Counts the records of a response, and returns whether the throttle must be checked before the next one.
+async fn account(
+    broker: &Rc<BrokerShard>,
+    replica: &ReplicaParams,
+    response: &[FetchedPartition],
+) -> bool {
+    let bytes: usize = response.iter().map(FetchedPartition::bytes).sum();
+    count_many(Counter::ReplicationBytesOut, bytes as u64);
+    let image = broker.image();
+    let throttled_bytes = match image.settings().replica_fetch.leader_bytes_per_s {
+        Some(_) => replica.throttled_bytes(&image, response),
+        None => return false,
+    };
+    match throttled_bytes {
+        0 => replica.exceeds_throttle,
+        bytes => throttle::charge(broker, ThrottleSide::Leader, bytes)
+            .await
+            .is_some(),
+    }
+}

@@ -1,0 +1,138 @@
+//! The errors of replication, their backoff, and the limit on how often they are logged.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use tailwater_client::code_name;
+use tailwater_metadata::error_code;
+use tailwater_partition::PartitionError;
+use tailwater_shards::Instant;
+
+/// The first delay after an error. It is short because the usual cause is that one side gets new metadata a little later.
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(640);
+
+/// The shortest time between two log messages of one fetcher.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The reason why a fetch, or one partition of it, failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FetchError {
+    #[error(transparent)]
+    Peer(#[from] crate::PeerError),
+    #[error("the leader responded with {}", code_name(*.0))]
+    ErrorCode(i16),
+    #[error("the leader's response is invalid: {0}")]
+    InvalidResponse(String),
+    #[error("the leader did not respond in time")]
+    TimedOut,
+    #[error("the leader or the replica has changed")]
+    Stale,
+    #[error(transparent)]
+    Partition(#[from] PartitionError),
+}
+
+impl From<tailwater_client::Error> for FetchError {
+    fn from(error: tailwater_client::Error) -> Self {
+        Self::Peer(error.into())
+    }
+}
+
+impl FetchError {
+    /// Returns whether the error is expected for a short time after a leader change or a broker's failure.
+    fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::Stale
+                | Self::Peer(_)
+                | Self::Partition(
+                    PartitionError::WrongRole
+                        | PartitionError::NotFound
+                        | PartitionError::ShuttingDown
+                )
+                | Self::ErrorCode(
+                    error_code::UNKNOWN_LEADER_EPOCH
+                        | error_code::FENCED_LEADER_EPOCH
+                        | error_code::NOT_LEADER_OR_FOLLOWER
+                        | error_code::UNKNOWN_TOPIC_ID
+                        | error_code::UNKNOWN_TOPIC_OR_PARTITION
+                        | error_code::INCONSISTENT_TOPIC_ID
+                        | error_code::STALE_BROKER_EPOCH
+                )
+        )
+    }
+}
+
+/// A delay that doubles with each consecutive error.
+#[derive(Default)]
+pub(super) struct Backoff(Cell<Duration>);
+
+impl Backoff {
+    /// Returns the delay after another error.
+    pub(super) fn next_delay(&self) -> Duration {
+        self.0
+            .update(|last| (last * 2).clamp(BACKOFF_MIN, BACKOFF_MAX));
+        self.0.get()
+    }
+
+    pub(super) fn reset(&self) {
+        self.0.take();
+    }
+}
+
+/// Decides which errors of a fetcher are logged.
+#[derive(Default)]
+pub(super) struct LogLimiter {
+    last_logged: Cell<Option<Instant>>,
+    suppressed: Cell<u64>,
+}
+
+impl LogLimiter {
+    /// Returns `None` if an error that is retried after `delay` must not be logged, and otherwise the number of messages
+    /// that were suppressed since the last one. A transient error is logged only once it has persisted.
+    pub(super) fn admit(&self, error: &FetchError, delay: Duration, now: Instant) -> Option<u64> {
+        if error.is_transient() && delay < BACKOFF_MAX {
+            return None;
+        }
+        if self
+            .last_logged
+            .get()
+            .is_some_and(|at| now - at < LOG_INTERVAL)
+        {
+            self.suppressed.update(|count| count + 1);
+            return None;
+        }
+        self.last_logged.set(Some(now));
+        Some(self.suppressed.take())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_from_five_milliseconds_up_to_its_limit() {
+        let backoff = Backoff::default();
+        let delays_ms: Vec<_> = (0..9).map(|_| backoff.next_delay().as_millis()).collect();
+        assert_eq!(delays_ms, [5, 10, 20, 40, 80, 160, 320, 640, 640]);
+        backoff.reset();
+        assert_eq!(backoff.next_delay(), BACKOFF_MIN);
+    }
+
+    #[test]
+    fn logs_transient_errors_only_if_they_persist_and_all_errors_at_a_limited_rate() {
+        let (limiter, start) = (LogLimiter::default(), Instant::from_nanos(0));
+        let (transient, invalid) = (
+            FetchError::Stale,
+            FetchError::InvalidResponse(String::new()),
+        );
+        assert_eq!(limiter.admit(&transient, BACKOFF_MIN, start), None);
+        assert_eq!(limiter.admit(&invalid, BACKOFF_MIN, start), Some(0));
+        assert_eq!(limiter.admit(&invalid, BACKOFF_MIN, start), None);
+        assert_eq!(
+            limiter.admit(&transient, BACKOFF_MAX, start + LOG_INTERVAL),
+            Some(1)
+        );
+    }
+}

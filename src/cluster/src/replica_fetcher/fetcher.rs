@@ -1,0 +1,354 @@
+//! The loop between one shard and one leader. Each round waits until the last appends are stored, fetches, and appends.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
+use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
+use tailwater_partition::Truncation;
+use tailwater_shards::{Instant, now, sleep, spawn, timeout};
+use tailwater_storage::TopicPartition;
+
+use super::Shared;
+use super::assignment::Assignment;
+use super::connection::LeaderConnection;
+use super::error::{Backoff, FetchError};
+use super::replica::{Replica, ReplicaState};
+use super::response::{Action, action_for};
+use super::session::{FetchSession, Position, RequestParams};
+
+/// The limit on connecting, sending a fetch and receiving its response, in addition to the fetch's maximum wait.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a replica that waits for the leader repeats its position.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause before each fetch while the disk is full.
+const DISK_FULL_DELAY: Duration = Duration::from_millis(500);
+
+/// An upper bound on the bytes of a response per partition, apart from records.
+const PARTITION_OVERHEAD_BYTES: usize = 256;
+
+/// The response for one partition, with the position at which it was requested.
+type Fetched = (Rc<Replica>, Position, PartitionData);
+
+/// The state of one fetcher's task.
+pub(super) struct Fetcher {
+    shared: Rc<Shared>,
+    assignment: Rc<Assignment>,
+    session: FetchSession<Rc<Replica>>,
+    /// The connection, and the broker epoch of the leader when it was opened.
+    connection: Option<(LeaderConnection, i64)>,
+    backoff: Backoff,
+    repeat_at: Instant,
+    /// While the replication throttle is exceeded, the time at which to check it again.
+    throttled_until: Option<Instant>,
+}
+
+impl Fetcher {
+    pub(super) fn new(shared: Rc<Shared>, assignment: Rc<Assignment>) -> Self {
+        Self {
+            shared,
+            assignment,
+            session: FetchSession::new(),
+            connection: None,
+            backoff: Backoff::default(),
+            repeat_at: now() + REPEAT_INTERVAL,
+            throttled_until: None,
+        }
+    }
+
+    /// Replicates until the assignment is empty.
+    pub(super) async fn run(mut self) {
+        while !self.assignment.is_empty() {
+            if self.shared.broker.is_disk_full() {
+                // Fetches continue, slowly and with one batch at most, because a new log start offset frees space.
+                sleep(DISK_FULL_DELAY).await;
+            }
+            if self.throttled_until.is_some_and(|until| until <= now()) {
+                self.charge_throttle(0).await;
+            }
+            self.update_session().await;
+            if self.session.len() == 0 {
+                _ = timeout(
+                    self.wait_max(REPEAT_INTERVAL),
+                    self.assignment.new_replicas(),
+                )
+                .await;
+                continue;
+            }
+            match self.fetch().await {
+                Ok(fetched) => {
+                    self.backoff.reset();
+                    self.apply(fetched).await;
+                }
+                Err(error) => self.back_off(&error).await,
+            }
+        }
+    }
+
+    /// Shortens a wait so that it ends when the throttle must be checked.
+    fn wait_max(&self, wait: Duration) -> Duration {
+        // Requests count in whole milliseconds.
+        let throttled = self
+            .throttled_until
+            .map(|until| until - now() + Duration::from_millis(1));
+        wait.min(throttled.unwrap_or(wait))
+    }
+
+    /// Brings the positions of the changed partitions up to date, after waiting until their records are stored.
+    async fn update_session(&mut self) {
+        self.assignment.resume_due();
+        self.repeat_positions();
+        let changed = self.assignment.take_changed();
+        let mut replicas = Vec::with_capacity(changed.len());
+        for tp in changed {
+            match self.assignment.active(tp) {
+                Some(replica) if self.throttled_until.is_some() && self.is_throttled(&replica) => {
+                    replica.state.set(ReplicaState::Throttled);
+                    self.session.remove(tp);
+                }
+                Some(replica) => replicas.push(replica),
+                None => self.session.remove(tp),
+            }
+        }
+        // The second pass is for log start offsets that could move only once the records were stored.
+        let moved = self.store(replicas).await;
+        for replica in self.store(moved).await {
+            self.put(&replica, now());
+        }
+    }
+
+    /// Waits until the replicas' logs are stored, and updates their positions. Returns the replicas whose log start
+    /// offset has moved instead.
+    async fn store(&mut self, replicas: Vec<Rc<Replica>>) -> Vec<Rc<Replica>> {
+        // All waits begin before the first is awaited, so that they share one fsync.
+        let begin = |replica: &Rc<Replica>| {
+            replica
+                .check_current()
+                .map(|()| replica.partition.wait_stored())
+        };
+        let waits: Vec<_> = replicas.iter().map(begin).collect();
+        let mut results = Vec::with_capacity(waits.len());
+        for wait in waits {
+            results.push(async { Ok(wait?.await?) }.await);
+        }
+        let (mut moved, at) = (Vec::new(), now());
+        for (replica, stored) in replicas.into_iter().zip(results) {
+            match stored.and_then(|()| replica.follow_offsets()) {
+                Ok(true) => moved.push(replica),
+                Ok(false) => self.put(&replica, at),
+                Err(error) => self.fail(&replica, &error, at),
+            }
+        }
+        moved
+    }
+
+    fn put(&mut self, replica: &Rc<Replica>, at: Instant) {
+        match replica.position() {
+            Ok(position) => self
+                .session
+                .put(replica.partition.tp(), position, Rc::clone(replica)),
+            Err(error) => self.fail(replica, &error, at),
+        }
+    }
+
+    /// Pauses a replica. It leaves the session, so the leader reports its state again when it returns.
+    fn fail(&mut self, replica: &Rc<Replica>, error: &FetchError, at: Instant) {
+        self.session.remove(replica.partition.tp());
+        self.assignment.retry_later(replica, error, at);
+    }
+
+    /// Periodically lists the replicas that wait for the leader to act on their position, even if it has not changed. A
+    /// leader considers an ISR expansion when it gets a position, and a request that was delayed on another connection
+    /// may have replaced the latest one.
+    fn repeat_positions(&mut self) {
+        if now() < self.repeat_at {
+            return;
+        }
+        self.repeat_at = now() + REPEAT_INTERVAL;
+        let is_in_sync = self.assignment.id.is_in_sync;
+        let waits = |replica: &Replica| {
+            !is_in_sync || replica.partition.high_watermark().0 < replica.partition.log_end()
+        };
+        for replica in self.assignment.select(ReplicaState::Active, waits) {
+            self.session.repeat(replica.partition.tp());
+        }
+    }
+
+    /// Sends one fetch. Gives up at once if the assignment becomes empty or the leader registers again.
+    async fn fetch(&mut self) -> Result<Vec<Fetched>, FetchError> {
+        let (params, frame_bytes_max) = self.request_params().ok_or(FetchError::Stale)?;
+        let (shared, assignment) = (&*self.shared, &*self.assignment);
+        let leader_id = assignment.id.leader_id;
+        let leader_epoch = || Some(shared.broker.image().cluster()?.broker(leader_id)?.epoch);
+        let broker_epoch = leader_epoch().ok_or(FetchError::Stale)?;
+        let open = self
+            .connection
+            .take()
+            .filter(|(_, epoch)| *epoch == broker_epoch);
+        if open.is_none() {
+            self.session.reset();
+        }
+        let request = self.session.request(params);
+        let exchange = async {
+            let mut connection = match open {
+                Some((connection, _)) => connection,
+                None => LeaderConnection::open(shared, leader_id).await?,
+            };
+            let response = connection
+                .fetch(&request, frame_bytes_max, assignment.new_replicas())
+                .await?;
+            Ok::<_, FetchError>((connection, response))
+        };
+        let exchange = pin!(timeout(params.wait_max + EXCHANGE_TIMEOUT, exchange));
+        let obsolete =
+            assignment.wait_until(|| assignment.is_empty() || leader_epoch() != Some(broker_epoch));
+        let (connection, response) = match select(pin!(obsolete), exchange).await {
+            Either::Left(_) => return Err(FetchError::Stale),
+            Either::Right((result, _)) => result.map_err(|_| FetchError::TimedOut)??,
+        };
+        let fetched = self.session.accept(&request, response);
+        if !matches!(fetched, Err(FetchError::InvalidResponse(_))) {
+            self.connection = Some((connection, broker_epoch));
+        }
+        fetched
+    }
+
+    /// Returns the parameters of the next request and the size limit of its response, or `None` if this broker is not
+    /// registered.
+    fn request_params(&self) -> Option<(RequestParams, usize)> {
+        let (shared, image) = (&self.shared, self.shared.broker.image());
+        let (settings, broker_id) = (image.settings(), shared.broker.local_broker_id());
+        let share = shared.memory_bytes / shared.fetcher_count.get().max(1);
+        let share = if shared.broker.is_disk_full() {
+            0
+        } else {
+            share
+        };
+        let config = &settings.replica_fetch;
+        let response_bytes_max = config
+            .response_bytes_max
+            .min(i32::try_from(share).unwrap_or(i32::MAX));
+        let params = RequestParams {
+            replica: ReplicaId {
+                broker_id,
+                broker_epoch: image.cluster()?.broker(broker_id)?.epoch,
+            },
+            wait_max: self.wait_max(config.wait_max),
+            partition_bytes_max: config.partition_bytes_max,
+            response_bytes_max,
+        };
+        let record_bytes_max = response_bytes_max
+            .max(settings.batch_bytes_max)
+            .unsigned_abs() as usize;
+        let overhead_bytes = (self.session.len() + 1) * PARTITION_OVERHEAD_BYTES;
+        Some((
+            params,
+            record_bytes_max.max(settings.request_bytes_max) + overhead_bytes,
+        ))
+    }
+
+    async fn back_off(&self, error: &FetchError) {
+        let (assignment, delay) = (&self.assignment, self.backoff.next_delay());
+        if let Some(suppressed) = assignment.log_limiter.admit(error, delay, now()) {
+            let leader = assignment.id.leader_id;
+            tracing::warn!(leader, %error, suppressed, "cannot fetch from leader; retrying");
+        }
+        _ = timeout(delay, assignment.new_replicas()).await;
+    }
+
+    /// Appends the records of a response, and starts the truncations that it calls for.
+    async fn apply(&mut self, fetched: Vec<Fetched>) {
+        let (at, mut spent_bytes, mut throttled_bytes) = (now(), 0, 0);
+        for (replica, position, data) in fetched {
+            if self.is_throttled(&replica) {
+                throttled_bytes += data.records.as_ref().map_or(0, bytes::Bytes::len);
+            }
+            if let Err(error) = self
+                .apply_partition(&replica, position, data, &mut spent_bytes)
+                .await
+            {
+                self.fail(&replica, &error, at);
+            }
+        }
+        if throttled_bytes > 0 {
+            self.charge_throttle(throttled_bytes).await;
+        }
+    }
+
+    async fn apply_partition(
+        &mut self,
+        replica: &Rc<Replica>,
+        position: Position,
+        data: PartitionData,
+        spent_bytes: &mut usize,
+    ) -> Result<(), FetchError> {
+        let (partition, tp) = (&replica.partition, replica.partition.tp());
+        replica.check_current()?;
+        let is_compacted = partition.topic().config.compact;
+        let truncation = match action_for(position, is_compacted, data)? {
+            Action::Append {
+                leader,
+                records,
+                batches,
+            } => {
+                self.assignment.mark_changed(tp);
+                replica
+                    .append(&self.shared.broker, leader, &records, &batches, spent_bytes)
+                    .await?;
+                replica.backoff.reset();
+                return Ok(());
+            }
+            Action::Diverged { epoch, end_offset } => {
+                partition.truncation_for(epoch, end_offset, false)
+            }
+            Action::Restart { offset } => Truncation::RestartAt(offset),
+        };
+        self.truncate(tp, Rc::clone(replica), truncation);
+        Ok(())
+    }
+
+    /// Truncates a replica in a task of its own, so that all truncations run concurrently and other partitions do not
+    /// wait for them. There is at most one such task per partition.
+    fn truncate(&mut self, tp: TopicPartition, replica: Rc<Replica>, truncation: Truncation) {
+        self.session.remove(tp);
+        self.assignment.pause(&replica, ReplicaState::Paused);
+        let assignment = Rc::clone(&self.assignment);
+        let task = async move {
+            match replica.truncate(truncation).await {
+                Ok(()) => assignment.resume(&replica),
+                Err(error) => assignment.retry_later(&replica, &error, now()),
+            }
+        };
+        spawn("replica truncation", task).detach();
+    }
+
+    fn is_throttled(&self, replica: &Replica) -> bool {
+        !self.assignment.id.is_in_sync && replica.is_throttled(self.shared.broker.local_broker_id())
+    }
+
+    /// Charges the broker's throttle, and pauses or resumes the throttled replicas accordingly.
+    async fn charge_throttle(&mut self, bytes: usize) {
+        let wait = self
+            .shared
+            .broker
+            .charge_replication(ThrottleSide::Follower, bytes)
+            .await;
+        let was_throttled = self.throttled_until.is_some();
+        self.throttled_until = wait.map(|wait| now() + wait);
+        let assignment = &self.assignment;
+        if wait.is_some() && !was_throttled {
+            for replica in assignment.select(ReplicaState::Active, |of| self.is_throttled(of)) {
+                assignment.pause(&replica, ReplicaState::Throttled);
+            }
+        } else if was_throttled {
+            let is_released = |replica: &Replica| wait.is_none() || !self.is_throttled(replica);
+            for replica in assignment.select(ReplicaState::Throttled, is_released) {
+                assignment.resume(&replica);
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! A replica that a fetcher follows in one leader epoch, and the changes that responses make to its log.
+
+use std::cell::Cell;
+use std::future::ready;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tailwater_broker::Broker;
+use tailwater_partition::{Partition, PartitionError, Truncation};
+use tailwater_record::{BatchHeader, BatchRange};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count, count_many, yield_now};
+
+use super::error::{Backoff, FetchError};
+use super::response::{LeaderOffsets, verify_crc};
+use super::session::Position;
+
+/// The bytes appended before yielding to other tasks. Each batch counts as [`BATCH_COST_BYTES`] extra.
+const STEP_BYTES: usize = 1 << 20;
+const BATCH_COST_BYTES: usize = 2 << 10;
+
+/// Whether a replica is fetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReplicaState {
+    Active,
+    /// It waits for a retry or a truncation.
+    Paused,
+    /// It waits for the replication throttle.
+    Throttled,
+    /// It has another leader epoch, fetcher or role now. This state is final.
+    Removed,
+}
+
+/// A partition as one fetcher follows it in one leader epoch.
+pub(super) struct Replica {
+    pub(super) partition: Rc<Partition>,
+    pub(super) leader_epoch: i32,
+    pub(super) state: Cell<ReplicaState>,
+    pub(super) backoff: Backoff,
+    /// The offsets in the last response, if it confirmed that the log does not diverge.
+    leader: Cell<Option<LeaderOffsets>>,
+}
+
+impl Replica {
+    pub(super) fn new(partition: Rc<Partition>, leader_epoch: i32) -> Self {
+        Self {
+            partition,
+            leader_epoch,
+            state: Cell::new(ReplicaState::Active),
+            backoff: Backoff::default(),
+            leader: Cell::new(None),
+        }
+    }
+
+    /// Checks that this fetcher may still change the log. The result holds until the next await.
+    pub(super) fn check_current(&self) -> Result<(), FetchError> {
+        self.partition.check_available()?;
+        let leader = self.partition.followed_leader();
+        let is_current = self.state.get() != ReplicaState::Removed
+            && leader.is_some_and(|leader| leader.leader_epoch == self.leader_epoch);
+        match is_current || mutant::is(Mutant::StaleFetchResponseApplied) {
+            true => Ok(()),
+            false => Err(FetchError::Stale),
+        }
+    }
+
+    /// Returns the position to fetch from. Call it after [`Partition::wait_stored`].
+    ///
+    /// # Errors
+    /// Fails if the replica has changed during that wait.
+    pub(super) fn position(&self) -> Result<Position, FetchError> {
+        self.check_current()?;
+        let offset = self.partition.stored_end();
+        if offset != self.partition.log_end() {
+            return Err(FetchError::Stale);
+        }
+        Ok(Position {
+            leader_epoch: self.leader_epoch,
+            offset,
+            last_epoch: self.partition.last_fetched_epoch(),
+            log_start: self.partition.log_start(),
+        })
+    }
+
+    /// Returns whether the follower's replication throttle lists this replica, which is on broker `broker_id`.
+    pub(super) fn is_throttled(&self, broker_id: i32) -> bool {
+        let topic = self.partition.topic();
+        topic
+            .config
+            .follower_throttled
+            .contains(self.partition.tp().partition, broker_id)
+    }
+
+    /// Adopts the leader's high watermark and log start offset, as far as the stored records allow. Returns whether the
+    /// log start offset has moved.
+    pub(super) fn follow_offsets(&self) -> Result<bool, FetchError> {
+        let Some(leader) = self.leader.get() else {
+            return Ok(false);
+        };
+        self.check_current()?;
+        let partition = &self.partition;
+        partition.follow_high_watermark(leader.high_watermark);
+        let log_start = leader.log_start.min(partition.high_watermark().0);
+        let moves = log_start > partition.log_start();
+        if moves {
+            partition.follow_log_start(log_start)?;
+        }
+        Ok(moves)
+    }
+
+    /// Appends validated batches of `records`. `spent_bytes` counts the work since the task last yielded.
+    pub(super) async fn append(
+        &self,
+        broker: &Broker,
+        leader: LeaderOffsets,
+        records: &Bytes,
+        batches: &[BatchRange],
+        spent_bytes: &mut usize,
+    ) -> Result<(), FetchError> {
+        // This comes first, so that a full disk regains the space that the leader's retention has freed.
+        self.leader.set(Some(leader));
+        self.follow_offsets()?;
+        let expiration_ms = broker.image().settings().producer_id_expiration_ms;
+        for BatchRange { header, range } in batches {
+            let batch = records.slice(range.clone());
+            verify_crc(header, &batch)?;
+            if let Some(truncation) = self.truncation_before(header) {
+                Box::pin(self.truncate(truncation)).await?;
+                self.leader.set(Some(leader));
+            }
+            broker.wait_for_wal_capacity().await;
+            self.check_current()?;
+            self.partition
+                .append_as_follower(batch, header, expiration_ms)?;
+            count_many(Counter::ReplicationBytesIn, range.len() as u64);
+            *spent_bytes += range.len() + BATCH_COST_BYTES;
+            if *spent_bytes >= STEP_BYTES {
+                *spent_bytes = 0;
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the truncation without which the log would reject a valid batch. It removes no records.
+    fn truncation_before(&self, header: &BatchHeader) -> Option<Truncation> {
+        let (partition, end) = (&self.partition, self.partition.log_end());
+        if header.base_offset < end {
+            // The log is empty, and starts inside the batch.
+            Some(Truncation::RestartAt(header.base_offset))
+        } else if partition.last_epoch() > Some(header.partition_leader_epoch) {
+            // This replica has led an epoch without records, and the batch is older.
+            Some(Truncation::TruncateTo(end))
+        } else {
+            None
+        }
+    }
+
+    /// Durably truncates the log. Not cancellation safe.
+    pub(super) async fn truncate(&self, truncation: Truncation) -> Result<(), FetchError> {
+        self.leader.set(None);
+        self.partition.sync().await?;
+        self.check_current()?;
+        let partition = &self.partition;
+        let before = (partition.log_end(), partition.last_epoch());
+        partition
+            .truncate(truncation, ready(Ok::<(), PartitionError>(())))
+            .await?;
+        let after = (partition.log_end(), partition.last_epoch());
+        if after == before {
+            return Err(FetchError::InvalidResponse(format!(
+                "{truncation:?} does not change the log"
+            )));
+        }
+        count(Counter::ReplicaTruncations);
+        tracing::debug!(partition = %partition.name(), old_end_offset = before.0, new_end_offset = after.0, "truncated the log to match the leader");
+        Ok(())
+    }
+}

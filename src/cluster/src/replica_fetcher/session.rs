@@ -1,0 +1,191 @@
+//! A follower's side of a fetch session (KIP-227). It does no I/O, and its work per request is proportional to the
+//! partitions that changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tailwater_broker::fetch::ReplicaId;
+use tailwater_client::kafka_protocol::messages::fetch_request::{
+    FetchPartition, FetchTopic, ForgottenTopic, ReplicaState,
+};
+use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
+use tailwater_client::kafka_protocol::messages::{BrokerId, FetchRequest, FetchResponse};
+use tailwater_metadata::error_code;
+use tailwater_record::batches;
+use tailwater_storage::TopicPartition;
+
+use super::error::FetchError;
+
+/// What a fetch request says about one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) leader_epoch: i32,
+    /// The log end offset, below which all records are stored.
+    pub(super) offset: i64,
+    /// The epoch of the last record, or -1 if there is none.
+    pub(super) last_epoch: i32,
+    pub(super) log_start: i64,
+}
+
+/// The fields of a request that do not depend on its partitions.
+#[derive(Clone, Copy)]
+pub(super) struct RequestParams {
+    pub(super) replica: ReplicaId,
+    pub(super) wait_max: Duration,
+    pub(super) partition_bytes_max: i32,
+    pub(super) response_bytes_max: i32,
+}
+
+/// A fetch session, with a value of type `T` for each partition.
+pub(super) struct FetchSession<T> {
+    /// The session ID, or 0 if the next request must be a full one.
+    id: i32,
+    /// The epoch of the last request.
+    epoch: i32,
+    partitions: BTreeMap<TopicPartition, (Position, T)>,
+    /// The partitions that the next incremental request lists or forgets.
+    unsent: BTreeSet<TopicPartition>,
+}
+
+impl<T: Clone> FetchSession<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            id: 0,
+            epoch: 0,
+            partitions: BTreeMap::new(),
+            unsent: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.partitions.len()
+    }
+
+    /// Adds a partition or updates its position.
+    pub(super) fn put(&mut self, tp: TopicPartition, position: Position, value: T) {
+        let before = self.partitions.insert(tp, (position, value));
+        if before.is_none_or(|(before, _)| before != position) {
+            self.unsent.insert(tp);
+        }
+    }
+
+    /// Lists a partition in the next request even if its position is unchanged.
+    pub(super) fn repeat(&mut self, tp: TopicPartition) {
+        if self.partitions.contains_key(&tp) {
+            self.unsent.insert(tp);
+        }
+    }
+
+    pub(super) fn remove(&mut self, tp: TopicPartition) {
+        if self.partitions.remove(&tp).is_some() {
+            self.unsent.insert(tp);
+        }
+    }
+
+    /// Makes the next request a full one.
+    pub(super) fn reset(&mut self) {
+        self.id = 0;
+    }
+
+    /// Builds the next request. Unless its response is [accepted](Self::accept), the one after it is a full request.
+    pub(super) fn request(&mut self, params: RequestParams) -> FetchRequest {
+        let id = std::mem::take(&mut self.id);
+        let mut listed = std::mem::take(&mut self.unsent);
+        if id == 0 {
+            self.epoch = 0;
+            listed = self.partitions.keys().copied().collect();
+        } else {
+            self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+        }
+        let mut topics: Vec<FetchTopic> = Vec::new();
+        let mut forgotten: Vec<ForgottenTopic> = Vec::new();
+        for tp in listed {
+            let Some((position, _)) = self.partitions.get(&tp) else {
+                let topic = forgotten.pop_if(|last| last.topic_id == tp.topic);
+                let mut topic = topic.unwrap_or_default().with_topic_id(tp.topic);
+                topic.partitions.push(tp.partition);
+                forgotten.push(topic);
+                continue;
+            };
+            let partition = FetchPartition::default()
+                .with_partition(tp.partition)
+                .with_current_leader_epoch(position.leader_epoch)
+                .with_fetch_offset(position.offset)
+                .with_last_fetched_epoch(position.last_epoch)
+                .with_log_start_offset(position.log_start)
+                .with_partition_max_bytes(params.partition_bytes_max);
+            let topic = topics.pop_if(|last| last.topic_id == tp.topic);
+            let mut topic = topic.unwrap_or_default().with_topic_id(tp.topic);
+            topic.partitions.push(partition);
+            topics.push(topic);
+        }
+        let replica = ReplicaState::default()
+            .with_replica_id(BrokerId(params.replica.broker_id))
+            .with_replica_epoch(params.replica.broker_epoch);
+        FetchRequest::default()
+            .with_replica_state(replica)
+            .with_max_wait_ms(i32::try_from(params.wait_max.as_millis()).unwrap_or(i32::MAX))
+            .with_min_bytes(1)
+            .with_max_bytes(params.response_bytes_max)
+            .with_session_id(id)
+            .with_session_epoch(self.epoch)
+            .with_topics(topics)
+            .with_forgotten_topics_data(forgotten)
+    }
+
+    /// Matches the response to `request` with the session's partitions, which must not have changed since. If the leader
+    /// has lost the session, returns no partitions.
+    ///
+    /// # Errors
+    /// Fails if the whole request failed, or if the response has partitions or bytes that were not requested.
+    pub(super) fn accept(
+        &mut self,
+        request: &FetchRequest,
+        response: FetchResponse,
+    ) -> Result<Vec<(T, Position, PartitionData)>, FetchError> {
+        let invalid = |what: &str| FetchError::InvalidResponse(what.to_owned());
+        let is_incremental = request.session_epoch > 0;
+        match response.error_code {
+            error_code::NONE => {}
+            error_code::FETCH_SESSION_ID_NOT_FOUND | error_code::INVALID_FETCH_SESSION_EPOCH
+                if is_incremental =>
+            {
+                return Ok(Vec::new());
+            }
+            code => return Err(FetchError::ErrorCode(code)),
+        }
+        if is_incremental && ![0, request.session_id].contains(&response.session_id) {
+            return Err(invalid("it belongs to another fetch session"));
+        }
+        let (mut seen, mut matched) = (BTreeSet::new(), Vec::new());
+        for topic in response.responses {
+            for data in topic.partitions {
+                let tp = TopicPartition::new(topic.topic_id, data.partition_index);
+                let requested = self.partitions.get(&tp).filter(|_| seen.insert(tp));
+                let (position, value) = requested
+                    .ok_or_else(|| invalid("a partition is repeated or was not requested"))?;
+                matched.push((value.clone(), *position, data));
+            }
+        }
+        if !is_incremental && matched.len() < self.partitions.len() {
+            return Err(invalid("a partition is missing"));
+        }
+        let records = || {
+            matched
+                .iter()
+                .filter_map(|(.., data)| data.records.as_deref())
+        };
+        let bytes: usize = records().map(<[u8]>::len).sum();
+        // Only a single batch may exceed the limit (KIP-74).
+        if bytes > usize::try_from(request.max_bytes).unwrap_or(0)
+            && records().flat_map(batches).nth(1).is_some()
+        {
+            return Err(invalid("it has more bytes than requested"));
+        }
+        self.id = response.session_id;
+        Ok(matched)
+    }
+}
+
+#[cfg(test)]
+mod tests;

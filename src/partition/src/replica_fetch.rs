@@ -1,0 +1,168 @@
+//! Fetches that involve followers: a leader's checks of a follower's fetch, the position that a follower fetches from,
+//! and consumers that read from a follower (KIP-392).
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use crate::acks::DurabilityLevel;
+use crate::watchers::ReplicatedOffsets;
+use crate::{
+    EpochEnd, FetchPosition, FetchStart, FollowerFetch, Isolation, Partition, PartitionError,
+};
+
+/// The leader's side.
+impl Partition {
+    /// Checks a follower's fetch, and determines what it may read: records above the high watermark too.
+    /// `acknowledgement` is recorded only if the follower's log is a prefix of this one.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not led here, if the fetch does not name the current leader epoch, if
+    /// its offset is outside the log, or if the acknowledgement is rejected.
+    pub fn validate_replica_fetch(
+        &self,
+        position: FetchPosition,
+        acknowledgement: Option<FollowerFetch>,
+    ) -> Result<FetchStart, PartitionError> {
+        self.check_available()?;
+        let (got, current) = (position.current_leader_epoch, self.leader_epoch());
+        if got < 0 {
+            return Err(PartitionError::FencedLeaderEpoch { got, current });
+        }
+        self.check_epoch(got)?;
+        if !self.is_leader() {
+            return Err(PartitionError::WrongRole);
+        }
+        let divergence = self.follower_divergence(position)?;
+        let is_prefix = divergence.is_none() || mutant::is(Mutant::DivergingFetchAcknowledged);
+        if let Some(acknowledgement) = acknowledgement.filter(|_| is_prefix) {
+            self.record_follower_fetch(acknowledgement)?;
+        }
+        if let Some(end) = divergence.filter(|_| !mutant::is(Mutant::FollowerDoesNotTruncate)) {
+            return Ok(FetchStart::Diverging(end));
+        }
+        let upto = self.log().readable_offset();
+        Ok(self.fetch_start(position.offset, upto, Isolation::ReadUncommitted))
+    }
+
+    /// Returns where a follower's log diverges from this one, or `None` if it is a prefix.
+    fn follower_divergence(
+        &self,
+        position: FetchPosition,
+    ) -> Result<Option<EpochEnd>, PartitionError> {
+        let (offset, last_epoch) = (position.offset, position.last_fetched_epoch);
+        let (log, log_start, end) = (self.log(), self.log_start(), self.log_end());
+        let out_of_range = PartitionError::OffsetOutOfRange {
+            offset,
+            log_start,
+            end,
+        };
+        if offset < log_start {
+            return Err(out_of_range);
+        }
+        if last_epoch < 0 {
+            // Without an epoch, nothing shows that the follower has the records below its offset, so there must be
+            // none. The exception is records that were mirrored from a cluster without leader epochs.
+            let has_no_epoch = offset <= end && log.epoch_at(offset - 1) == Some(-1);
+            return match offset == log_start || has_no_epoch {
+                true => Ok(None),
+                false => Err(out_of_range),
+            };
+        }
+        let (leader_epoch, end_offset) = log.epoch_end(last_epoch, end).ok_or(out_of_range)?;
+        let diverges = leader_epoch < last_epoch || end_offset < offset;
+        Ok(diverges.then_some(EpochEnd {
+            leader_epoch,
+            end_offset,
+        }))
+    }
+
+    /// Returns the offsets whose changes are signalled to followers' fetches.
+    pub(crate) fn replicated_offsets(&self) -> ReplicatedOffsets {
+        ReplicatedOffsets {
+            log_start: self.log_start(),
+            high_watermark: self.high_watermark().0,
+            readable: self.log().readable_offset(),
+        }
+    }
+
+    /// Returns the in-sync follower among `candidates` that has `offset` and the most records, if any.
+    pub fn preferred_read_replica(&self, candidates: &[i32], offset: i64) -> Option<i32> {
+        let followers = self.followers().into_iter().filter(|follower| {
+            follower.is_in_sync
+                && candidates.contains(&follower.broker_id)
+                && (follower.log_start..=follower.end_offset).contains(&offset)
+        });
+        let best = followers.max_by_key(|follower| follower.end_offset);
+        best.map(|follower| follower.broker_id)
+    }
+}
+
+/// The follower's side.
+impl Partition {
+    /// Returns the offset below which this replica may acknowledge records to its leader: its durable end, or its
+    /// written end with `write.caching`.
+    pub fn stored_end(&self) -> i64 {
+        match mutant::is(Mutant::FollowerAcksBeforeSync) {
+            true => self.log_end(),
+            false => DurabilityLevel::of_acks_all(self.write_caching()).end_offset(self.log()),
+        }
+    }
+
+    /// Waits until [`Self::stored_end`] has reached the current log end offset, and the current log start offset is
+    /// durable. The call, not the first poll, requests the fsync, so that many partitions can share one.
+    ///
+    /// # Errors
+    /// The wait fails if the shard shuts down.
+    pub fn wait_stored(&self) -> impl Future<Output = Result<(), PartitionError>> + use<> {
+        let (log, end) = (self.log(), self.log_end());
+        let level = DurabilityLevel::of_acks_all(self.write_caching());
+        let records = (self.stored_end() < end).then(|| level.wait(log, end));
+        let log_start = log.wait_log_start_durable(self.log_start());
+        async move {
+            if let Some(records) = records {
+                records.await?;
+            }
+            Ok(log_start.await?)
+        }
+    }
+
+    /// Waits until all records are durable, also with `write.caching`, as a truncation requires.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or the shard shuts down.
+    pub async fn sync(&self) -> Result<(), PartitionError> {
+        self.check_available()?;
+        Ok(self.log().wait_durable(self.log_end()).await?)
+    }
+
+    /// Returns the epoch with which the leader checks this log for divergence, or -1 if there is none. An epoch in
+    /// which this replica led without appending is left out if possible, because no other replica knows it, and
+    /// removing it would cost a truncation.
+    pub fn last_fetched_epoch(&self) -> i32 {
+        let of_last_record = self.log().epoch_at(self.log_end() - 1);
+        of_last_record.or(self.last_epoch()).unwrap_or(-1)
+    }
+
+    /// Like [`Self::validate_fetch`], for a consumer that reads from a follower.
+    ///
+    /// # Errors
+    /// `OffsetNotAvailable` if the offset is in the log but above the high watermark. `WrongRole`, which sends the
+    /// consumer to the leader, if this replica is not in sync or does not have the consumer's position: a follower may
+    /// lag, so only the leader can tell a consumer to reset its offset.
+    pub fn validate_fetch_on_follower(
+        &self,
+        position: FetchPosition,
+        isolation: Isolation,
+    ) -> Result<FetchStart, PartitionError> {
+        let is_in_sync = self.followed_leader().is_some_and(|of| of.is_in_sync);
+        match self.validate_fetch(position, isolation) {
+            Ok(FetchStart::Diverging(_)) | Err(PartitionError::OffsetOutOfRange { .. }) => {
+                Err(PartitionError::WrongRole)
+            }
+            Ok(_) if !is_in_sync => Err(PartitionError::WrongRole),
+            Ok(_) if position.offset > self.high_watermark().0 => {
+                Err(PartitionError::OffsetNotAvailable)
+            }
+            other => other,
+        }
+    }
+}
