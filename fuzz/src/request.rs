@@ -40,6 +40,7 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
         Request::Produce(_)
         | Request::Fetch(_)
         | Request::WriteTxnMarkers(_)
+        | Request::ClusterRpc(_)
         | Request::UnsupportedApiVersions => None,
         Request::ListOffsets(request) => by_codec(request, version),
         Request::Metadata(request) => by_codec(request, version),

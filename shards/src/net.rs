@@ -106,6 +106,20 @@ impl Accepted {
         }
     }
 
+    /// Reads bytes that have already arrived, so that they can decide which shard gets the socket. Returns 0 if the peer
+    /// has closed its side.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::WouldBlock`] if nothing has arrived. There is no notification of new data before
+    /// [`Accepted::into_stream`].
+    pub fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        match &self.inner {
+            AcceptedInner::Glommio(accepted) => accepted.try_read(buf),
+            AcceptedInner::Native(accepted) => accepted.try_read(buf),
+            AcceptedInner::Sim(accepted) => accepted.try_read(buf),
+        }
+    }
+
     /// Assigns the socket to the current shard.
     pub fn into_stream(self) -> io::Result<Stream> {
         let inner = match self.inner {

@@ -83,6 +83,13 @@ impl Descriptor<'_> {
         Ok(reported.revents().intersects(ended))
     }
 
+    /// Receives the bytes that have arrived, without blocking.
+    pub(crate) fn try_read(self, buf: &mut [u8]) -> io::Result<usize> {
+        let flags = rustix::net::RecvFlags::DONTWAIT;
+        let (count, _) = rustix::io::retry_on_intr(|| rustix::net::recv(self.0, &mut *buf, flags))?;
+        Ok(count)
+    }
+
     /// Sends as many bytes as fit in the socket buffer, without blocking.
     pub(super) fn send(self, bufs: &[impl Deref<Target = [u8]>]) -> rustix::io::Result<usize> {
         let bufs = bufs.iter().filter(|buf| !buf.is_empty()).take(SLICES_MAX);

@@ -61,7 +61,7 @@ pub(crate) fn startup_banner(
         cpus.join(","),
         info.memory,
         info.data_dir.display(),
-        info.cluster_id,
+        info.cluster_id.as_deref().unwrap_or("not joined yet"),
         info.staging,
         info.recovery,
     )

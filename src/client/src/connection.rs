@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader};
 use kafka_protocol::protocol::{Encodable, Request, StrBytes};
+use tailwater_wire::cluster_rpc;
 use tailwater_wire::prevalidate::response;
 
 use crate::tls::{Tls, Transport};
@@ -275,7 +276,7 @@ impl<S: Stream> Connection<S> {
     pub async fn receive<Q: Request>(&mut self) -> Result<Q::Response, Error> {
         let sent = self.sent.pop_front();
         let sent = sent.expect("receive() requires a request in flight");
-        let frame = self.frame(sent.at_most).await?;
+        let frame = self.frame(self.response_bytes_max, sent.at_most).await?;
         let malformed = |reason: String| Error::Malformed {
             addr: self.addr.clone(),
             reason,
@@ -301,6 +302,40 @@ impl<S: Stream> Connection<S> {
         self.receive::<Q>().await
     }
 
+    /// Sends a ClusterRpc request, which only the cluster listener of a Tailwater node serves, and returns the payload of
+    /// its response. `at_most` limits each write and read. No other request may be in flight.
+    ///
+    /// # Errors
+    /// After an error other than [`Error::Broker`] or [`Error::Usage`] the connection must not be used again.
+    pub async fn call_cluster_rpc(
+        &mut self,
+        payload: &[u8],
+        at_most: Duration,
+    ) -> Result<Bytes, Error> {
+        let (bytes, limit) = (payload.len(), cluster_rpc::PAYLOAD_BYTES_MAX);
+        if bytes > limit {
+            return Err(Error::Usage(format!(
+                "the ClusterRpc request has {bytes} bytes and the limit is {limit}"
+            )));
+        }
+        self.correlation = self.correlation.wrapping_add(1);
+        let request = cluster_rpc::encode_request(self.correlation, payload);
+        let sent = self.stream.send(&request, at_most).await;
+        sent.map_err(|reason| self.broken(reason, at_most))?;
+        drop(request);
+        let frame = self.frame(cluster_rpc::FRAME_BYTES_MAX, at_most).await?;
+        let reason = match cluster_rpc::decode_response(&frame) {
+            Ok((correlation_id, code, payload)) if correlation_id == self.correlation => {
+                let what = || format!("calling the control plane of {}", self.addr);
+                return Error::check(code, None, what).map(|()| payload);
+            }
+            Ok(_) => "correlation ID mismatch".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let addr = self.addr.clone();
+        Err(Error::Malformed { addr, reason })
+    }
+
     fn broken(&self, reason: io::Error, after: Duration) -> Error {
         let addr = self.addr.clone();
         match reason.kind() {
@@ -309,11 +344,11 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    async fn frame(&mut self, at_most: Duration) -> Result<Bytes, Error> {
+    async fn frame(&mut self, bytes_max: usize, at_most: Duration) -> Result<Bytes, Error> {
         let (mut length, arrived) = std::mem::take(&mut self.length_prefix);
         self.fill(&mut length[arrived..], at_most).await?;
         let announced = usize::try_from(i32::from_be_bytes(length)).ok();
-        let announced = announced.filter(|bytes| (4..=self.response_bytes_max).contains(bytes));
+        let announced = announced.filter(|bytes| (4..=bytes_max).contains(bytes));
         let announced = announced.ok_or_else(|| Error::Malformed {
             addr: self.addr.clone(),
             reason: match length {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
 use tailwater_security::tls::Secret;
-use tailwater_security::{ClientExchange, Scram, client_first_bearer};
+use tailwater_security::{ClientExchange, SaltedPassword, Scram, client_first_bearer};
 
 use crate::client::text;
 use crate::{Connection, Error, Stream};
@@ -25,6 +25,15 @@ pub enum SaslCredentials {
         /// Whether the credentials are a delegation token.
         by_token: bool,
     },
+    /// SCRAM with a password that is already salted, so that no connection repeats the key derivation.
+    SaltedScram {
+        /// The SCRAM hash function.
+        mechanism: Scram,
+        /// The user name.
+        user: String,
+        /// The password, salted as the server's credential is.
+        password: SaltedPassword,
+    },
     /// PLAIN, which sends the password unhashed.
     Plain {
         /// The user name.
@@ -39,7 +48,7 @@ pub enum SaslCredentials {
 impl SaslCredentials {
     fn mechanism(&self) -> &'static str {
         match self {
-            Self::Scram { mechanism, .. } => mechanism.name(),
+            Self::Scram { mechanism, .. } | Self::SaltedScram { mechanism, .. } => mechanism.name(),
             Self::Plain { .. } => "PLAIN",
             Self::OAuthBearer(_) => "OAUTHBEARER",
         }
@@ -97,21 +106,42 @@ impl<S: Stream> Connection<S> {
                 password,
                 by_token,
             } => {
-                let mut exchange = ClientExchange::new(*mechanism, user, &password.0, *by_token);
-                let (challenge, _) = self
-                    .sasl_authenticate(exchange.first().into_bytes())
-                    .await?;
-                let client_final = move || (exchange.client_final(&challenge), exchange);
-                let (proof, exchange) = S::offload(client_final).await;
-                let proof = proof.map_err(|reason| self.sasl_error(reason))?;
-                let (last, lifetime) = self.sasl_authenticate(proof.into_bytes()).await?;
-                // Verify the server signature, which proves that the server also knows the credentials.
-                exchange
-                    .finish(&last)
-                    .map_err(|reason| self.sasl_error(reason))?;
-                Ok(lifetime)
+                let exchange = ClientExchange::new(*mechanism, user, &password.0, *by_token);
+                self.scram(exchange, true).await
+            }
+            SaslCredentials::SaltedScram {
+                mechanism,
+                user,
+                password,
+            } => {
+                let exchange =
+                    ClientExchange::with_salted_password(*mechanism, user, password.clone());
+                self.scram(exchange, false).await
             }
         }
+    }
+
+    /// Runs a SCRAM exchange. `derives_key` says that computing the proof takes long.
+    async fn scram(
+        &mut self,
+        mut exchange: ClientExchange,
+        derives_key: bool,
+    ) -> Result<Option<Duration>, Error> {
+        let (challenge, _) = self
+            .sasl_authenticate(exchange.first().into_bytes())
+            .await?;
+        let client_final = move || (exchange.client_final(&challenge), exchange);
+        let (proof, exchange) = match derives_key {
+            true => S::offload(client_final).await,
+            false => client_final(),
+        };
+        let proof = proof.map_err(|reason| self.sasl_error(reason))?;
+        let (last, lifetime) = self.sasl_authenticate(proof.into_bytes()).await?;
+        // Verify the server signature, which proves that the server also knows the credentials.
+        exchange
+            .finish(&last)
+            .map_err(|reason| self.sasl_error(reason))?;
+        Ok(lifetime)
     }
 
     fn sasl_error(&self, reason: impl std::fmt::Display) -> Error {

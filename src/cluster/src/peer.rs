@@ -2,13 +2,27 @@
 
 #![allow(unused_variables)]
 
+use std::io;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_client::{Address, Connection};
+use tailwater_client::{
+    Address, Config, Connection, Error, OnShard, Runtime, SaslCredentials, Stream as _,
+};
 use tailwater_metadata::BrokerRegistration;
-use tailwater_shards::{ShardId, Stream};
+use tailwater_shards::{ShardId, Stream, timeout};
+use tailwater_wire::cluster_rpc;
 use uuid::Uuid;
+
+/// The timeout for the TCP connection, and for each step of the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for all of [`PeerConnector::connect`], including authentication.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout for a response to a Kafka request, in addition to any wait that the request specifies.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An authenticated connection to another node, which speaks the Kafka protocol.
 pub type PeerConnection = Connection<Stream>;
@@ -26,15 +40,41 @@ pub enum PeerError {
 
 /// Opens connections to other nodes, with this node's TLS and SASL settings. Cheap to clone, and `Send`.
 #[derive(Clone, Debug)]
-pub struct PeerConnector {}
+pub struct PeerConnector {
+    config: Arc<RwLock<Arc<Config>>>,
+}
 
 impl PeerConnector {
+    /// Creates a connector without TLS. `sasl` must be of a mechanism that also authenticates the server.
+    pub fn new(node_id: i32, sasl: Option<SaslCredentials>) -> Self {
+        let config = Config {
+            client_id: format!("tailwater-node-{node_id}"),
+            connect_timeout: CONNECT_TIMEOUT,
+            request_timeout: REQUEST_TIMEOUT,
+            sasl,
+            ..Config::new(Vec::new())
+        };
+        Self {
+            config: Arc::new(RwLock::new(Arc::new(config))),
+        }
+    }
+
+    /// Makes this connector and its clones use `tls` for new connections.
+    pub fn set_tls(&self, tls: Arc<rustls::ClientConfig>) {
+        let mut config = self.config.write().unwrap_or_else(PoisonError::into_inner);
+        Arc::make_mut(&mut config).tls = Some(tls);
+    }
+
     /// Connects to a cluster listener, and asks to be served by its shard `shard` (modulo its shard count).
     ///
     /// # Errors
     /// Fails if the peer is unreachable or either side does not authenticate the other.
     pub async fn connect(&self, to: &Address, shard: ShardId) -> Result<PeerConnection, PeerError> {
-        todo!("server")
+        let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
+        let runtime = ToShard(shard);
+        let opening = Box::pin(Connection::open(&runtime, to, &config));
+        let opened = timeout(OPEN_TIMEOUT, opening).await;
+        Ok(opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))??)
     }
 
     /// Connects to a registered broker, and checks that the peer is that node of this cluster.
@@ -52,12 +92,49 @@ impl PeerConnector {
 }
 
 /// Sends a ClusterRpc request, whose payload the peer passes to its control plane, and returns the response's payload.
-/// Either payload may have up to 32 MiB.
+/// Either payload may have up to 32 MiB. After an error, or if the future is dropped, the connection must not be used
+/// again.
 #[allow(dead_code)]
 pub(crate) async fn call_control_plane(
     connection: &mut PeerConnection,
     payload: Bytes,
     timeout: Duration,
 ) -> Result<Bytes, PeerError> {
-    todo!("server")
+    let call = connection.call_cluster_rpc(&payload, timeout);
+    match tailwater_shards::timeout(timeout, call).await {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(error @ (Error::Broker(_) | Error::Malformed { .. } | Error::Usage(_)))) => {
+            Err(PeerError::Rejected(error.to_string()))
+        }
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => Err(timed_out(connection.addr(), timeout).into()),
+    }
+}
+
+fn timed_out(addr: &Address, after: Duration) -> Error {
+    let addr = addr.clone();
+    Error::TimedOut { addr, after }
+}
+
+/// A client runtime whose connections begin with the cluster listener's preamble for this shard.
+struct ToShard(ShardId);
+
+impl Runtime for ToShard {
+    type Stream = Stream;
+
+    async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<Stream> {
+        let mut stream = OnShard.connect(to, at_most).await?;
+        stream
+            .send(&cluster_rpc::preamble(self.0.0), at_most)
+            .await?;
+        Ok(stream)
+    }
+
+    async fn sleep(&self, pause: Duration) {
+        OnShard.sleep(pause).await;
+    }
+
+    fn now(&self) -> Duration {
+        OnShard.now()
+    }
 }

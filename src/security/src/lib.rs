@@ -41,7 +41,7 @@ pub use quota::{Bucket, Buckets};
 pub use quota_table::{Entity, EntityName, QuotaKey, QuotaTable};
 pub use scram::{
     ClientExchange, ClientFirst, Credential, ITERATIONS_DEFAULT, ITERATIONS_MAX, ITERATIONS_MIN,
-    Scram, ScramError, ServerExchange, Shape,
+    SaltedPassword, Scram, ScramError, ServerExchange, Shape,
 };
 pub use token::Token;
 

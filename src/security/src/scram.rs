@@ -351,10 +351,25 @@ fn fresh_nonce() -> String {
     BASE64.encode(random_bytes::<18>())
 }
 
+/// The result of [`Scram::salted`], for a client that knows the server's salt and iteration count in advance.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SaltedPassword(pub Arc<[u8]>);
+
+impl fmt::Debug for SaltedPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SaltedPassword").finish_non_exhaustive()
+    }
+}
+
+enum ClientPassword {
+    Plain(String),
+    Salted(SaltedPassword),
+}
+
 /// The client side of an exchange.
 pub struct ClientExchange {
     mechanism: Scram,
-    password: String,
+    password: ClientPassword,
     nonce: String,
     bare: String,
     /// The expected server-final message.
@@ -374,10 +389,18 @@ impl ClientExchange {
         let extension = if by_token { ",tokenauth=true" } else { "" };
         Self {
             mechanism,
-            password: password.to_owned(),
+            password: ClientPassword::Plain(password.to_owned()),
             bare: format!("n={},r={nonce}{extension}", escaped(name)),
             nonce,
             expected: None,
+        }
+    }
+
+    /// Starts an exchange that ignores the server's salt and iteration count, and so takes only microseconds.
+    pub fn with_salted_password(mechanism: Scram, name: &str, password: SaltedPassword) -> Self {
+        Self {
+            password: ClientPassword::Salted(password),
+            ..Self::new(mechanism, name, "", false)
         }
     }
 
@@ -404,7 +427,12 @@ impl ClientExchange {
             return Err(ScramError::Malformed);
         }
         let mechanism = self.mechanism;
-        let salted = mechanism.salted(self.password.as_bytes(), &salt, iterations);
+        let salted = match &self.password {
+            ClientPassword::Plain(password) => {
+                mechanism.salted(password.as_bytes(), &salt, iterations)
+            }
+            ClientPassword::Salted(salted) => salted.0.to_vec(),
+        };
         let client_key = mechanism.hmac(&salted, b"Client Key");
         let stored_key = mechanism.digest(client_key.as_ref());
         let last = format!("c=biws,r={nonce}");

@@ -268,3 +268,33 @@ impl ClientTls {
         found.unwrap_or_default()
     }
 }
+
+/// Runs a handshake in memory, to check that `client` accepts the certificate of `server` for `host`.
+///
+/// # Errors
+/// The reason why the handshake fails.
+pub fn check_handshake(
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+    host: &str,
+) -> Result<(), String> {
+    let run = || -> Result<(), Box<dyn std::error::Error>> {
+        let client = rustls::ClientConnection::new(client, host.to_owned().try_into()?)?;
+        let server = rustls::ServerConnection::new(server)?;
+        let (mut from, mut to) = (rustls::Connection::from(client), server.into());
+        while from.wants_write() {
+            let mut records = Vec::new();
+            while from.wants_write() {
+                from.write_tls(&mut records)?;
+            }
+            std::mem::swap(&mut from, &mut to);
+            let mut rest = &records[..];
+            while !rest.is_empty() {
+                from.read_tls(&mut rest)?;
+                from.process_new_packets()?;
+            }
+        }
+        Ok(())
+    };
+    run().map_err(|error| error.to_string())
+}

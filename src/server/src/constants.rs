@@ -208,3 +208,43 @@ pub(crate) const CONCURRENT_AUTHS_MAX: u64 = 16;
 
 /// The maximum time that shutdown waits for the last audit log entries before it logs an error.
 pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);
+
+/// The maximum connections per shard on the cluster listener. At the limit, a new connection replaces the oldest
+/// unauthenticated one, or one that has been idle for [`PEER_IDLE_MIN`]. If there is none, it is closed.
+pub(crate) const PEER_CONNECTIONS_MAX: usize = 2048;
+
+/// The part of [`PEER_CONNECTIONS_MAX`] that may be unauthenticated. At the limit, the oldest of them is closed.
+pub(crate) const PEER_UNAUTHENTICATED_MAX: usize = 512;
+
+/// The idle time after which another node's connection may be closed to admit a new one.
+pub(crate) const PEER_IDLE_MIN: Duration = Duration::from_secs(60);
+
+/// The maximum connections to the cluster listener whose preamble is incomplete. At the limit, the oldest is closed.
+pub(crate) const PREAMBLES_PENDING_MAX: usize = 512;
+
+/// The first pause between attempts to read a preamble. It doubles up to [`PREAMBLE_PAUSE_MAX`].
+pub(crate) const PREAMBLE_PAUSE_MIN: Duration = Duration::from_micros(100);
+
+/// The longest pause between attempts to read a preamble.
+pub(crate) const PREAMBLE_PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// The timeout for the preamble of a connection to the cluster listener.
+pub(crate) const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum ClusterRpc requests that a shard other than shard 0 forwards at a time. Each holds a mesh credit, possibly
+/// for seconds. Further requests wait.
+pub(crate) const FORWARDED_CLUSTER_RPCS_MAX: u64 = 16;
+
+/// The interval at which a cluster node checks whether it is fenced, for `/readyz`.
+pub(crate) const FENCED_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The delay before a cluster node retries creating the first user.
+pub(crate) const FIRST_USER_RETRY: Duration = Duration::from_millis(500);
+
+/// The time for which a Metadata request to a cluster node waits for the auto-creation of its topics. The client then
+/// gets a retriable error.
+pub(crate) const CLUSTER_AUTO_CREATE_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// The time for which a shard auto-creates no topics after [`CLUSTER_AUTO_CREATE_WAIT_MAX`] has expired. Such requests
+/// run one at a time, so without a quorum they would otherwise queue up.
+pub(crate) const CLUSTER_AUTO_CREATE_PAUSE: Duration = Duration::from_secs(1);

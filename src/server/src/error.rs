@@ -14,6 +14,9 @@ pub enum StartError {
     /// The data directory could not be opened or recovered.
     #[error("{0}")]
     Storage(String),
+    /// The node cannot take part in its cluster.
+    #[error("{0}")]
+    Cluster(String),
     /// A listener could not be bound.
     #[error("cannot listen on {addr}: {error}")]
     Listen {
@@ -30,4 +33,7 @@ pub enum ServeError {
     /// A shard's executor exited unexpectedly.
     #[error("{0}")]
     Shard(String),
+    /// The node cannot continue in its cluster, for example because another process has its ID.
+    #[error("{0}")]
+    Cluster(String),
 }

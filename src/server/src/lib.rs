@@ -13,6 +13,7 @@
 //! | `request` | decoding, the API table and dispatch to handlers |
 //! | `security` | SASL, authorization, client quotas and the audit log |
 //! | `shard` | the per-shard state that handlers use |
+//! | `broker_directory` | the brokers that clients see on a listener |
 //! | `net` | listeners, TLS, connections and their limits |
 //! | `config` | the startup configuration and the advertised addresses |
 //! | `memory` | memory budgets |
@@ -31,6 +32,7 @@
 //! }
 //! ```
 
+mod broker_directory;
 mod config;
 mod constants;
 mod error;
@@ -51,11 +53,15 @@ pub use config::{
     Protocol, Sasl, SecurityConfig, ServerConfig, ShardDirect,
 };
 pub use error::{ServeError, StartError};
-pub use lifecycle::server::{ListenerInfo, RunningServer, Server, ShardInfo, StartInfo};
+pub use lifecycle::cluster_node::NodeStatus;
+pub use lifecycle::server::{
+    ClusterInfo, ListenerInfo, RunningServer, Server, ShardInfo, StartInfo,
+};
 pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
 pub use observability::request_stages::Stages;
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
+pub use tailwater_cluster::{ClusterConfig, Voter};
 pub use tailwater_partition::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};
 pub use tailwater_shards::{Engine, PollMode};

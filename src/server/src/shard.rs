@@ -1,21 +1,28 @@
 //! The per-shard server state that every handler uses.
 
+use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::future::{Either, select};
 use tailwater_broker::Broker;
 use tailwater_broker::response_memory::ResponseMemory;
 use tailwater_security::Principal;
 use tailwater_shadow::Shadow;
-use tailwater_shards::{Counter, Stream, count, now, timeout};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Counter, Instant, Stream, count, now, timeout};
+use tailwater_wire::cluster_rpc;
 
 use crate::config::ConnectionLimits;
 use crate::config::advertised_brokers::Identity;
-use crate::constants::AUTH_TIMEOUT;
-use crate::memory::plan::MemoryPlan;
+use crate::constants::{AUTH_TIMEOUT, FORWARDED_CLUSTER_RPCS_MAX, SMALL_FRAME_BYTES_MAX};
+use crate::memory::plan::{ClusterMemory, MemoryPlan};
 use crate::memory::request_memory::RequestMemory;
-use crate::net::connection::{self, CloseReason, FrameError, Resources, Scratch, Transport};
+use crate::net::connection::{
+    self, CloseReason, ConnectionControl, FrameError, Resources, Scratch, Transport,
+};
 use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::ConnectionRegistry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
@@ -43,16 +50,19 @@ pub(crate) struct Shard {
     pub(crate) identity: Identity,
     pub(crate) listener_security: Arc<ListenerSecurity>,
     /// Whether this server is for the cluster listener, on which every authenticated peer is another node.
-    #[allow(dead_code)]
     pub(crate) serves_peers: bool,
     pub(crate) security: Rc<ShardSecurity>,
     /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
     pub(crate) regex_queue: Rc<RegexQueue>,
     pub(crate) registry: Rc<ConnectionRegistry>,
-    replies: ResponseMemory,
+    pub(crate) replies: ResponseMemory,
     pub(crate) large_responses: Rc<LargeResponses>,
     pub(crate) request_memory: RequestMemory,
+    /// Limits the ClusterRpc requests that wait for shard 0.
+    pub(crate) forwarded_cluster_rpcs: Rc<Semaphore>,
+    /// The time until which a cluster node auto-creates no topics, because the controller did not respond.
+    pub(crate) auto_create_paused_until: Rc<Cell<Option<Instant>>>,
     scratch: Scratch,
     limits: ConnectionLimits,
 }
@@ -86,6 +96,8 @@ impl Shard {
                 memory.requests_bytes,
                 memory.working_bytes,
             ),
+            forwarded_cluster_rpcs: Rc::new(Semaphore::new(FORWARDED_CLUSTER_RPCS_MAX)),
+            auto_create_paused_until: Rc::default(),
             scratch: connection::scratch(),
             limits,
         })
@@ -106,6 +118,33 @@ impl Shard {
             broker: self.broker.direct(),
             ..self.clone()
         }
+    }
+
+    /// Creates this shard's server for the cluster listener. It has its own connections and memory, so that clients
+    /// cannot delay other nodes, and no idle timeout.
+    pub(crate) fn for_peers(
+        &self,
+        listener_security: Arc<ListenerSecurity>,
+        memory: ClusterMemory,
+    ) -> Self {
+        let replies = ResponseMemory::new(memory.replies_bytes);
+        let peers = Self {
+            listener_security,
+            serves_peers: true,
+            security: Rc::new(self.security.for_peers()),
+            registry: Rc::default(),
+            large_responses: Rc::new(LargeResponses::new(replies.clone(), 0)),
+            replies,
+            request_memory: RequestMemory::for_peers(memory.requests_bytes, memory.working_bytes),
+            limits: ConnectionLimits {
+                request_bytes_max: cluster_rpc::FRAME_BYTES_MAX,
+                idle_max: None,
+                ..self.limits.clone()
+            },
+            ..self.clone()
+        };
+        peers.spawn_connection_monitors();
+        peers
     }
 
     /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and idle connections.
@@ -130,6 +169,11 @@ impl Shard {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
+        self.spawn_connection_monitors();
+    }
+
+    /// Spawns the tasks that close stalled and idle connections.
+    fn spawn_connection_monitors(&self) {
         let evictor = SlowClientEvictor {
             registry: Rc::clone(&self.registry),
             requests: self.request_memory.clone(),
@@ -144,65 +188,92 @@ impl Shard {
         }
     }
 
-    /// Spawns a task that serves a connection until it closes.
+    /// Spawns a task that serves a client's connection until it closes.
     pub(crate) fn serve(self: &Rc<Self>, stream: Stream, permit: ConnectionPermit) {
         let shard = Rc::clone(self);
         // The address is unavailable only if the client has already disconnected.
         let peer = stream.peer_addr().ok();
-        let address = peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip());
         let connection = async move {
             let _permit = permit;
             let registered = shard.registry.register(peer);
-            let control = registered.control();
-            let resources = Resources {
-                request_memory: shard.request_memory.clone(),
-                scratch: Rc::clone(&shard.scratch),
-                request_bytes_max: shard.limits.request_bytes_max,
-            };
-            let shown = peer.map(tracing::field::display);
-            let (transport, principal) = match shard.open(stream).await {
-                Ok(open) => open,
-                Err(error) => {
-                    count(Counter::TlsHandshakeFailures);
-                    if !matches!(error, HandshakeError::Disconnected) {
-                        shard.report_failed_handshake(peer, address, &error);
-                    }
-                    return;
-                }
-            };
-            let transport = Rc::new(transport);
-            let access = Access::new(principal, address);
-            if let Some(audit) = shard.security.audit.as_ref().filter(|_| access.is_known()) {
-                access.audit(audit, Action::Authenticate("TLS", None), "", true);
-            }
-            let session = Session::new(
-                Rc::clone(&control),
-                access,
-                SaslAuthenticator::new(Arc::clone(&shard.listener_security)),
+            shard.run_connection(stream, registered.control()).await;
+        };
+        tailwater_shards::spawn_for(scheduling_key(host_of(peer)), "connection", connection)
+            .detach();
+    }
+
+    /// Spawns a task that serves a connection to the cluster listener, unless the connection limit is reached. The task
+    /// is exempt from the fair scheduling of clients.
+    pub(crate) fn serve_peer(self: &Rc<Self>, stream: Stream) {
+        let peer = stream.peer_addr().ok();
+        if !self.registry.make_room_for_peer() {
+            count(Counter::RejectedMaxConnections);
+            tracing::debug!(
+                ?peer,
+                "connection to the cluster listener rejected: too many connections"
             );
-            session.limit_frame_size(shard.broker.image().settings().sasl_message_bytes_max);
-            let router = Router::new(Rc::clone(&shard), session, Rc::clone(&transport));
-            let reason = connection::serve(transport, control, resources, &router).await;
-            match reason {
-                CloseReason::ByPeer | CloseReason::Drained => {
-                    tracing::trace!(peer = shown, reason = %reason, "connection closed");
+            return;
+        }
+        let (shard, registered) = (Rc::clone(self), self.registry.register(peer));
+        let control = registered.control();
+        // The connection counts as unauthenticated during its TLS handshake too.
+        control.auth_deadline.set(Some(now() + AUTH_TIMEOUT));
+        let connection = async move {
+            let _registered = registered;
+            shard.run_connection(stream, control).await;
+        };
+        tailwater_shards::spawn("peer connection", connection).detach();
+    }
+
+    async fn run_connection(self: &Rc<Self>, stream: Stream, control: Rc<ConnectionControl>) {
+        let peer = control.peer();
+        let (transport, principal) = match self.open(stream, &control).await {
+            Ok(open) => open,
+            Err(error) => {
+                count(Counter::TlsHandshakeFailures);
+                if !matches!(error, HandshakeError::Disconnected) {
+                    self.report_failed_handshake(peer, host_of(peer), &error);
                 }
-                CloseReason::Frame(FrameError::UnexpectedTls) => {
-                    shard.security.log_handshake_failure(
-                        peer,
-                        &shard.listener_security.name,
-                        &reason,
-                    );
-                }
-                CloseReason::Authentication(_) => {
-                    shard
-                        .security
-                        .log_auth_failure(peer, &shard.listener_security.name, &reason);
-                }
-                _ => tracing::debug!(peer = shown, reason = %reason, "connection closed"),
+                return;
             }
         };
-        tailwater_shards::spawn_for(scheduling_key(address), "connection", connection).detach();
+        let transport = Rc::new(transport);
+        let access = Access::new(principal, host_of(peer));
+        if let Some(audit) = self.security.audit.as_ref().filter(|_| access.is_known()) {
+            access.audit(audit, Action::Authenticate("TLS", None), "", true);
+        }
+        let session = Session::new(
+            Rc::clone(&control),
+            access,
+            SaslAuthenticator::new(Arc::clone(&self.listener_security)),
+        );
+        session.limit_frame_size(match self.serves_peers {
+            true => SMALL_FRAME_BYTES_MAX,
+            false => self.broker.image().settings().sasl_message_bytes_max,
+        });
+        let resources = Resources {
+            request_memory: self.request_memory.clone(),
+            scratch: Rc::clone(&self.scratch),
+            request_bytes_max: self.limits.request_bytes_max,
+        };
+        let router = Router::new(Rc::clone(self), session, Rc::clone(&transport));
+        let reason = connection::serve(transport, control, resources, &router).await;
+        let (shown, listener) = (
+            peer.map(tracing::field::display),
+            &self.listener_security.name,
+        );
+        match reason {
+            CloseReason::ByPeer | CloseReason::Drained => {
+                tracing::trace!(peer = shown, reason = %reason, "connection closed");
+            }
+            CloseReason::Frame(FrameError::UnexpectedTls) => {
+                self.security.log_handshake_failure(peer, listener, &reason);
+            }
+            CloseReason::Authentication(_) => {
+                self.security.log_auth_failure(peer, listener, &reason)
+            }
+            _ => tracing::debug!(peer = shown, reason = %reason, "connection closed"),
+        }
     }
 
     /// Logs and audits a failed TLS handshake.
@@ -227,11 +298,25 @@ impl Shard {
 
     /// Performs the TLS handshake if the listener requires it. Returns the transport and the certificate's principal,
     /// or the anonymous one.
-    async fn open(&self, stream: Stream) -> Result<(Transport, Principal), HandshakeError> {
+    async fn open(
+        &self,
+        stream: Stream,
+        control: &ConnectionControl,
+    ) -> Result<(Transport, Principal), HandshakeError> {
         let Some(config) = self.listener_security.tls() else {
             return Ok((Transport::new(stream, None), Principal::anonymous()));
         };
-        let accepting = Tls::accept(&stream, config, Rc::clone(&self.security.handshakes));
+        let accepting = async {
+            let handshake = pin!(Tls::accept(
+                &stream,
+                config,
+                Rc::clone(&self.security.handshakes)
+            ));
+            match select(handshake, pin!(control.stopped())).await {
+                Either::Left((tls, _)) => tls,
+                Either::Right(_) => Err(HandshakeError::Disconnected),
+            }
+        };
         let tls = timeout(AUTH_TIMEOUT, Box::pin(accepting)).await;
         let tls = tls.unwrap_or(Err(HandshakeError::TooSlow))?;
         count(Counter::TlsHandshakeSuccesses);
@@ -246,6 +331,10 @@ impl Shard {
         };
         Ok((Transport::new(stream, Some(tls)), principal))
     }
+}
+
+fn host_of(peer: Option<SocketAddr>) -> IpAddr {
+    peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip())
 }
 
 /// Returns the key by which a connection is scheduled fairly: its IPv4 address, or its IPv6 /64 prefix, since one user

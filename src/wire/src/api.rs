@@ -9,7 +9,8 @@ use bytes::Bytes;
 #[cfg(any(test, feature = "fuzzing"))]
 use crate::prevalidate::response::by_key::ResponseCodec;
 use crate::{
-    Encoded, RequestHeader, WireError, markers, messages as m, offsets, request, response,
+    Encoded, RequestHeader, WireError, cluster_rpc, markers, messages as m, offsets, request,
+    response,
 };
 
 /// An inclusive range of API versions, `min..=max`.
@@ -80,16 +81,19 @@ macro_rules! api_table {
                 #[doc = concat!("API key ", stringify!($key), ".")]
                 $name = $key,
             )*
+            /// The private API between the nodes of a cluster; see [`cluster_rpc`].
+            ClusterRpc = cluster_rpc::KEY,
         }
 
         impl ApiKey {
-            /// All supported APIs, in ascending key order.
+            /// All supported Kafka APIs, in ascending key order.
             pub const ALL: &[ApiKey] = &[$(ApiKey::$name),*];
 
             /// Returns the API with this key, or `None` if it is not supported.
             pub const fn from_key(key: i16) -> Option<ApiKey> {
                 match key {
                     $($key => Some(ApiKey::$name),)*
+                    cluster_rpc::KEY => Some(ApiKey::ClusterRpc),
                     _ => None,
                 }
             }
@@ -98,6 +102,7 @@ macro_rules! api_table {
             pub const fn name(self) -> &'static str {
                 match self {
                     $(ApiKey::$name => stringify!($name),)*
+                    ApiKey::ClusterRpc => "ClusterRpc",
                 }
             }
 
@@ -106,6 +111,7 @@ macro_rules! api_table {
             pub fn response_codec(self) -> ResponseCodec {
                 match self {
                     $(ApiKey::$name => ResponseCodec::of::<kafka_protocol::messages::$request>(),)*
+                    ApiKey::ClusterRpc => unreachable!("`kafka-protocol` has only Kafka's APIs"),
                 }
             }
 
@@ -118,6 +124,7 @@ macro_rules! api_table {
                         served: Versions { min: override_or_default!($($served,)? $min), max: $max },
                         flexible_from: $flexible,
                     },)*
+                    ApiKey::ClusterRpc => cluster_rpc::API,
                 }
             }
         }
@@ -127,6 +134,8 @@ macro_rules! api_table {
         #[allow(missing_docs, reason = "variants are named after their API")]
         pub enum Request {
             $($name(m::$request),)*
+            /// The payload of a ClusterRpc request. Respond with [`cluster_rpc::encode_response`].
+            ClusterRpc(Bytes),
             /// An ApiVersions request with an unsupported version. Respond with
             /// [`api_versions::unsupported_response`](crate::api_versions::unsupported_response).
             UnsupportedApiVersions,
@@ -137,6 +146,7 @@ macro_rules! api_table {
             pub(crate) fn read(header: &RequestHeader, body: Bytes) -> Result<Request, WireError> {
                 Ok(match header.api {
                     $(ApiKey::$name => Request::$name(override_or_default!($($read,)? request::by_codec)(header, body)?),)*
+                    ApiKey::ClusterRpc => Request::ClusterRpc(cluster_rpc::decode_request(&body)?),
                 })
             }
         }

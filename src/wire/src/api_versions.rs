@@ -16,7 +16,12 @@ pub const UNSUPPORTED_VERSION: i16 = 35;
 
 /// Returns an ApiVersions response that lists every API in the API table.
 pub fn response() -> ApiVersionsResponse {
-    ApiVersionsResponse::default().with_api_keys(ApiKey::ALL.iter().copied().map(entry).collect())
+    response_with(ApiKey::ALL)
+}
+
+/// Returns an ApiVersions response that lists only `apis`.
+pub fn response_with(apis: &[ApiKey]) -> ApiVersionsResponse {
+    ApiVersionsResponse::default().with_api_keys(apis.iter().copied().map(entry).collect())
 }
 
 /// Encodes the response to an ApiVersions request with an unsupported version.

@@ -18,6 +18,7 @@
 
 pub mod api;
 pub mod api_versions;
+pub mod cluster_rpc;
 mod downgrade;
 pub mod error;
 pub mod fetch;

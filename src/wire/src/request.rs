@@ -43,6 +43,8 @@ impl Request {
                     Err(error) => Err(error),
                 };
             }
+            // The payload stays in the frame.
+            ApiKey::ClusterRpc => true,
             _ if body.len() > SMALL_BODY_BYTES_MAX => false,
             ApiKey::Fetch => true,
             _ => prevalidate::working_bytes(api, version, body, SMALL_WORKING_BYTES_MAX).is_ok(),

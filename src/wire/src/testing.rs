@@ -86,7 +86,10 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Some(buffer.freeze())
     }
     match request {
-        Request::Produce(_) | Request::Fetch(_) | Request::UnsupportedApiVersions => None,
+        Request::Produce(_)
+        | Request::Fetch(_)
+        | Request::ClusterRpc(_)
+        | Request::UnsupportedApiVersions => None,
         Request::ListOffsets(request) => encoded(request, version),
         Request::Metadata(request) => {
             // Before version 4 auto-creation is always allowed, and `kafka-protocol` requires the flag to be set.

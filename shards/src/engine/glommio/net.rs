@@ -115,6 +115,10 @@ impl Accepted {
         Descriptor(self.socket.as_fd()).peer_addr()
     }
 
+    pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        Descriptor(self.socket.as_fd()).try_read(buf)
+    }
+
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
         sockopt::set_tcp_nodelay(&self.socket, true)?;
         // SAFETY: the descriptor is a connected TCP socket, and its ownership is transferred here.

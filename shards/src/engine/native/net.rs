@@ -192,6 +192,10 @@ impl Accepted {
         Descriptor(self.socket.as_fd()).peer_addr()
     }
 
+    pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        Descriptor(self.socket.as_fd()).try_read(buf)
+    }
+
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
         let operations = context::with(|context| match &context.engine {
             EngineHandle::Native(shard) => Rc::clone(&shard.inner.operations),

@@ -83,6 +83,14 @@ impl Accepted {
         self.socket.addr(1 - self.socket.side)
     }
 
+    pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        let Socket { shared, conn, side } = &self.socket;
+        match shared.world(|world| world.net_read(*conn, *side, std::task::Waker::noop(), buf)) {
+            Poll::Ready(read) => read,
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
         Ok(Stream {
             socket: self.socket,

@@ -146,6 +146,7 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
         .map(|(secret, _)| secret.trim())
         .filter(|secret| !secret.is_empty());
     Ok(SecurityConfig {
+        cluster_secret: None,
         token_secret: token_secret.map(|secret| Secret(secret.to_owned())),
         first_user: settings.parse("first-user", |text| {
             let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;

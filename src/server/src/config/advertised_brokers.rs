@@ -39,7 +39,8 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-/// The brokers and cluster ID advertised on one listener. Cheap to clone.
+/// The brokers and cluster ID that this process advertises on one listener. A cluster node advertises those of its
+/// metadata instead; see [`Shard::advertised_nodes`](crate::shard::Shard::advertised_nodes). Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
     /// The advertised brokers: one for the whole process, or one per shard in shard order.

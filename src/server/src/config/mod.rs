@@ -4,6 +4,7 @@
 
 mod addresses;
 pub(crate) mod advertised_brokers;
+mod cluster;
 mod security;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use crate::config::advertised_brokers::host_and_port;
 use crate::memory::plan::MemoryPlan;
 use crate::memory::request_memory::large_frames_bytes;
 
+pub(crate) use cluster::CLUSTER_LISTENER;
 pub use security::{CONSOLE_USER, FirstUser, Mechanism, OAuth, Protocol, Sasl, SecurityConfig};
 
 /// The Kafka config key for the maximum request size.
@@ -211,7 +213,10 @@ impl ServerConfig {
 
     /// Returns the division of `memory_bytes` into each shard's budgets.
     pub(crate) fn memory_plan(&self) -> MemoryPlan {
-        MemoryPlan::new(self.memory_bytes, self.cpus.len(), self.shadow.is_some())
+        match self.cluster {
+            Some(_) => MemoryPlan::for_cluster_node(self.memory_bytes, self.cpus.len()),
+            None => MemoryPlan::new(self.memory_bytes, self.cpus.len(), self.shadow.is_some()),
+        }
     }
 
     /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.

@@ -21,6 +21,8 @@ pub struct SecurityConfig {
     pub audit_log: Option<String>,
     /// The password of [`CONSOLE_USER`], accepted only from loopback. Generated for each process.
     pub console: Option<Secret>,
+    /// The secret with which the nodes of a cluster authenticate each other.
+    pub cluster_secret: Option<Secret>,
 }
 
 /// A user that is created at first startup.

@@ -40,7 +40,7 @@ pub(crate) async fn handle(
     let response = AddPartitionsToTxnResponse::default();
     let authorizer = &context.authorizer(shard);
     Response::AddPartitionsToTxn(if version >= BATCHED_FROM {
-        if !shard.serves_peers && !authorizer.authorize_cluster(Operation::ClusterAction) {
+        if !authorizer.authorize_cluster(Operation::ClusterAction) {
             let denied = response.with_error_code(CLUSTER_AUTHORIZATION_FAILED);
             return Response::AddPartitionsToTxn(denied);
         }

@@ -1,11 +1,13 @@
 //! ApiVersions: the supported API versions and features.
 
+use tailwater_metadata::MetadataImage;
 use tailwater_metadata::error_code::INVALID_REQUEST;
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
 
 use crate::request::RequestContext;
+use crate::request::api_table::PEER_APIS;
 use crate::shard::Shard;
 
 /// The first version whose response includes features.
@@ -16,7 +18,11 @@ const FEATURES_OF_ZERO_FROM: i16 = 4;
 /// The first version with the client's software name and version.
 const CLIENT_SOFTWARE_FROM: i16 = 3;
 
-pub(crate) fn handle(_: &Shard, context: &RequestContext, request: ApiVersionsRequest) -> Response {
+pub(crate) fn handle(
+    shard: &Shard,
+    context: &RequestContext,
+    request: ApiVersionsRequest,
+) -> Response {
     let names = [
         &request.client_software_name,
         &request.client_software_version,
@@ -25,30 +31,45 @@ pub(crate) fn handle(_: &Shard, context: &RequestContext, request: ApiVersionsRe
         && names.into_iter().any(|name| !is_software_name(name));
     Response::ApiVersions(if bad {
         ApiVersionsResponse::default().with_error_code(INVALID_REQUEST)
+    } else if shard.serves_peers {
+        api_versions::response_with(PEER_APIS)
     } else {
-        features(context.header.version)
+        features(context.header.version, &shard.broker.image())
     })
 }
 
 /// The features that clients check: the consumer group protocol (KIP-848), and transactions in which produce requests
-/// add their own partitions (KIP-890). Each level is both the maximum supported and the finalized level.
+/// add their own partitions (KIP-890). Each level is the maximum supported one, and on a standalone broker also the
+/// finalized one.
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
 
 /// Builds the response: the supported APIs and, if `version` allows, the features.
-fn features(version: i16) -> ApiVersionsResponse {
+fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
     let response = api_versions::response();
     if version < FEATURES_FROM {
         return response;
     }
-    let finalized = FEATURES.map(|(name, level)| {
+    let finalized = |name: StrBytes, level: i16| {
         FinalizedFeatureKey::default()
-            .with_name(StrBytes::from_static_str(name))
+            .with_name(name)
             .with_max_version_level(level)
             .with_min_version_level(level)
-    });
+    };
+    let (epoch, finalized) = match image.cluster() {
+        Some(cluster) => {
+            let enabled = cluster.features().iter().filter(|(_, level)| **level > 0);
+            let enabled = enabled.map(|(name, level)| finalized(name.clone().into(), *level));
+            (image.version().cast_signed(), enabled.collect())
+        }
+        None => {
+            let all =
+                FEATURES.map(|(name, level)| finalized(StrBytes::from_static_str(name), level));
+            (0, all.to_vec())
+        }
+    };
     let response = response
-        .with_finalized_features_epoch(0)
-        .with_finalized_features(finalized.to_vec());
+        .with_finalized_features_epoch(epoch)
+        .with_finalized_features(finalized);
     if version < FEATURES_OF_ZERO_FROM {
         return response;
     }

@@ -15,7 +15,7 @@ use tailwater_wire::messages::{BrokerId, TopicName};
 use tailwater_wire::produce::CurrentLeader;
 use tailwater_wire::{NodeEndpoint, StrBytes, TopicRef};
 
-use crate::config::advertised_brokers::{Identity, Node};
+use crate::config::advertised_brokers::Node;
 use crate::security::Authorizer;
 use crate::shard::Shard;
 
@@ -80,18 +80,18 @@ pub(super) fn current_leader(shard: &Shard, topic: &Topic, partition: i32) -> Cu
 
 /// Returns the endpoints of the leaders named in a response, without duplicates.
 pub(super) fn endpoints<'a>(
-    identity: &Identity,
+    shard: &Shard,
     named: impl Iterator<Item = &'a CurrentLeader>,
 ) -> Vec<NodeEndpoint> {
     let named: BTreeSet<i32> = named.map(|leader| leader.leader_id).collect();
-    let nodes = identity.nodes().iter();
-    nodes
-        .filter(|node| named.contains(&node.id))
+    named
+        .into_iter()
+        .filter_map(|id| shard.advertised_node(id))
         .map(|node| NodeEndpoint {
             node_id: node.id,
-            host: node.host.clone(),
+            host: node.host,
             port: i32::from(node.port),
-            rack: None,
+            rack: node.rack.filter(|_| shard.broker.is_cluster_node()),
         })
         .collect()
 }

@@ -1,4 +1,4 @@
-//! DescribeCluster: lists the brokers. The first is reported as the controller.
+//! DescribeCluster: lists the brokers.
 
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_cluster_response::DescribeClusterBroker;
@@ -22,7 +22,14 @@ pub(crate) fn handle(
     context: &RequestContext,
     request: DescribeClusterRequest,
 ) -> Response {
-    let identity = &shard.identity;
+    let image = shard.broker.image();
+    let live = shard.advertised_nodes(&image);
+    let mut brokers: Vec<_> = live.iter().map(broker).collect();
+    if request.include_fenced_brokers {
+        let fenced = shard.fenced_nodes(&image);
+        brokers.extend(fenced.iter().map(|node| broker(node).with_is_fenced(true)));
+        brokers.sort_by_key(|broker| broker.broker_id);
+    }
     // Version 0 has no endpoint type and always means brokers.
     let requested = if context.header.version == 0 {
         BROKERS
@@ -32,9 +39,9 @@ pub(crate) fn handle(
     let response = DescribeClusterResponse::default();
     Response::DescribeCluster(match requested {
         BROKERS => response
-            .with_cluster_id(identity.cluster_id.clone())
-            .with_controller_id(broker_id(identity.controller()))
-            .with_brokers(identity.nodes().iter().map(broker).collect())
+            .with_cluster_id(shard.advertised_cluster_id(&image))
+            .with_controller_id(shard.advertised_controller(&live))
+            .with_brokers(brokers)
             .with_cluster_authorized_operations(
                 context
                     .authorizer(shard)

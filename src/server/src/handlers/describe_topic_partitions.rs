@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tailwater_metadata::error_code::{INVALID_REQUEST, NONE, TOPIC_AUTHORIZATION_FAILED};
-use tailwater_metadata::{MetadataImage, Topic};
+use tailwater_metadata::{MetadataImage, NO_LEADER, Topic};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::describe_topic_partitions_response::{
@@ -138,15 +138,18 @@ impl Page<'_> {
     fn topic(&self, topic: &Topic, first: i32, end: i32) -> DescribeTopicPartitionsResponseTopic {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
+            let leader = self.shard.advertised_leader(self.image, &state);
+            let last_leader = Some(state.last_known_leader).filter(|id| *id != NO_LEADER);
             DescribeTopicPartitionsResponsePartition::default()
                 .with_error_code(NONE)
                 .with_partition_index(index)
-                .with_leader_id(state.leader.into())
+                .with_leader_id(leader.unwrap_or(NO_LEADER).into())
                 .with_leader_epoch(state.leader_epoch)
                 .with_replica_nodes(broker_ids(&state.replicas))
                 .with_isr_nodes(broker_ids(&state.isr))
-                .with_eligible_leader_replicas(Some(Vec::new()))
-                .with_last_known_elr(Some(Vec::new()))
+                .with_eligible_leader_replicas(Some(broker_ids(&state.elr)))
+                .with_last_known_elr(Some(broker_ids(last_leader.as_slice())))
+                .with_offline_replicas(self.shard.offline_replicas(self.image, &state))
         };
         DescribeTopicPartitionsResponseTopic::default()
             .with_name(Some(topic_name(&topic.name)))

@@ -272,7 +272,7 @@ fn response(
     }
     let endpoints = match leaders.is_empty() {
         true => Vec::new(),
-        false => endpoints(&shard.identity, leaders.iter()),
+        false => endpoints(shard, leaders.iter()),
     };
     response.end(&endpoints)
 }

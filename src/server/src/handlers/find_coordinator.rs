@@ -92,15 +92,7 @@ fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
         TRANSACTION => broker.transaction_coordinator_node(key),
         _ => broker.group_coordinator_node(key),
     }?;
-    let image = broker.image();
-    let registration = image.cluster()?.broker(id)?;
-    let endpoint = registration.endpoint(&shard.listener_security.name)?;
-    Some(Node {
-        id,
-        host: text(&endpoint.host),
-        port: endpoint.port,
-        rack: None,
-    })
+    shard.advertised_node(id)
 }
 
 /// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.

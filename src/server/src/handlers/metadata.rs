@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tailwater_broker::code_of;
+use tailwater_broker::{BrokerError, code_of};
 use tailwater_metadata::error_code::{
-    INVALID_REQUEST, INVALID_TOPIC_EXCEPTION, NONE, TOPIC_AUTHORIZATION_FAILED,
-    UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION,
+    INVALID_REQUEST, INVALID_TOPIC_EXCEPTION, LEADER_NOT_AVAILABLE, NONE, NOT_CONTROLLER,
+    REQUEST_TIMED_OUT, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID,
+    UNKNOWN_TOPIC_OR_PARTITION,
 };
-use tailwater_metadata::{Topic, check_topic_name};
+use tailwater_metadata::{MetadataImage, NO_LEADER, Topic, check_topic_name};
 use tailwater_security::{Operation, ResourceType};
-use tailwater_shards::{YieldBudget, YieldingIterator};
+use tailwater_shards::{YieldBudget, YieldingIterator, now, timeout};
 use tailwater_wire::messages::metadata_request::MetadataRequestTopic;
 use tailwater_wire::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
@@ -21,6 +22,7 @@ use uuid::Uuid;
 
 use super::common::{broker_id, broker_ids, topic_name};
 use crate::config::advertised_brokers::Node;
+use crate::constants::{CLUSTER_AUTO_CREATE_PAUSE, CLUSTER_AUTO_CREATE_WAIT_MAX};
 use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
 use crate::shard::Shard;
@@ -30,6 +32,8 @@ const EMPTY_IS_ALL_BEFORE: i16 = 1;
 /// The first version whose request schema has topic IDs. Lookup by ID works only from version [`IDS_WORK_FROM`].
 const IDS_PRESENT_FROM: i16 = 10;
 const IDS_WORK_FROM: i16 = 12;
+/// The first version whose clients understand LISTENER_NOT_FOUND.
+const LISTENER_NOT_FOUND_FROM: i16 = 6;
 
 /// The topics that a request selects.
 enum RequestedTopics {
@@ -50,6 +54,7 @@ pub(crate) async fn handle(
     };
     let describer = TopicDescriber {
         shard,
+        version,
         authorizer: context.authorizer(shard),
         operations: request.include_topic_authorized_operations,
     };
@@ -62,7 +67,7 @@ pub(crate) async fn handle(
             };
             let visible = image.topics().filter_yielding(is_visible).await.into_iter();
             visible
-                .map(|topic| describer.known(topic))
+                .map(|topic| describer.known(&image, topic))
                 .collect_weighted(partitions)
                 .await
         }
@@ -73,15 +78,15 @@ pub(crate) async fn handle(
                 .await
         }
     };
-    let identity = &shard.identity;
-    let brokers = identity.nodes().iter().map(broker);
+    let image = shard.broker.image();
+    let live = shard.advertised_nodes(&image);
     let is_requested = request.include_cluster_authorized_operations;
     let cluster_operations = describer.authorizer.cluster_operations(is_requested);
     Response::Metadata(
         MetadataResponse::default()
-            .with_brokers(brokers.collect())
-            .with_cluster_id(Some(identity.cluster_id.clone()))
-            .with_controller_id(broker_id(identity.controller()))
+            .with_brokers(live.iter().map(broker).collect())
+            .with_cluster_id(Some(shard.advertised_cluster_id(&image)))
+            .with_controller_id(shard.advertised_controller(&live))
             .with_topics(topics)
             .with_cluster_authorized_operations(cluster_operations),
     )
@@ -146,6 +151,7 @@ fn rejected(request: MetadataRequest, error_code: i16) -> MetadataResponse {
 /// Builds the topic entries of one response.
 struct TopicDescriber<'a> {
     shard: &'a Shard,
+    version: i16,
     authorizer: Authorizer<'a>,
     /// Whether to include authorized operations.
     operations: bool,
@@ -171,7 +177,7 @@ impl TopicDescriber<'_> {
                     .authorizer
                     .authorize_topic(Operation::Describe, &topic.name)
                 {
-                    true => self.known(topic),
+                    true => self.known(&image, topic),
                     false => nameless.with_error_code(TOPIC_AUTHORIZATION_FAILED),
                 },
             }
@@ -211,23 +217,29 @@ impl TopicDescriber<'_> {
                     })
                     .await;
             }
-            let created = self.shard.broker.auto_create_topics(missing).await;
+            let created = auto_create(self.shard, missing).await;
             for (name, result) in &created {
                 let change = || Change::AutoCreateTopic(Arc::clone(name));
                 self.authorizer.audit_change(code_of(result), change);
             }
-            rejections.extend(
-                created
-                    .into_iter()
-                    .filter_map(|(name, r)| Some((name, r.err()?.code()))),
-            );
+            let is_cluster_node = self.shard.broker.is_cluster_node();
+            rejections.extend(created.into_iter().filter_map(|(name, result)| {
+                match code_of(&result) {
+                    // Unless the topic is in the image by now, the client must retry.
+                    NONE | REQUEST_TIMED_OUT | NOT_CONTROLLER if is_cluster_node => {
+                        Some((name, LEADER_NOT_AVAILABLE))
+                    }
+                    NONE => None,
+                    error_code => Some((name, error_code)),
+                }
+            }));
             image = self.shard.broker.image();
         }
         let reply = |name: &StrBytes| {
             let rejection = rejections.get(&**name).copied();
             let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
             match image.topic(name).filter(|_| !is_denied) {
-                Some(topic) => self.known(topic),
+                Some(topic) => self.known(&image, topic),
                 None => MetadataResponseTopic::default()
                     .with_error_code(rejection.unwrap_or_else(|| unknown_code(name)))
                     .with_name(Some(TopicName::from(name.clone())))
@@ -240,15 +252,24 @@ impl TopicDescriber<'_> {
         names.iter().map(reply).collect_weighted(partitions).await
     }
 
-    fn known(&self, topic: &Topic) -> MetadataResponseTopic {
+    fn known(&self, image: &MetadataImage, topic: &Topic) -> MetadataResponseTopic {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
+            let (leader, error_code) = match self.shard.advertised_leader(image, &state) {
+                Ok(leader) => (leader, NONE),
+                Err(_) if self.version < LISTENER_NOT_FOUND_FROM => {
+                    (NO_LEADER, LEADER_NOT_AVAILABLE)
+                }
+                Err(error_code) => (NO_LEADER, error_code),
+            };
             MetadataResponsePartition::default()
+                .with_error_code(error_code)
                 .with_partition_index(index)
-                .with_leader_id(state.leader.into())
+                .with_leader_id(leader.into())
                 .with_leader_epoch(state.leader_epoch)
                 .with_replica_nodes(broker_ids(&state.replicas))
                 .with_isr_nodes(broker_ids(&state.isr))
+                .with_offline_replicas(self.shard.offline_replicas(image, &state))
         };
         MetadataResponseTopic::default()
             .with_error_code(NONE)
@@ -258,6 +279,27 @@ impl TopicDescriber<'_> {
             .with_partitions((0..topic.partitions).map(partition).collect())
             .with_topic_authorized_operations(self.operations(&topic.name))
     }
+}
+
+/// Auto-creates topics. A cluster node waits only briefly, because there may be no quorum.
+async fn auto_create(
+    shard: &Shard,
+    names: Vec<Arc<str>>,
+) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
+    let broker = &shard.broker;
+    if !broker.is_cluster_node() {
+        return broker.auto_create_topics(names).await;
+    }
+    let paused_until = &shard.auto_create_paused_until;
+    if paused_until.get().is_none_or(|until| until <= now()) {
+        let creating = broker.auto_create_topics(names.clone());
+        match timeout(CLUSTER_AUTO_CREATE_WAIT_MAX, creating).await {
+            Ok(created) => return created,
+            Err(_) => paused_until.set(Some(now() + CLUSTER_AUTO_CREATE_PAUSE)),
+        }
+    }
+    let timed_out = |name| (name, Err(BrokerError::RequestTimedOut));
+    names.into_iter().map(timed_out).collect_yielding().await
 }
 
 fn partitions(topic: &MetadataResponseTopic) -> usize {

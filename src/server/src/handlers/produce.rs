@@ -9,8 +9,8 @@ use std::task::{Context, Poll, ready};
 use bytes::BytesMut;
 use tailwater_broker::produce::{PartOutcome, Produce, ProduceParams};
 use tailwater_broker::transaction::ProducerTransaction;
-use tailwater_metadata::TopicTarget;
 use tailwater_metadata::error_code::{NONE, NOT_LEADER_OR_FOLLOWER};
+use tailwater_metadata::{NO_LEADER, TopicTarget};
 use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::produce::{
     CurrentLeader, ProducePartitionResponse, ProduceRequest, ProduceResponseWriter, RecordError,
@@ -171,7 +171,7 @@ fn write(
     );
     match leaders.is_empty() {
         true => response.end(wait_ms, &[]),
-        false => response.end(wait_ms, &endpoints(&shard.identity, leaders.iter())),
+        false => response.end(wait_ms, &endpoints(shard, leaders.iter())),
     }
 }
 
@@ -217,5 +217,5 @@ fn leader_of(shard: &Shard, topic: &TopicRef, index: i32) -> Option<CurrentLeade
         TopicRef::Name(name) => image.topic(name),
         TopicRef::Id(id) => image.topic_by_id(*id),
     }?;
-    Some(current_leader(shard, topic, index))
+    Some(current_leader(shard, topic, index)).filter(|leader| leader.leader_id != NO_LEADER)
 }

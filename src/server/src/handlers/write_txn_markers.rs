@@ -23,8 +23,7 @@ pub(crate) async fn handle(
     request: WriteTxnMarkersRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let is_authorized = shard.serves_peers
-        || authorizer.is_allowed_on_cluster(Operation::Alter)
+    let is_authorized = authorizer.is_allowed_on_cluster(Operation::Alter)
         || authorizer.authorize_cluster(Operation::ClusterAction);
     let peer_deadline = now() + PEER_WAIT_MAX;
     let markers = request

@@ -5,6 +5,7 @@
 
 mod acceptor;
 mod barrier;
+pub(crate) mod cluster_node;
 mod per_shard;
 pub(crate) mod server;
 pub(crate) mod server_context;

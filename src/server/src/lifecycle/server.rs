@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tailwater_cluster::Voter;
 use tailwater_shadow::Shadow;
 use tailwater_shards::{
     BootError, Counters, Engine, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
@@ -12,6 +13,7 @@ use tailwater_shards::{
 use crate::config::advertised_brokers::{Identity, Node};
 use crate::config::{Protocol, ServerConfig};
 use crate::error::{ServeError, StartError};
+use crate::lifecycle::cluster_node::NodeStatus;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::staging_probe;
 use crate::memory::plan::MemoryPlan;
@@ -23,6 +25,7 @@ pub struct Server;
 
 impl Server {
     /// Recovers the data directory, starts the shards and opens the listeners. Clients can connect once this returns.
+    /// A cluster node does not wait for other nodes, and serves clients only once it has joined them.
     ///
     /// # Errors
     /// Startup failed before any request was served.
@@ -37,6 +40,7 @@ impl Server {
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
         let shadow = context.shadow.clone();
+        let node_status = context.node_status();
         let main = move |me| Arc::clone(&context).run(me);
         let running = tailwater_shards::run(run, main)
             .map_err(|error| StartError::Engine(error.to_string()))?;
@@ -48,6 +52,7 @@ impl Server {
                     shutdown,
                     shard_queries,
                     shadow,
+                    node_status,
                     running,
                 })
             }
@@ -143,6 +148,19 @@ pub struct ListenerInfo {
     pub shards: Vec<ShardInfo>,
 }
 
+/// A description of a cluster node.
+#[derive(Debug, Clone)]
+pub struct ClusterInfo {
+    /// The node ID.
+    pub node_id: i32,
+    /// `broker.rack`.
+    pub rack: Option<String>,
+    /// The cluster listener.
+    pub listener: ListenerInfo,
+    /// The configured voters.
+    pub voters: Vec<Voter>,
+}
+
 /// A description of the started server, for the startup banner.
 #[derive(Debug, Clone)]
 pub struct StartInfo {
@@ -154,8 +172,10 @@ pub struct StartInfo {
     pub poll: PollMode,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The cluster ID in Kafka's 22-character format.
-    pub cluster_id: String,
+    /// The cluster ID in Kafka's 22-character format; `None` on a node that has not yet joined a cluster.
+    pub cluster_id: Option<String>,
+    /// The node's place in its cluster; `None` for a standalone broker.
+    pub cluster: Option<ClusterInfo>,
     /// A description of the staging buffers for acks=1, or of their absence.
     pub staging: String,
     /// The division of the memory budget.
@@ -199,7 +219,8 @@ impl StartInfo {
             cpus: config.cpus.clone(),
             poll: config.poll,
             data_dir: config.data_dir.clone(),
-            cluster_id: identity.cluster_id.to_string(),
+            cluster_id: Some(identity.cluster_id.to_string()),
+            cluster: None,
             staging: staging_probe::summary(config, staged),
             memory: config.memory_plan(),
             recovery,
@@ -214,6 +235,7 @@ pub struct RunningServer {
     shutdown: Shutdown,
     shard_queries: ShardQueries,
     shadow: Option<Arc<Shadow>>,
+    node_status: Option<Arc<NodeStatus>>,
     running: Running,
 }
 
@@ -240,7 +262,8 @@ impl RunningServer {
     }
 
     /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops accepting, finishes
-    /// in-flight requests, checkpoints and exits, within a second.
+    /// in-flight requests, checkpoints and exits, within a second. A cluster node first hands its leaderships to other
+    /// nodes, which may take a few seconds more.
     pub fn shutdown_handle(&self) -> Shutdown {
         self.shutdown.clone()
     }
@@ -253,6 +276,11 @@ impl RunningServer {
     /// Returns the mirroring of another cluster's topics, if configured.
     pub fn shadow(&self) -> Option<Arc<Shadow>> {
         self.shadow.clone()
+    }
+
+    /// Returns the status of a cluster node, or `None` for a standalone broker.
+    pub fn node_status(&self) -> Option<Arc<NodeStatus>> {
+        self.node_status.clone()
     }
 
     /// Returns the shards' counters, which stay readable after shutdown.
@@ -268,10 +296,12 @@ impl RunningServer {
     /// Waits until the server has stopped.
     ///
     /// # Errors
-    /// A shard exited unexpectedly.
+    /// A shard exited unexpectedly, or the node could not continue in its cluster.
     pub fn join(self) -> Result<(), ServeError> {
         self.running
             .join()
-            .map_err(|error| ServeError::Shard(error.to_string()))
+            .map_err(|error| ServeError::Shard(error.to_string()))?;
+        let failure = self.node_status.as_deref().and_then(NodeStatus::failure);
+        failure.map_or(Ok(()), |reason| Err(ServeError::Cluster(reason.to_owned())))
     }
 }

@@ -11,6 +11,7 @@ use tailwater_shadow::Shadow;
 use tailwater_shards::{ShardId, Shutdown, UnattachedMesh};
 
 use super::barrier::Barrier;
+use super::cluster_node::{ClusterContext, NodeStatus};
 use super::per_shard::PerShard;
 use super::server::StartInfo;
 use super::shard_main::{Message, ShardMain, ShardResponse};
@@ -27,7 +28,11 @@ pub struct ServerContext {
     pub(super) config: ServerConfig,
     pub(super) settings: Arc<BrokerSettings>,
     pub(super) shards: u16,
+    /// Triggered to request a shutdown.
     pub(super) shutdown: Shutdown,
+    /// Triggered when the shards must stop serving. On a cluster node that is after the controlled shutdown, and
+    /// otherwise it is the same signal as `shutdown`.
+    pub(super) stopping: Shutdown,
     /// Triggered when all shards have started, so that their own ports may accept.
     pub(super) opened: Shutdown,
     pub(super) shard_queries: ShardQueries,
@@ -37,7 +42,7 @@ pub struct ServerContext {
     pub(super) broker_mesh: PerShard<BrokerMeshEnds>,
     /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
     pub(super) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
-    /// Each listener's advertised identity. Set before the first connection is accepted.
+    /// Each listener's advertised identity. Set before the shards start their brokers.
     pub(super) identities: OnceLock<Vec<Identity>>,
     /// Each listener's security settings.
     pub(super) listener_securities: Vec<Arc<ListenerSecurity>>,
@@ -47,6 +52,8 @@ pub struct ServerContext {
     pub(super) audit: Option<Arc<AuditSink>>,
     /// The mirroring of another cluster's topics, if configured.
     pub(super) shadow: Option<Arc<Shadow>>,
+    /// The state of a cluster node; `None` on a standalone broker.
+    pub(super) cluster: Option<ClusterContext>,
     pub(super) started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
 }
 
@@ -77,6 +84,12 @@ impl ServerContext {
         let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
         let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
         let listener_securities = listener_securities.map_err(StartError::Config)?;
+        let cluster = config.cluster.as_ref().map(|cluster| {
+            config.check_cluster(cluster, &settings)?;
+            ClusterContext::new(&config, cluster)
+        });
+        let cluster = cluster.transpose().map_err(StartError::Config)?;
+        let shutdown = Shutdown::new();
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
         if config.cluster.is_some() && matches!(audit, Some(AuditSink::Topic(_))) {
@@ -95,7 +108,12 @@ impl ServerContext {
             config,
             settings: Arc::new(settings),
             shards,
-            shutdown: Shutdown::new(),
+            stopping: match cluster {
+                Some(_) => Shutdown::new(),
+                None => shutdown.clone(),
+            },
+            shutdown,
+            cluster,
             opened: Shutdown::new(),
             drained: Barrier::new(shards),
             quiet: Barrier::new(shards),
@@ -113,6 +131,11 @@ impl ServerContext {
     /// Returns the handle that shuts the shards down when triggered.
     pub fn shutdown(&self) -> Shutdown {
         self.shutdown.clone()
+    }
+
+    /// Returns the status of a cluster node, or `None` for a standalone broker.
+    pub fn node_status(&self) -> Option<Arc<NodeStatus>> {
+        Some(Arc::clone(&self.cluster.as_ref()?.status))
     }
 
     /// Runs the main task of shard `me`.

@@ -3,6 +3,7 @@
 //! Startup: shard 0 runs recovery, sends each shard its recovered state, and accepts connections only once every shard
 //! has started its storage and broker. Shutdown: accepting stops, each connection finishes its in-flight requests, and
 //! once all shards have drained, each flushes its storage and exits. Every shutdown wait has a timeout; see `constants`.
+//! A cluster node has further steps, which are in `cluster_node`.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -20,9 +21,10 @@ use crate::config::ConnectionLimits;
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
+use crate::lifecycle::cluster_node::{ClusterShard, RunningNode};
 use crate::lifecycle::server::StartInfo;
 use crate::lifecycle::server_context::ServerContext;
-use crate::lifecycle::startup::{self, Booted, ShardBootState};
+use crate::lifecycle::startup::{self, Booted, Recovery, ShardBootState};
 use crate::net::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
 use crate::observability::latency_target;
 use crate::security::{ShardSecurity, refresh};
@@ -37,6 +39,8 @@ pub(crate) enum Message {
     Boot(Box<ShardBootState>),
     /// A connection to serve.
     Accepted(Accepted, ConnectionPermit, ListenerIndex),
+    /// A connection to the cluster listener.
+    AcceptedPeer(Accepted),
     /// Bind the shard's own ports, one per listener. Sent before `Boot`.
     Listen(Vec<SocketAddr>),
     /// Asks shard 0 to admit a connection from this address to the sender's own port.
@@ -66,8 +70,10 @@ pub(crate) struct ShardMain {
 
 struct RunningShard {
     booted: Booted,
-    /// The shard's servers, one entry per listener. Empty until the first connection.
+    /// The shard's servers, one entry per listener. On a standalone broker, empty until the first connection.
     servers: Vec<Servers>,
+    /// The shard's part of a cluster node.
+    cluster: Option<ClusterShard>,
 }
 
 /// A shard's servers for one listener: one for the bootstrap port, and one for its own port with `--shard-direct`.
@@ -105,15 +111,20 @@ impl ShardMain {
             .shadow
             .clone()
             .map(|shadow| spawn("shadow", Rc::clone(&this).run_shadow(shadow)));
-        if me == ShardId(0) {
+        let mut node = None;
+        if me == ShardId(0) && context.cluster.is_some() {
+            let started = context.started.take(me).expect("shard 0 runs once");
+            node = this.run_node(&mesh, started).boxed_local().await;
+            context.stopping.trigger();
+        } else if me == ShardId(0) {
             let started = context.started.take(me).expect("shard 0 runs once");
             // Dropped at shutdown, which closes the listeners.
             let accepting = this.start_and_accept(&mesh, started).boxed_local();
             select(accepting, context.shutdown.triggered().boxed_local()).await;
         }
-        context.shutdown.triggered().await;
+        context.stopping.triggered().await;
         drop(shadow_task);
-        this.stop().await;
+        this.stop(node).await;
         mesh.close();
     }
 
@@ -140,6 +151,13 @@ impl ShardMain {
                 this.serve(accepted, permit, listener);
                 std::future::ready(ShardResponse::Taken).boxed_local()
             }
+            Message::AcceptedPeer(accepted) => {
+                let running = this.running.borrow();
+                if let Some(cluster) = running.as_ref().and_then(|of| of.cluster.as_ref()) {
+                    cluster.serve(accepted);
+                }
+                std::future::ready(ShardResponse::Taken).boxed_local()
+            }
         }
     }
 
@@ -159,10 +177,22 @@ impl ShardMain {
             latency_target::start(target, booted.storage.clone());
         }
         let is_staged = booted.storage.is_staged();
-        *self.running.borrow_mut() = Some(RunningShard {
+        let mut running = RunningShard {
             booted,
             servers: Vec::new(),
-        });
+            cluster: None,
+        };
+        if let Some(cluster) = &self.context.cluster {
+            running.servers = self.create_servers(running.booted.broker.clone());
+            let clients = &running
+                .servers
+                .first()
+                .expect("there is a listener")
+                .bootstrap;
+            let memory = self.context.config.memory_plan().cluster;
+            running.cluster = Some(ClusterShard::start(cluster, clients, memory));
+        }
+        *self.running.borrow_mut() = Some(running);
         Ok(is_staged)
     }
 
@@ -172,7 +202,7 @@ impl ShardMain {
         mesh: &Mesh<Message, ShardResponse>,
         started: SyncSender<Result<StartInfo, StartError>>,
     ) {
-        let (listeners, info) = match self.start(mesh).await {
+        let (listeners, info) = match self.start_standalone(mesh).await {
             Ok(running) => running,
             Err(error) => {
                 // The receiver may be gone; shut down regardless.
@@ -181,22 +211,46 @@ impl ShardMain {
             }
         };
         let _sent = started.send(Ok(info));
+        self.accept_clients(listeners, mesh).await;
+    }
+
+    async fn start_standalone(
+        &self,
+        mesh: &Mesh<Message, ShardResponse>,
+    ) -> Result<(Vec<Listener>, StartInfo), StartError> {
+        let (listeners, info, _) = self.start_shards(mesh).await?;
+        let broker = self.broker().expect("the broker has started");
+        if let Some(first) = &self.context.config.security.first_user {
+            refresh::create_first_user(&broker, first).await?;
+        }
+        self.start_security_refresh(broker).await;
+        Ok((listeners, info))
+    }
+
+    /// Accepts on all client listeners forever. Runs on shard 0.
+    pub(super) async fn accept_clients(
+        self: &Rc<Self>,
+        listeners: Vec<Listener>,
+        mesh: &Mesh<Message, ShardResponse>,
+    ) {
         self.context.opened.trigger();
         let accepting = listeners.into_iter().enumerate();
         join_all(accepting.map(|(index, listener)| self.accept_bootstrap(index, listener, mesh)))
             .await;
     }
 
-    async fn start(
+    /// Binds the client listeners, recovers the data directory and starts every shard's storage and broker. Runs on
+    /// shard 0.
+    pub(super) async fn start_shards(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
-    ) -> Result<(Vec<Listener>, StartInfo), StartError> {
-        let context = &self.context;
+    ) -> Result<(Vec<Listener>, StartInfo, Recovery), StartError> {
+        let (context, config) = (&self.context, &self.context.config);
         // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
         // the backlog until the first accept.
-        let shard_addrs = listen_at_shards(mesh, context.config.shard_addrs()).await?;
+        let shard_addrs = listen_at_shards(mesh, config.shard_addrs()).await?;
         let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
-        for listener_config in &context.config.listeners {
+        for listener_config in &config.listeners {
             let addr = listener_config.listen;
             let listen = |error| StartError::Listen { addr, error };
             let listener = bind(addr).await.map_err(listen)?;
@@ -204,24 +258,34 @@ impl ShardMain {
             listeners.push(listener);
         }
         let shard_addrs = context.shard_addrs.get_or_init(|| shard_addrs);
-        let startup::Recovery {
-            cluster_id,
-            summary,
-            shard_states,
-        } = startup::recover(context).await?;
+        let mut recovery = startup::recover(context).await?;
+        let identities = config.identities(&addrs, shard_addrs, recovery.directory);
+        let identities = context.identities.get_or_init(|| identities);
+        let staged = self
+            .boot_all(mesh, std::mem::take(&mut recovery.shard_states))
+            .await?;
+        let summary = std::mem::take(&mut recovery.summary);
+        let info = StartInfo::new(config, &addrs, shard_addrs, identities, staged, summary);
+        Ok((listeners, info, recovery))
+    }
+
+    /// Starts every shard from its recovered state. Returns the number of shards that have a staging buffer.
+    async fn boot_all(
+        &self,
+        mesh: &Mesh<Message, ShardResponse>,
+        shard_states: Vec<ShardBootState>,
+    ) -> Result<u16, StartError> {
+        let mut shard_states = shard_states.into_iter();
+        let local = shard_states
+            .next()
+            .expect("recovery returns state for every shard");
         let mut others = Vec::new();
-        let mut local = None;
-        for (index, state) in (0..context.shards).zip(shard_states) {
-            if index == 0 {
-                local = Some(state);
-            } else {
-                others.push(
-                    mesh.send(ShardId(index), Message::Boot(Box::new(state)))
-                        .await,
-                );
-            }
+        for (index, state) in (1..self.context.shards).zip(shard_states) {
+            others.push(
+                mesh.send(ShardId(index), Message::Boot(Box::new(state)))
+                    .await,
+            );
         }
-        let local = local.expect("recovery returns state for every shard");
         let mut staged = u16::from(self.boot(local).await?);
         for other in others {
             match other.await {
@@ -236,22 +300,21 @@ impl ShardMain {
                 }
             }
         }
-        let broker = self.broker().expect("the broker has started");
-        if let Some(first) = &context.config.security.first_user {
-            refresh::create_first_user(&broker, first).await?;
-        }
-        refresh::renew_certificates(&broker, &context.listener_securities).await;
-        refresh::renew_keys(&context.listener_securities).await;
-        let refresh = refresh::refresh_periodically(broker, context.listener_securities.clone());
-        tailwater_shards::spawn("security refresh", refresh).detach();
-        let config = &context.config;
-        let identities = config.identities(&addrs, shard_addrs, cluster_id);
-        let info = StartInfo::new(config, &addrs, shard_addrs, &identities, staged, summary);
-        context
-            .identities
-            .set(identities)
-            .expect("a server starts once");
-        Ok((listeners, info))
+        Ok(staged)
+    }
+
+    /// Loads the client listeners' current certificates and keys, and keeps them current. Runs on shard 0.
+    pub(super) async fn start_security_refresh(&self, broker: Broker) {
+        let listeners = &self.context.listener_securities;
+        refresh::renew_certificates(&broker, listeners).await;
+        refresh::renew_keys(listeners).await;
+        let refresh = refresh::refresh_periodically(broker, listeners.clone());
+        spawn("security refresh", refresh).detach();
+    }
+
+    /// Returns this shard's storage and broker, once they have started.
+    pub(super) fn booted(&self) -> Option<Booted> {
+        Some(self.running.borrow().as_ref()?.booted.clone())
     }
 
     fn broker(&self) -> Option<Broker> {
@@ -292,55 +355,57 @@ impl ShardMain {
 
     /// Returns this shard's servers for `listener`. Creates those of all listeners on first use.
     fn servers(&self, listener: ListenerIndex) -> Option<Servers> {
-        let identities = self.context.identities.get()?;
         let mut running = self.running.borrow_mut();
         let running = running.as_mut()?;
         if running.servers.is_empty() {
-            let config = &self.context.config;
-            let broker = running.booted.broker.clone();
-            let limits = ConnectionLimits {
-                request_bytes_max: config.request_bytes_max(),
-                ..config.limits.clone()
-            };
-            let listeners: Vec<ShardListener> = identities
-                .iter()
-                .zip(&self.context.listener_securities)
-                .map(|(identity, listener_security)| ShardListener {
-                    identity: identity.clone(),
-                    listener_security: Arc::clone(listener_security),
-                })
-                .collect();
-
-            let first = listeners.first().expect("there is a listener").clone();
-            let security = ShardSecurity::new(
-                &config.security,
-                self.context.listener_securities.clone(),
-                Arc::clone(&self.context.buckets),
-                self.context.audit.clone(),
-            );
-            let shadow = self.context.shadow.clone();
-            let shard = Shard::new(
-                broker,
-                first,
-                security,
-                shadow,
-                config.memory_plan(),
-                limits,
-            );
-            shard.spawn_background_tasks(self.context.shard_queries.clone());
-            running.servers = listeners
-                .into_iter()
-                .map(|endpoint| Servers {
-                    direct: Rc::new(shard.at(endpoint.clone()).direct()),
-                    bootstrap: Rc::new(shard.at(endpoint)),
-                })
-                .collect();
+            running.servers = self.create_servers(running.booted.broker.clone());
         }
         running.servers.get(listener).cloned()
     }
 
-    async fn stop(&self) {
-        let running = self.running.borrow_mut().take();
+    fn create_servers(&self, broker: Broker) -> Vec<Servers> {
+        let config = &self.context.config;
+        let limits = ConnectionLimits {
+            request_bytes_max: config.request_bytes_max(),
+            ..config.limits.clone()
+        };
+        let identities = self.context.identities.get();
+        let listeners: Vec<ShardListener> = identities
+            .expect("the identities are set before the shards start")
+            .iter()
+            .zip(&self.context.listener_securities)
+            .map(|(identity, listener_security)| ShardListener {
+                identity: identity.clone(),
+                listener_security: Arc::clone(listener_security),
+            })
+            .collect();
+        let first = listeners.first().expect("there is a listener").clone();
+        let security = ShardSecurity::new(
+            &config.security,
+            self.context.listener_securities.clone(),
+            Arc::clone(&self.context.buckets),
+            self.context.audit.clone(),
+        );
+        let shadow = self.context.shadow.clone();
+        let shard = Shard::new(
+            broker,
+            first,
+            security,
+            shadow,
+            config.memory_plan(),
+            limits,
+        );
+        shard.spawn_background_tasks(self.context.shard_queries.clone());
+        let servers = |endpoint: ShardListener| Servers {
+            direct: Rc::new(shard.at(endpoint.clone()).direct()),
+            bootstrap: Rc::new(shard.at(endpoint)),
+        };
+        listeners.into_iter().map(servers).collect()
+    }
+
+    /// Stops this shard. `node` is the control plane, on shard 0 of a cluster node.
+    async fn stop(&self, node: Option<RunningNode>) {
+        let mut running = self.running.borrow_mut().take();
         let servers = running.as_ref().and_then(|s| s.servers.first().cloned());
         if let Some(servers) = servers {
             // All of a shard's servers share one registry.
@@ -351,10 +416,17 @@ impl ShardMain {
         }
         // Another shard's connections may still wait for this shard's storage.
         self.context.drained.pass(DRAIN_BARRIER_MAX).await;
-        if let Some(running) = &running {
+        if let Some(running) = &mut running {
+            // Replication ends only now, because the requests that were drained may have waited for followers.
+            if let Some(cluster) = running.cluster.take() {
+                cluster.stop().await;
+            }
             running.booted.broker.shutdown().await;
         }
         self.context.quiet.pass(DRAIN_BARRIER_MAX).await;
+        if let Some(node) = node {
+            node.stop().boxed_local().await;
+        }
         let Some(RunningShard { booted, .. }) = running else {
             return;
         };

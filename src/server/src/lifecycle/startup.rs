@@ -6,8 +6,8 @@ use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, RecoveredMetadata, reco
 use tailwater_metadata::MetadataState;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_storage::{
-    MetadataReplay, RecoveredShard, RecoveryReport, Storage, StorageConfig,
-    recover as recover_storage,
+    Generation, MetadataReplay, RecoveredShard, RecoveryReport, Storage, StorageConfig,
+    StorageError, is_standalone_directory, recover as recover_storage, recover_cluster_node,
 };
 use uuid::Uuid;
 
@@ -26,7 +26,11 @@ pub(crate) struct ShardBootState {
 
 /// The result of recovery.
 pub(crate) struct Recovery {
-    pub(crate) cluster_id: Uuid,
+    /// The data directory's ID, which is also the cluster ID of a standalone broker.
+    pub(crate) directory: Uuid,
+    pub(crate) generation: Generation,
+    /// The metadata of a standalone data directory that a cluster node is to convert.
+    pub(crate) metadata_to_convert: Option<MetadataState>,
     /// The recovery summary for the startup banner.
     pub(crate) summary: String,
     /// The recovered state of each shard, in shard order.
@@ -34,6 +38,7 @@ pub(crate) struct Recovery {
 }
 
 /// A shard's storage and the broker on top of it.
+#[derive(Clone)]
 pub(crate) struct Booted {
     pub(crate) broker: Broker,
     pub(crate) storage: Storage,
@@ -41,6 +46,15 @@ pub(crate) struct Booted {
 
 /// Recovers the data directory. Runs on shard 0, before anything else.
 pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartError> {
+    let config = storage_config(&context.config, &context.settings);
+    let failed = |error: StorageError| StartError::Storage(error.to_string());
+    let is_standalone = match &context.config.cluster {
+        None => true,
+        Some(cluster) => {
+            cluster.convert && is_standalone_directory(&config).await.map_err(failed)?
+        }
+    };
+    let (node_id, shards) = (context.config.node_id, context.shards);
     let settings = context.settings.clone();
     let mut state: Option<MetadataState> = None;
     let known_topics = |replay: &MetadataReplay| {
@@ -48,21 +62,24 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
             .map_err(|error| error.to_string())?;
         Ok(recovery_topics(state.insert(replayed)))
     };
-    let config = storage_config(&context.config, &context.settings);
-    let recovered = recover_storage(
-        &config,
-        context.config.node_id,
-        context.shards,
-        known_topics,
-    )
-    .await
-    .map_err(|error| StartError::Storage(error.to_string()))?;
-    let metadata = state.expect("recovery replays the metadata log");
+    let recovered = match is_standalone {
+        true => recover_storage(&config, node_id, shards, known_topics).await,
+        false => recover_cluster_node(&config, node_id, shards).await,
+    };
+    let recovered = recovered.map_err(failed)?;
     let mut summary = describe_recovery(&recovered.report);
-    if let Some(error_message) = metadata.clamped_limits_warning() {
+    if let Some(error_message) = state
+        .as_ref()
+        .and_then(MetadataState::clamped_limits_warning)
+    {
         tracing::warn!("{error_message}");
         summary += &format!("; {error_message}");
     }
+    let (metadata, metadata_to_convert) = match context.config.cluster {
+        // A cluster node takes no role from metadata that is older than its registration.
+        Some(_) => (MetadataState::new(context.settings.clone()), state),
+        None => (state.expect("recovery replays the metadata log"), None),
+    };
     let broker = RecoveredMetadata {
         generation: recovered.generation,
         cluster_id: recovered.cluster_id,
@@ -74,7 +91,9 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         broker: broker.clone(),
     });
     Ok(Recovery {
-        cluster_id: recovered.cluster_id,
+        directory: recovered.cluster_id,
+        generation: recovered.generation,
+        metadata_to_convert,
         summary,
         shard_states: shard_states.collect(),
     })
@@ -150,7 +169,7 @@ pub(crate) async fn start(
         .map_err(|error| StartError::Storage(error.to_string()))?;
     let shard_addrs = context.shard_addrs.get().map_or(&[][..], |addrs| addrs);
     let config = BrokerConfig {
-        is_cluster_node: false,
+        is_cluster_node: context.config.cluster.is_some(),
         nodes: context.config.broker_nodes(shard_addrs),
         data_dir: context.config.data_dir.display().to_string(),
     };

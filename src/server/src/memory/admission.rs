@@ -43,12 +43,17 @@ impl Admission {
     /// Moves the request's memory to the pool for long-polling requests. Returns `false` if that pool is full, in which
     /// case the request must not wait.
     pub(crate) fn park(&mut self, memory: &RequestMemory) -> bool {
-        let mut charges = self.frame.iter_mut().chain(&mut self.working);
-        let parked = charges.all(|charge| memory.park(charge));
+        let parked = self.try_park(memory);
         if !parked {
             count(Counter::DelayedFetchesSkipped);
         }
         parked
+    }
+
+    /// Like [`Self::park`], for a request that waits regardless of the result.
+    pub(crate) fn try_park(&mut self, memory: &RequestMemory) -> bool {
+        let mut charges = self.frame.iter_mut().chain(&mut self.working);
+        charges.all(|charge| memory.park(charge))
     }
 
     /// Releases the frame's memory, once the frame is dropped or accounted for elsewhere.

@@ -26,6 +26,22 @@ pub struct MemoryPlan {
     pub(crate) replies_bytes: u64,
     /// Memory for the data that topic mirroring (the shadow) fetches from the source cluster at a time.
     pub(crate) shadow_bytes: u64,
+    /// Memory for traffic between the nodes of a cluster. All zero on a standalone broker.
+    pub(crate) cluster: ClusterMemory,
+}
+
+/// One shard's budgets for traffic between nodes, in bytes. They are separate from the clients' budgets, because produce
+/// requests hold those while they wait for followers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ClusterMemory {
+    /// Memory for the large and the waiting requests of other nodes.
+    pub(crate) requests_bytes: u64,
+    /// Working memory for the large requests of other nodes.
+    pub(crate) working_bytes: u64,
+    /// Memory for responses to other nodes.
+    pub(crate) replies_bytes: u64,
+    /// Memory for the records that this shard has fetched from leaders and not yet appended.
+    pub(crate) fetchers_bytes: u64,
 }
 
 impl MemoryPlan {
@@ -43,29 +59,55 @@ impl MemoryPlan {
             requests_bytes: (each / 4).max(4 * MIB),
             replies_bytes: (each / 4).max(4 * MIB),
             shadow_bytes: shadow,
+            cluster: ClusterMemory::default(),
+        }
+    }
+
+    /// Divides `total_bytes` like [`Self::new`], for a cluster node.
+    pub(crate) fn for_cluster_node(total_bytes: u64, shards: usize) -> Self {
+        let standalone = Self::new(total_bytes, shards, false);
+        let each = total_bytes / standalone.shards;
+        Self {
+            caches_bytes: standalone.caches_bytes - each / 32,
+            requests_bytes: (each * 3 / 16).max(4 * MIB),
+            replies_bytes: (each * 3 / 16).max(4 * MIB),
+            cluster: ClusterMemory {
+                requests_bytes: (each / 64).max(4 * MIB),
+                working_bytes: (each / 64).max(2 * MIB),
+                replies_bytes: (each / 16).max(4 * MIB),
+                fetchers_bytes: (each / 16).max(4 * MIB),
+            },
+            ..standalone
         }
     }
 }
 
 impl fmt::Display for MemoryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cluster = &self.cluster;
         let parts = [
             self.caches_bytes,
             self.requests_bytes + self.working_bytes,
             self.replies_bytes + self.response_build_bytes * 3 / 2,
             self.shadow_bytes,
+            cluster.requests_bytes
+                + cluster.working_bytes
+                + cluster.replies_bytes
+                + cluster.fetchers_bytes,
         ];
-        let [caches, requests, replies, shadow] =
+        let [caches, requests, replies, shadow, replication] =
             parts.map(|each| (each * self.shards + MIB / 2) / MIB);
-        let sum = caches + requests + replies + shadow;
+        let sum = caches + requests + replies + shadow + replication;
         write!(
             f,
             "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} responses"
         )?;
-        match shadow {
-            0 => Ok(()),
-            _ => write!(f, " + {shadow} shadow"),
+        for (mib, name) in [(shadow, "shadow"), (replication, "replication")] {
+            if mib > 0 {
+                write!(f, " + {mib} {name}")?;
+            }
         }
+        Ok(())
     }
 }
 
@@ -79,5 +121,15 @@ mod tests {
         assert_eq!(MemoryPlan::new(64 * MIB, 2, false).to_string(), summary);
         let summary = "96 MiB = 24 caches and groups + 34 requests + 38 responses";
         assert_eq!(MemoryPlan::new(64 * MIB, 8, false).to_string(), summary);
+    }
+
+    #[test]
+    fn cluster_node_takes_replication_memory_from_the_same_total() {
+        let summary =
+            "1024 MiB = 352 caches and groups + 224 requests + 288 responses + 160 replication";
+        assert_eq!(
+            MemoryPlan::for_cluster_node(1024 * MIB, 2).to_string(),
+            summary
+        );
     }
 }

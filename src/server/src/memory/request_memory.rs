@@ -15,8 +15,8 @@ use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count};
 
 use crate::constants::{
-    PARKED_DIVISOR, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR, WORKING_BYTES_LIMIT,
-    WORKING_BYTES_PER_PARTITION,
+    PARKED_DIVISOR, PEER_CONNECTIONS_MAX, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR,
+    WORKING_BYTES_LIMIT, WORKING_BYTES_PER_PARTITION,
 };
 use crate::memory::connection_usage::ConnectionUsage;
 
@@ -73,6 +73,23 @@ impl RequestMemory {
             Semaphore::new(bytes - large - parked),
             Semaphore::smallest_first(large),
             Semaphore::new(parked),
+            Semaphore::smallest_first(working_bytes),
+        ];
+        Self {
+            budget: Budget::new(pools),
+        }
+    }
+
+    /// Creates the memory of the cluster listener: `bytes` for large frames and waiting requests, and `working_bytes` of
+    /// working memory.
+    ///
+    /// Small frames, such as Raft heartbeats, never wait. A connection holds at most two, one running and one read
+    /// ahead, and their pool has room for that on every connection. A frame that exceeds its pool takes all of it.
+    pub(crate) fn for_peers(bytes: u64, working_bytes: u64) -> Self {
+        let pools = [
+            Semaphore::new((PEER_CONNECTIONS_MAX * 2 * SMALL_FRAME_BYTES_MAX) as u64),
+            Semaphore::smallest_first(bytes / 2),
+            Semaphore::new(bytes / 2),
             Semaphore::smallest_first(working_bytes),
         ];
         Self {

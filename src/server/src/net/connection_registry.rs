@@ -9,7 +9,10 @@ use std::time::Duration;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Counter, count, now, sleep, timeout};
 
-use crate::constants::{IDLE_SWEEP_INTERVAL_MAX, IDLE_SWEEP_INTERVAL_MIN};
+use crate::constants::{
+    IDLE_SWEEP_INTERVAL_MAX, IDLE_SWEEP_INTERVAL_MIN, PEER_CONNECTIONS_MAX, PEER_IDLE_MIN,
+    PEER_UNAUTHENTICATED_MAX,
+};
 use crate::net::connection::{ConnectionCommand, ConnectionControl};
 
 /// The shard's open connections.
@@ -95,9 +98,42 @@ impl ConnectionRegistry {
                 connections = self.len(),
                 "drain timed out; closing connections with requests in flight"
             );
-            self.broadcast(ConnectionCommand::Close);
-            self.until_empty().await;
+            self.close_all().await;
         }
+    }
+
+    /// Closes all connections without waiting for their requests.
+    pub(crate) async fn close_all(&self) {
+        self.draining.set(true);
+        self.broadcast(ConnectionCommand::Close);
+        self.until_empty().await;
+    }
+
+    /// Returns whether the cluster listener may take another connection, after closing one if a limit requires that.
+    /// Unauthenticated connections thus never keep a node out, and neither do those of nodes that have vanished.
+    pub(crate) fn make_room_for_peer(&self) -> bool {
+        if self.len() < PEER_UNAUTHENTICATED_MAX {
+            return true;
+        }
+        let (at, open) = (now(), self.open.borrow());
+        let served = || {
+            open.values()
+                .filter(|control| control.order() == ConnectionCommand::Serve)
+        };
+        let unauthenticated = || served().filter(|control| control.auth_deadline.get().is_some());
+        if served().count() < PEER_CONNECTIONS_MAX
+            && unauthenticated().count() < PEER_UNAUTHENTICATED_MAX
+        {
+            return true;
+        }
+        let longest_idle = || {
+            let idle = served().filter(|control| control.idle_for(at) >= Some(PEER_IDLE_MIN));
+            idle.max_by_key(|control| control.idle_for(at))
+        };
+        let evicted = unauthenticated().next().or_else(longest_idle);
+        evicted
+            .inspect(|control| control.send_command(ConnectionCommand::Close))
+            .is_some()
     }
 
     async fn until_empty(&self) {
@@ -167,6 +203,34 @@ mod tests {
             assert_eq!(registry.len(), 2);
             sleep(Duration::from_secs(300)).await;
             assert_eq!(registry.len(), 1, "only the parked one is left");
+        });
+    }
+
+    #[test]
+    fn new_peer_replaces_only_unauthenticated_or_long_idle_connections() {
+        Simulation::new(3).run(async {
+            let registry = Rc::<ConnectionRegistry>::default();
+            let open = |count| {
+                (0..count)
+                    .map(|_| registry.register(None))
+                    .collect::<Vec<_>>()
+            };
+            let is_closed =
+                |registered: &Registered| registered.control.order() == ConnectionCommand::Close;
+            let node = registry.register(None);
+            let strangers = open(PEER_UNAUTHENTICATED_MAX);
+            for stranger in &strangers {
+                stranger.control.auth_deadline.set(Some(now()));
+            }
+            assert!(registry.make_room_for_peer());
+            assert!(is_closed(&strangers[0]) && !is_closed(&strangers[1]) && !is_closed(&node));
+            drop(strangers);
+
+            sleep(PEER_IDLE_MIN / 2).await;
+            let _nodes = open(PEER_CONNECTIONS_MAX - 1);
+            assert!(!registry.make_room_for_peer());
+            sleep(PEER_IDLE_MIN / 2).await;
+            assert!(registry.make_room_for_peer() && is_closed(&node));
         });
     }
 

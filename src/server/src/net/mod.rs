@@ -8,5 +8,6 @@ pub(crate) mod connection;
 pub(crate) mod connection_quotas;
 pub(crate) mod connection_registry;
 pub(crate) mod listener;
+pub(crate) mod preamble;
 pub(crate) mod slow_client_evictor;
 pub(crate) mod tls;

@@ -22,6 +22,19 @@ pub(crate) struct Api {
     pub(crate) needs: RequiredPermissions,
 }
 
+/// The APIs of the cluster listener, in key order. Client listeners serve all APIs except ClusterRpc.
+pub(crate) const PEER_APIS: &[ApiKey] = &[
+    ApiKey::Fetch,
+    ApiKey::ListOffsets,
+    ApiKey::SaslHandshake,
+    ApiKey::ApiVersions,
+    ApiKey::OffsetForLeaderEpoch,
+    ApiKey::AddPartitionsToTxn,
+    ApiKey::WriteTxnMarkers,
+    ApiKey::SaslAuthenticate,
+    ApiKey::ClusterRpc,
+];
+
 /// Pairs of an ACL operation and the resource type that it applies to.
 pub(crate) type RequiredPermissions = &'static [(Operation, ResourceType)];
 
@@ -85,6 +98,7 @@ api_table! {
         Fetch: ExclusiveLongPoll, Charged, [Read Topic];
         SaslHandshake: Exclusive, Small, [];
         SaslAuthenticate: Exclusive, Small, [];
+        ClusterRpc: Exclusive, Charged, [];
     }
     by a handler {
         ListOffsets: Exclusive, Small, [Describe Topic] => list_offsets::handle.await;

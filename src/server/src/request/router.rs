@@ -10,7 +10,7 @@ use tailwater_broker::produce::Produce;
 use tailwater_shards::{Counter, count, spawn_blocking};
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
-    Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
+    ApiKey, Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
     prevalidate,
 };
 
@@ -22,7 +22,7 @@ use crate::net::connection::{
     CloseReason, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering, Service, Transport,
 };
 use crate::observability::request_stages::Stages;
-use crate::request::api_table::{Api, ResponseClass, dispatch};
+use crate::request::api_table::{Api, PEER_APIS, ResponseClass, dispatch};
 use crate::security::Recorder;
 use crate::shard::Shard;
 
@@ -73,6 +73,7 @@ impl Service for Router {
             (sasl_authenticate::BARE, None)
         } else {
             let read = RequestFrame::decode(&bytes)?;
+            self.admit(read.header.api)?;
             session.sasl.admit(read.header.api)?;
             let (header, client_id) = (read.header, session.client_id(read.client_id));
             // Skip the header, leaving the body.
@@ -142,6 +143,14 @@ impl Service for Router {
                     sasl_authenticate::handle(&self.shard, context, body, stages).await
                 })
             }
+            Some(Request::ClusterRpc(_)) => {
+                stage_of_handler(in_flight, async |context, body, stages| {
+                    let Request::ClusterRpc(payload) = body else {
+                        unreachable!("the outer match saw a ClusterRpc");
+                    };
+                    handlers::cluster_rpc::handle(&self.shard, context, payload, stages).await
+                })
+            }
             _ => stage_of_handler(in_flight, async |context, body, stages| {
                 self.handle(context, body, stages).await
             }),
@@ -174,6 +183,18 @@ fn stage_of_handler<'a>(
 }
 
 impl Router {
+    /// Rejects an API that this listener does not serve, like an unknown one.
+    fn admit(&self, api: ApiKey) -> Result<(), WireError> {
+        let is_served = match self.shard.serves_peers {
+            true => PEER_APIS.contains(&api),
+            false => api != ApiKey::ClusterRpc,
+        };
+        match is_served {
+            true => Ok(()),
+            false => Err(WireError::UnknownApi { api_key: api.key() }),
+        }
+    }
+
     /// Estimates the working memory of a large request, and rejects the request if that exceeds the limit.
     #[cold]
     fn check_large(
@@ -260,6 +281,13 @@ impl Router {
         let (header, large) = (&context.header, &self.shard.large_responses);
         if matches!(body, Request::UnsupportedApiVersions) {
             return context.reply(handlers::api_versions::unsupported(header), None);
+        }
+        if self.shard.serves_peers {
+            // Transaction requests wait for followers, whose fetches may need the memory that these requests hold.
+            context
+                .admission
+                .borrow_mut()
+                .try_park(&self.shard.request_memory);
         }
         let lags = || self.transport.lags();
         let recorder = Recorder::begin(&self.shard, context, &body).await;

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tailwater_metadata::{MetadataImage, TopicTarget};
-use tailwater_security::{CachingAuthorizer, Operation, Principal, ResourceType};
+use tailwater_security::{CachingAuthorizer, Operation, Principal, ResourceType, Rules};
 use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
 
@@ -82,6 +82,8 @@ pub(crate) struct Authorizer<'a> {
     context: &'a RequestContext,
     audit: Option<&'a Audit>,
     image: Arc<MetadataImage>,
+    /// Whether the requester is another node, which may do everything and is not audited.
+    is_peer: bool,
 }
 
 impl RequestContext {
@@ -89,21 +91,34 @@ impl RequestContext {
     pub(crate) fn authorizer<'a>(&'a self, shard: &'a Shard) -> Authorizer<'a> {
         Authorizer {
             context: self,
-            audit: shard.security.audit.as_deref(),
+            audit: shard
+                .security
+                .audit
+                .as_deref()
+                .filter(|_| !shard.serves_peers),
+            is_peer: shard.serves_peers,
             image: shard.broker.image(),
         }
     }
 }
 
 impl Authorizer<'_> {
+    fn rules(&self) -> Option<&Rules> {
+        self.image
+            .settings()
+            .access
+            .as_deref()
+            .filter(|_| !self.is_peer)
+    }
+
     /// Returns whether ACLs are enforced.
     pub(crate) fn has_rules(&self) -> bool {
-        self.image.settings().access.is_some()
+        self.rules().is_some()
     }
 
     /// Returns whether ACLs are enforced or the audit log is enabled.
     pub(crate) fn is_on(&self) -> bool {
-        self.image.settings().access.is_some() || self.audit.is_some()
+        self.rules().is_some() || self.audit.is_some()
     }
 
     /// Returns a version number that changes whenever permissions change.
@@ -167,7 +182,7 @@ impl Authorizer<'_> {
         resource: ResourceType,
         name: &str,
     ) -> bool {
-        let Some(rules) = &self.image.settings().access else {
+        let Some(rules) = self.rules() else {
             return true;
         };
         let needs = Api::of(self.context.header.api).needs;
@@ -215,7 +230,7 @@ impl Authorizer<'_> {
     /// Returns a digest of everything that the requester's topic permissions depend on
     /// ([`CachingAuthorizer::topic_scope`]), or `None` if ACLs do not apply to the requester.
     pub(crate) fn topic_scope(&self) -> Option<Arc<str>> {
-        let rules = self.image.settings().access.as_ref()?;
+        let rules = self.rules()?;
         let acls = &self.image.security().acls;
         let mut decisions = self.context.session.access.decisions.borrow_mut();
         decisions.topic_scope(self.image.access_version(), (rules, acls))
@@ -223,7 +238,7 @@ impl Authorizer<'_> {
 
     /// Returns whether the client may perform `operation` on at least one topic.
     pub(crate) fn is_allowed_on_any_topic(&self, operation: Operation) -> bool {
-        let Some(rules) = &self.image.settings().access else {
+        let Some(rules) = self.rules() else {
             return true;
         };
         let acls = &self.image.security().acls;
@@ -261,7 +276,7 @@ impl Authorizer<'_> {
     pub(crate) fn operations(&self, resource: ResourceType, name: &str) -> i32 {
         let all = resource.operations().iter().copied();
         let bit = |operation: Operation| 1 << operation as i32;
-        let Some(rules) = &self.image.settings().access else {
+        let Some(rules) = self.rules() else {
             return all.map(bit).sum();
         };
         let acls = &self.image.security().acls;

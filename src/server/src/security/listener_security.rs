@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use tailwater_security::oauth::Validator;
 use tailwater_security::tls::ServerTls;
-use tailwater_security::{Mapping, Principal};
+use tailwater_security::{Account, Mapping, Principal};
 use tailwater_shards::Instant;
 
 use crate::config::{CONSOLE_USER, ListenerConfig, Mechanism, Protocol, Sasl};
@@ -22,6 +22,8 @@ pub(crate) struct ListenerSecurity {
     /// Whether the listener overrides the global keystore.
     pub(crate) has_own_keystore: bool,
     pub(crate) sasl: Option<Sasl>,
+    /// On the cluster listener, the account that replaces all users and delegation tokens.
+    pub(crate) only_account: Option<Account>,
     /// The token validator, if OAUTHBEARER is enabled.
     pub(crate) tokens: Option<Arc<Validator>>,
     /// The time of the last attempt to load the JWKS, and whether it succeeded.
@@ -87,6 +89,7 @@ impl ListenerSecurity {
             has_own_keystore: config.has_own_keystore,
             tls: tls.transpose()?,
             sasl: config.sasl.clone(),
+            only_account: None,
             tokens: tokens.map(|sasl| Arc::new(Validator::new(sasl.oauth.expected.clone()))),
             keys_read: Mutex::default(),
             mapping: Mapping::parse(&config.principal_mapping).map_err(in_listener)?,

@@ -99,7 +99,7 @@ impl RequestContext {
     /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes the connection if one
     /// is exceeded. Returns `throttle_time_ms`.
     pub(crate) fn throttle(&self, shard: &Shard, bytes: Option<(QuotaKey, usize)>) -> i32 {
-        if !shard.broker.has_quotas() {
+        if !shard.broker.has_quotas() || shard.serves_peers {
             return 0;
         }
         let image = shard.broker.image();

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_metadata::{MetadataError, Upsertion};
-use tailwater_security::{ITERATIONS_DEFAULT, Scram, random_bytes};
+use tailwater_security::{Account, Decoy, ITERATIONS_DEFAULT, Scram, Shape, random_bytes};
 use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
 
 use super::ListenerSecurity;
 use crate::config::FirstUser;
-use crate::constants::SECURITY_REFRESH_INTERVAL;
+use crate::constants::{FIRST_USER_RETRY, SECURITY_REFRESH_INTERVAL};
 use crate::error::StartError;
 use crate::shard::Shard;
 
@@ -22,41 +22,95 @@ const KEYSTORE: &str = "ssl.keystore.location";
 /// # Errors
 /// The name or password is invalid, or the metadata log cannot be written.
 pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Result<(), StartError> {
-    let name: Arc<str> = Arc::from(&*user.name);
-    let image = broker.image();
-    if image.security().mechanisms_of(&name).next().is_some() {
+    if broker
+        .image()
+        .security()
+        .mechanisms_of(&user.name)
+        .next()
+        .is_some()
+    {
         return Ok(());
     }
-    let failed = |reason: String| {
-        StartError::Config(format!("cannot create the first user {name}: {reason}"))
+    for scram in Scram::ALL {
+        let stored = store_credential(broker, user, scram, random_bytes::<24>().to_vec()).await;
+        stored
+            .flatten()
+            .map_err(|error| StartError::Config(first_user_error(user, &error)))?;
+    }
+    Ok(())
+}
+
+/// Creates the first user like [`create_first_user`], on a cluster node. Retries until the controller responds.
+///
+/// Several nodes do this at once, and any may stop between two mechanisms. The salts are therefore derived from the
+/// cluster ID: all nodes store the same credentials, and can tell an incomplete first user from one that was changed.
+///
+/// # Errors
+/// A message that says why the name or password is invalid.
+pub(crate) async fn create_first_user_in_cluster(
+    broker: &Broker,
+    user: &FirstUser,
+) -> Result<(), String> {
+    let cluster_id = broker.cluster_id();
+    let salt = |scram| Decoy::new(scram, &user.name, cluster_id.as_bytes(), &Shape::default()).salt;
+    let is_missing = |scram| {
+        let image = broker.image();
+        Scram::ALL
+            .into_iter()
+            .all(|of| match image.security().account(&user.name, of) {
+                Account::Known(_, credential) => of != scram && credential.salt == salt(of),
+                Account::Unknown(_) => true,
+            })
     };
     for scram in Scram::ALL {
-        let salt = random_bytes::<24>().to_vec();
-        let password = user.password.clone();
-        let salted = spawn_blocking({
-            let salt = salt.clone();
-            move || {
-                scram.salted(
-                    password.0.as_bytes(),
-                    &salt,
-                    ITERATIONS_DEFAULT.unsigned_abs(),
-                )
+        while is_missing(scram) {
+            match store_credential(broker, user, scram, salt(scram).to_vec()).await {
+                Ok(stored) => {
+                    stored.map_err(|error| first_user_error(user, &error))?;
+                    break;
+                }
+                Err(error) => tracing::warn!(%error, "failed to create the first user; retrying"),
             }
-        });
-        let upsertion = Upsertion {
-            user: Arc::clone(&name),
-            mechanism: scram.code(),
-            iterations: ITERATIONS_DEFAULT,
-            salted: salted.await,
-            salt,
-        };
-        // One call per mechanism: as in Kafka, a request may alter a user only once.
-        let altered = broker.alter_credentials(Vec::new(), vec![upsertion]).await;
-        for (_, outcome) in altered.map_err(|error| failed(error.to_string()))? {
-            outcome.map_err(|rejected| failed(rejected.to_string()))?;
+            sleep(FIRST_USER_RETRY).await;
         }
     }
     Ok(())
+}
+
+/// Stores one credential; as in Kafka, a request may alter a user only once. The inner error is the controller's
+/// rejection.
+async fn store_credential(
+    broker: &Broker,
+    user: &FirstUser,
+    scram: Scram,
+    salt: Vec<u8>,
+) -> Result<Result<(), BrokerError>, BrokerError> {
+    let salted = spawn_blocking({
+        let (password, salt) = (user.password.clone(), salt.clone());
+        move || {
+            scram.salted(
+                password.0.as_bytes(),
+                &salt,
+                ITERATIONS_DEFAULT.unsigned_abs(),
+            )
+        }
+    });
+    let upsertion = Upsertion {
+        user: Arc::from(&*user.name),
+        mechanism: scram.code(),
+        iterations: ITERATIONS_DEFAULT,
+        salted: salted.await,
+        salt,
+    };
+    let altered = broker
+        .alter_credentials(Vec::new(), vec![upsertion])
+        .await?;
+    let outcome = altered.into_iter().try_for_each(|(_, outcome)| outcome);
+    Ok(outcome.map_err(BrokerError::from))
+}
+
+fn first_user_error(user: &FirstUser, error: &BrokerError) -> String {
+    format!("cannot create the first user {}: {error}", user.name)
 }
 
 /// Returns the prefix of a listener's config keys.

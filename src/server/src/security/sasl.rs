@@ -76,6 +76,7 @@ enum CredentialSource {
     User(Account),
     DelegationToken(Box<str>),
     Console,
+    ClusterSecret,
 }
 
 /// A client that has proven its identity.
@@ -241,17 +242,19 @@ impl SaslAuthenticator {
         self.attempt.borrow_mut().name = Box::from(name);
         let console = shard.security.console.clone();
         let console = console.filter(|_| name == CONSOLE_USER && access.is_loopback());
-        let (account, source) = match (first.by_token, console.zip(Principal::user(name))) {
-            (true, _) => {
+        let console = console.zip(Principal::user(name));
+        let (account, source) = match (&self.listener.only_account, first.by_token, console) {
+            (Some(account), ..) => (account.clone(), CredentialSource::ClusterSecret),
+            (None, true, _) => {
                 let account = token_account(shard, name, scram).await;
                 (account, CredentialSource::DelegationToken(Box::from(name)))
             }
-            (false, Some((password, principal))) => {
+            (None, false, Some((password, principal))) => {
                 let hash = move || Credential::of(scram, &password.0, ITERATIONS_MIN);
                 let account = Account::Known(principal, shard.security.verify(hash).await);
                 (account, CredentialSource::Console)
             }
-            (false, None) => {
+            (None, false, None) => {
                 let account = shard.broker.image().security().account(name, scram);
                 (account.clone(), CredentialSource::User(account))
             }
@@ -398,6 +401,7 @@ fn finish_scram(
         expires_ms: None,
     };
     match source {
+        CredentialSource::ClusterSecret => {}
         CredentialSource::Console => identity.is_console = true,
         CredentialSource::DelegationToken(id) => {
             identity.expires_ms = Some(valid_token(shard, &id).ok_or(REVOKED)?.expires_ms);

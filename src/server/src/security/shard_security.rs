@@ -56,6 +56,15 @@ impl ShardSecurity {
         }
     }
 
+    /// Returns the state for the cluster listener, which shares only the audit log with this one. Clients then cannot
+    /// delay the handshakes of other nodes.
+    pub(crate) fn for_peers(&self) -> Self {
+        Self {
+            audit: self.audit.clone(),
+            ..Self::new(&SecurityConfig::default(), Vec::new(), Arc::default(), None)
+        }
+    }
+
     /// Runs a password or token verification on a worker thread, with limited concurrency.
     pub(crate) async fn verify<T: Send + 'static>(
         &self,

@@ -136,6 +136,18 @@ impl ConnectionControl {
         .await;
     }
 
+    /// Waits until the connection is told to drain or close.
+    pub(crate) async fn stopped(&self) {
+        poll_fn(|cx| {
+            self.register(cx);
+            match self.order() {
+                ConnectionCommand::Serve => Poll::Pending,
+                ConnectionCommand::Drain | ConnectionCommand::Close => Poll::Ready(()),
+            }
+        })
+        .await;
+    }
+
     /// Records that `bytes` bytes were received.
     pub(crate) fn record_received(&self, bytes: usize) {
         self.last_active.set(poll_began());

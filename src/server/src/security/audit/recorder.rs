@@ -39,7 +39,7 @@ impl<'a> Recorder<'a> {
         request: &Request,
     ) -> Option<Self> {
         let audit = shard.security.audit.as_deref()?;
-        if !can_change(shard, request) {
+        if shard.serves_peers || !can_change(shard, request) {
             return None;
         }
         audit.wait_until(|audit| !audit.is_full()).await;
@@ -393,6 +393,7 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::ConsumerGroupHeartbeat(_)
         | Request::ConsumerGroupDescribe(_)
         | Request::DescribeTopicPartitions(_)
+        | Request::ClusterRpc(_)
         | Request::UnsupportedApiVersions => false,
     }
 }

@@ -1,0 +1,112 @@
+//! The brokers that clients see on a listener: those of this process if it is standalone, and those in the metadata on
+//! a cluster node.
+
+use tailwater_metadata::error_code::{LEADER_NOT_AVAILABLE, LISTENER_NOT_FOUND};
+use tailwater_metadata::{BrokerRegistration, ClusterImage, MetadataImage, PartitionState};
+use tailwater_wire::StrBytes;
+use tailwater_wire::messages::BrokerId;
+
+use crate::config::advertised_brokers::{Node, kafka_uuid};
+use crate::shard::Shard;
+
+impl Shard {
+    /// Returns a broker as it is advertised on this listener, or `None` if it is unknown, is fenced or lacks the
+    /// listener.
+    pub(crate) fn advertised_node(&self, id: i32) -> Option<Node> {
+        let image = self.broker.image();
+        match image.cluster() {
+            Some(cluster) => self.node_of(cluster.broker(id).filter(|broker| !broker.is_fenced)?),
+            None => self
+                .identity
+                .nodes()
+                .iter()
+                .find(|node| node.id == id)
+                .cloned(),
+        }
+    }
+
+    /// Returns the live brokers that have this listener, ordered by ID.
+    pub(crate) fn advertised_nodes(&self, image: &MetadataImage) -> Vec<Node> {
+        match image.cluster() {
+            Some(cluster) => self.nodes_of(cluster, false),
+            None => self.identity.nodes().to_vec(),
+        }
+    }
+
+    /// Returns the fenced brokers that have this listener, ordered by ID.
+    pub(crate) fn fenced_nodes(&self, image: &MetadataImage) -> Vec<Node> {
+        image
+            .cluster()
+            .map_or_else(Vec::new, |cluster| self.nodes_of(cluster, true))
+    }
+
+    /// Chooses the broker among `live` to which clients send admin requests, or -1. Any will do, because every broker
+    /// forwards them to the active controller. This one is preferred, because the client can reach it.
+    pub(crate) fn advertised_controller(&self, live: &[Node]) -> BrokerId {
+        let own_id = self.identity.controller().id;
+        let chosen = live.iter().find(|node| node.id == own_id).or(live.first());
+        BrokerId::from(chosen.map_or(-1, |node| node.id))
+    }
+
+    /// Returns the cluster ID in Kafka's format.
+    pub(crate) fn advertised_cluster_id(&self, image: &MetadataImage) -> StrBytes {
+        match image.cluster() {
+            Some(cluster) => kafka_uuid(cluster.id()).into(),
+            None => self.identity.cluster_id.clone(),
+        }
+    }
+
+    /// Returns the ID of a partition's leader, or the error code that says why clients of this listener cannot reach
+    /// one.
+    pub(crate) fn advertised_leader(
+        &self,
+        image: &MetadataImage,
+        state: &PartitionState,
+    ) -> Result<i32, i16> {
+        let Some(cluster) = image.cluster() else {
+            return Ok(state.leader);
+        };
+        let leader = cluster
+            .broker(state.leader)
+            .filter(|broker| !broker.is_fenced);
+        let endpoint = leader
+            .ok_or(LEADER_NOT_AVAILABLE)?
+            .endpoint(&self.listener_security.name);
+        endpoint.map(|_| state.leader).ok_or(LISTENER_NOT_FOUND)
+    }
+
+    /// Returns the replicas of a partition that clients of this listener cannot reach.
+    pub(crate) fn offline_replicas(
+        &self,
+        image: &MetadataImage,
+        state: &PartitionState,
+    ) -> Vec<BrokerId> {
+        let Some(cluster) = image.cluster() else {
+            return Vec::new();
+        };
+        let is_offline = |id: &i32| {
+            cluster.broker(*id).is_none_or(|broker| {
+                broker.is_fenced || broker.endpoint(&self.listener_security.name).is_none()
+            })
+        };
+        let offline = state.replicas.iter().copied().filter(is_offline);
+        offline.map(BrokerId::from).collect()
+    }
+
+    fn nodes_of(&self, cluster: &ClusterImage, are_fenced: bool) -> Vec<Node> {
+        let brokers = cluster
+            .brokers()
+            .filter(|broker| broker.is_fenced == are_fenced);
+        brokers.filter_map(|broker| self.node_of(broker)).collect()
+    }
+
+    fn node_of(&self, broker: &BrokerRegistration) -> Option<Node> {
+        let endpoint = broker.endpoint(&self.listener_security.name)?;
+        Some(Node {
+            id: broker.identity.id,
+            host: endpoint.host.clone().into(),
+            port: endpoint.port,
+            rack: broker.identity.rack.clone().map(StrBytes::from),
+        })
+    }
+}

@@ -1,0 +1,297 @@
+//! The startup and shutdown steps of a cluster node.
+//!
+//! Startup: every shard starts its broker with empty metadata, and its replica fetchers. Shard 0 then starts the control
+//! plane and accepts other nodes. It accepts clients only once the node has joined the cluster, because until then the
+//! metadata has no ACLs or credentials.
+//!
+//! Shutdown: the node hands its leaderships to other nodes while it still serves everyone. Clients are drained next,
+//! while followers can still acknowledge their records. Replication, the brokers, the control plane and storage then
+//! stop, in that order.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, OnceLock};
+
+use futures_util::future::{Either, FutureExt, join, select, select_all};
+use tailwater_broker::Broker;
+use tailwater_cluster::{
+    ClusterConfig, Node, NodeParams, connect_transaction_channel, run_replica_fetchers,
+};
+use tailwater_metadata::Endpoint;
+use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, sleep, spawn};
+
+use super::acceptor::bind;
+use super::server::{ClusterInfo, ListenerInfo, StartInfo};
+use super::shard_main::{Message, ShardMain, ShardResponse};
+use super::startup::Booted;
+use crate::config::advertised_brokers::{Identity, kafka_uuid};
+use crate::config::{ListenerConfig, ServerConfig};
+use crate::constants::FENCED_CHECK_INTERVAL;
+use crate::error::StartError;
+use crate::memory::plan::ClusterMemory;
+use crate::net::preamble::accept_peers;
+use crate::security::{PeerSecurity, refresh};
+use crate::shard::Shard;
+
+/// The status of a cluster node, readable from any thread.
+#[derive(Debug, Default)]
+pub struct NodeStatus {
+    is_ready: AtomicBool,
+    failure: OnceLock<String>,
+}
+
+impl NodeStatus {
+    /// Returns whether the node accepts clients and, as far as it knows, is not fenced.
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Relaxed)
+    }
+
+    /// Returns the reason why the node could not continue, if it has shut down for that.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+}
+
+/// The state that the shards of a cluster node share.
+pub(super) struct ClusterContext {
+    config: ClusterConfig,
+    security: PeerSecurity,
+    pub(super) status: Arc<NodeStatus>,
+}
+
+impl ClusterContext {
+    /// Loads the credentials for traffic between nodes. The error names the invalid setting or file.
+    pub(super) fn new(server: &ServerConfig, config: &ClusterConfig) -> Result<Self, String> {
+        Ok(Self {
+            config: config.clone(),
+            security: PeerSecurity::new(server, config)?,
+            status: Arc::default(),
+        })
+    }
+}
+
+/// One shard's part of a cluster node: its server for the cluster listener, and its replica fetchers.
+pub(super) struct ClusterShard {
+    server: Rc<Shard>,
+    fetchers: Task<()>,
+}
+
+impl ClusterShard {
+    /// Connects the broker of `clients`, this shard's server for a client listener, to the other nodes.
+    pub(super) fn start(context: &ClusterContext, clients: &Shard, memory: ClusterMemory) -> Self {
+        let (broker, peers) = (&clients.broker, &context.security.connector);
+        connect_transaction_channel(broker, peers.clone());
+        let server = Rc::new(clients.for_peers(Arc::clone(&context.security.listener), memory));
+        let fetchers = run_replica_fetchers(broker.clone(), peers.clone(), memory.fetchers_bytes);
+        Self {
+            server,
+            fetchers: spawn("replica fetchers", fetchers),
+        }
+    }
+
+    /// Serves a connection to the cluster listener.
+    pub(super) fn serve(&self, accepted: Accepted) {
+        match accepted.into_stream() {
+            Ok(stream) => self.server.serve_peer(stream),
+            Err(error) => tracing::debug!(%error, "connection closed before it could be served"),
+        }
+    }
+
+    /// Stops the fetchers and closes the connections of other nodes.
+    pub(super) async fn stop(self) {
+        drop(self.fetchers);
+        self.server.registry.close_all().await;
+    }
+}
+
+/// The control plane and the tasks of the cluster listener. Lives on shard 0.
+pub(super) struct RunningNode {
+    node: Node,
+    tasks: [Task<()>; 2],
+}
+
+impl RunningNode {
+    /// Closes the cluster listener and stops the control plane.
+    pub(super) async fn stop(self) {
+        drop(self.tasks);
+        self.node.stop().await;
+    }
+}
+
+impl ShardMain {
+    fn cluster(&self) -> &ClusterContext {
+        self.context
+            .cluster
+            .as_ref()
+            .expect("the server is a cluster node")
+    }
+
+    /// Starts the node, and runs it until it has failed or completed its controlled shutdown. Returns the control plane
+    /// if it has started. Runs on shard 0.
+    pub(super) async fn run_node(
+        self: &Rc<Self>,
+        mesh: &Mesh<Message, ShardResponse>,
+        started: SyncSender<Result<StartInfo, StartError>>,
+    ) -> Option<RunningNode> {
+        let shutdown = &self.context.shutdown;
+        let starting = self.start_node(mesh).boxed_local();
+        let Either::Left((result, _)) = select(starting, shutdown.triggered().boxed_local()).await
+        else {
+            return None;
+        };
+        let (running, listeners, info) = match result {
+            Ok(parts) => parts,
+            Err(error) => {
+                // The receiver may be gone; shut down regardless.
+                let _sent = started.send(Err(error));
+                return None;
+            }
+        };
+        let _sent = started.send(Ok(info));
+        let (node, status) = (&running.node, &self.cluster().status);
+        let failed = async { Err(node.failed().await.to_string()) };
+        let stopped = async {
+            shutdown.triggered().await;
+            node.controlled_shutdown().await;
+            Ok(())
+        };
+        let serving = self.serve_clients(node, listeners, mesh);
+        let steps = [
+            failed.boxed_local(),
+            stopped.boxed_local(),
+            serving.boxed_local(),
+        ];
+        let (ended, ..) = select_all(steps).await;
+        status.is_ready.store(false, Ordering::Relaxed);
+        if let Err(reason) = ended {
+            tracing::error!(%reason, "the node cannot continue; shutting down");
+            status.failure.get_or_init(|| reason);
+        }
+        Some(running)
+    }
+
+    async fn start_node(
+        &self,
+        mesh: &Mesh<Message, ShardResponse>,
+    ) -> Result<(RunningNode, Vec<Listener>, StartInfo), StartError> {
+        let (context, cluster) = (&self.context, self.cluster());
+        let addr = cluster.config.listen;
+        let listen = |error| StartError::Listen { addr, error };
+        let listener = bind(addr).await.map_err(listen)?;
+        let addr = listener.local_addr().map_err(listen)?;
+        let (listeners, mut info, recovery) = self.start_shards(mesh).await?;
+        let Booted { broker, storage } = self.booted().expect("the broker has started");
+        let identities = context.identities.get().into_iter().flatten();
+        let params = NodeParams {
+            config: cluster.config.clone(),
+            broker,
+            storage,
+            peers: cluster.security.connector.clone(),
+            settings: Arc::clone(&context.settings),
+            data_dir: context.config.data_dir.clone(),
+            node_id: context.config.node_id,
+            directory: recovery.directory,
+            generation: recovery.generation,
+            listeners: context
+                .config
+                .listeners
+                .iter()
+                .zip(identities)
+                .map(endpoint)
+                .collect(),
+            standalone_metadata: recovery.metadata_to_convert,
+        };
+        let node = Node::start(params).boxed_local().await;
+        let node = node.map_err(|error| StartError::Cluster(error.to_string()))?;
+        info.cluster_id = node.cluster_id().map(kafka_uuid);
+        info.cluster = Some(self.cluster_info(addr));
+        let (mesh, shards) = (mesh.clone(), context.shards);
+        let dispatch = async move |accepted, shard: ShardId| {
+            // Connections need no ordering, so the reply is not awaited.
+            drop(
+                mesh.send(ShardId(shard.0 % shards), Message::AcceptedPeer(accepted))
+                    .await,
+            );
+        };
+        let tasks = [
+            spawn("cluster listener", accept_peers(listener, dispatch)),
+            spawn(
+                "cluster certificates",
+                cluster.security.clone().refresh_periodically(),
+            ),
+        ];
+        Ok((RunningNode { node, tasks }, listeners, info))
+    }
+
+    fn cluster_info(&self, addr: SocketAddr) -> ClusterInfo {
+        let (config, cluster) = (&self.context.config, self.cluster());
+        ClusterInfo {
+            node_id: config.node_id,
+            rack: config.broker.get("broker.rack").cloned(),
+            listener: ListenerInfo {
+                name: cluster.security.listener.name.clone(),
+                protocol: cluster.security.listener.protocol,
+                addr,
+                advertised: Some(cluster.config.advertise.to_string()),
+                shards: Vec::new(),
+            },
+            voters: cluster.config.voters.clone(),
+        }
+    }
+
+    /// Waits until the node has joined the cluster, and then accepts clients forever.
+    ///
+    /// # Errors
+    /// The controller rejects the first user.
+    async fn serve_clients(
+        self: &Rc<Self>,
+        node: &Node,
+        listeners: Vec<Listener>,
+        mesh: &Mesh<Message, ShardResponse>,
+    ) -> Result<(), String> {
+        node.ready().await;
+        let broker = self.booted().expect("the broker has started").broker;
+        if let Some(first) = &self.context.config.security.first_user {
+            refresh::create_first_user_in_cluster(&broker, first).await?;
+        }
+        self.start_security_refresh(broker.clone()).await;
+        tracing::info!(
+            cluster_id = kafka_uuid(broker.cluster_id()),
+            "accepting clients"
+        );
+        join(
+            self.accept_clients(listeners, mesh),
+            self.track_readiness(&broker),
+        )
+        .await;
+        Ok(())
+    }
+
+    /// Keeps [`NodeStatus::is_ready`] current. Never returns.
+    async fn track_readiness(&self, broker: &Broker) {
+        let is_unfenced = || {
+            let (image, id) = (broker.image(), self.context.config.node_id);
+            let registration = image.cluster().and_then(|cluster| cluster.broker(id));
+            registration.is_some_and(|own| !own.is_fenced)
+        };
+        loop {
+            self.cluster()
+                .status
+                .is_ready
+                .store(is_unfenced(), Ordering::Relaxed);
+            sleep(FENCED_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the address that the node registers for a client listener.
+fn endpoint((listener, identity): (&ListenerConfig, &Identity)) -> Endpoint {
+    let node = identity.controller();
+    Endpoint {
+        listener: listener.name.clone(),
+        host: node.host.to_string(),
+        port: node.port,
+    }
+}

@@ -1,0 +1,119 @@
+//! Authentication and encryption between the nodes of a cluster.
+//!
+//! Users are stored in the metadata, which needs a quorum, so nodes cannot use them. They instead share a secret, and
+//! authenticate each other with SCRAM-SHA-512 against a credential derived from it. If any client listener has TLS, the
+//! cluster listener uses the certificate of the first such listener.
+//!
+//! Invariants: only the cluster secret authenticates a peer, and it authenticates no client. Nothing here depends on
+//! dynamic configuration, so no change to the metadata can disconnect the nodes.
+
+use std::sync::Arc;
+
+use tailwater_client::SaslCredentials;
+use tailwater_cluster::{ClusterConfig, PeerConnector};
+use tailwater_security::tls::{ClientAuth, ClientTls, ServerTls, check_handshake};
+use tailwater_security::{
+    Account, Credential, ITERATIONS_DEFAULT, Principal, SaltedPassword, Scram,
+};
+use tailwater_shards::{sleep, spawn_blocking_io};
+
+use super::ListenerSecurity;
+use crate::config::{CLUSTER_LISTENER, ListenerConfig, Mechanism, OAuth, Sasl, ServerConfig};
+use crate::constants::SECURITY_REFRESH_INTERVAL;
+
+const MECHANISM: Scram = Scram::Sha512;
+
+/// The user name under which peers appear in logs.
+const PEER_USER: &str = "tailwater-node";
+
+/// The salt of the peers' credential. It is fixed so that each process derives the key only once.
+const SALT: &[u8] = b"tailwater cluster secret";
+
+/// The security state of the cluster listener and of the connections to other nodes. Clones share state.
+#[derive(Clone)]
+pub(crate) struct PeerSecurity {
+    pub(crate) listener: Arc<ListenerSecurity>,
+    pub(crate) connector: PeerConnector,
+    client_tls: Option<ClientTls>,
+}
+
+impl PeerSecurity {
+    /// Derives the peers' credential and loads the certificates.
+    ///
+    /// # Errors
+    /// A message that names the invalid setting or file.
+    pub(crate) fn new(config: &ServerConfig, cluster: &ClusterConfig) -> Result<Self, String> {
+        let secret = config.security.cluster_secret.as_ref();
+        let iterations = ITERATIONS_DEFAULT.unsigned_abs();
+        let salted = secret.map(|secret| MECHANISM.salted(secret.0.as_bytes(), SALT, iterations));
+        let tls = config.listeners.iter().find_map(|of| of.tls.clone());
+        let tls = tls.map(|tls| ServerTls {
+            client_auth: ClientAuth::None,
+            ..tls
+        });
+        let client_tls = tls.as_ref().map(|tls| ClientTls {
+            trust: tls.trust.clone(),
+            versions: tls.versions.clone(),
+            ciphers: tls.ciphers.clone(),
+            ..ClientTls::default()
+        });
+        let mut listener = ListenerSecurity::new(&ListenerConfig {
+            name: CLUSTER_LISTENER.to_owned(),
+            tls,
+            sasl: secret.map(|_| Sasl {
+                mechanisms: vec![Mechanism::Scram(MECHANISM)],
+                oauth: OAuth::default(),
+                session_max: Default::default(),
+            }),
+            ..ListenerConfig::plaintext(cluster.listen)
+        })?;
+        listener.only_account = salted.as_ref().map(|salted| {
+            let credential = Credential::from_salted(MECHANISM, SALT, salted, ITERATIONS_DEFAULT);
+            let principal = Principal::user(PEER_USER).expect("the name is valid");
+            Account::Known(principal, credential)
+        });
+        let sasl = salted.map(|salted| SaslCredentials::SaltedScram {
+            mechanism: MECHANISM,
+            user: PEER_USER.to_owned(),
+            password: SaltedPassword(salted.into()),
+        });
+        let connector = PeerConnector::new(config.node_id, sasl);
+        if let Some((client, server)) = client_tls.as_ref().zip(listener.tls()) {
+            let (client, host) = (client.load()?, &cluster.advertise.host);
+            check_handshake(Arc::clone(&client), server, host).map_err(|reason| {
+                format!(
+                    "other nodes would reject this node's TLS certificate: {reason}; it must be valid for {host}, and its CA must be in --tls-client-ca or ssl.truststore.location"
+                )
+            })?;
+            connector.set_tls(client);
+        }
+        Ok(Self {
+            listener: Arc::new(listener),
+            connector,
+            client_tls,
+        })
+    }
+
+    /// Reloads the certificate and the truststore whenever their files change. Returns at once without TLS.
+    pub(crate) async fn refresh_periodically(self) {
+        while self.client_tls.is_some() {
+            sleep(SECURITY_REFRESH_INTERVAL).await;
+            let this = self.clone();
+            match spawn_blocking_io(move || this.renew()).await {
+                Ok(false) => {}
+                Ok(true) => tracing::info!(listener = CLUSTER_LISTENER, "TLS certificate reloaded"),
+                Err(error) => {
+                    tracing::error!(listener = CLUSTER_LISTENER, %error, "failed to reload the TLS certificate; keeping the previous one");
+                }
+            }
+        }
+    }
+
+    fn renew(&self) -> Result<bool, String> {
+        let is_renewed = self.listener.renew(None)?;
+        if let Some(tls) = self.client_tls.as_ref().filter(|_| is_renewed) {
+            self.connector.set_tls(tls.load()?);
+        }
+        Ok(is_renewed)
+    }
+}
