@@ -24,6 +24,12 @@ macro_rules! mutant {
 }
 
 mutant! {
+    /// Injected bug (replication): a metadata log entry is applied although it was decided on older metadata.
+    StaleDecisionApplied,
+    /// Injected bug (replication): the controller responds before its decision is committed.
+    ControllerRespondsBeforeCommit,
+    /// Injected bug (replication): a broker with `write.caching` replicas claims to have lost nothing in a power cut.
+    WriteCachingNotMarked,
     /// Injected bug (WAL): a batch that needs an fsync is only written, but is treated as durable.
     AckBeforeSync,
     /// Injected bug (WAL): an fsync is treated as covering writes that completed while it was in flight.

@@ -1,13 +1,33 @@
-//! Makes a broker a node of a cluster.
+//! Makes a broker a node of a cluster. `docs/decisions/replication.md` has the design and the safety rules.
+//!
+//! The *control plane* ([`Node`]) runs on shard 0:
+//!
+//! - `quorum/` is this node's part in the Raft group that replicates the metadata. On the Raft leader it runs the active
+//!   controller.
+//! - `controller_client` sends requests to whichever node that is.
+//! - `lifecycle` registers the broker and sends its heartbeats, and `publisher` hands committed metadata to the shards.
+//!
+//! The *data plane* runs on every shard: [`run_replica_fetchers`] copies the partitions that the shard follows, and
+//! [`connect_transaction_channel`] carries transaction markers and verifications to other brokers.
+//!
+//! Both reach other nodes through their cluster listeners ([`PeerConnector`]). The control plane's messages are in `rpc`.
 
+mod cluster_id;
 mod config;
+mod controller_client;
+mod error;
+mod lifecycle;
 mod node;
 mod peer;
+mod publisher;
+mod quorum;
 mod replica_fetcher;
+mod rpc;
 mod transaction_channel;
 
 pub use config::{ClusterConfig, Voter};
-pub use node::{ClusterError, Node, NodeParams};
+pub use error::ClusterError;
+pub use node::{Node, NodeParams};
 pub use peer::{PeerConnection, PeerConnector, PeerError};
 pub use replica_fetcher::run_replica_fetchers;
 pub use transaction_channel::connect_transaction_channel;

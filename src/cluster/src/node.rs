@@ -1,26 +1,45 @@
-//! The control plane of a node.
+//! Starts and stops a node's control plane, and connects it to the broker.
 
-#![allow(unused_variables)]
-
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::Duration;
 
-use tailwater_broker::Broker;
+use bytes::Bytes;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use tailwater_broker::{Broker, BrokerError, ControlPlane};
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{Endpoint, MetadataState};
-use tailwater_storage::{Generation, Storage};
+use tailwater_metadata::{
+    BrokerIdentity, ControllerRequest, ControllerResponse, Endpoint, MetadataState,
+    supported_features,
+};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Task, dir, now, random_uuid, shard_count, spawn, timeout};
+use tailwater_storage::{CLUSTER_DIR_NAME, Generation, Storage};
 use uuid::Uuid;
 
-use crate::{ClusterConfig, PeerConnector};
+use crate::controller_client::{ControllerClient, NoResponse};
+use crate::error::Failure;
+use crate::lifecycle::BrokerLifecycle;
+use crate::publisher::MetadataPublisher;
+use crate::quorum::{Quorum, QuorumParams, discover};
+use crate::rpc::{self, PeerResponse};
+use crate::{ClusterConfig, ClusterError, PeerConnector};
 
-/// The reason why a node cannot start or continue. The message says what to do.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ClusterError(String);
+/// The name of the cluster listener in a registration.
+const CLUSTER_LISTENER: &str = "CLUSTER";
+/// The longest that a request waits for the active controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest that the response to an admin request waits for this node to apply the changes.
+const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most admin requests that this node has in flight to the controller. Each needs a connection; others wait.
+const ADMIN_REQUESTS_MAX: u64 = 4;
+/// The longest that a stopping controller waits for its successor.
+const RESIGNATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a node starts from.
 pub struct NodeParams {
-    /// The node's configuration.
+    /// The node's configuration. It has at least one voter.
     pub config: ClusterConfig,
     /// Shard 0's broker.
     pub broker: Broker,
@@ -38,6 +57,8 @@ pub struct NodeParams {
     pub directory: Uuid,
     /// The number of startups on the data directory.
     pub generation: Generation,
+    /// Whether recovery found any partition's log.
+    pub has_logs: bool,
     /// The advertised addresses of the client listeners.
     pub listeners: Vec<Endpoint>,
     /// The metadata of a standalone data directory that is to be converted.
@@ -45,38 +66,291 @@ pub struct NodeParams {
 }
 
 /// A running control plane. It lives on shard 0.
-pub struct Node;
+pub struct Node {
+    services: Rc<Services>,
+    lifecycle: Rc<BrokerLifecycle>,
+    failure: Rc<Failure>,
+    tasks: Vec<Task<()>>,
+}
+
+/// The parts of the control plane that serve the broker's calls.
+struct Services {
+    quorum: Rc<Quorum>,
+    client: Rc<ControllerClient>,
+    publisher: Rc<MetadataPublisher>,
+    admin_requests: Semaphore,
+}
 
 impl Node {
     /// Opens the metadata log and starts to join the cluster. Does not wait for other nodes. Call it after every shard
     /// has started its broker, and before the cluster listener accepts connections.
-    pub async fn start(params: NodeParams) -> Result<Self, ClusterError> {
-        todo!("control plane")
+    ///
+    /// # Errors
+    /// Fails if the metadata log cannot be opened, or a standalone data directory cannot be converted.
+    pub async fn start(mut params: NodeParams) -> Result<Self, ClusterError> {
+        assert!(!params.config.voters.is_empty(), "a cluster has voters");
+        let failure = Rc::new(Failure::default());
+        let quorum = Rc::new(Box::pin(open_quorum(&mut params, &failure)).await?);
+        let client = Rc::new(ControllerClient::new(
+            Rc::clone(&quorum),
+            params.peers.clone(),
+        ));
+        let identity = identity(&params, &quorum);
+        let NodeParams {
+            config,
+            broker,
+            storage,
+            peers,
+            data_dir,
+            ..
+        } = params;
+        let publisher = Rc::new(MetadataPublisher::new(
+            Rc::clone(&quorum),
+            broker.clone(),
+            storage,
+            data_dir,
+        ));
+        if config.restored_from_backup {
+            publisher.set_loss_mark(true).await?;
+        }
+        let lifecycle = BrokerLifecycle::new(
+            identity,
+            &config,
+            broker.clone(),
+            Rc::clone(&client),
+            Rc::clone(&publisher),
+        );
+        let services = Rc::new(Services {
+            quorum,
+            client,
+            publisher,
+            admin_requests: Semaphore::new(ADMIN_REQUESTS_MAX),
+        });
+        broker.set_control_plane(Rc::new(BrokerLink(Rc::downgrade(&services))));
+        let mut node = Self {
+            services,
+            lifecycle: Rc::new(lifecycle),
+            failure,
+            tasks: Vec::new(),
+        };
+        node.spawn("controller", async |quorum, _| {
+            quorum.run().await;
+            Ok(())
+        });
+        node.spawn("metadata log", async |quorum, _| {
+            Err(quorum.raft.failed().await.into())
+        });
+        node.spawn("broker lifecycle", async |_, lifecycle| {
+            lifecycle.run().await
+        });
+        node.spawn("voter discovery", async move |quorum, lifecycle| {
+            discover(quorum, &peers, || lifecycle.is_registered()).await
+        });
+        Ok(node)
+    }
+
+    /// Spawns a task whose error stops the node.
+    fn spawn(
+        &mut self,
+        name: &'static str,
+        run: impl AsyncFnOnce(&Quorum, &BrokerLifecycle) -> Result<(), ClusterError> + 'static,
+    ) {
+        let (quorum, lifecycle) = (Rc::clone(&self.services.quorum), Rc::clone(&self.lifecycle));
+        let failure = Rc::clone(&self.failure);
+        self.tasks.push(spawn(name, async move {
+            if let Err(error) = Box::pin(run(&quorum, &lifecycle)).await {
+                failure.report(error);
+            }
+        }));
     }
 
     /// Returns the cluster ID, or `None` until the node has joined a cluster for the first time.
     pub fn cluster_id(&self) -> Option<Uuid> {
-        todo!("control plane")
+        self.services.quorum.cluster_id.get()
     }
 
-    /// Waits until every shard has current metadata, and the broker has been unfenced for the first time.
+    /// Waits until every shard has current metadata, and the broker is unfenced.
     pub async fn ready(&self) {
-        todo!("control plane")
+        let publisher = &self.services.publisher;
+        while !publisher.is_unfenced() {
+            publisher.published().await;
+        }
     }
 
     /// Waits until the node cannot continue, for example because another process has its ID. The server must then stop.
     pub async fn failed(&self) -> ClusterError {
-        todo!("control plane")
+        self.failure.wait().await
     }
 
     /// Hands this node's leaderships to other nodes. Takes a few seconds at most, even without a quorum. All shards must
     /// keep serving clients and peers until it returns.
     pub async fn controlled_shutdown(&self) {
-        todo!("control plane")
+        if self.failure.is_reported() {
+            return;
+        }
+        self.lifecycle.controlled_shutdown().await;
+        let quorum = &self.services.quorum;
+        let voters = quorum
+            .raft
+            .status()
+            .members
+            .into_iter()
+            .filter(|member| member.is_voter);
+        if quorum.is_active_controller() && voters.count() > 1 {
+            let resign = async {
+                quorum.raft.resign().await;
+                // The successor may need this node's vote.
+                while quorum
+                    .leader()
+                    .is_none_or(|leader| leader.id == quorum.raft.id())
+                {
+                    quorum.raft.changed().await;
+                }
+            };
+            let _ = timeout(RESIGNATION_TIMEOUT, Box::pin(resign)).await;
+        }
     }
 
     /// Stops the control plane. Call it after the brokers have stopped.
     pub async fn stop(self) {
-        todo!("control plane")
+        drop(self.tasks);
+        self.services.quorum.deactivate();
+        self.services.quorum.raft.shutdown().await;
+    }
+}
+
+/// Opens this node's part in the quorum, converting a standalone data directory first if there is one.
+///
+/// A conversion takes effect with its last step, which marks the data directory. Until then the directory is still a
+/// standalone one, and the next attempt starts afresh.
+async fn open_quorum(
+    params: &mut NodeParams,
+    failure: &Rc<Failure>,
+) -> Result<Quorum, ClusterError> {
+    let dir = params.data_dir.join(CLUSTER_DIR_NAME);
+    let converted = params.standalone_metadata.take().map(|standalone| {
+        let converted =
+            standalone.into_cluster(params.directory, params.node_id, params.generation.0);
+        converted.map_err(|error| ClusterError::Conversion(error.to_string()))
+    });
+    let converted = converted.transpose()?;
+    let prepared = prepare_dir(&params.data_dir, &dir, converted.is_some()).await;
+    prepared.map_err(|error| ClusterError::io(&dir, error))?;
+    let quorum = Quorum::open(QuorumParams {
+        dir: &dir,
+        node_id: params.node_id,
+        config: &params.config,
+        settings: Arc::clone(&params.settings),
+        had_logs: params.has_logs,
+        peers: params.peers.clone(),
+        failure: Rc::clone(failure),
+    });
+    let quorum = quorum.await?;
+    if let Some(state) = converted {
+        let formed = quorum
+            .form_alone(params.config.advertise.to_string(), &state)
+            .await;
+        formed.map_err(|error| ClusterError::Conversion(error.to_string()))?;
+        quorum.cluster_id.join(params.directory).await?;
+        let marked = params.storage.convert_to_cluster_node().await;
+        marked.map_err(|error| ClusterError::Conversion(error.to_string()))?;
+        tracing::info!(
+            topics = state.image().topic_count(),
+            "converted the data directory to a cluster of one node"
+        );
+    }
+    Ok(quorum)
+}
+
+async fn prepare_dir(
+    data_dir: &Path,
+    cluster_dir: &Path,
+    must_be_empty: bool,
+) -> std::io::Result<()> {
+    if must_be_empty && dir::exists(cluster_dir).await? {
+        dir::remove_dir_all(cluster_dir).await?;
+    }
+    dir::create_all(cluster_dir).await?;
+    dir::sync(data_dir).await
+}
+
+fn identity(params: &NodeParams, quorum: &Quorum) -> BrokerIdentity {
+    let rack = params
+        .settings
+        .value("broker.rack")
+        .filter(|rack| !rack.is_empty());
+    BrokerIdentity {
+        id: params.node_id,
+        incarnation: Uuid::from_bytes(random_uuid()),
+        directory: params.directory,
+        generation: params.generation.0,
+        metadata_directory: quorum.raft.id().directory,
+        cluster_endpoint: Endpoint {
+            listener: CLUSTER_LISTENER.to_owned(),
+            host: params.config.advertise.host.clone(),
+            port: params.config.advertise.port,
+        },
+        listeners: params.listeners.clone(),
+        rack: rack.map(str::to_owned),
+        shards: shard_count(),
+        features: supported_features(),
+    }
+}
+
+impl Services {
+    async fn call_controller(
+        &self,
+        request: ControllerRequest,
+    ) -> Result<ControllerResponse, NoResponse> {
+        if matches!(
+            request,
+            ControllerRequest::AlterPartition(_)
+                | ControllerRequest::ReportLostReplicas(_)
+                | ControllerRequest::AllocateProducerIds(_)
+        ) {
+            // The shards limit these, and they must not wait behind admin requests.
+            return Ok(self.client.call(request, CONTROLLER_TIMEOUT).await?.0);
+        }
+        let deadline = now() + CONTROLLER_TIMEOUT;
+        let permit = timeout(CONTROLLER_TIMEOUT, self.admin_requests.acquire(1)).await;
+        let permit = permit.map_err(|_| NoResponse)?;
+        let (response, version) = self
+            .client
+            .call(request, deadline - now().min(deadline))
+            .await?;
+        drop(permit);
+        // A client expects its next request to this broker to see the change.
+        let _ = timeout(PUBLICATION_TIMEOUT, self.publisher.wait_for(version)).await;
+        Ok(response)
+    }
+}
+
+/// The broker's reference to the control plane. It is weak, because the control plane refers to the broker.
+struct BrokerLink(Weak<Services>);
+
+impl ControlPlane for BrokerLink {
+    fn call_controller(
+        &self,
+        request: ControllerRequest,
+    ) -> LocalBoxFuture<'_, Result<ControllerResponse, BrokerError>> {
+        async move {
+            let services = self.0.upgrade().ok_or(BrokerError::ShuttingDown)?;
+            let response = services.call_controller(request).await;
+            response.map_err(|NoResponse| BrokerError::RequestTimedOut)
+        }
+        .boxed_local()
+    }
+
+    fn handle_peer_request(&self, request: Bytes) -> LocalBoxFuture<'_, Bytes> {
+        async move {
+            match self.0.upgrade() {
+                Some(services) => services.quorum.handle_peer_request(request).await,
+                None => rpc::encode(
+                    &PeerResponse::Rejected("the node is stopping".to_owned()),
+                    &[],
+                ),
+            }
+        }
+        .boxed_local()
     }
 }

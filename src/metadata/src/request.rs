@@ -53,6 +53,13 @@ macro_rules! controller_calls {
             )*
         }
 
+        impl ControllerResponse {
+            /// Returns whether this is the kind of response that `request` calls for.
+            pub fn is_response_to(&self, request: &ControllerRequest) -> bool {
+                matches!((self, request), $((Self::$name(_), ControllerRequest::$name(_)))|*)
+            }
+        }
+
         /// Prints only the kind of request, because configuration values can be passwords.
         impl fmt::Debug for ControllerRequest {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,0 +1,98 @@
+//! The errors that stop a node.
+
+use std::cell::OnceCell;
+use std::path::PathBuf;
+
+use tailwater_metadata::MetadataError;
+use tailwater_raft::RaftError;
+use tailwater_shards::sync::Notify;
+use uuid::Uuid;
+
+use crate::cluster_id::kafka_format;
+
+/// The reason why a node cannot start or continue.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterError {
+    /// The data directory and the voters belong to different clusters.
+    #[error(
+        "this data directory belongs to cluster {}, but the voters belong to cluster {}; correct --voters, or use an \
+         empty data directory",
+        kafka_format(*local),
+        kafka_format(*remote)
+    )]
+    WrongCluster {
+        /// The data directory's cluster ID.
+        local: Uuid,
+        /// The voters' cluster ID.
+        remote: Uuid,
+    },
+    /// The controller rejected this node's registration.
+    #[error("the controller rejected the registration of node {node_id}: {reason}")]
+    RegistrationRejected {
+        /// This node's ID.
+        node_id: i32,
+        /// The controller's response.
+        reason: MetadataError,
+    },
+    /// This node's registration was removed or replaced.
+    #[error(
+        "node {node_id} was unregistered, or another process registered with its ID; give every node its own --node-id"
+    )]
+    RegistrationLost {
+        /// This node's ID.
+        node_id: i32,
+    },
+    /// A standalone data directory cannot be converted; the message says why.
+    #[error("cannot convert the data directory to a cluster: {0}")]
+    Conversion(String),
+    /// Committed metadata cannot be applied.
+    #[error("{0}; if other nodes run a newer version of Tailwater, upgrade this one")]
+    UnreadableMetadata(MetadataError),
+    /// The metadata log failed.
+    #[error(transparent)]
+    Raft(#[from] RaftError),
+    /// A file in the data directory cannot be read or written.
+    #[error("cannot update {}: {reason}", path.display())]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The I/O error.
+        reason: String,
+    },
+}
+
+impl ClusterError {
+    pub(crate) fn io(path: impl Into<PathBuf>, error: impl ToString) -> Self {
+        Self::Io {
+            path: path.into(),
+            reason: error.to_string(),
+        }
+    }
+}
+
+/// The first error that any task of the control plane has reported.
+#[derive(Default)]
+pub(crate) struct Failure {
+    error: OnceCell<ClusterError>,
+    reported: Notify,
+}
+
+impl Failure {
+    pub(crate) fn report(&self, error: ClusterError) {
+        self.error.get_or_init(|| error);
+        self.reported.notify_all();
+    }
+
+    pub(crate) fn is_reported(&self) -> bool {
+        self.error.get().is_some()
+    }
+
+    pub(crate) async fn wait(&self) -> ClusterError {
+        loop {
+            if let Some(error) = self.error.get() {
+                return error.clone();
+            }
+            self.reported.notified().await;
+        }
+    }
+}

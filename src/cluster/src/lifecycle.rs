@@ -1,0 +1,299 @@
+//! The broker's registration, heartbeats and controlled shutdown (KIP-631).
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{select, try_join};
+use tailwater_broker::Broker;
+use tailwater_metadata::cluster_request::{BrokerHeartbeatRequest, RegisterBrokerRequest};
+use tailwater_metadata::{BrokerIdentity, MetadataError};
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Instant, now, sleep, sleep_until, timeout};
+
+use crate::controller_client::{ControllerClient, NoResponse};
+use crate::publisher::MetadataPublisher;
+use crate::{ClusterConfig, ClusterError};
+
+/// The timeout of one registration attempt.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// A registration that is rejected as a duplicate is retried for this many sessions, in case the other process has died.
+const DUPLICATE_RETRY_SESSIONS: u32 = 5;
+/// The heartbeat interval during a controlled shutdown.
+const SHUTDOWN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest that a controlled shutdown takes.
+const CONTROLLED_SHUTDOWN_MAX: Duration = Duration::from_secs(3);
+/// The interval between warnings while the broker has no controller or does not receive metadata.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Unregistered,
+    Running,
+    /// The broker asks the controller to move its leaderships.
+    ShuttingDown,
+    /// The controller has moved them by this metadata version.
+    MayStop(u64),
+}
+
+/// The broker's side of its session with the controller.
+pub(crate) struct BrokerLifecycle {
+    identity: BrokerIdentity,
+    heartbeat_interval: Duration,
+    session_timeout: Duration,
+    broker: Broker,
+    client: Rc<ControllerClient>,
+    publisher: Rc<MetadataPublisher>,
+    phase: Cell<Phase>,
+    phase_changed: Notify,
+    /// When the controller last responded.
+    last_response: Cell<Instant>,
+}
+
+impl BrokerLifecycle {
+    pub(crate) fn new(
+        identity: BrokerIdentity,
+        config: &ClusterConfig,
+        broker: Broker,
+        client: Rc<ControllerClient>,
+        publisher: Rc<MetadataPublisher>,
+    ) -> Self {
+        Self {
+            identity,
+            heartbeat_interval: config.heartbeat_interval,
+            session_timeout: config.session_timeout,
+            broker,
+            client,
+            publisher,
+            phase: Cell::new(Phase::Unregistered),
+            phase_changed: Notify::new(),
+            last_response: Cell::new(now()),
+        }
+    }
+
+    pub(crate) fn is_registered(&self) -> bool {
+        self.phase.get() != Phase::Unregistered
+    }
+
+    fn has_controller(&self) -> bool {
+        self.is_registered() && now() - self.last_response.get() < self.session_timeout
+    }
+
+    fn set_phase(&self, phase: Phase) {
+        self.phase.set(phase);
+        self.phase_changed.notify_all();
+    }
+
+    /// Registers the broker, and then sends heartbeats and publishes metadata. Returns only with an error.
+    pub(crate) async fn run(&self) -> Result<(), ClusterError> {
+        let broker_epoch = self.register().await?;
+        self.last_response.set(now());
+        self.set_phase(Phase::Running);
+        let publish = async {
+            // The controller has now committed that this broker may have lost records.
+            self.publisher.set_loss_mark(false).await?;
+            self.publisher.run(&self.identity, broker_epoch).await
+        };
+        try_join(publish, self.send_heartbeats(broker_epoch))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the broker epoch.
+    async fn register(&self) -> Result<i64, ClusterError> {
+        let request = RegisterBrokerRequest {
+            identity: self.identity.clone(),
+            may_have_lost_records: self.publisher.has_loss_mark(),
+        };
+        let mut give_up_at = None;
+        loop {
+            let reason = match self
+                .client
+                .call_typed(request.clone(), REGISTRATION_TIMEOUT)
+                .await
+            {
+                Ok((Ok(broker_epoch), _)) => return Ok(broker_epoch),
+                Ok((Err(reason), _)) => reason,
+                Err(NoResponse) => {
+                    // A new controller starts a new session for the process that this one replaces.
+                    give_up_at = None;
+                    continue;
+                }
+            };
+            let give_up_at =
+                *give_up_at.get_or_insert(now() + self.session_timeout * DUPLICATE_RETRY_SESSIONS);
+            if !matches!(reason, MetadataError::DuplicateBrokerRegistration(_))
+                || now() >= give_up_at
+            {
+                let node_id = self.identity.id;
+                return Err(ClusterError::RegistrationRejected { node_id, reason });
+            }
+            sleep(self.heartbeat_interval).await;
+        }
+    }
+
+    async fn send_heartbeats(&self, broker_epoch: i64) -> Result<(), ClusterError> {
+        let mut progress = MetadataProgress::new(now());
+        let mut next_warning = now();
+        loop {
+            let (began, phase) = (now(), self.phase.get());
+            // This returns only while every shard makes progress, so a stuck shard gets the broker fenced.
+            let health = self.broker.check_health(self.has_controller()).await;
+            let metadata_version = self.publisher.version();
+            let is_stuck = progress.stuck_for(metadata_version, now()) > self.session_timeout;
+            let request = BrokerHeartbeatRequest {
+                broker_id: self.identity.id,
+                broker_epoch,
+                metadata_version,
+                is_ready: metadata_version > 0 && !is_stuck,
+                wants_shutdown: phase != Phase::Running,
+                is_degraded: health.is_degraded,
+            };
+            // A broker that does not receive metadata would not act on its elections, so it lets its session expire.
+            if !is_stuck || !self.publisher.is_unfenced() {
+                self.send_heartbeat(request, &mut progress).await?;
+            }
+            if (is_stuck || !self.has_controller()) && now() >= next_warning {
+                next_warning = now() + WARNING_INTERVAL;
+                warn_disconnected(is_stuck, &self.identity);
+            }
+            self.wait_for_next_heartbeat(began, phase, metadata_version)
+                .await;
+        }
+    }
+
+    async fn send_heartbeat(
+        &self,
+        request: BrokerHeartbeatRequest,
+        progress: &mut MetadataProgress,
+    ) -> Result<(), ClusterError> {
+        match self
+            .client
+            .call_typed(request, self.session_timeout / 2)
+            .await
+        {
+            Ok((Ok(response), committed_version)) => {
+                self.last_response.set(now());
+                progress.observe_committed(committed_version);
+                if response.should_shut_down && self.phase.get() == Phase::ShuttingDown {
+                    self.set_phase(Phase::MayStop(committed_version));
+                }
+            }
+            Ok((Err(MetadataError::StaleBrokerEpoch), _)) => {
+                let node_id = self.identity.id;
+                return Err(ClusterError::RegistrationLost { node_id });
+            }
+            Ok((Err(error), _)) => tracing::debug!(%error, "heartbeat rejected"),
+            Err(NoResponse) => {}
+        }
+        Ok(())
+    }
+
+    /// Waits for the interval to pass, unless there is news since the heartbeat that reported `phase` and `version`.
+    async fn wait_for_next_heartbeat(&self, began: Instant, phase: Phase, version: u64) {
+        let interval = match phase {
+            Phase::ShuttingDown => SHUTDOWN_HEARTBEAT_INTERVAL,
+            _ => self.heartbeat_interval,
+        };
+        let news = async {
+            // The first image lets the controller unfence the broker.
+            while self.phase.get() == phase && (version > 0 || self.publisher.version() == 0) {
+                select(
+                    pin!(self.phase_changed.notified()),
+                    pin!(self.publisher.published()),
+                )
+                .await;
+            }
+        };
+        select(pin!(sleep_until(began + interval)), pin!(news)).await;
+    }
+
+    /// Asks the controller to move this broker's leaderships, and waits until it has. Gives up without a controller.
+    pub(crate) async fn controlled_shutdown(&self) {
+        if !self.has_controller() {
+            return;
+        }
+        let handover = async {
+            self.broker.prepare_handover().await;
+            self.set_phase(Phase::ShuttingDown);
+            while self.has_controller() {
+                if let Phase::MayStop(version) = self.phase.get() {
+                    self.publisher.wait_for(version).await;
+                    return true;
+                }
+                let _ = timeout(self.heartbeat_interval, self.phase_changed.notified()).await;
+            }
+            false
+        };
+        if !timeout(CONTROLLED_SHUTDOWN_MAX, Box::pin(handover))
+            .await
+            .unwrap_or(false)
+        {
+            tracing::warn!(
+                "stopping without a controlled shutdown; the controller did not confirm it in time"
+            );
+        }
+    }
+}
+
+fn warn_disconnected(is_stuck: bool, identity: &BrokerIdentity) {
+    if is_stuck {
+        let endpoint = &identity.cluster_endpoint;
+        tracing::warn!(
+            host = %endpoint.host,
+            port = endpoint.port,
+            "this node is not receiving metadata; check its disk, and that the other nodes can reach its cluster address"
+        );
+    } else {
+        tracing::warn!("no controller is responding; leaders keep serving, but cannot fail over");
+    }
+}
+
+/// Detects that the broker's metadata is behind the controller's and no longer advances.
+struct MetadataProgress {
+    applied_version: u64,
+    committed_version: u64,
+    /// When the broker last was up to date or applied something.
+    since: Instant,
+}
+
+impl MetadataProgress {
+    fn new(now: Instant) -> Self {
+        Self {
+            applied_version: 0,
+            committed_version: 0,
+            since: now,
+        }
+    }
+
+    fn observe_committed(&mut self, version: u64) {
+        self.committed_version = version;
+    }
+
+    /// Returns how long the broker has been behind without applying anything.
+    fn stuck_for(&mut self, applied_version: u64, now: Instant) -> Duration {
+        if applied_version > self.applied_version || applied_version >= self.committed_version {
+            (self.applied_version, self.since) = (applied_version, now);
+        }
+        now - self.since
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_is_stuck_only_while_behind_and_not_advancing() {
+        let at = |seconds: u64| Instant::from_nanos(seconds * 1_000_000_000);
+        let mut progress = MetadataProgress::new(at(0));
+        progress.observe_committed(5);
+        assert_eq!(progress.stuck_for(5, at(1)), Duration::ZERO);
+        assert_eq!(progress.stuck_for(5, at(9)), Duration::ZERO);
+        progress.observe_committed(8);
+        assert_eq!(progress.stuck_for(5, at(11)), Duration::from_secs(2));
+        assert_eq!(progress.stuck_for(6, at(12)), Duration::ZERO);
+        assert_eq!(progress.stuck_for(6, at(13)), Duration::from_secs(1));
+    }
+}

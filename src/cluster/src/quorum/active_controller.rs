@@ -1,0 +1,296 @@
+//! The controller while this node leads the quorum: decides requests, and commits the records through Raft.
+//!
+//! Decisions are made on a state that includes uncommitted records, so they do not wait for each other's commits. If a
+//! commit fails, that state is discarded together with the `ActiveController`.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tailwater_metadata::{
+    BrokerRegistration, Controller, ControllerConfig, ControllerRequest, ControllerResponse,
+    MetadataRecord, MetadataState,
+};
+use tailwater_raft::{RaftError, RaftNode};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sync::{Notify, Semaphore};
+use tailwater_shards::{Instant, now, random_u64, spawn_blocking, timeout};
+
+use super::metadata_log::{CommittedMetadata, records_entry};
+use super::transport::RefusedConnections;
+use crate::rpc::{ControllerOutcome, cluster_address};
+
+/// The interval of the controller's periodic work, such as expiring sessions.
+const TICK_INTERVAL: Duration = Duration::from_millis(25);
+/// The most items (topics, partitions, ACLs) in a request that is decided directly on shard 0. Larger requests go to a
+/// worker thread.
+const INLINE_ITEMS_MAX: usize = 64;
+/// Decisions are added to a Raft entry while it is smaller than this.
+const ENTRY_BYTES_TARGET: usize = 1 << 20;
+/// The limit on the records of one Raft entry, with room for their framing.
+const ENTRY_BYTES_MAX: usize = 15 << 20;
+
+/// Encoded records that are committed atomically.
+struct Batch {
+    records: Vec<Bytes>,
+    bytes: usize,
+}
+
+/// The active controller of one Raft term.
+pub(super) struct ActiveController {
+    controller: RefCell<Controller>,
+    /// Held during a decision, which may run on a worker thread.
+    turn: Semaphore,
+    /// The decisions that have not been proposed yet. Each belongs to a request that is waiting, or fences a broker or
+    /// moves leaders, so the queue is limited by the connections and the size of the metadata.
+    queue: RefCell<VecDeque<Batch>>,
+    queued: Notify,
+    /// The version up to which this controller's decisions are committed.
+    committed_version: Cell<u64>,
+    is_deposed: Cell<bool>,
+    /// Signalled when `committed_version` or `is_deposed` changes.
+    progress: Notify,
+}
+
+impl ActiveController {
+    /// Starts from the committed `state`. `previous` is the previous controller's node ID and when it was last heard.
+    pub(super) fn new(
+        state: MetadataState,
+        config: ControllerConfig,
+        voters: usize,
+        previous: Option<(i32, Instant)>,
+    ) -> Self {
+        let committed_version = Cell::new(state.image().version());
+        let mut controller = Controller::activate(state, config, since_origin(now()));
+        if let Some((node_id, last_contact)) = previous {
+            controller.backdate_session(node_id, since_origin(last_contact));
+        }
+        let defaults = controller.set_voter_count(voters);
+        let this = Self {
+            controller: RefCell::new(controller),
+            turn: Semaphore::new(1),
+            queue: RefCell::default(),
+            queued: Notify::new(),
+            committed_version,
+            is_deposed: Cell::new(false),
+            progress: Notify::new(),
+        };
+        this.enqueue(&defaults);
+        this
+    }
+
+    /// Fails all requests that wait for a commit.
+    pub(super) fn depose(&self) {
+        self.is_deposed.set(true);
+        self.progress.notify_all();
+    }
+
+    /// Decides a request, and waits until every record that the response depends on is committed.
+    pub(super) async fn handle(&self, request: ControllerRequest) -> ControllerOutcome {
+        let (response, version) = self.decide(request).await;
+        // A broker sends one heartbeat at a time, so a slow commit must not delay the response: its session would expire.
+        let is_urgent = matches!(response, ControllerResponse::BrokerHeartbeat(Ok(_)));
+        while !is_urgent
+            && self.committed_version.get() < version
+            && !mutant::is(Mutant::ControllerRespondsBeforeCommit)
+        {
+            if self.is_deposed.get() {
+                return ControllerOutcome::Unknown;
+            }
+            self.progress.notified().await;
+        }
+        ControllerOutcome::Done {
+            response,
+            metadata_version: self.committed_version.get(),
+        }
+    }
+
+    /// Returns the response, and the metadata version that it depends on.
+    async fn decide(&self, request: ControllerRequest) -> (ControllerResponse, u64) {
+        let _turn = self.turn.acquire(1).await;
+        self.controller.borrow_mut().set_time(since_origin(now()));
+        let is_large =
+            request.has_more_items_than(INLINE_ITEMS_MAX, self.controller.borrow().state().image());
+        let decision = if is_large {
+            // If this future is dropped meanwhile, the copy is discarded and the request has no effect.
+            let mut copy = self.controller.borrow().clone();
+            let (decision, copy) = spawn_blocking(move || (copy.handle(request), copy)).await;
+            self.controller.replace(copy);
+            decision
+        } else {
+            self.controller.borrow_mut().handle(request)
+        };
+        self.enqueue(&decision.records);
+        (
+            decision.response,
+            self.controller.borrow().state().image().version(),
+        )
+    }
+
+    /// Runs a change that no request is waiting for.
+    async fn update(&self, change: impl FnOnce(&mut Controller) -> Vec<MetadataRecord>) {
+        let _turn = self.turn.acquire(1).await;
+        let mut controller = self.controller.borrow_mut();
+        controller.set_time(since_origin(now()));
+        self.enqueue(&change(&mut controller));
+    }
+
+    pub(super) async fn set_voter_count(&self, voters: usize) {
+        self.update(|controller| controller.set_voter_count(voters))
+            .await;
+    }
+
+    fn enqueue(&self, records: &[MetadataRecord]) {
+        if !records.is_empty() {
+            records.iter().for_each(log_broker_change);
+            self.queue
+                .borrow_mut()
+                .extend(into_batches(records, ENTRY_BYTES_MAX));
+            self.queued.notify_all();
+        }
+    }
+
+    /// Proposes the queued decisions, one entry at a time. Returns when an entry may not have taken effect.
+    pub(super) async fn commit_decisions(
+        &self,
+        raft: &RaftNode,
+        metadata: &CommittedMetadata,
+    ) -> RaftError {
+        loop {
+            let records = self.next_entry();
+            if records.is_empty() {
+                self.queued.notified().await;
+                continue;
+            }
+            let (id, base_version) = (random_u64(), self.committed_version.get());
+            if let Err(error) = raft
+                .propose(records_entry(id, base_version, &records))
+                .await
+            {
+                return error;
+            }
+            if metadata.last_entry_id() != Some(id) {
+                // An entry from this node's previous leadership came first, and this one was skipped.
+                return RaftError::NotLeader;
+            }
+            self.committed_version
+                .set(base_version + records.len() as u64);
+            self.progress.notify_all();
+        }
+    }
+
+    fn next_entry(&self) -> Vec<Bytes> {
+        let (mut queue, mut records, mut bytes) = (self.queue.borrow_mut(), Vec::new(), 0);
+        while let Some(batch) =
+            queue.pop_front_if(|batch| bytes == 0 || bytes + batch.bytes <= ENTRY_BYTES_TARGET)
+        {
+            bytes += batch.bytes;
+            records.extend(batch.records);
+        }
+        records
+    }
+
+    /// Fences brokers that have died or gone silent, and does the controller's other periodic work. Never returns.
+    pub(super) async fn watch_brokers(&self, refused: &RefusedConnections) {
+        // Refusals from before this term say nothing about the processes that run now.
+        drop(refused.take());
+        loop {
+            let _ = timeout(TICK_INTERVAL, refused.added.notified()).await;
+            let tick = |controller: &mut Controller| {
+                let mut records = Vec::new();
+                for (member, address) in refused.take() {
+                    let is_same = |broker: &BrokerRegistration| {
+                        broker.identity.metadata_directory == member.directory
+                            && cluster_address(broker) == address
+                    };
+                    let cluster = controller.state().image().cluster();
+                    if cluster
+                        .and_then(|cluster| cluster.broker(member.node_id))
+                        .is_some_and(is_same)
+                    {
+                        records.extend(controller.end_session(member.node_id));
+                    }
+                }
+                records.extend(controller.tick());
+                records
+            };
+            self.update(tick).await;
+        }
+    }
+}
+
+fn since_origin(instant: Instant) -> Duration {
+    instant - Instant::from_nanos(0)
+}
+
+fn log_broker_change(record: &MetadataRecord) {
+    match record {
+        MetadataRecord::SetBroker(broker) => {
+            let state = match (broker.is_fenced, broker.is_shutting_down) {
+                (true, _) => "fenced",
+                (false, true) => "shutting down",
+                (false, false) => "active",
+            };
+            tracing::info!(
+                broker = broker.identity.id,
+                epoch = broker.epoch,
+                state,
+                "broker state changed"
+            );
+        }
+        MetadataRecord::RemoveBroker { id } => tracing::info!(broker = id, "broker unregistered"),
+        _ => {}
+    }
+}
+
+/// Encodes a decision as one batch, or as several if it exceeds `bytes_max`. It is then not atomic, so a topic's creation
+/// or growth stays in one batch with the partition states that follow it.
+fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
+    let continues = |first: &MetadataRecord, second: &MetadataRecord| {
+        matches!(
+            first,
+            MetadataRecord::CreateTopic { .. } | MetadataRecord::SetPartitions { .. }
+        ) && matches!(second, MetadataRecord::SetPartitionStates { .. })
+    };
+    let mut batches: Vec<Batch> = Vec::new();
+    for unit in records.chunk_by(continues) {
+        let records: Vec<Bytes> = unit.iter().map(MetadataRecord::encode).collect();
+        let bytes = records.iter().map(|record| record.len() + 4).sum();
+        match batches.last_mut() {
+            Some(last) if last.bytes + bytes <= bytes_max => {
+                last.records.extend(records);
+                last.bytes += bytes;
+            }
+            _ => batches.push(Batch { records, bytes }),
+        }
+    }
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn oversized_decision_is_split_between_topics() {
+        let id = Uuid::nil();
+        let grow = MetadataRecord::SetPartitions { id, partitions: 2 };
+        let states = MetadataRecord::SetPartitionStates {
+            id,
+            states: Vec::new(),
+        };
+        let records = [grow.clone(), states.clone(), grow, states];
+        let sizes = |bytes_max| {
+            let batches = into_batches(&records, bytes_max);
+            batches
+                .iter()
+                .map(|batch| batch.records.len())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(sizes(1000), [4]);
+        assert_eq!(sizes(1), [2, 2]);
+    }
+}

@@ -1,0 +1,156 @@
+//! Contacts the configured voters at startup: forms a new cluster, or notices that they belong to another one.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tailwater_raft::Member;
+use tailwater_shards::{ShardId, now, sleep};
+
+use super::Quorum;
+use crate::rpc::{self, PeerIdentity};
+use crate::{ClusterError, PeerConnector, Voter};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between warnings about the voters that this node is waiting for.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A configured voter's identity, or the reason why it is unknown.
+type Probe = Result<PeerIdentity, String>;
+
+/// Probes the configured voters at least once, and then until `is_registered` returns true.
+pub(crate) async fn discover(
+    quorum: &Quorum,
+    peers: &PeerConnector,
+    is_registered: impl Fn() -> bool,
+) -> Result<(), ClusterError> {
+    let voters = &quorum.configured_voters;
+    let mut next_warning = now() + WARNING_INTERVAL;
+    loop {
+        let probes = join_all(voters.iter().map(|voter| probe(quorum, peers, voter))).await;
+        check_cluster_id(quorum, &probes)?;
+        if is_registered() {
+            return Ok(());
+        }
+        // One voter forms the cluster, so that all agree on its first membership.
+        let is_first = voters
+            .first()
+            .is_some_and(|first| first.node_id == quorum.raft.id().node_id);
+        if is_first && let Some(members) = founding_members(voters, &probes) {
+            quorum.raft.initialize(members).await?;
+            tracing::info!(voters = voters.len(), "forming a new cluster");
+        }
+        if now() >= next_warning {
+            next_warning = now() + WARNING_INTERVAL;
+            warn_about(voters, &probes);
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+async fn probe(quorum: &Quorum, peers: &PeerConnector, voter: &Voter) -> Probe {
+    if voter.node_id == quorum.raft.id().node_id {
+        return Ok(quorum.identity());
+    }
+    let identify =
+        async { rpc::identify(&mut peers.connect(&voter.address, ShardId(0)).await?).await };
+    Box::pin(identify).await.map_err(|error| error.to_string())
+}
+
+/// Fails if a majority of the configured voters belongs to another cluster. A minority may itself be misconfigured.
+fn check_cluster_id(quorum: &Quorum, probes: &[Probe]) -> Result<(), ClusterError> {
+    let Some(local) = quorum.cluster_id.get() else {
+        return Ok(());
+    };
+    let ids = probes.iter().flatten().filter_map(|peer| peer.cluster_id);
+    let foreign: Vec<_> = ids.filter(|id| *id != local).collect();
+    match foreign.first() {
+        Some(&remote) if foreign.len() > probes.len() / 2 => {
+            Err(ClusterError::WrongCluster { local, remote })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the members of a new cluster, if every voter is empty and has the same list of voters.
+fn founding_members(voters: &[Voter], probes: &[Probe]) -> Option<Vec<Member>> {
+    let member = |(voter, probe): (&Voter, &Probe)| {
+        let peer = probe.as_ref().ok()?;
+        (peer.is_empty && mismatch(voters, voter, peer).is_none()).then(|| Member {
+            id: peer.member,
+            address: voter.address.to_string(),
+        })
+    };
+    voters.iter().zip(probes).map(member).collect()
+}
+
+/// Returns how the configuration of the node at `voter`'s address prevents forming a cluster with it.
+fn mismatch(voters: &[Voter], voter: &Voter, peer: &PeerIdentity) -> Option<String> {
+    let node_ids = voters.iter().map(|voter| &voter.node_id);
+    if peer.member.node_id != voter.node_id {
+        Some(format!(
+            "the node at this address has ID {}",
+            peer.member.node_id
+        ))
+    } else if peer.is_empty && !node_ids.eq(&peer.configured_voters) {
+        Some("its --voters lists other node IDs".to_owned())
+    } else {
+        None
+    }
+}
+
+fn warn_about(voters: &[Voter], probes: &[Probe]) {
+    let mut has_warned = false;
+    for (voter, probe) in voters.iter().zip(probes) {
+        let reason = probe.as_ref().map_or_else(
+            |error| Some(error.clone()),
+            |peer| mismatch(voters, voter, peer),
+        );
+        if let Some(reason) = reason {
+            tracing::warn!(voter = voter.node_id, address = %voter.address, reason, "waiting for a voter");
+            has_warned = true;
+        }
+    }
+    if !has_warned {
+        tracing::warn!(
+            "waiting for a controller; a majority of the voters must have their metadata log"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_raft::MemberId;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn cluster_forms_only_if_all_voters_are_empty_and_agree() {
+        let voter = |node_id| Voter {
+            node_id,
+            address: "localhost:9093".parse().unwrap(),
+        };
+        let voters = [voter(1), voter(2)];
+        let empty = |node_id| PeerIdentity {
+            member: MemberId {
+                node_id,
+                directory: Uuid::nil(),
+            },
+            cluster_id: None,
+            is_empty: true,
+            configured_voters: vec![1, 2],
+        };
+        let forms = |second: Probe| founding_members(&voters, &[Ok(empty(1)), second]).is_some();
+        assert!(forms(Ok(empty(2))));
+        assert!(!forms(Err("unreachable".to_owned())));
+        assert!(!forms(Ok(empty(3))));
+        assert!(!forms(Ok(PeerIdentity {
+            is_empty: false,
+            ..empty(2)
+        })));
+        assert!(!forms(Ok(PeerIdentity {
+            configured_voters: vec![1, 2, 3],
+            ..empty(2)
+        })));
+    }
+}

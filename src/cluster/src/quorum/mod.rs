@@ -1,0 +1,341 @@
+//! This node's part in the metadata quorum: its Raft member, and the active controller while that member leads.
+
+mod active_controller;
+mod discovery;
+mod membership;
+mod metadata_log;
+mod transport;
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{FutureExt, join, select};
+use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::{ControllerConfig, ControllerRequest, ControllerResponse, MetadataState};
+use tailwater_raft::{Member, MemberId, RaftConfig, RaftError, RaftNode};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{random_uuid, sleep, timeout};
+use uuid::Uuid;
+
+use crate::cluster_id::{StoredClusterId, kafka_format};
+use crate::error::Failure;
+use crate::rpc::{self, ControllerOutcome, PeerIdentity, PeerRequest, PeerResponse, RequestBody};
+use crate::{ClusterConfig, ClusterError, PeerConnector, Voter};
+use active_controller::ActiveController;
+use membership::MembershipChange;
+use metadata_log::{CommittedMetadata, initial_entry};
+use transport::{PeerTransport, RefusedConnections};
+
+pub(crate) use discovery::discover;
+
+/// The directory of the Raft files, inside the cluster directory.
+const LOG_DIR_NAME: &str = "metadata";
+const ENTRIES_PER_SNAPSHOT: u64 = 2000;
+/// The pause before a controller whose commit failed starts again, if this node still leads.
+const REACTIVATION_PAUSE: Duration = Duration::from_millis(20);
+/// The interval at which the membership is compared with the registrations when the metadata does not change.
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This node's part in the metadata quorum.
+pub(crate) struct Quorum {
+    pub(crate) raft: RaftNode,
+    pub(crate) metadata: Rc<CommittedMetadata>,
+    pub(crate) cluster_id: Rc<StoredClusterId>,
+    /// `--voters`, sorted by node ID.
+    pub(crate) configured_voters: Rc<[Voter]>,
+    /// Whether the data directory had partition logs at startup.
+    had_logs: bool,
+    controller_config: ControllerConfig,
+    active: RefCell<Option<Rc<ActiveController>>>,
+    refused: Rc<RefusedConnections>,
+    /// Held during a membership change.
+    membership_turn: Semaphore,
+}
+
+/// What a [`Quorum`] starts from.
+pub(crate) struct QuorumParams<'a> {
+    /// The cluster directory, inside the data directory.
+    pub(crate) dir: &'a Path,
+    pub(crate) node_id: i32,
+    pub(crate) config: &'a ClusterConfig,
+    pub(crate) settings: Arc<BrokerSettings>,
+    pub(crate) had_logs: bool,
+    pub(crate) peers: PeerConnector,
+    pub(crate) failure: Rc<Failure>,
+}
+
+impl Quorum {
+    /// Opens the metadata log. If it is corrupt and there are other voters, the node continues as a new member.
+    pub(crate) async fn open(params: QuorumParams<'_>) -> Result<Self, ClusterError> {
+        let (config, node_id) = (params.config, params.node_id);
+        let mut voters = config.voters.clone();
+        voters.sort_by_key(|voter| voter.node_id);
+        let transport = PeerTransport {
+            peers: params.peers,
+            cluster_id: Rc::new(StoredClusterId::load(params.dir).await?),
+            configured_voters: voters.into(),
+            refused: Rc::default(),
+        };
+        let raft_config = RaftConfig {
+            heartbeat_interval: config.election_timeout / 3,
+            election_timeout: config.election_timeout,
+            entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
+        };
+        let log_dir = params.dir.join(LOG_DIR_NAME);
+        let open = async || {
+            let metadata = Rc::new(CommittedMetadata::new(
+                Arc::clone(&params.settings),
+                Rc::clone(&params.failure),
+            ));
+            let opening = RaftNode::open(
+                &log_dir,
+                node_id,
+                raft_config,
+                metadata.clone(),
+                Rc::new(transport.clone()),
+            );
+            Ok((Box::pin(opening).await?, metadata))
+        };
+        let has_other_voters = config.voters.iter().any(|voter| voter.node_id != node_id);
+        let (raft, metadata) = match open().await {
+            Err(RaftError::Corrupt(reason)) if has_other_voters => {
+                tracing::error!(
+                    reason,
+                    "the metadata log is corrupt; copying it from the other nodes"
+                );
+                RaftNode::discard(&log_dir).await?;
+                open().await?
+            }
+            opened => opened?,
+        };
+        Ok(Self {
+            raft,
+            metadata,
+            cluster_id: transport.cluster_id,
+            configured_voters: transport.configured_voters,
+            had_logs: params.had_logs,
+            controller_config: ControllerConfig {
+                session_timeout: config.session_timeout,
+            },
+            active: RefCell::default(),
+            refused: transport.refused,
+            membership_turn: Semaphore::new(1),
+        })
+    }
+
+    /// Makes this empty member the only voter of a new cluster, and commits `state` as the cluster's first state.
+    pub(crate) async fn form_alone(
+        &self,
+        address: String,
+        state: &MetadataState,
+    ) -> Result<(), RaftError> {
+        let id = self.raft.id();
+        self.raft.initialize(vec![Member { id, address }]).await?;
+        self.wait_for_leadership().await;
+        self.raft.propose(initial_entry(state)).await
+    }
+
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
+            member: self.raft.id(),
+            cluster_id: self.cluster_id.get(),
+            // A new cluster would delete existing logs as unassigned.
+            is_empty: self.raft.is_empty() && self.cluster_id.get().is_none() && !self.had_logs,
+            configured_voters: self
+                .configured_voters
+                .iter()
+                .map(|voter| voter.node_id)
+                .collect(),
+        }
+    }
+
+    /// Returns the Raft leader, as far as this node knows.
+    pub(crate) fn leader(&self) -> Option<Member> {
+        let status = self.raft.status();
+        let mut members = status.members.into_iter().map(|known| known.member);
+        members.find(|member| Some(member.id) == status.leader)
+    }
+
+    /// Returns whether this node is the active controller.
+    pub(crate) fn is_active_controller(&self) -> bool {
+        self.active.borrow().is_some()
+    }
+
+    /// Handles an encoded [`PeerRequest`].
+    pub(crate) async fn handle_peer_request(&self, payload: Bytes) -> Bytes {
+        let handled = self.try_handle_peer_request(payload).await;
+        let (response, attachment) =
+            handled.unwrap_or_else(|reason| (PeerResponse::Rejected(reason), Bytes::new()));
+        rpc::encode(&response, &attachment)
+    }
+
+    async fn try_handle_peer_request(
+        &self,
+        payload: Bytes,
+    ) -> Result<(PeerResponse, Bytes), String> {
+        let (request, attachment): (PeerRequest, _) = rpc::decode(payload).await?;
+        if let (Some(theirs), Some(ours)) = (request.cluster_id, self.known_cluster_id())
+            && theirs != ours
+        {
+            return Err(format!(
+                "the node belongs to another cluster, {}",
+                kafka_format(ours)
+            ));
+        }
+        Ok(match request.body {
+            RequestBody::Identify => (PeerResponse::Identity(self.identity()), Bytes::new()),
+            RequestBody::Raft => {
+                let response = self.raft.handle(attachment).await;
+                (
+                    PeerResponse::Raft,
+                    response.map_err(|error| error.to_string())?,
+                )
+            }
+            RequestBody::Controller(request) => {
+                let outcome = Box::pin(self.handle_controller_request(request)).await;
+                (PeerResponse::Controller(outcome), Bytes::new())
+            }
+        })
+    }
+
+    /// Returns the cluster ID, even if it has not been stored apart from the metadata log yet.
+    fn known_cluster_id(&self) -> Option<Uuid> {
+        let in_log = || Some(self.metadata.state()?.image().cluster()?.id());
+        self.cluster_id.get().or_else(in_log)
+    }
+
+    /// Handles a request if this node is the active controller.
+    pub(crate) async fn handle_controller_request(
+        &self,
+        request: ControllerRequest,
+    ) -> ControllerOutcome {
+        let Some(active) = self.active.borrow().clone() else {
+            let leader_address = self.leader().map(|leader| leader.address);
+            return ControllerOutcome::NotController { leader_address };
+        };
+        let member = |node_id, directory| MemberId { node_id, directory };
+        let response = match request {
+            ControllerRequest::DescribeQuorum(_) => ControllerResponse::DescribeQuorum(
+                membership::describe(&self.raft.status(), self.raft.id()),
+            ),
+            ControllerRequest::AddVoter(request) => {
+                let _turn = self.membership_turn.acquire(1).await;
+                let id = member(request.node_id, request.directory);
+                ControllerResponse::AddVoter(membership::add_voter(&self.raft, id).await)
+            }
+            ControllerRequest::RemoveVoter(request) => {
+                let _turn = self.membership_turn.acquire(1).await;
+                let id = member(request.node_id, request.directory);
+                ControllerResponse::RemoveVoter(membership::remove_voter(&self.raft, id).await)
+            }
+            request => return active.handle(request).await,
+        };
+        ControllerOutcome::Done {
+            response,
+            metadata_version: self.metadata.version(),
+        }
+    }
+
+    /// Runs the active controller whenever this node leads the quorum. Never returns.
+    pub(crate) async fn run(&self) {
+        loop {
+            let term = self.wait_for_leadership().await;
+            let deposed = async {
+                while self.raft.ready_leader_term() == Some(term) {
+                    self.raft.changed().await;
+                }
+            };
+            select(self.lead(term).boxed_local(), pin!(deposed)).await;
+            self.deactivate();
+            sleep(REACTIVATION_PAUSE).await;
+        }
+    }
+
+    /// Stops acting as the controller, and fails the requests that wait for it.
+    pub(crate) fn deactivate(&self) {
+        if let Some(active) = self.active.take() {
+            active.depose();
+            tracing::info!("this node is no longer the active controller");
+        }
+    }
+
+    async fn wait_for_leadership(&self) -> u64 {
+        loop {
+            if let Some(term) = self.raft.ready_leader_term() {
+                return term;
+            }
+            self.raft.changed().await;
+        }
+    }
+
+    /// Runs the active controller until one of its commits fails.
+    async fn lead(&self, term: u64) {
+        let Some(state) = self.metadata.state() else {
+            return self.create_initial_state().await;
+        };
+        let status = self.raft.status();
+        let previous = status
+            .last_leader_contact
+            .map(|(member, at)| (member.node_id, at));
+        let voters = membership::voters(&status).len();
+        let active = Rc::new(ActiveController::new(
+            state,
+            self.controller_config,
+            voters,
+            previous,
+        ));
+        self.active.replace(Some(Rc::clone(&active)));
+        tracing::info!(term, "this node is now the active controller");
+        let commits = async {
+            let error = active.commit_decisions(&self.raft, &self.metadata).await;
+            tracing::debug!(%error, "metadata commit failed");
+        };
+        let background = join(
+            active.watch_brokers(&self.refused),
+            self.maintain_membership(&active, voters),
+        );
+        select(pin!(commits), pin!(background)).await;
+    }
+
+    async fn create_initial_state(&self) {
+        let (cluster_id, empty) = (Uuid::from_bytes(random_uuid()), self.metadata.empty_state());
+        let state = empty.into_cluster(cluster_id, self.raft.id().node_id, 1);
+        let state = state.expect("empty metadata has no shadow topics");
+        if let Err(error) = self.raft.propose(initial_entry(&state)).await {
+            tracing::debug!(%error, "metadata commit failed");
+        }
+    }
+
+    /// Makes every registered broker a member, and tells the controller when the number of voters changes. Never
+    /// returns.
+    async fn maintain_membership(&self, active: &ActiveController, mut voter_count: usize) {
+        loop {
+            let turn = self.membership_turn.acquire(1).await;
+            let status = self.raft.status();
+            let voters = membership::voters(&status);
+            if !voters.contains(&self.raft.id()) {
+                self.raft.resign().await;
+            } else if voters.len() != voter_count {
+                voter_count = voters.len();
+                active.set_voter_count(voter_count).await;
+            }
+            let state = self.metadata.state();
+            let cluster = state.as_ref().and_then(|state| state.image().cluster());
+            if let Some(change) =
+                cluster.and_then(|cluster| MembershipChange::next(cluster, &status))
+            {
+                match change.apply(&self.raft).await {
+                    Ok(()) => continue,
+                    Err(error) => tracing::debug!(%error, "membership change failed"),
+                }
+            }
+            drop(turn);
+            let _ = timeout(MEMBERSHIP_INTERVAL, self.metadata.changed()).await;
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Carries Raft messages over the cluster listeners, and notices members whose process has died.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use tailwater_client::{Address, Error as ClientError};
+use tailwater_raft::{Link, Member, MemberId, Transport};
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{ShardId, timeout};
+
+use crate::cluster_id::StoredClusterId;
+use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};
+use crate::{PeerConnection, PeerConnector, PeerError, Voter};
+
+/// The members whose address has refused a connection since the active controller last looked.
+#[derive(Default)]
+pub(super) struct RefusedConnections {
+    /// By node ID, so that the number of members limits its size.
+    members: RefCell<BTreeMap<i32, (MemberId, Address)>>,
+    pub(super) added: Notify,
+}
+
+impl RefusedConnections {
+    pub(super) fn take(&self) -> impl Iterator<Item = (MemberId, Address)> + use<> {
+        self.members.take().into_values()
+    }
+}
+
+/// The network of this node's Raft member.
+#[derive(Clone)]
+pub(super) struct PeerTransport {
+    pub(super) peers: PeerConnector,
+    pub(super) cluster_id: Rc<StoredClusterId>,
+    pub(super) configured_voters: Rc<[Voter]>,
+    pub(super) refused: Rc<RefusedConnections>,
+}
+
+impl Transport for PeerTransport {
+    fn link(&self, to: &Member) -> Box<dyn Link> {
+        // `--voters` is the fallback, so that a quorum can still form after most voters' addresses have changed.
+        let voters = self.configured_voters.iter();
+        let configured = voters.filter(|voter| voter.node_id == to.id.node_id);
+        let mut addresses: Vec<Address> = to.address.parse().into_iter().collect();
+        addresses.extend(configured.map(|voter| voter.address.clone()));
+        addresses.dedup();
+        Box::new(PeerLink {
+            transport: self.clone(),
+            member: to.id,
+            addresses,
+            connection: None,
+        })
+    }
+}
+
+struct PeerLink {
+    transport: PeerTransport,
+    member: MemberId,
+    /// The addresses to try, in order.
+    addresses: Vec<Address>,
+    /// The idle connection. It is taken out during a call, so that a cancelled call closes it.
+    connection: Option<PeerConnection>,
+}
+
+impl Link for PeerLink {
+    fn call(
+        &mut self,
+        request: Bytes,
+        limit: Duration,
+    ) -> LocalBoxFuture<'_, Result<Bytes, String>> {
+        let header = PeerRequest {
+            cluster_id: self.transport.cluster_id.get(),
+            body: RequestBody::Raft,
+        };
+        let request = rpc::encode(&header, &request);
+        Box::pin(async move {
+            match timeout(limit, Box::pin(self.send(request, limit))).await {
+                Ok(result) => result.map_err(|error| error.to_string()),
+                Err(_) => Err(format!("no response within {limit:?}")),
+            }
+        })
+    }
+}
+
+impl PeerLink {
+    async fn send(&mut self, request: Bytes, limit: Duration) -> Result<Bytes, PeerError> {
+        if let Some(connection) = self.connection.take() {
+            match self.send_on(connection, request.clone(), limit).await {
+                // Reconnect at once: a refusal shows that the process has died. Raft tolerates duplicate requests.
+                Err(PeerError::Connection(ClientError::Broken { .. })) => {}
+                result => return result,
+            }
+        }
+        let connection = self.connect().await?;
+        let response = self.send_on(connection, request, limit).await?;
+        self.addresses.rotate_right(1);
+        Ok(response)
+    }
+
+    /// Connects to the first address, and moves it to the back in case this attempt fails or is cancelled.
+    async fn connect(&mut self) -> Result<PeerConnection, PeerError> {
+        let address = self.addresses.first().cloned();
+        let address =
+            address.ok_or_else(|| PeerError::Rejected("invalid member address".to_owned()))?;
+        self.addresses.rotate_left(1);
+        let connected = self.transport.peers.connect(&address, ShardId(0)).await;
+        if let Err(PeerError::Connection(ClientError::Unreachable { reason, .. })) = &connected
+            && reason.kind() == ErrorKind::ConnectionRefused
+        {
+            let refused = &self.transport.refused;
+            refused
+                .members
+                .borrow_mut()
+                .insert(self.member.node_id, (self.member, address));
+            refused.added.notify_all();
+        }
+        connected
+    }
+
+    async fn send_on(
+        &mut self,
+        mut connection: PeerConnection,
+        request: Bytes,
+        limit: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let (PeerResponse::Raft, response) = rpc::call(&mut connection, request, limit).await?
+        else {
+            return Err(rpc::unexpected_response());
+        };
+        self.connection = Some(connection);
+        Ok(response)
+    }
+}

@@ -1,0 +1,227 @@
+//! The messages between control planes, which travel as the payload of ClusterRpc requests.
+//!
+//! A payload is a format version, a CBOR header, and for Raft messages the bytes that follow it. CBOR names its fields,
+//! so a later version can add optional ones without a new format version.
+
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tailwater_client::Address;
+use tailwater_metadata::{BrokerRegistration, ControllerRequest, ControllerResponse};
+use tailwater_raft::MemberId;
+use tailwater_shards::spawn_blocking;
+use uuid::Uuid;
+
+use crate::cluster_id::kafka_format;
+use crate::peer::call_control_plane;
+use crate::{PeerConnection, PeerError};
+
+const FORMAT_VERSION: u8 = 1;
+/// The size limit of a CBOR header. Decoding can expand it several times.
+const HEADER_BYTES_MAX: usize = 16 << 20;
+/// Larger headers are decoded on a worker thread, because they could delay shard 0's other work.
+const INLINE_HEADER_BYTES_MAX: usize = 64 << 10;
+/// The timeout of an [`identify`] call.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A request to another node's control plane.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PeerRequest {
+    /// The sender's cluster, or `None` if it has not joined one yet.
+    pub(crate) cluster_id: Option<Uuid>,
+    pub(crate) body: RequestBody,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum RequestBody {
+    /// Asks who the node is.
+    Identify,
+    /// The attachment is a request for the node's Raft member.
+    Raft,
+    /// A request for the active controller.
+    Controller(ControllerRequest),
+}
+
+/// The response to a [`PeerRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum PeerResponse {
+    Identity(PeerIdentity),
+    /// The attachment is the Raft member's response.
+    Raft,
+    Controller(ControllerOutcome),
+    /// The request is malformed or comes from another cluster; the message says which.
+    Rejected(String),
+}
+
+/// What a node says about itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PeerIdentity {
+    pub(crate) member: MemberId,
+    pub(crate) cluster_id: Option<Uuid>,
+    /// Whether the node has never been part of a cluster.
+    pub(crate) is_empty: bool,
+    /// The node IDs in its `--voters`, in ascending order.
+    pub(crate) configured_voters: Vec<i32>,
+}
+
+/// The result of sending a request to the node that was believed to be the active controller.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ControllerOutcome {
+    /// The controller has responded.
+    Done {
+        response: ControllerResponse,
+        /// The committed metadata version, which includes the request's changes.
+        metadata_version: u64,
+    },
+    /// The node is not the active controller, and the request had no effect.
+    NotController {
+        /// The cluster address of the node that it believes to be.
+        leader_address: Option<String>,
+    },
+    /// The node stopped being the active controller before the request's changes were committed. They still may be.
+    Unknown,
+}
+
+/// Encodes a payload.
+pub(crate) fn encode(header: &impl Serialize, attachment: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(256 + attachment.len());
+    out.extend_from_slice(&[FORMAT_VERSION, 0, 0, 0, 0]);
+    ciborium::into_writer(header, &mut out).expect("writing to a vector cannot fail");
+    let header_bytes = u32::try_from(out.len() - 5).unwrap_or(u32::MAX);
+    out[1..5].copy_from_slice(&header_bytes.to_le_bytes());
+    out.extend_from_slice(attachment);
+    out.into()
+}
+
+/// Decodes a payload into its header and attachment.
+pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
+    mut payload: Bytes,
+) -> Result<(T, Bytes), String> {
+    let truncated = |_| "truncated message".to_owned();
+    let version = payload.try_get_u8().map_err(truncated)?;
+    if version != FORMAT_VERSION {
+        return Err(format!("unsupported message format {version}"));
+    }
+    let header_bytes = payload.try_get_u32_le().map_err(truncated)? as usize;
+    if header_bytes > payload.len().min(HEADER_BYTES_MAX) {
+        return Err(format!("invalid message size {header_bytes}"));
+    }
+    let header = payload.split_to(header_bytes);
+    // The decoder's message could quote the input, which may contain passwords.
+    let parse =
+        move || ciborium::from_reader(&header[..]).map_err(|_| "malformed message".to_owned());
+    let header = match header_bytes > INLINE_HEADER_BYTES_MAX {
+        true => spawn_blocking(parse).await?,
+        false => parse()?,
+    };
+    Ok((header, payload))
+}
+
+/// Sends an encoded [`PeerRequest`], and returns the response and its attachment.
+pub(crate) async fn call(
+    connection: &mut PeerConnection,
+    request: Bytes,
+    timeout: Duration,
+) -> Result<(PeerResponse, Bytes), PeerError> {
+    let payload = call_control_plane(connection, request, timeout).await?;
+    match decode(payload).await.map_err(PeerError::Rejected)? {
+        (PeerResponse::Rejected(reason), _) => Err(PeerError::Rejected(reason)),
+        response => Ok(response),
+    }
+}
+
+/// Returns the error for a response that belongs to another kind of request.
+pub(crate) fn unexpected_response() -> PeerError {
+    PeerError::Rejected("unexpected response".to_owned())
+}
+
+/// Asks the peer who it is.
+pub(crate) async fn identify(connection: &mut PeerConnection) -> Result<PeerIdentity, PeerError> {
+    let request = PeerRequest {
+        cluster_id: None,
+        body: RequestBody::Identify,
+    };
+    match call(connection, encode(&request, &[]), IDENTIFY_TIMEOUT).await? {
+        (PeerResponse::Identity(identity), _) => Ok(identity),
+        _ => Err(unexpected_response()),
+    }
+}
+
+/// Checks that the peer is the given broker of the given cluster.
+pub(crate) async fn check_identity(
+    connection: &mut PeerConnection,
+    cluster_id: Uuid,
+    broker: &BrokerRegistration,
+) -> Result<(), PeerError> {
+    let peer = identify(connection).await?;
+    if (peer.cluster_id, peer.member.node_id) == (Some(cluster_id), broker.identity.id) {
+        return Ok(());
+    }
+    Err(PeerError::Rejected(format!(
+        "{} is node {} of cluster {}, not node {} of this cluster",
+        connection.addr(),
+        peer.member.node_id,
+        peer.cluster_id.map_or("(none)".to_owned(), kafka_format),
+        broker.identity.id
+    )))
+}
+
+/// Returns the address of a broker's cluster listener.
+pub(crate) fn cluster_address(broker: &BrokerRegistration) -> Address {
+    let endpoint = &broker.identity.cluster_endpoint;
+    Address {
+        host: endpoint.host.clone(),
+        port: endpoint.port,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tailwater_metadata::cluster_request::UnregisterBrokerRequest;
+
+    use super::*;
+
+    fn parse(payload: &[u8]) -> Result<(PeerRequest, Bytes), String> {
+        let decoded = decode(Bytes::copy_from_slice(payload)).now_or_never();
+        decoded.expect("small messages are decoded inline")
+    }
+
+    fn sample() -> Bytes {
+        let request = PeerRequest {
+            cluster_id: Some(Uuid::from_u128(7)),
+            body: RequestBody::Controller(UnregisterBrokerRequest { broker_id: 3 }.into()),
+        };
+        encode(&request, b"rest")
+    }
+
+    #[test]
+    fn header_and_attachment_round_trip() {
+        let (request, attachment) = parse(&sample()).unwrap();
+        assert_eq!(request.cluster_id, Some(Uuid::from_u128(7)));
+        assert_eq!(attachment, "rest");
+    }
+
+    #[test]
+    fn truncated_headers_and_other_versions_are_rejected() {
+        let payload = sample();
+        for end in 0..payload.len() - "rest".len() {
+            parse(&payload[..end]).unwrap_err();
+        }
+        let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
+        assert_eq!(parse(&newer).unwrap_err(), "unsupported message format 2");
+    }
+
+    #[test]
+    fn deep_nesting_and_huge_declared_lengths_are_rejected() {
+        let unknown_field = [0xa1, 0x61, b'x'];
+        let nested = [&unknown_field[..], &[0x81; 50_000]].concat();
+        let huge = [&unknown_field[..], &[0x5b], &[0x7f; 8]].concat();
+        for header in [nested, huge] {
+            let length = u32::try_from(header.len()).unwrap().to_le_bytes();
+            parse(&[&[FORMAT_VERSION], &length[..], &header].concat()).unwrap_err();
+        }
+    }
+}
