@@ -83,6 +83,9 @@ pub enum MetadataError {
     /// The proposed ISR adds a broker that is not active, or names an old broker epoch (KIP-841, KIP-903).
     #[error("The new ISR contains at least one ineligible replica.")]
     IneligibleReplica,
+    /// The request names another cluster than the one with this ID.
+    #[error("The request's cluster ID does not match this cluster's, {0}.")]
+    InconsistentClusterId(String),
     /// The node is a voter already.
     #[error("Node {0} is already a voter.")]
     DuplicateVoter(i32),
@@ -131,6 +134,7 @@ impl MetadataError {
             Self::FencedLeaderEpoch => code::FENCED_LEADER_EPOCH,
             Self::InvalidUpdateVersion => code::INVALID_UPDATE_VERSION,
             Self::IneligibleReplica => code::INELIGIBLE_REPLICA,
+            Self::InconsistentClusterId(_) => code::INCONSISTENT_CLUSTER_ID,
             Self::DuplicateVoter(_) => code::DUPLICATE_VOTER,
             Self::VoterNotFound(_) => code::VOTER_NOT_FOUND,
             Self::VoterChangeTimedOut(_) => code::REQUEST_TIMED_OUT,

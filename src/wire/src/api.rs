@@ -230,6 +230,7 @@ api_table! {
     DeleteAcls(DeleteAclsRequest, DeleteAclsResponse) = 31: 1-3, flexible from 2;
     DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) = 32: 1-4, flexible from 4;
     AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) = 33: 0-2, flexible from 2;
+    AlterReplicaLogDirs(AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse) = 34: 1-2, flexible from 2;
     DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) = 35: 1-4, flexible from 2;
     SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) = 36: 0-2, flexible from 2, throttled never;
     CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) = 37: 0-3, flexible from 2;
@@ -238,19 +239,27 @@ api_table! {
     ExpireDelegationToken(ExpireDelegationTokenRequest, ExpireDelegationTokenResponse) = 40: 1-2, flexible from 2;
     DescribeDelegationToken(DescribeDelegationTokenRequest, DescribeDelegationTokenResponse) = 41: 1-3, flexible from 2;
     DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) = 42: 0-2, flexible from 2;
+    ElectLeaders(ElectLeadersRequest, ElectLeadersResponse) = 43: 0-2, flexible from 2;
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) = 44: 0-1, flexible from 1;
+    AlterPartitionReassignments(AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse) = 45: 0-1, flexible from 0;
+    ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse) = 46: 0-0, flexible from 0;
     OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) = 47: 0-0, flexible from 1;
     DescribeClientQuotas(DescribeClientQuotasRequest, DescribeClientQuotasResponse) = 48: 0-1, flexible from 1;
     AlterClientQuotas(AlterClientQuotasRequest, AlterClientQuotasResponse) = 49: 0-1, flexible from 1;
     DescribeUserScramCredentials(DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse) = 50: 0-0, flexible from 0;
     AlterUserScramCredentials(AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse) = 51: 0-0, flexible from 0;
+    DescribeQuorum(DescribeQuorumRequest, DescribeQuorumResponse) = 55: 0-2, flexible from 0, throttled never;
+    UpdateFeatures(UpdateFeaturesRequest, UpdateFeaturesResponse) = 57: 0-2, flexible from 0;
     DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) = 60: 0-2, flexible from 0;
     DescribeProducers(DescribeProducersRequest, DescribeProducersResponse) = 61: 0-0, flexible from 0;
+    UnregisterBroker(UnregisterBrokerRequest, UnregisterBrokerResponse) = 64: 0-0, flexible from 0;
     DescribeTransactions(DescribeTransactionsRequest, DescribeTransactionsResponse) = 65: 0-0, flexible from 0;
     ListTransactions(ListTransactionsRequest, ListTransactionsResponse) = 66: 0-2, flexible from 0;
     ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) = 68: 0-1, flexible from 0;
     ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) = 69: 0-1, flexible from 0;
     DescribeTopicPartitions(DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse) = 75: 0-0, flexible from 0;
+    AddRaftVoter(AddRaftVoterRequest, AddRaftVoterResponse) = 80: 0-0, flexible from 0;
+    RemoveRaftVoter(RemoveRaftVoterRequest, RemoveRaftVoterResponse) = 81: 0-0, flexible from 0;
 }
 
 impl ApiKey {
@@ -315,6 +324,7 @@ mod tests {
         (31, 1, 3),
         (32, 1, 4),
         (33, 0, 2),
+        (34, 1, 2),
         (35, 1, 5),
         (36, 0, 2),
         (37, 0, 3),
@@ -323,19 +333,27 @@ mod tests {
         (40, 1, 2),
         (41, 1, 3),
         (42, 0, 2),
+        (43, 0, 2),
         (44, 0, 1),
+        (45, 0, 1),
+        (46, 0, 0),
         (47, 0, 0),
         (48, 0, 1),
         (49, 0, 1),
         (50, 0, 0),
         (51, 0, 0),
+        (55, 0, 2),
+        (57, 0, 2),
         (60, 0, 2),
         (61, 0, 0),
+        (64, 0, 0),
         (65, 0, 0),
         (66, 0, 2),
         (68, 0, 1),
         (69, 0, 1),
         (75, 0, 0),
+        (80, 0, 1),
+        (81, 0, 0),
     ];
 
     #[test]

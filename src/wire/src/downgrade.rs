@@ -34,6 +34,17 @@ pub(crate) fn downgrade(version: i16, mut response: Response) -> Response {
             response.producer_id = (-1).into();
             response.producer_epoch = -1;
         }
+        Response::ElectLeaders(response) if version < 1 => response.error_code = 0,
+        Response::DescribeQuorum(response) if version < 2 => {
+            response.nodes.clear();
+            let partitions = response
+                .topics
+                .iter_mut()
+                .flat_map(|topic| &mut topic.partitions);
+            let replicas =
+                partitions.flat_map(|of| of.current_voters.iter_mut().chain(&mut of.observers));
+            replicas.for_each(|replica| replica.replica_directory_id = Default::default());
+        }
         _ => downgrade_groups(version, &mut response),
     }
     response

@@ -165,6 +165,19 @@ mod tests {
             ApiKey::DescribeConfigs => Response::DescribeConfigs(Default::default()),
             ApiKey::AlterConfigs => Response::AlterConfigs(Default::default()),
             ApiKey::DescribeLogDirs => Response::DescribeLogDirs(Default::default()),
+            ApiKey::AlterReplicaLogDirs => Response::AlterReplicaLogDirs(Default::default()),
+            ApiKey::ElectLeaders => Response::ElectLeaders(Default::default()),
+            ApiKey::AlterPartitionReassignments => {
+                Response::AlterPartitionReassignments(Default::default())
+            }
+            ApiKey::ListPartitionReassignments => {
+                Response::ListPartitionReassignments(Default::default())
+            }
+            ApiKey::DescribeQuorum => Response::DescribeQuorum(Default::default()),
+            ApiKey::UpdateFeatures => Response::UpdateFeatures(Default::default()),
+            ApiKey::UnregisterBroker => Response::UnregisterBroker(Default::default()),
+            ApiKey::AddRaftVoter => Response::AddRaftVoter(Default::default()),
+            ApiKey::RemoveRaftVoter => Response::RemoveRaftVoter(Default::default()),
             ApiKey::CreatePartitions => Response::CreatePartitions(Default::default()),
             ApiKey::DeleteGroups => Response::DeleteGroups(Default::default()),
             ApiKey::IncrementalAlterConfigs => {

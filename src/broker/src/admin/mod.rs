@@ -20,8 +20,8 @@ use tailwater_metadata::request::{
     ItemResults,
 };
 use tailwater_metadata::{
-    CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, MetadataError, TopicKey,
-    broker_scope, check_topic_name, unexpected_broker_id, unknown_resource,
+    ControllerCall, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, MetadataError,
+    Topic, TopicKey, broker_scope, check_topic_name, unexpected_broker_id, unknown_resource,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
 
@@ -68,6 +68,34 @@ impl Broker {
     /// Returns whether any client quota is configured.
     pub fn has_quotas(&self) -> bool {
         !self.inner.image.borrow().security().quotas.is_empty()
+    }
+
+    /// Sends a request to the controller, and waits at most `wait_max` for the response.
+    ///
+    /// # Errors
+    /// `RequestTimedOut` if there was no response. The request may still take effect.
+    pub async fn call_controller<C: ControllerCall>(
+        &self,
+        request: C,
+        wait_max: Duration,
+    ) -> Result<C::Response, BrokerError> {
+        within(wait_max, self.inner.send_to_controller(request)).await
+    }
+
+    /// Returns the path of the broker's only log directory.
+    pub fn log_dir(&self) -> &str {
+        &self.inner.data_dir
+    }
+
+    /// Returns whether a replica of the partition is assigned to this process.
+    pub fn is_assigned(&self, topic: &Topic, partition: i32) -> bool {
+        let is_local = |id: &i32| self.inner.nodes.has(*id);
+        (0..topic.partitions).contains(&partition)
+            && self
+                .partition_state(topic, partition)
+                .replicas
+                .iter()
+                .any(is_local)
     }
 
     /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tailwater_broker::BrokerError;
 use tailwater_metadata::config::{ConfigResource, ResourceKind};
-use tailwater_metadata::{Topic, TopicKey};
+use tailwater_metadata::{MetadataError, Topic, TopicKey};
 use tailwater_partition::Isolation;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
@@ -21,6 +21,9 @@ use crate::shard::Shard;
 
 /// The error message for topic mutations that exceed the quota (KIP-599).
 pub(super) const QUOTA_EXCEEDED: &str = "The throttling quota has been exceeded.";
+
+/// How long a request without a timeout of its own waits for the controller.
+pub(super) const CONTROLLER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Converts a request's timeout. A negative one becomes zero.
 pub(super) fn milliseconds(ms: i32) -> Duration {
@@ -140,5 +143,28 @@ pub(super) fn config_resource(kind: i8, name: &str) -> ConfigResource {
     ConfigResource {
         kind: ResourceKind::from(kind),
         name: name.to_owned(),
+    }
+}
+
+/// Checks that the client may perform `operation` on the cluster.
+pub(super) fn authorize_cluster(
+    authorizer: &Authorizer<'_>,
+    operation: Operation,
+) -> Result<(), BrokerError> {
+    match authorizer.authorize_cluster(operation) {
+        true => Ok(()),
+        false => Err(BrokerError::ClusterDenied),
+    }
+}
+
+/// Rejects a name that no topic can have, before it is copied once for each of its partitions.
+pub(super) fn check_name_length(name: &str) -> Result<(), BrokerError> {
+    const NAME_BYTES_MAX: usize = 249;
+    match name.len() > NAME_BYTES_MAX {
+        true => Err(MetadataError::InvalidTopic(format!(
+            "A topic name is longer than {NAME_BYTES_MAX} characters."
+        ))
+        .into()),
+        false => Ok(()),
     }
 }

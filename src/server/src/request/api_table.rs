@@ -164,5 +164,15 @@ api_table! {
         ExpireDelegationToken: Exclusive, Small, [] => delegation_tokens::expire.await;
         DescribeDelegationToken: Exclusive, FromImage, [Describe DelegationToken, DescribeTokens User]
             => delegation_tokens::describe.await;
+        // Without a list of partitions, these responses grow with the cluster.
+        ElectLeaders: Exclusive, FromOthers, [Alter Cluster] => elect_leaders::handle.await;
+        ListPartitionReassignments: Exclusive, FromImage, [Describe Cluster] => partition_reassignments::list.await;
+        AlterPartitionReassignments: Exclusive, Small, [Alter Cluster] => partition_reassignments::alter.await;
+        AlterReplicaLogDirs: Exclusive, Small, [Alter Cluster] => alter_replica_log_dirs::handle.await;
+        DescribeQuorum: Exclusive, Small, [Describe Cluster] => quorum::describe.await;
+        AddRaftVoter: Exclusive, Small, [Alter Cluster] => quorum::add_voter.await;
+        RemoveRaftVoter: Exclusive, Small, [Alter Cluster] => quorum::remove_voter.await;
+        UnregisterBroker: Exclusive, Small, [Alter Cluster] => unregister_broker::handle.await;
+        UpdateFeatures: Exclusive, Small, [Alter Cluster] => update_features::handle.await;
     }
 }

@@ -160,6 +160,16 @@ elements! {
     CreatePartitions "topics.assignments" => m::create_partitions_request::CreatePartitionsAssignment;
     IncrementalAlterConfigs "resources" => m::incremental_alter_configs_request::AlterConfigsResource;
     IncrementalAlterConfigs "resources.configs" => m::incremental_alter_configs_request::AlterableConfig;
+    AlterReplicaLogDirs "dirs" => m::alter_replica_log_dirs_request::AlterReplicaLogDir;
+    AlterReplicaLogDirs "dirs.topics" => m::alter_replica_log_dirs_request::AlterReplicaLogDirTopic;
+    ElectLeaders "topic_partitions" => m::elect_leaders_request::TopicPartitions;
+    AlterPartitionReassignments "topics" => m::alter_partition_reassignments_request::ReassignableTopic;
+    AlterPartitionReassignments "topics.partitions" => m::alter_partition_reassignments_request::ReassignablePartition;
+    ListPartitionReassignments "topics" => m::list_partition_reassignments_request::ListPartitionReassignmentsTopics;
+    DescribeQuorum "topics" => m::describe_quorum_request::TopicData;
+    DescribeQuorum "topics.partitions" => m::describe_quorum_request::PartitionData;
+    UpdateFeatures "feature_updates" => m::update_features_request::FeatureUpdateKey;
+    AddRaftVoter "listeners" => m::add_raft_voter_request::Listener;
     DescribeTopicPartitions "topics" => m::describe_topic_partitions_request::TopicRequest;
     AddPartitionsToTxn "transactions" => m::add_partitions_to_txn_request::AddPartitionsToTxnTransaction;
     AddPartitionsToTxn "transactions.topics" | "v3_and_below_topics" => m::add_partitions_to_txn_request::AddPartitionsToTxnTopic;

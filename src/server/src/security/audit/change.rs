@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tailwater_metadata::BrokerIds;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::{NamePattern, Operation, Permission, ResourceType};
 use tailwater_security::{Numbered as _, Principal, Scram};
@@ -133,7 +134,24 @@ pub(crate) enum Change {
         producer_id: i64,
         commits: bool,
     },
-    /// The connection was closed while the request was being handled.
+    ElectLeader {
+        topic: Arc<str>,
+        partition: i32,
+        is_unclean: bool,
+    },
+    /// A reassignment was started. `replicas` is `None` if it was cancelled.
+    Reassign {
+        topic: Arc<str>,
+        partition: i32,
+        replicas: Option<BrokerIds>,
+    },
+    SetVoter {
+        node_id: i32,
+        is_voter: bool,
+    },
+    UnregisterBroker(i32),
+    SetFeatureLevel(Arc<str>, i16),
+    /// The connection was closed or the request timed out, and its effects are unknown.
     Interrupted,
 }
 
@@ -163,6 +181,7 @@ impl Change {
             | Self::DeleteMatchingAcls(_)
             | Self::DeleteGroup(_)
             | Self::DeleteOffset { .. }
+            | Self::UnregisterBroker(_)
             | Self::AlterCredential {
                 iterations: None, ..
             }
@@ -179,7 +198,9 @@ impl Change {
             | Self::SetPartitionCount(topic, _)
             | Self::DeleteRecords { topic, .. }
             | Self::WriteTxnMarker { topic, .. } => (ResourceType::Topic, topic.json()),
-            Self::AutoCreateTopic(topic) => (ResourceType::Topic, Text::new(topic).json()),
+            Self::AutoCreateTopic(topic)
+            | Self::ElectLeader { topic, .. }
+            | Self::Reassign { topic, .. } => (ResourceType::Topic, Text::new(topic).json()),
             Self::ResetConfigs(kind, name)
             | Self::AlterConfig {
                 resource: (kind, name),
@@ -201,7 +222,10 @@ impl Change {
             Self::DeleteGroup(group) | Self::DeleteOffset { group, .. } => {
                 (ResourceType::Group, group.json())
             }
-            Self::Interrupted => (ResourceType::Cluster, json!("kafka-cluster")),
+            Self::SetVoter { .. }
+            | Self::UnregisterBroker(_)
+            | Self::SetFeatureLevel(..)
+            | Self::Interrupted => (ResourceType::Cluster, json!("kafka-cluster")),
         };
         (Some(kind.name()), name)
     }
@@ -280,6 +304,21 @@ impl Change {
                 ..
             } => {
                 json!({"partition": partition, "producer_id": producer_id, "commit": commits})
+            }
+            Self::ElectLeader {
+                partition,
+                is_unclean,
+                ..
+            } => json!({"partition": partition, "unclean": is_unclean}),
+            Self::Reassign {
+                partition,
+                replicas,
+                ..
+            } => json!({"partition": partition, "replicas": replicas}),
+            Self::SetVoter { node_id, is_voter } => json!({"node": node_id, "voter": is_voter}),
+            Self::UnregisterBroker(id) => json!({"broker": id}),
+            Self::SetFeatureLevel(name, level) => {
+                json!({"feature": Text::new(name).json(), "level": level})
             }
             Self::Interrupted => json!({"interrupted": true}),
         }

@@ -91,7 +91,7 @@ impl<'a> Recorder<'a> {
             (_, R::DeleteGroups(r)) => self.delete_groups(r),
             (Q::OffsetDelete(q), R::OffsetDelete(r)) => self.delete_offsets(q, r),
             (Q::WriteTxnMarkers(q), R::WriteTxnMarkers(r)) => self.write_markers(q, r),
-            // The handlers of Metadata, RenewDelegationToken and ExpireDelegationToken record their own changes.
+            // The other handlers record their own changes.
             _ => {}
         }
     }
@@ -347,7 +347,13 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         Request::AlterConfigs(request) => !request.validate_only,
         Request::IncrementalAlterConfigs(request) => !request.validate_only,
         Request::AlterClientQuotas(request) => !request.validate_only,
+        Request::UpdateFeatures(request) => !request.validate_only,
         Request::DeleteTopics(_)
+        | Request::ElectLeaders(_)
+        | Request::AlterPartitionReassignments(_)
+        | Request::AddRaftVoter(_)
+        | Request::RemoveRaftVoter(_)
+        | Request::UnregisterBroker(_)
         | Request::DeleteRecords(_)
         | Request::CreateAcls(_)
         | Request::DeleteAcls(_)
@@ -382,6 +388,9 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::DescribeAcls(_)
         | Request::DescribeConfigs(_)
         | Request::DescribeLogDirs(_)
+        | Request::AlterReplicaLogDirs(_)
+        | Request::ListPartitionReassignments(_)
+        | Request::DescribeQuorum(_)
         | Request::SaslAuthenticate(_)
         | Request::DescribeDelegationToken(_)
         | Request::DescribeClientQuotas(_)

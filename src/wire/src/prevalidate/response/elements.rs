@@ -104,4 +104,19 @@ elements! {
     ConsumerGroupDescribe "groups.members.target_assignment.topic_partitions" => consumer_group_describe_response::TopicPartitions;
     DescribeTopicPartitions "topics" => describe_topic_partitions_response::DescribeTopicPartitionsResponseTopic;
     DescribeTopicPartitions "topics.partitions" => describe_topic_partitions_response::DescribeTopicPartitionsResponsePartition;
+    AlterReplicaLogDirs "results" => alter_replica_log_dirs_response::AlterReplicaLogDirTopicResult;
+    AlterReplicaLogDirs "results.partitions" => alter_replica_log_dirs_response::AlterReplicaLogDirPartitionResult;
+    ElectLeaders "replica_election_results" => elect_leaders_response::ReplicaElectionResult;
+    ElectLeaders "replica_election_results.partition_result" => elect_leaders_response::PartitionResult;
+    AlterPartitionReassignments "responses" => alter_partition_reassignments_response::ReassignableTopicResponse;
+    AlterPartitionReassignments "responses.partitions" => alter_partition_reassignments_response::ReassignablePartitionResponse;
+    ListPartitionReassignments "topics" => list_partition_reassignments_response::OngoingTopicReassignment;
+    ListPartitionReassignments "topics.partitions" => list_partition_reassignments_response::OngoingPartitionReassignment;
+    DescribeQuorum "topics" => describe_quorum_response::TopicData;
+    DescribeQuorum "topics.partitions" => describe_quorum_response::PartitionData;
+    DescribeQuorum "topics.partitions.current_voters" => describe_quorum_response::ReplicaState;
+    DescribeQuorum "topics.partitions.observers" => describe_quorum_response::ReplicaState;
+    DescribeQuorum "nodes" => describe_quorum_response::Node;
+    DescribeQuorum "nodes.listeners" => describe_quorum_response::Listener;
+    UpdateFeatures "results" => update_features_response::UpdatableFeatureResult;
 }

@@ -1,0 +1,54 @@
+//! AlterReplicaLogDirs (KIP-113). There is one log directory, so a valid request moves nothing.
+
+use tailwater_metadata::error_code::{
+    CLUSTER_AUTHORIZATION_FAILED, LOG_DIR_NOT_FOUND, NONE, REPLICA_NOT_AVAILABLE,
+};
+use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
+use tailwater_wire::Response;
+use tailwater_wire::messages::alter_replica_log_dirs_request::AlterReplicaLogDirTopic;
+use tailwater_wire::messages::alter_replica_log_dirs_response::{
+    AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult,
+};
+use tailwater_wire::messages::{AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse};
+
+use crate::request::RequestContext;
+use crate::shard::Shard;
+
+pub(crate) async fn handle(
+    shard: &Shard,
+    context: &RequestContext,
+    request: AlterReplicaLogDirsRequest,
+) -> Response {
+    let is_allowed = context
+        .authorizer(shard)
+        .authorize_cluster(Operation::Alter);
+    let (broker, image) = (&shard.broker, shard.broker.image());
+    let result = |(is_log_dir, topic): (bool, AlterReplicaLogDirTopic)| {
+        let known = image.topic(&topic.name);
+        let partitions = topic.partitions.iter().map(|&index| {
+            let code = match known {
+                _ if !is_allowed => CLUSTER_AUTHORIZATION_FAILED,
+                _ if !is_log_dir => LOG_DIR_NOT_FOUND,
+                Some(topic) if broker.is_assigned(topic, index) => NONE,
+                _ => REPLICA_NOT_AVAILABLE,
+            };
+            AlterReplicaLogDirPartitionResult::default()
+                .with_partition_index(index)
+                .with_error_code(code)
+        });
+        AlterReplicaLogDirTopicResult::default()
+            .with_partitions(partitions.collect())
+            .with_topic_name(topic.name)
+    };
+    let topics = request.dirs.into_iter().flat_map(|dir| {
+        let is_log_dir = *dir.path == *broker.log_dir();
+        dir.topics.into_iter().map(move |topic| (is_log_dir, topic))
+    });
+    let results = topics
+        .map(result)
+        .collect_weighted(|topic| topic.partitions.len());
+    Response::AlterReplicaLogDirs(
+        AlterReplicaLogDirsResponse::default().with_results(results.await),
+    )
+}

@@ -1,0 +1,188 @@
+//! DescribeQuorum (KIP-595), AddRaftVoter and RemoveRaftVoter (KIP-853).
+
+use std::time::Duration;
+
+use tailwater_broker::{BrokerError, code_of};
+use tailwater_client::Address;
+use tailwater_metadata::MetadataError;
+use tailwater_metadata::cluster_request::{
+    AddVoterRequest, DescribeQuorumRequest as Describe, QuorumDescription, QuorumMember,
+    RemoveVoterRequest,
+};
+use tailwater_metadata::error_code::UNKNOWN_TOPIC_OR_PARTITION;
+use tailwater_security::Operation;
+use tailwater_wire::messages::describe_quorum_response::{
+    Listener, Node, PartitionData, ReplicaState, TopicData,
+};
+use tailwater_wire::messages::{
+    AddRaftVoterRequest, AddRaftVoterResponse, DescribeQuorumRequest, DescribeQuorumResponse,
+    RemoveRaftVoterRequest, RemoveRaftVoterResponse,
+};
+use tailwater_wire::{Response, StrBytes};
+
+use super::common::{
+    CONTROLLER_WAIT_MAX, authorize_cluster, message, milliseconds, text, topic_name,
+};
+use crate::config::advertised_brokers::kafka_uuid;
+use crate::request::RequestContext;
+use crate::security::Change;
+use crate::shard::Shard;
+
+/// The name under which Kafka's tools ask for the metadata log, as partition 0.
+const METADATA_TOPIC: &str = "__cluster_metadata";
+/// How long DescribeQuorum waits for a controller. It is short, because operators use it when there is none.
+const DESCRIBE_WAIT_MAX: Duration = Duration::from_secs(3);
+
+pub(crate) async fn describe(
+    shard: &Shard,
+    context: &RequestContext,
+    request: DescribeQuorumRequest,
+) -> Response {
+    let described = async {
+        authorize_cluster(&context.authorizer(shard), Operation::Describe)?;
+        let is_metadata_log = matches!(&request.topics[..], [topic] if *topic.topic_name == *METADATA_TOPIC
+            && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
+        if !is_metadata_log {
+            return Ok(unknown_partitions(request));
+        }
+        Ok(reply(
+            &shard
+                .broker
+                .call_controller(Describe, DESCRIBE_WAIT_MAX)
+                .await?,
+        ))
+    };
+    let described: Result<_, BrokerError> = described.await;
+    let (code, error_message) = (code_of(&described), message(&described));
+    Response::DescribeQuorum(
+        described
+            .unwrap_or_default()
+            .with_error_code(code)
+            .with_error_message(error_message),
+    )
+}
+
+fn unknown_partitions(request: DescribeQuorumRequest) -> DescribeQuorumResponse {
+    let topics = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            PartitionData::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(UNKNOWN_TOPIC_OR_PARTITION)
+        });
+        TopicData::default()
+            .with_partitions(partitions.collect())
+            .with_topic_name(topic.topic_name)
+    });
+    DescribeQuorumResponse::default().with_topics(topics.collect())
+}
+
+fn reply(quorum: &QuorumDescription) -> DescribeQuorumResponse {
+    let members = |is_voter| {
+        quorum
+            .members
+            .iter()
+            .filter(move |member| member.is_voter == is_voter)
+    };
+    let replica = |member: &QuorumMember| {
+        let is_caught_up = member.log_end_offset >= quorum.high_watermark;
+        ReplicaState::default()
+            .with_replica_id(member.node_id.into())
+            .with_replica_directory_id(member.directory)
+            .with_log_end_offset(member.log_end_offset)
+            .with_last_fetch_timestamp(member.last_contact_ms)
+            .with_last_caught_up_timestamp(if is_caught_up {
+                member.last_contact_ms
+            } else {
+                -1
+            })
+    };
+    let node = |member: &QuorumMember| {
+        let listener = member.address.parse().map(|Address { host, port }| {
+            Listener::default()
+                .with_name(text("CLUSTER"))
+                .with_host(text(host))
+                .with_port(port)
+        });
+        Node::default()
+            .with_node_id(member.node_id.into())
+            .with_listeners(listener.into_iter().collect())
+    };
+    let partition = PartitionData::default()
+        .with_leader_id(quorum.leader_id.into())
+        .with_leader_epoch(quorum.leader_epoch)
+        .with_high_watermark(quorum.high_watermark)
+        .with_current_voters(members(true).map(replica).collect())
+        .with_observers(members(false).map(replica).collect());
+    let topic = TopicData::default()
+        .with_topic_name(topic_name(METADATA_TOPIC))
+        .with_partitions(vec![partition]);
+    DescribeQuorumResponse::default()
+        .with_topics(vec![topic])
+        .with_nodes(members(true).map(node).collect())
+}
+
+/// Adds a voter. The request's listeners are not used, because the node's registration has its address.
+pub(crate) async fn add_voter(
+    shard: &Shard,
+    context: &RequestContext,
+    request: AddRaftVoterRequest,
+) -> Response {
+    let (node_id, directory) = (request.voter_id, request.voter_directory_id);
+    let added = async {
+        check_voter_change(shard, context, request.cluster_id.as_ref())?;
+        let add = AddVoterRequest { node_id, directory };
+        Ok(shard
+            .broker
+            .call_controller(add, milliseconds(request.timeout_ms))
+            .await??)
+    };
+    let added = added.await;
+    let change = || Change::SetVoter {
+        node_id,
+        is_voter: true,
+    };
+    context
+        .authorizer(shard)
+        .audit_change(code_of(&added), change);
+    let response = AddRaftVoterResponse::default().with_error_code(code_of(&added));
+    Response::AddRaftVoter(response.with_error_message(message(&added)))
+}
+
+pub(crate) async fn remove_voter(
+    shard: &Shard,
+    context: &RequestContext,
+    request: RemoveRaftVoterRequest,
+) -> Response {
+    let (node_id, directory) = (request.voter_id, request.voter_directory_id);
+    let removed = async {
+        check_voter_change(shard, context, request.cluster_id.as_ref())?;
+        let remove = RemoveVoterRequest { node_id, directory };
+        Ok(shard
+            .broker
+            .call_controller(remove, CONTROLLER_WAIT_MAX)
+            .await??)
+    };
+    let removed = removed.await;
+    let change = || Change::SetVoter {
+        node_id,
+        is_voter: false,
+    };
+    context
+        .authorizer(shard)
+        .audit_change(code_of(&removed), change);
+    let response = RemoveRaftVoterResponse::default().with_error_code(code_of(&removed));
+    Response::RemoveRaftVoter(response.with_error_message(message(&removed)))
+}
+
+fn check_voter_change(
+    shard: &Shard,
+    context: &RequestContext,
+    cluster_id: Option<&StrBytes>,
+) -> Result<(), BrokerError> {
+    authorize_cluster(&context.authorizer(shard), Operation::Alter)?;
+    let ours = kafka_uuid(shard.broker.cluster_id());
+    match cluster_id {
+        Some(theirs) if **theirs != *ours => Err(MetadataError::InconsistentClusterId(ours).into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,83 @@
+//! UpdateFeatures (KIP-584, KIP-778).
+
+use std::collections::BTreeMap;
+
+use tailwater_broker::{BrokerError, code_of};
+use tailwater_metadata::MetadataError;
+use tailwater_metadata::cluster_request::UpdateFeaturesRequest as Update;
+use tailwater_security::Operation;
+use tailwater_wire::Response;
+use tailwater_wire::messages::update_features_response::UpdatableFeatureResult;
+use tailwater_wire::messages::{UpdateFeaturesRequest, UpdateFeaturesResponse};
+
+use super::common::{authorize_cluster, message, milliseconds};
+use crate::request::RequestContext;
+use crate::security::Change;
+use crate::shard::Shard;
+
+const UPGRADE: i8 = 1;
+const SAFE_DOWNGRADE: i8 = 2;
+const UNSAFE_DOWNGRADE: i8 = 3;
+/// The limit on the updates in one request, which far exceeds the number of features.
+const UPDATES_MAX: usize = 64;
+
+pub(crate) async fn handle(
+    shard: &Shard,
+    context: &RequestContext,
+    request: UpdateFeaturesRequest,
+) -> Response {
+    let updated = update(shard, context, &request).await;
+    let response = UpdateFeaturesResponse::default()
+        .with_error_code(code_of(&updated))
+        .with_error_message(message(&updated));
+    // As in Kafka 4, the features are listed only if all were updated.
+    let features = request
+        .feature_updates
+        .into_iter()
+        .filter(|_| updated.is_ok());
+    let results =
+        features.map(|update| UpdatableFeatureResult::default().with_feature(update.feature));
+    Response::UpdateFeatures(response.with_results(results.collect()))
+}
+
+async fn update(
+    shard: &Shard,
+    context: &RequestContext,
+    request: &UpdateFeaturesRequest,
+) -> Result<(), BrokerError> {
+    let authorizer = context.authorizer(shard);
+    authorize_cluster(&authorizer, Operation::Alter)?;
+    let invalid = |message: String| Err(MetadataError::InvalidRequest(message).into());
+    if request.feature_updates.len() > UPDATES_MAX {
+        return invalid(format!(
+            "A request may update at most {UPDATES_MAX} features."
+        ));
+    }
+    let mut updates = BTreeMap::new();
+    for update in &request.feature_updates {
+        let may_downgrade = match update.upgrade_type {
+            // Version 0 has only `allow_downgrade`, and later versions only `upgrade_type`.
+            UPGRADE => update.allow_downgrade,
+            SAFE_DOWNGRADE | UNSAFE_DOWNGRADE => true,
+            other => return invalid(format!("Unknown upgrade type {other}.")),
+        };
+        updates.insert(
+            update.feature.to_string(),
+            (update.max_version_level, may_downgrade),
+        );
+    }
+    let (update, wait_max) = (
+        Update {
+            updates: updates.clone(),
+            validate_only: request.validate_only,
+        },
+        milliseconds(request.timeout_ms),
+    );
+    let updated = async { Ok(shard.broker.call_controller(update, wait_max).await??) }.await;
+    for (name, (level, _)) in updates.into_iter().filter(|_| !request.validate_only) {
+        authorizer.audit_change(code_of(&updated), || {
+            Change::SetFeatureLevel(name.into(), level)
+        });
+    }
+    updated
+}
