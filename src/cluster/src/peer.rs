@@ -15,6 +15,8 @@ use tailwater_shards::{ShardId, Stream, timeout};
 use tailwater_wire::cluster_rpc;
 use uuid::Uuid;
 
+use crate::rpc;
+
 /// The timeout for the TCP connection, and for each step of the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -87,7 +89,9 @@ impl PeerConnector {
         broker: &BrokerRegistration,
         shard: ShardId,
     ) -> Result<PeerConnection, PeerError> {
-        todo!("control plane")
+        let mut connection = self.connect(&rpc::cluster_address(broker), shard).await?;
+        rpc::check_identity(&mut connection, cluster_id, broker).await?;
+        Ok(connection)
     }
 }
 
