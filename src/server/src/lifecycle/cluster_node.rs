@@ -194,6 +194,7 @@ impl ShardMain {
             node_id: context.config.node_id,
             directory: recovery.directory,
             generation: recovery.generation,
+            has_logs: recovery.has_logs,
             listeners: context
                 .config
                 .listeners

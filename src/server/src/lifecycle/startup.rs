@@ -29,6 +29,8 @@ pub(crate) struct Recovery {
     /// The data directory's ID, which is also the cluster ID of a standalone broker.
     pub(crate) directory: Uuid,
     pub(crate) generation: Generation,
+    /// Whether any partition has a recovered log.
+    pub(crate) has_logs: bool,
     /// The metadata of a standalone data directory that a cluster node is to convert.
     pub(crate) metadata_to_convert: Option<MetadataState>,
     /// The recovery summary for the startup banner.
@@ -93,6 +95,7 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     Ok(Recovery {
         directory: recovered.cluster_id,
         generation: recovered.generation,
+        has_logs: recovered.report.partitions > 0,
         metadata_to_convert,
         summary,
         shard_states: shard_states.collect(),
