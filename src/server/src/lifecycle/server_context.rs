@@ -92,11 +92,6 @@ impl ServerContext {
         let shutdown = Shutdown::new();
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
-        if config.cluster.is_some() && matches!(audit, Some(AuditSink::Topic(_))) {
-            return Err(StartError::Config(
-                "a cluster node cannot write its audit log to a topic, which another node may lead; use --audit-log FILE".to_owned(),
-            ));
-        }
         let fetched_bytes = config.memory_plan().shadow_bytes;
         let context = Self {
             shadow: config
