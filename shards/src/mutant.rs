@@ -160,6 +160,15 @@ mutant! {
     ProducerIdsReused,
     /// Injected bug: a partition's leader epoch is not incremented when the broker restarts.
     EpochNotRaised,
+    /// Injected bug (replication): a broker that registers after it may have lost records stays an eligible leader
+    /// replica.
+    ElrKeptAfterUncleanRegistration,
+    /// Injected bug (replication): AlterPartition adds a replica to the ISR under an old broker epoch.
+    StaleBrokerEpochJoinsIsr,
+    /// Injected bug (replication): a restarted broker keeps its leaderships and their leader epochs.
+    NewIncarnationKeepsLeaderEpoch,
+    /// Injected bug (replication): a replica outside the ISR and the ELR is elected although unclean election is off.
+    ElectedOutsideIsrAndElr,
     /// Injected bug: a new topic reuses the id of a deleted topic with the same name.
     TopicIdReused,
     /// Injected bug: CreateTopics responds before the change is durable.

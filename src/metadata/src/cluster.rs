@@ -65,6 +65,14 @@ pub struct BrokerIdentity {
     pub features: BTreeMap<String, (i16, i16)>,
 }
 
+impl BrokerIdentity {
+    /// Returns whether the broker supports this level of a feature.
+    pub(crate) fn supports(&self, feature: &str, level: i16) -> bool {
+        let (min, max) = self.features.get(feature).copied().unwrap_or_default();
+        (min..=max).contains(&level)
+    }
+}
+
 /// A registered broker, like Kafka's class of the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRegistration {

@@ -86,6 +86,24 @@ pub enum MetadataError {
     /// The request names another cluster than the one with this ID.
     #[error("The request's cluster ID does not match this cluster's, {0}.")]
     InconsistentClusterId(String),
+    /// No broker with this ID is registered.
+    #[error("Broker ID {0} is not currently registered.")]
+    BrokerIdNotRegistered(i32),
+    /// The partition already has the leader that the election would choose.
+    #[error("Leader election not needed for topic partition.")]
+    ElectionNotNeeded,
+    /// The preferred replica is not in the ISR, is degraded or is in maintenance.
+    #[error("The preferred leader was not available.")]
+    PreferredLeaderNotAvailable,
+    /// No replica is on an active broker.
+    #[error("Eligible topic partition leaders are not available.")]
+    EligibleLeadersNotAvailable,
+    /// There is no reassignment to cancel.
+    #[error("No partition reassignment is in progress.")]
+    NoReassignmentInProgress,
+    /// A feature level is unsupported, or is a downgrade that was not requested; the message says which.
+    #[error("{0}")]
+    InvalidFeatureUpdate(String),
     /// The node is a voter already.
     #[error("Node {0} is already a voter.")]
     DuplicateVoter(i32),
@@ -135,6 +153,12 @@ impl MetadataError {
             Self::InvalidUpdateVersion => code::INVALID_UPDATE_VERSION,
             Self::IneligibleReplica => code::INELIGIBLE_REPLICA,
             Self::InconsistentClusterId(_) => code::INCONSISTENT_CLUSTER_ID,
+            Self::BrokerIdNotRegistered(_) => code::BROKER_ID_NOT_REGISTERED,
+            Self::ElectionNotNeeded => code::ELECTION_NOT_NEEDED,
+            Self::PreferredLeaderNotAvailable => code::PREFERRED_LEADER_NOT_AVAILABLE,
+            Self::EligibleLeadersNotAvailable => code::ELIGIBLE_LEADERS_NOT_AVAILABLE,
+            Self::NoReassignmentInProgress => code::NO_REASSIGNMENT_IN_PROGRESS,
+            Self::InvalidFeatureUpdate(_) => code::INVALID_UPDATE_VERSION,
             Self::DuplicateVoter(_) => code::DUPLICATE_VOTER,
             Self::VoterNotFound(_) => code::VOTER_NOT_FOUND,
             Self::VoterChangeTimedOut(_) => code::REQUEST_TIMED_OUT,

@@ -28,7 +28,7 @@ pub struct CreatedTopic {
     pub id: Uuid,
     /// The partition count.
     pub partitions: i32,
-    /// The replication factor, which is always 1.
+    /// The replication factor.
     pub replication_factor: i16,
     /// The topic's configuration overrides.
     pub overrides: Overrides,

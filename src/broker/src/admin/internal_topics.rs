@@ -50,7 +50,7 @@ pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
     CreateTopic {
         name: topic.name.to_owned(),
         num_partitions: settings.number(topic.partitions_key),
-        replication_factor: 1,
+        replication_factor: -1,
         assignments: Vec::new(),
         configs: configs
             .map(|(name, value)| (name.to_owned(), value.map(str::to_owned)))

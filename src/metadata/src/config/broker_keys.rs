@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use super::controller_keys::CONTROLLER_KEYS;
 use super::group_keys::GROUP_KEYS;
 use super::key::{ANY, Effect, Key, STRING};
 use super::replica_fetch::REPLICA_FETCH_KEYS;
@@ -41,7 +42,7 @@ pub(super) const fn dynamic(key: Key) -> BrokerKey {
 }
 
 static BROKER_KEYS: LazyLock<BTreeMap<&'static str, BrokerKey>> = LazyLock::new(|| {
-    let own = SERVER_KEYS.iter().chain(GROUP_KEYS);
+    let own = SERVER_KEYS.iter().chain(CONTROLLER_KEYS).chain(GROUP_KEYS);
     let own = own.chain(REPLICA_FETCH_KEYS);
     let own = own.chain(TRANSACTION_KEYS).copied();
     let of_topics = TOPIC_KEYS.iter().filter_map(|topic| {

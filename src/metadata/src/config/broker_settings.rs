@@ -5,7 +5,7 @@ use super::key::{ConfigType, Effect, Key};
 use super::plugins;
 use super::replica_fetch::ReplicaFetchConfig;
 use super::topic_keys::topic_key;
-use super::{ConfigSource, MIN_ISR_CONFIG};
+use super::{ConfigSource, MIN_ISR_CONFIG, PER_BROKER_CONFIGS};
 use crate::MetadataError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,6 +92,12 @@ impl BrokerSettings {
             };
             let value = key.key.parse(raw)?;
             plugins::check(name, key.key.name, &value)?;
+            if PER_BROKER_CONFIGS.contains(&name.as_str()) && key.key.default != Some(&value) {
+                return Err(MetadataError::InvalidConfig(format!(
+                    "Invalid value {value} for configuration {name}: at startup, this broker supports only the default. {}",
+                    key.key.doc
+                )));
+            }
             statics.insert(name.clone(), value);
         }
         Ok(Self::new(
@@ -174,6 +180,25 @@ impl BrokerSettings {
     /// Returns the effective value in canonical form, or `None` for null or an unknown name.
     pub fn value(&self, name: &str) -> Option<&str> {
         self.sources(name).first().and_then(|(value, _)| *value)
+    }
+
+    /// Checks that the static configuration does not ask a standalone broker for replication.
+    ///
+    /// # Errors
+    /// `InvalidConfig` if `default.replication.factor` is above 1.
+    pub fn check_standalone(&self) -> Result<(), MetadataError> {
+        match self.static_value("default.replication.factor") {
+            None | Some("1") => Ok(()),
+            Some(value) => Err(MetadataError::InvalidConfig(format!(
+                "Invalid value {value} for configuration default.replication.factor: this broker supports only 1. \
+                 A standalone broker has one replica of each partition; use --voters to run a cluster."
+            ))),
+        }
+    }
+
+    /// Returns the value from the configuration file, the environment or the flags, if there is one.
+    pub(crate) fn static_value(&self, name: &str) -> Option<&str> {
+        self.statics.get(name).map(String::as_str)
     }
 
     /// Returns the dynamic values of `scope`.

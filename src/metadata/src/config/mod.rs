@@ -4,6 +4,7 @@ mod access;
 mod alter;
 mod broker_keys;
 mod broker_settings;
+mod controller_keys;
 mod describe;
 mod double;
 mod group_keys;
@@ -29,6 +30,12 @@ pub use topic_config::{Compression, TopicConfig};
 
 /// The topic and broker key for the minimum ISR size.
 pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
+/// The broker key that, set to `*`, keeps new replicas off a broker (KIP-1066).
+pub const CORDON_CONFIG: &str = "cordoned.log.dirs";
+/// The broker key that, set to `true`, moves leaderships off a broker.
+pub const MAINTENANCE_CONFIG: &str = "broker.maintenance";
+/// The keys that can be set only at run time, for one broker of a cluster.
+pub(crate) const PER_BROKER_CONFIGS: [&str; 2] = [CORDON_CONFIG, MAINTENANCE_CONFIG];
 
 /// The type of a configuration resource in the Kafka protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

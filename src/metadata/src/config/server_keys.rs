@@ -38,7 +38,7 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         "broker.rack",
         STRING,
         ANY,
-        "Rack name reported to clients in Metadata and DescribeCluster. It does not affect partition placement.",
+        "Rack name reported to clients in Metadata and DescribeCluster. In a cluster, the replicas of each partition are spread over racks.",
     )),
     of(Key::only_default_null(
         "client.quota.callback.class",
@@ -66,25 +66,11 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         ANY,
         "Entries of <code>listeners</code> that are meant for a KRaft controller. Tailwater does not bind them, because the controller is built in.",
     )),
-    of(Key::only_default(
-        "cordoned.log.dirs",
-        LIST,
-        "",
-        ANY,
-        "Tailwater has a single data directory, which must accept new partitions.",
-    )),
     of(Key::only_default_null(
         "create.topic.policy.class.name",
         CLASS,
         ANY,
         "Java policy classes cannot run in Tailwater, and ignoring one would allow topics that it forbids.",
-    )),
-    of(Key::only_default(
-        "default.replication.factor",
-        INT,
-        "1",
-        ANY,
-        "Tailwater runs as a single node, so each partition has one replica.",
     )),
     of(Key::works(
         "delete.topic.enable",

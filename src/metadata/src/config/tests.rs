@@ -56,7 +56,8 @@ fn has_all_kafka_topic_keys_plus_three() {
 #[test]
 fn has_all_kafka_broker_keys_once_plus_three() {
     let coordinators = group_keys::GROUP_KEYS.len() + transaction_keys::TRANSACTION_KEYS.len();
-    let tables = server_keys::SERVER_KEYS.len() + coordinators;
+    let tables =
+        server_keys::SERVER_KEYS.len() + controller_keys::CONTROLLER_KEYS.len() + coordinators;
     let of_topics = topic_keys::TOPIC_KEYS.iter();
     let of_topics = of_topics.filter(|key| key.broker.is_some()).count();
     let tables = tables + replica_fetch::REPLICA_FETCH_KEYS.len();
@@ -175,7 +176,7 @@ fn unsupported_values_are_rejected_with_reason() {
         ("create.topic.policy.class.name", "com.example.Policy"),
         ("config.providers", "file"),
         ("config.providers.file.class", "com.example.Provider"),
-        ("default.replication.factor", "3"),
+        ("cordoned.log.dirs", "*"),
         ("log.cleaner.enable", "false"),
         ("remote.log.storage.system.enable", "true"),
         ("max.connections.per.ip.overrides", "10.0.0.7:3"),

@@ -238,12 +238,12 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         "Compaction skips segments that contain a record younger than this many milliseconds.",
     )
     .default_from("log.cleaner.min.compaction.lag.ms"),
-    Key::no_effect(
+    Key::works(
         "min.insync.replicas",
         INT,
         "1",
         at_least(1),
-        "Has no effect: the value is capped at the replica count, and each partition has one replica.",
+        "With fewer in-sync replicas, acks=all requests fail and the high watermark does not advance. The value is capped at the replication factor.",
     )
     .default_from("min.insync.replicas"),
     Key::no_effect(
@@ -333,12 +333,12 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("log.roll.ms").null_until_set()
     .broker_doc("Default of segment.ms for topics that do not set it. Takes precedence over log.roll.hours."),
-    Key::no_effect(
+    Key::works(
         "unclean.leader.election.enable",
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect: each partition has one replica, which is always the leader.",
+        "In a cluster, whether a replica that may lack committed records is elected when no other is available. This can lose acknowledged records.",
     )
     .default_from("unclean.leader.election.enable"),
     Key::works(

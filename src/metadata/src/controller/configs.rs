@@ -1,8 +1,9 @@
 //! AlterConfigs and IncrementalAlterConfigs.
 
+use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
-use crate::config::{BrokerScope, ConfigChange, ConfigResource, ResourceKind};
+use crate::config::{BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG, ResourceKind};
 use crate::image::Topic;
 use crate::limits::{BROKER_CONFIGS, config_usage};
 use crate::nodes::Nodes;
@@ -21,6 +22,7 @@ impl Controller {
         let (unique, duplicates) = split_duplicates(changes, |change| &change.resource);
         let mut outcomes = reject_duplicates(duplicates, "Each resource must appear at most once.");
         let mut records = Vec::new();
+        let before = self.is_clustered().then(|| self.state.image().clone());
         for change in unique {
             let outcome = self.check_alteration(change).map(|record| {
                 if let Some(record) = record.filter(|_| !validate_only) {
@@ -29,6 +31,9 @@ impl Controller {
                 }
             });
             outcomes.push((change.resource.clone(), outcome));
+        }
+        if let Some(before) = before.filter(|_| !records.is_empty()) {
+            self.apply_config_changes(&before, &mut records);
         }
         Decision {
             response: outcomes,
@@ -55,9 +60,23 @@ impl Controller {
                 }))
             }
             ResourceKind::Broker => {
+                if self.is_clustered()
+                    && let Ok(id) = resource.name.parse()
+                {
+                    return self.check_broker_alteration(id, &change.alteration);
+                }
                 let scope = broker_scope(&resource.name, &self.nodes)?;
                 let current = settings.dynamic(scope);
                 let values = change.alteration.of_broker(current)?;
+                check_per_broker_keys(&values)?;
+                if self.is_clustered()
+                    && current.contains_key(MIN_ISR_CONFIG)
+                    && !values.contains_key(MIN_ISR_CONFIG)
+                {
+                    return Err(MetadataError::InvalidConfig(format!(
+                        "Cluster-level {MIN_ISR_CONFIG} cannot be removed while ELR is enabled."
+                    )));
+                }
                 BROKER_CONFIGS.check(config_usage(current), config_usage(&values))?;
                 let changed = values != *current;
                 Ok(changed.then_some(MetadataRecord::SetBrokerValues { scope, values }))

@@ -38,11 +38,7 @@ impl Controller {
         }
         let existing = self.collision_keys(&unique);
         for (topic, id) in unique {
-            let outcome = self.create_topic(topic, *id, &existing, validate_only);
-            let outcome = outcome.map(|(created, record)| {
-                records.extend(record);
-                created
-            });
+            let outcome = self.create_topic(topic, *id, &existing, validate_only, &mut records);
             outcomes.push((topic.name.clone(), outcome));
         }
         Decision {
@@ -57,21 +53,28 @@ impl Controller {
         mut id: Uuid,
         existing: &BTreeMap<String, String>,
         validate_only: bool,
-    ) -> Result<(CreatedTopic, Option<MetadataRecord>), MetadataError> {
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<CreatedTopic, MetadataError> {
         self.check_name(&topic.name, existing)?;
-        let overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
+        let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         let partitions = self.check_layout(topic)?;
         self.check_partition_limits(partitions, partitions)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;
         let partitions = i32::try_from(partitions).expect("partition count is limited per request");
+        let mut states = Vec::new();
+        if self.is_clustered() {
+            states = self.place_topic(topic, id, partitions)?;
+            self.set_transaction_min_isr(topic, &mut overrides);
+        }
+        let replicas = states.first().map_or(1, |(_, state)| state.replicas.len());
         let created = |id| CreatedTopic {
             id,
             partitions,
-            replication_factor: 1,
+            replication_factor: i16::try_from(replicas).expect("replica count is limited"),
             overrides: overrides.clone(),
         };
         if validate_only {
-            return Ok((created(Uuid::nil()), None));
+            return Ok(created(Uuid::nil()));
         }
         if id.is_nil() || self.state.image().topic_by_id(id).is_some() {
             return Err(MetadataError::InvalidRequest(format!(
@@ -90,8 +93,9 @@ impl Controller {
             created_generation: self.generation,
             overrides,
         };
-        self.apply(&record);
-        Ok((created, Some(record)))
+        self.write(record, records);
+        self.write_new_states(id, states, records);
+        Ok(created)
     }
 
     fn check_name(
@@ -129,6 +133,7 @@ impl Controller {
                         .to_owned(),
                 ));
             }
+            _ if self.is_clustered() => {}
             factor if self.nodes.are_shards() => {
                 return Err(MetadataError::InvalidReplicationFactor(format!(
                     "Unable to replicate the partition {factor} time(s): the brokers are shards of one process and its disk, which would be lost together."

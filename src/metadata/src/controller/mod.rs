@@ -7,6 +7,7 @@ mod cluster;
 mod configs;
 mod create;
 mod delete;
+mod features;
 #[cfg(test)]
 mod limit_tests;
 mod partitions;
@@ -66,16 +67,19 @@ pub struct Controller {
     state: MetadataState,
     generation: u64,
     nodes: Nodes,
+    /// `None` on a standalone broker.
+    control: Option<Box<cluster::ClusterControl>>,
 }
 
 impl Controller {
-    /// Creates a controller from replayed state. `generation` identifies this run of the process and must increase with
+    /// Creates a standalone broker's controller from replayed state. `generation` identifies this run of the process and must increase with
     /// each restart.
     pub fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
         Self {
             state,
             generation,
             nodes,
+            control: None,
         }
     }
 
@@ -154,8 +158,56 @@ impl Controller {
                 let record = self.end_promotion(request.topic_id, request.handovers);
                 self.apply_all(Response::EndPromotion(()), Vec::from_iter(record))
             }
-            _ => todo!("controller"),
+            Request::RegisterBroker(request) => self
+                .decide_in_cluster(|this, records| this.register_broker(request, records))
+                .map(Response::RegisterBroker),
+            Request::BrokerHeartbeat(request) => self
+                .decide_in_cluster(|this, records| this.handle_heartbeat(&request, records))
+                .map(Response::BrokerHeartbeat),
+            Request::AlterPartition(request) => self
+                .decide_in_cluster(|this, records| this.alter_partition(&request, records))
+                .map(Response::AlterPartition),
+            Request::ReportLostReplicas(request) => self
+                .decide_in_cluster(|this, records| this.report_lost_replicas(&request, records))
+                .map(Response::ReportLostReplicas),
+            Request::UnregisterBroker(request) => self
+                .decide(|this, records| this.unregister_broker(request.broker_id, records))
+                .map(Response::UnregisterBroker),
+            Request::ElectLeaders(request) => self
+                .decide(|this, records| this.elect_leaders(request, records))
+                .map(Response::ElectLeaders),
+            Request::AlterReassignments(request) => self
+                .decide(|this, records| Ok(this.alter_reassignments(&request, records)))
+                .map(Response::AlterReassignments),
+            Request::UpdateFeatures(request) => self
+                .decide(|this, records| this.update_features(&request, records))
+                .map(Response::UpdateFeatures),
+            Request::DescribeQuorum(_) => {
+                self.decide(|this, _| Response::DescribeQuorum(this.describe_quorum()))
+            }
+            Request::AddVoter(_) => {
+                self.decide(|this, _| Response::AddVoter(this.reject_voter_change()))
+            }
+            Request::RemoveVoter(_) => {
+                self.decide(|this, _| Response::RemoveVoter(this.reject_voter_change()))
+            }
         }
+    }
+
+    /// Runs `decide`, which applies and collects records, and returns them with its response.
+    fn decide<T>(
+        &mut self,
+        decide: impl FnOnce(&mut Self, &mut Vec<MetadataRecord>) -> T,
+    ) -> Decision<T> {
+        let mut records = Vec::new();
+        let response = decide(self, &mut records);
+        Decision { response, records }
+    }
+
+    /// Applies a record to the state and adds it to `records`.
+    fn write(&mut self, record: MetadataRecord, records: &mut Vec<MetadataRecord>) {
+        self.apply(&record);
+        records.push(record);
     }
 
     /// Returns the first producer ID of this generation (process run). Each generation has its own ID range, because
@@ -207,7 +259,7 @@ impl Controller {
         sorted.sort_unstable();
         let mut previous = None;
         for broker in sorted {
-            if !self.nodes.has(broker) {
+            if !self.has_broker(broker) {
                 return reject(format!(
                     "The manual partition assignment includes broker {broker}, but no such broker is registered."
                 ));
@@ -228,7 +280,7 @@ impl Controller {
             _ if self.nodes.count() > 1 => reject(
                 "A manual partition assignment cannot be followed: the brokers are shards of one process, which places partitions itself.".to_owned(),
             ),
-            _ => Ok(()),
+            _ => Self::check_replica_count(brokers),
         }
     }
 

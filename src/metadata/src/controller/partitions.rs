@@ -5,9 +5,10 @@ use super::{
     too_many_partitions,
 };
 use crate::CreatePartitions;
-use crate::MetadataError;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
+use crate::{MetadataError, PartitionState};
+use uuid::Uuid;
 
 impl Controller {
     /// Adds partitions to topics. As in Kafka, a name that is repeated in the request gets one result.
@@ -21,10 +22,15 @@ impl Controller {
         let mut records = Vec::new();
         let mut total_added = 0;
         for topic in unique {
-            let outcome = self.check_increase(topic, &mut total_added).map(|record| {
+            let increase = self.check_increase(topic, &mut total_added);
+            let outcome = increase.map(|(id, states)| {
                 if !validate_only {
-                    self.apply(&record);
-                    records.push(record);
+                    let partitions = topic.count;
+                    self.write(
+                        MetadataRecord::SetPartitions { id, partitions },
+                        &mut records,
+                    );
+                    self.write_new_states(id, states, &mut records);
                 }
             });
             outcomes.push((topic.name.clone(), outcome));
@@ -35,11 +41,12 @@ impl Controller {
         }
     }
 
+    /// Validates an increase. Returns the topic's ID and, in a cluster, the states of the new partitions.
     fn check_increase(
         &self,
         request: &CreatePartitions,
         total_added: &mut usize,
-    ) -> Result<MetadataRecord, MetadataError> {
+    ) -> Result<(Uuid, Vec<(i32, PartitionState)>), MetadataError> {
         let Some(topic) = self.state.image().topic(&request.name) else {
             return Err(MetadataError::UnknownTopicOrPartition);
         };
@@ -74,17 +81,19 @@ impl Controller {
                 )));
             }
             for brokers in assignments {
-                self.check_assignment(brokers, Some(1))?;
+                self.check_assignment(brokers, Some(Self::replication_factor(topic)))?;
             }
         }
         if *total_added + added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
         self.check_partition_limits(usize::try_from(request.count).expect("positive"), added)?;
+        let mut states = Vec::new();
+        if self.is_clustered() {
+            states =
+                self.place_added_partitions(topic, request.count, request.assignments.as_deref())?;
+        }
         *total_added += added;
-        Ok(MetadataRecord::SetPartitions {
-            id: topic.id,
-            partitions: request.count,
-        })
+        Ok((topic.id, states))
     }
 }

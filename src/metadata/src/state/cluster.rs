@@ -9,8 +9,8 @@ use uuid::Uuid;
 use super::MetadataState;
 use crate::config::{BrokerScope, MIN_ISR_CONFIG};
 use crate::{
-    BrokerIds, ClusterImage, MetadataError, PRODUCER_IDS_PER_GENERATION, PartitionState, Topic,
-    supported_features,
+    BrokerIds, ClusterImage, MetadataError, PRODUCER_IDS_PER_GENERATION, PartitionState,
+    TRANSACTIONS_TOPIC, Topic, supported_features,
 };
 
 impl MetadataState {
@@ -39,7 +39,13 @@ impl MetadataState {
         for topic in topics {
             topic.check_writable()?;
             let state = |partition| converted_state(&topic, partition, generation, node_id);
+            let mut overrides = topic.overrides.clone();
+            if &*topic.name == TRANSACTIONS_TOPIC {
+                // A standalone broker sets this to 1, which must not outlast the addition of replicas.
+                overrides.remove(MIN_ISR_CONFIG);
+            }
             self.image.insert(Topic {
+                overrides,
                 origin: None,
                 states: (0..topic.partitions).map(state).collect(),
                 ..Topic::clone(&topic)

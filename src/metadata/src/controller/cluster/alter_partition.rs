@@ -1,0 +1,140 @@
+//! ISR changes that brokers request: AlterPartition (KIP-497) and ReportLostReplicas.
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use super::brokers::{ActiveBrokers, Health};
+use super::partition_change::PartitionChange;
+use super::{PendingStates, Records};
+use crate::cluster_request::{
+    AlterPartitionRequest, AlterPartitionResponse, IsrChange, ReportLostReplicasRequest,
+};
+use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
+
+impl Controller {
+    pub(in crate::controller) fn alter_partition(
+        &mut self,
+        request: &AlterPartitionRequest,
+        records: &mut Records,
+    ) -> AlterPartitionResponse {
+        self.check_broker_epoch(request.broker_id, request.broker_epoch)?;
+        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        let changes = request.changes.iter();
+        let results = changes
+            .map(|change| self.alter_isr(request.broker_id, change, &brokers, &mut pending))
+            .collect();
+        self.write_pending(pending, records);
+        Ok(results)
+    }
+
+    /// Returns the partition's new state. It has another leader if the change completes a reassignment, or lets a
+    /// leader that is degraded or in maintenance hand over.
+    fn alter_isr(
+        &self,
+        leader: i32,
+        proposal: &IsrChange,
+        brokers: &ActiveBrokers,
+        pending: &mut PendingStates,
+    ) -> Result<PartitionState, MetadataError> {
+        let topic = self.state.image().topic_by_id(proposal.topic_id);
+        let topic = topic.ok_or(MetadataError::UnknownTopicId)?;
+        let state = pending.get(topic, proposal.partition)?;
+        let isr = check_proposal(leader, proposal, state)?;
+        let is_eligible = self.are_members_eligible(proposal, topic, state, brokers);
+        let mut change = PartitionChange::new(state, &topic.config, brokers);
+        if is_eligible {
+            change.target.isr = isr;
+        }
+        // The leader stops waiting for the proposed members after any response. A delayed copy of the request must
+        // therefore never be accepted, even if they have become eligible by then.
+        change.must_raise_epoch = !is_eligible || change.target.isr != state.isr;
+        let Some(new) = change.build() else {
+            return Ok(state.clone());
+        };
+        pending.set(topic, proposal.partition, new.clone());
+        is_eligible
+            .then_some(new)
+            .ok_or(MetadataError::IneligibleReplica)
+    }
+
+    /// Returns whether all members are active (KIP-841) and have their current broker epoch (KIP-903). A degraded
+    /// broker may join only an ISR that is below its minimum size.
+    fn are_members_eligible(
+        &self,
+        proposal: &IsrChange,
+        topic: &Topic,
+        state: &PartitionState,
+        brokers: &ActiveBrokers,
+    ) -> bool {
+        let is_below_min =
+            state.isr.len() < state.effective_min_isr(topic.config.min_insync_replicas);
+        proposal.new_isr.iter().all(|&(id, epoch)| {
+            let is_member = state.isr.contains(&id);
+            let is_current = self.broker(id).is_some_and(|broker| broker.epoch == epoch)
+                || (is_member && epoch == -1)
+                || mutant::is(Mutant::StaleBrokerEpochJoinsIsr);
+            let may_join = |health| health != Health::Degraded || is_member || is_below_min;
+            is_current && brokers.health(id).is_some_and(may_join)
+        })
+    }
+
+    /// Removes a broker's corrupt replicas from their ISR and ELR. Ignores partitions that it no longer has.
+    pub(in crate::controller) fn report_lost_replicas(
+        &mut self,
+        request: &ReportLostReplicasRequest,
+        records: &mut Records,
+    ) -> Result<(), MetadataError> {
+        self.check_broker_epoch(request.broker_id, request.broker_epoch)?;
+        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        for &(topic_id, partition) in &request.partitions {
+            if let Some(topic) = self.state.image().topic_by_id(topic_id)
+                && let Some(state) = topic.state(partition)
+                && state.replicas.len() > 1
+                && state.replicas.contains(&request.broker_id)
+            {
+                let mut change = PartitionChange::new(state, &topic.config, &brokers);
+                change.remove_lost(request.broker_id);
+                // The leader may be proposing to add the replica, under a broker epoch that is still current.
+                change.must_raise_epoch = true;
+                if let Some(new) = change.build() {
+                    pending.set(topic, partition, new);
+                }
+            }
+        }
+        self.write_pending(pending, records);
+        Ok(())
+    }
+}
+
+/// Checks a proposal against the partition's state, in Kafka's order. Returns the proposed ISR.
+fn check_proposal(
+    leader: i32,
+    proposal: &IsrChange,
+    state: &PartitionState,
+) -> Result<BrokerIds, MetadataError> {
+    let invalid = |message: &str| Err(MetadataError::InvalidRequest(message.to_owned()));
+    if proposal.leader_epoch > state.leader_epoch
+        || proposal.partition_epoch > state.partition_epoch
+    {
+        return Err(MetadataError::NotController);
+    }
+    if proposal.leader_epoch < state.leader_epoch {
+        return Err(MetadataError::FencedLeaderEpoch);
+    }
+    if leader != state.leader {
+        return invalid("Only the leader may change the ISR.");
+    }
+    if proposal.partition_epoch < state.partition_epoch {
+        return Err(MetadataError::InvalidUpdateVersion);
+    }
+    let mut isr = BrokerIds::new();
+    for (id, _) in &proposal.new_isr {
+        if !state.replicas.contains(id) || isr.contains(id) {
+            return invalid("The members of the ISR must be distinct replicas of the partition.");
+        }
+        isr.push(*id);
+    }
+    if !isr.contains(&leader) {
+        return invalid("The ISR must include the leader.");
+    }
+    Ok(isr)
+}

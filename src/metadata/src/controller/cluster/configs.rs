@@ -1,0 +1,108 @@
+//! Configuration changes that are specific to a cluster, and their effect on partitions.
+
+use super::{REPLICATING_VOTERS_MIN, Records};
+use crate::config::{Alteration, BrokerScope, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS};
+use crate::limits::{BROKER_CONFIGS, config_usage};
+use crate::{Controller, MetadataError, MetadataImage, MetadataRecord, NO_LEADER};
+
+/// Rejects the keys that can be set only for one broker of a cluster.
+pub(in crate::controller) fn check_per_broker_keys(
+    values: &Overrides,
+) -> Result<(), MetadataError> {
+    match PER_BROKER_CONFIGS
+        .iter()
+        .find(|name| values.contains_key(**name))
+    {
+        None => Ok(()),
+        Some(name) => Err(MetadataError::InvalidRequest(format!(
+            "{name} can be set only for an individual broker of a cluster."
+        ))),
+    }
+}
+
+impl Controller {
+    /// Validates a change to one broker's configuration. Returns its record, or `None` if nothing would change.
+    pub(in crate::controller) fn check_broker_alteration(
+        &self,
+        id: i32,
+        alteration: &Alteration,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        if self.broker(id).is_none() {
+            return Err(MetadataError::BrokerIdNotRegistered(id));
+        }
+        let current = self
+            .state
+            .image()
+            .cluster()
+            .and_then(|cluster| cluster.broker_configs(id));
+        let current = current.cloned().unwrap_or_default();
+        let values = alteration.of_broker(&current)?;
+        if values.contains_key(MIN_ISR_CONFIG) {
+            return Err(MetadataError::InvalidConfig(format!(
+                "Broker-level {MIN_ISR_CONFIG} cannot be altered while ELR is enabled."
+            )));
+        }
+        BROKER_CONFIGS.check(config_usage(&current), config_usage(&values))?;
+        Ok((values != current).then_some(MetadataRecord::SetBrokerConfigs { id, values }))
+    }
+
+    /// Returns this node's static value of a minimum ISR key, else 2 if there are enough voters.
+    pub(super) fn configured_min_isr(&self, key: &str) -> Option<String> {
+        let automatic = (self.control().voters >= REPLICATING_VOTERS_MIN).then_some("2");
+        let value = self
+            .state
+            .image()
+            .settings()
+            .static_value(key)
+            .or(automatic);
+        value.map(str::to_owned)
+    }
+
+    /// Sets the cluster-wide `min.insync.replicas` if it has no value. A small cluster without a configured value gets
+    /// none, so that a value of 1 is always the user's choice and is kept when the cluster grows.
+    pub(super) fn ensure_default_min_isr(&mut self, records: &mut Records) {
+        let (before, scope) = (self.state.image().clone(), BrokerScope::AllBrokers);
+        let mut values = before.settings().dynamic(scope).clone();
+        if !values.contains_key(MIN_ISR_CONFIG)
+            && let Some(value) = self.configured_min_isr(MIN_ISR_CONFIG)
+        {
+            values.insert(MIN_ISR_CONFIG.to_owned(), value);
+            self.write(MetadataRecord::SetBrokerValues { scope, values }, records);
+            self.apply_config_changes(&before, records);
+        }
+    }
+
+    /// Updates the partitions that are affected by the configuration changes since `before`.
+    pub(in crate::controller) fn apply_config_changes(
+        &mut self,
+        before: &MetadataImage,
+        records: &mut Records,
+    ) {
+        // A leader gets partition states from AlterPartition responses too, which can overtake the configuration. With
+        // an outdated minimum, it could advance the high watermark past members of the ELR. A new partition epoch makes
+        // it read the metadata first. The change also clears the ELR if the ISR has reached the new minimum.
+        let old_min_isr = |id| {
+            before
+                .topic_by_id(id)
+                .map(|topic| topic.config.min_insync_replicas)
+        };
+        let topics = self.state.image().topics();
+        let changed =
+            topics.filter(|topic| old_min_isr(topic.id) != Some(topic.config.min_insync_replicas));
+        let changed: std::collections::BTreeSet<_> = changed.map(|topic| topic.id).collect();
+        if !changed.is_empty() {
+            self.change_partitions(
+                |topic, state| state.replicas.len() > 1 && changed.contains(&topic.id),
+                |change| change.must_raise_epoch = true,
+                records,
+            );
+        }
+        // A broker may have entered or left maintenance, and unclean elections may have been enabled.
+        let has_broker_changes = before.cluster() != self.state.image().cluster();
+        self.change_partitions(
+            |_, state| has_broker_changes || state.leader == NO_LEADER,
+            |_| {},
+            records,
+        );
+    }
+}

@@ -1,0 +1,194 @@
+//! ElectLeaders (KIP-460) and the automatic election of preferred leaders.
+
+use std::time::Duration;
+
+use rpds::RedBlackTreeMapSync;
+use uuid::Uuid;
+
+use super::brokers::ActiveBrokers;
+use super::partition_change::{Election, PartitionChange};
+use super::{PendingStates, Records};
+use crate::cluster_request::ElectLeadersRequest;
+use crate::request::ItemResults;
+use crate::{Controller, MetadataError, MetadataImage, NO_LEADER, PartitionState, Topic};
+
+/// The time that a preferred replica spends in the ISR before it is elected.
+const PREFERRED_LEADER_DELAY: Duration = Duration::from_secs(30);
+/// The most automatic elections in one round, and the shortest time between two rounds.
+const ROUND_PARTITIONS_MAX: usize = 100;
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The partitions whose preferred replica is in the ISR but does not lead.
+#[derive(Clone)]
+pub(super) struct PreferredLeaderSchedule {
+    /// `auto.leader.rebalance.enable`.
+    is_enabled: bool,
+    /// The time of each partition's election, by topic ID and index. Entries of deleted topics stay until then.
+    due: RedBlackTreeMapSync<(Uuid, i32), Duration>,
+    /// Nothing is due before this time.
+    next_round: Duration,
+}
+
+fn awaits_preferred_leader(state: &PartitionState) -> bool {
+    let preferred = state.replicas.first();
+    preferred.is_some_and(|id| *id != state.leader && state.isr.contains(id))
+}
+
+impl PreferredLeaderSchedule {
+    pub(super) fn new(image: &MetadataImage, now: Duration) -> Self {
+        let mut schedule = Self {
+            is_enabled: image.settings().value("auto.leader.rebalance.enable") == Some("true"),
+            due: RedBlackTreeMapSync::new_sync(),
+            next_round: Duration::MAX,
+        };
+        for topic in image.topics() {
+            for (index, _) in (0..)
+                .zip(&topic.states)
+                .filter(|(_, state)| awaits_preferred_leader(state))
+            {
+                schedule.insert((topic.id, index), now);
+            }
+        }
+        schedule
+    }
+
+    fn insert(&mut self, partition: (Uuid, i32), now: Duration) {
+        if self.is_enabled {
+            let due = now + PREFERRED_LEADER_DELAY;
+            self.due.insert_mut(partition, due);
+            self.next_round = self.next_round.min(due);
+        }
+    }
+
+    /// Accounts for new states of `topic`, which still has the old ones.
+    pub(super) fn update(
+        &mut self,
+        topic: &Topic,
+        states: &[(i32, PartitionState)],
+        now: Duration,
+    ) {
+        for (index, state) in states {
+            let was_waiting = topic.state(*index).is_some_and(awaits_preferred_leader);
+            match (was_waiting, awaits_preferred_leader(state)) {
+                (false, true) => self.insert((topic.id, *index), now),
+                (true, false) => {
+                    self.due.remove_mut(&(topic.id, *index));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Removes and returns the partitions of the next round, if it is due.
+    fn take_due(&mut self, now: Duration) -> Vec<(Uuid, i32)> {
+        if now < self.next_round {
+            return Vec::new();
+        }
+        let due = self.due.iter().filter(|(_, due)| **due <= now);
+        let round: Vec<_> = due
+            .map(|(key, _)| *key)
+            .take(ROUND_PARTITIONS_MAX)
+            .collect();
+        for partition in &round {
+            self.due.remove_mut(partition);
+        }
+        let earliest = self.due.values().copied().min().unwrap_or(Duration::MAX);
+        self.next_round = earliest.max(now + ROUND_INTERVAL);
+        round
+    }
+}
+
+impl Controller {
+    pub(super) fn elect_due_preferred_leaders(&mut self, records: &mut Records) {
+        let now = self.control().sessions.now();
+        let round = self.control_mut().schedule.take_due(now);
+        if round.is_empty() {
+            return;
+        }
+        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        for (id, index) in round {
+            if let Some(topic) = self.state.image().topic_by_id(id)
+                && elect(topic, index, Election::Preferred, &brokers, &mut pending)
+                    == Err(MetadataError::PreferredLeaderNotAvailable)
+            {
+                // The preferred replica is degraded or in maintenance.
+                self.control_mut().schedule.insert((id, index), now);
+            }
+        }
+        self.write_pending(pending, records);
+    }
+
+    pub(in crate::controller) fn elect_leaders(
+        &mut self,
+        request: ElectLeadersRequest,
+        records: &mut Records,
+    ) -> ItemResults<(String, i32), ()> {
+        let election = if request.is_unclean {
+            Election::Unclean
+        } else {
+            Election::Preferred
+        };
+        let image = self.state.image();
+        let partitions = request.partitions.unwrap_or_else(|| {
+            let of_topics = image.topics().flat_map(|topic| {
+                let needed = (0..)
+                    .zip(&topic.states)
+                    .filter(|(_, state)| is_needed(election, state));
+                needed.map(|(index, _)| (topic.name.to_string(), index))
+            });
+            of_topics.collect()
+        });
+        let brokers = self.is_clustered().then(|| self.active_brokers());
+        let mut pending = PendingStates::default();
+        let results = partitions.into_iter().map(|(name, index)| {
+            let result = self.topic_with_partition(&name, index).and_then(|topic| {
+                let brokers = brokers.as_ref().ok_or(MetadataError::ElectionNotNeeded)?;
+                elect(topic, index, election, brokers, &mut pending)
+            });
+            ((name, index), result)
+        });
+        let results = results.collect();
+        self.write_pending(pending, records);
+        results
+    }
+
+    pub(super) fn topic_with_partition(
+        &self,
+        name: &str,
+        index: i32,
+    ) -> Result<&Topic, MetadataError> {
+        match self.state.image().topic(name) {
+            Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
+            _ => Err(MetadataError::UnknownTopicOrPartition),
+        }
+    }
+}
+
+fn is_needed(election: Election, state: &PartitionState) -> bool {
+    match election {
+        Election::Preferred => state.replicas.first() != Some(&state.leader),
+        Election::IfNeeded | Election::Unclean => state.leader == NO_LEADER,
+    }
+}
+
+fn elect(
+    topic: &Topic,
+    index: i32,
+    election: Election,
+    brokers: &ActiveBrokers,
+    pending: &mut PendingStates,
+) -> Result<(), MetadataError> {
+    let state = pending.get(topic, index)?;
+    if !is_needed(election, state) {
+        return Err(MetadataError::ElectionNotNeeded);
+    }
+    let mut change = PartitionChange::new(state, &topic.config, brokers);
+    change.election = election;
+    let elected = change.build().filter(|new| !is_needed(election, new));
+    let new = elected.ok_or(match election {
+        Election::Preferred => MetadataError::PreferredLeaderNotAvailable,
+        Election::IfNeeded | Election::Unclean => MetadataError::EligibleLeadersNotAvailable,
+    })?;
+    pending.set(topic, index, new);
+    Ok(())
+}

@@ -1,0 +1,267 @@
+//! The controller's decisions about the brokers and partitions of a cluster, by the rules of Kafka 4.3.
+//!
+//! Invariants of every partition:
+//! - The leader is in the ISR, and every ISR member is an active broker.
+//! - Every member of the ISR and the ELR has all committed records. The ELR is therefore empty unless the ISR is below
+//!   its minimum size, at which the high watermark does not advance.
+
+mod alter_partition;
+mod brokers;
+mod configs;
+mod elections;
+mod partition_change;
+mod placement;
+mod reassignment;
+mod registration;
+mod sessions;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use self::brokers::ActiveBrokers;
+use self::elections::PreferredLeaderSchedule;
+use self::partition_change::PartitionChange;
+use self::sessions::Sessions;
+use super::{Controller, Decision};
+use crate::{
+    BrokerRegistration, MetadataError, MetadataRecord, MetadataState, Nodes, PartitionState, Topic,
+};
+
+pub(super) use configs::check_per_broker_keys;
+
+/// The most registered brokers.
+const BROKERS_MAX: usize = 256;
+/// The most replicas of one partition. A reassignment may temporarily have twice as many.
+const REPLICAS_MAX: usize = 32;
+/// The number of voters from which topics are replicated by default.
+const REPLICATING_VOTERS_MIN: usize = 3;
+
+/// The timing of a cluster's controller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ControllerConfig {
+    /// `broker.session.timeout.ms`: a broker is fenced after this time without a heartbeat.
+    pub session_timeout: Duration,
+}
+
+/// The state that an active controller keeps in memory only. Its successor rebuilds it.
+#[derive(Clone)]
+pub(super) struct ClusterControl {
+    sessions: Sessions,
+    schedule: PreferredLeaderSchedule,
+    voters: usize,
+}
+
+/// The records of a decision, which have already been applied.
+type Records = Vec<MetadataRecord>;
+
+/// The new partition states of one request, which become one record per topic.
+#[derive(Default)]
+struct PendingStates(BTreeMap<Uuid, BTreeMap<i32, PartitionState>>);
+
+impl PendingStates {
+    /// Returns a partition's state, including earlier changes by the same request.
+    fn get<'a>(
+        &'a self,
+        topic: &'a Topic,
+        partition: i32,
+    ) -> Result<&'a PartitionState, MetadataError> {
+        let pending = self
+            .0
+            .get(&topic.id)
+            .and_then(|states| states.get(&partition));
+        let state = pending.or_else(|| topic.state(partition));
+        state.ok_or(MetadataError::UnknownTopicOrPartition)
+    }
+
+    fn set(&mut self, topic: &Topic, partition: i32, state: PartitionState) {
+        self.0.entry(topic.id).or_default().insert(partition, state);
+    }
+}
+
+/// The interface that only a cluster's controller uses. Times are monotonic, from an arbitrary origin. Returned records
+/// have already been applied to the state, as with [`Controller::handle`].
+///
+/// # Panics
+/// All methods panic on a controller that was not created by [`Self::activate`].
+impl Controller {
+    /// Creates the active controller of a cluster from the committed state. Every unfenced broker starts a new session.
+    pub fn activate(state: MetadataState, config: ControllerConfig, now: Duration) -> Self {
+        let mut sessions = Sessions::new(config.session_timeout, now);
+        let image = state.image();
+        let brokers = image
+            .cluster()
+            .into_iter()
+            .flat_map(|cluster| cluster.brokers());
+        for broker in brokers.filter(|broker| !broker.is_fenced) {
+            sessions.renew(broker.identity.id);
+        }
+        let control = ClusterControl {
+            sessions,
+            schedule: PreferredLeaderSchedule::new(image, now),
+            voters: 1,
+        };
+        let node_id = image
+            .settings()
+            .value("node.id")
+            .and_then(|id| id.parse().ok());
+        Self {
+            control: Some(Box::new(control)),
+            ..Self::new(state, 0, Nodes::one(node_id.unwrap_or(-1)))
+        }
+    }
+
+    /// Sets the time for the calls that follow. If it has jumped by more than half the session timeout, this controller
+    /// was paused, and all sessions are extended by the jump.
+    pub fn set_time(&mut self, now: Duration) {
+        self.control_mut().sessions.set_time(now);
+    }
+
+    /// Does the periodic work: fences brokers whose session has expired, and returns leadership to preferred replicas.
+    /// Call it every few tens of milliseconds.
+    pub fn tick(&mut self) -> Vec<MetadataRecord> {
+        let mut records = Vec::new();
+        while let Some(broker_id) = self.control().sessions.oldest_expired() {
+            records.append(&mut self.end_session(broker_id));
+        }
+        self.elect_due_preferred_leaders(&mut records);
+        records
+    }
+
+    /// Sets the number of voters, on which the default replication factor and `min.insync.replicas` depend. Call it
+    /// after [`Self::activate`] before any request, and whenever the number changes.
+    pub fn set_voter_count(&mut self, voters: usize) -> Vec<MetadataRecord> {
+        self.control_mut().voters = voters;
+        let mut records = Vec::new();
+        self.ensure_default_min_isr(&mut records);
+        // The static `unclean.leader.election.enable` may differ from the previous controller's.
+        self.elect_missing_leaders(&mut records);
+        records
+    }
+
+    /// Counts a broker's session from `last_contact` instead of from the activation. Used for the previous controller.
+    pub fn backdate_session(&mut self, broker_id: i32, last_contact: Duration) {
+        self.control_mut()
+            .sessions
+            .backdate(broker_id, last_contact);
+    }
+
+    /// Ends a broker's session now, because a connection to it was refused.
+    pub fn end_session(&mut self, broker_id: i32) -> Vec<MetadataRecord> {
+        let mut records = Vec::new();
+        self.control_mut().sessions.end(broker_id);
+        if let Some(broker) = self
+            .broker(broker_id)
+            .filter(|broker| !broker.is_fenced)
+            .cloned()
+        {
+            self.control_mut().sessions.count_failure(broker_id);
+            self.fence(broker, &mut records);
+        }
+        records
+    }
+}
+
+impl Controller {
+    pub(super) fn is_clustered(&self) -> bool {
+        self.control.is_some()
+    }
+
+    fn control(&self) -> &ClusterControl {
+        self.control
+            .as_ref()
+            .expect("controller belongs to a cluster")
+    }
+
+    fn control_mut(&mut self) -> &mut ClusterControl {
+        self.control
+            .as_mut()
+            .expect("controller belongs to a cluster")
+    }
+
+    fn broker(&self, id: i32) -> Option<&BrokerRegistration> {
+        self.state.image().cluster()?.broker(id)
+    }
+
+    pub(super) fn brokers(&self) -> impl Iterator<Item = &BrokerRegistration> {
+        let cluster = self.state.image().cluster();
+        cluster.into_iter().flat_map(|cluster| cluster.brokers())
+    }
+
+    /// Runs `decide`, which applies and collects records. Rejects the request on a standalone broker.
+    pub(super) fn decide_in_cluster<T>(
+        &mut self,
+        decide: impl FnOnce(&mut Self, &mut Records) -> Result<T, MetadataError>,
+    ) -> Decision<Result<T, MetadataError>> {
+        self.decide(|this, records| {
+            if !this.is_clustered() {
+                let message = "This broker is standalone, and is not the controller of a cluster.";
+                return Err(MetadataError::InvalidRequest(message.to_owned()));
+            }
+            decide(this, records)
+        })
+    }
+
+    /// Applies `edit` to the partitions that `is_affected` selects, and records those that change.
+    fn change_partitions(
+        &mut self,
+        is_affected: impl Fn(&Topic, &PartitionState) -> bool,
+        edit: impl Fn(&mut PartitionChange<'_>),
+        records: &mut Records,
+    ) {
+        let (brokers, image) = (self.active_brokers(), self.state.image().clone());
+        for topic in image.topics() {
+            let affected = (0..)
+                .zip(&topic.states)
+                .filter(|(_, state)| is_affected(topic, state));
+            let states = affected.filter_map(|(index, state)| {
+                let mut change = PartitionChange::new(state, &topic.config, &brokers);
+                edit(&mut change);
+                Some((index, change.build()?))
+            });
+            self.write_states(topic, states.collect(), records);
+        }
+    }
+
+    /// Records new states for some partitions of a topic. Does nothing if there are none, as on a standalone broker.
+    pub(super) fn write_new_states(
+        &mut self,
+        id: Uuid,
+        states: Vec<(i32, PartitionState)>,
+        records: &mut Records,
+    ) {
+        if let Some(topic) = self.state.image().topic_by_id(id).cloned() {
+            self.write_states(&topic, states, records);
+        }
+    }
+
+    fn write_pending(&mut self, pending: PendingStates, records: &mut Records) {
+        for (id, states) in pending.0 {
+            self.write_new_states(id, states.into_iter().collect(), records);
+        }
+    }
+
+    fn write_states(
+        &mut self,
+        topic: &Topic,
+        states: Vec<(i32, PartitionState)>,
+        records: &mut Records,
+    ) {
+        if states.is_empty() {
+            return;
+        }
+        let control = self.control_mut();
+        control
+            .schedule
+            .update(topic, &states, control.sessions.now());
+        let id = topic.id;
+        self.write(MetadataRecord::SetPartitionStates { id, states }, records);
+    }
+
+    fn active_brokers(&self) -> ActiveBrokers {
+        ActiveBrokers::new(self.state.image(), &self.control().sessions)
+    }
+}

@@ -1,0 +1,99 @@
+//! Starting and cancelling reassignments (KIP-455). [`PartitionChange`] completes them.
+
+use super::brokers::ActiveBrokers;
+use super::partition_change::{PartitionChange, is_reassigning, without};
+use super::{PendingStates, REPLICAS_MAX, Records};
+use crate::cluster_request::AlterReassignmentsRequest;
+use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
+
+impl Controller {
+    pub(in crate::controller) fn alter_reassignments(
+        &mut self,
+        request: &AlterReassignmentsRequest,
+        records: &mut Records,
+    ) -> Vec<Result<(), MetadataError>> {
+        let brokers: Option<ActiveBrokers> = self.is_clustered().then(|| self.active_brokers());
+        let mut pending = PendingStates::default();
+        let results = request.reassignments.iter().map(|(name, index, target)| {
+            let topic = self.topic_with_partition(name, *index)?;
+            if let Some(target) = target {
+                self.check_assignment(target, None)?;
+            }
+            let Some(brokers) = &brokers else {
+                // The only valid target on a standalone broker is the current assignment.
+                return target
+                    .as_ref()
+                    .map(drop)
+                    .ok_or(MetadataError::NoReassignmentInProgress);
+            };
+            let state = pending.get(topic, *index)?;
+            let mut change = PartitionChange::new(state, &topic.config, brokers);
+            match target {
+                Some(target) => {
+                    self.check_not_cordoned(&without(target, &state.replicas))?;
+                    start(
+                        &mut change.target,
+                        target,
+                        request.allow_replication_factor_change,
+                    )?;
+                }
+                None => cancel(&mut change.target, topic, *index)?,
+            }
+            if let Some(new) = change.build() {
+                pending.set(topic, *index, new);
+            }
+            Ok(())
+        });
+        let results = results.collect();
+        self.write_pending(pending, records);
+        results
+    }
+}
+
+/// Starts a reassignment, or replaces the target of the ongoing one.
+fn start(
+    state: &mut PartitionState,
+    target: &BrokerIds,
+    may_change_factor: bool,
+) -> Result<(), MetadataError> {
+    let factor = without(&state.replicas, &state.removing_replicas).len();
+    if !may_change_factor && target.len() != factor {
+        return Err(MetadataError::InvalidReplicationFactor(format!(
+            "The replication factor is changed from {factor} to {}",
+            target.len()
+        )));
+    }
+    let removing = without(&state.replicas, target);
+    if removing.len() > REPLICAS_MAX {
+        return Err(MetadataError::InvalidReplicaAssignment(format!(
+            "A reassignment removes at most {REPLICAS_MAX} replicas. Cancel the ongoing one first."
+        )));
+    }
+    state.adding_replicas = without(target, &without(&state.replicas, &state.adding_replicas));
+    state.replicas = target.iter().chain(&removing).copied().collect();
+    state.removing_replicas = removing;
+    Ok(())
+}
+
+/// Drops the replicas that the reassignment was adding, unless only they are known to have all committed records.
+fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), MetadataError> {
+    if !is_reassigning(state) {
+        return Err(MetadataError::NoReassignmentInProgress);
+    }
+    let replicas = without(&state.replicas, &state.adding_replicas);
+    let is_complete = |id: &i32| state.isr.contains(id) || state.elr.contains(id);
+    let has_only_fallback = state.isr.is_empty() && state.elr.is_empty();
+    let is_clean = replicas.iter().any(is_complete)
+        || (has_only_fallback && !state.adding_replicas.contains(&state.last_known_leader));
+    if !is_clean && !topic.config.unclean_leader_election {
+        return Err(MetadataError::InvalidReplicaAssignment(format!(
+            "Unable to revert partition assignment for {}:{index} because it would require an unclean leader election.",
+            topic.name
+        )));
+    }
+    state.isr = without(&state.isr, &state.adding_replicas);
+    state.replicas = replicas;
+    state.adding_replicas.clear();
+    state.removing_replicas.clear();
+    Ok(())
+}

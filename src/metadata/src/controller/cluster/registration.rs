@@ -1,0 +1,251 @@
+//! Broker registration, heartbeats, fencing and controlled shutdown (KIP-631).
+
+use std::sync::Arc;
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use super::{BROKERS_MAX, Records};
+use crate::cluster_request::{
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, RegisterBrokerRequest,
+};
+use crate::{
+    BrokerIdentity, BrokerRegistration, Controller, Endpoint, MetadataError, MetadataRecord,
+    NO_LEADER,
+};
+
+/// The most listeners, and the most features, in a registration.
+const ENTRIES_MAX: usize = 64;
+/// The longest host, listener, rack or feature name.
+const NAME_BYTES_MAX: usize = 255;
+
+impl Controller {
+    /// Registers an incarnation of a broker, which starts fenced. Returns its broker epoch.
+    pub(in crate::controller) fn register_broker(
+        &mut self,
+        request: RegisterBrokerRequest,
+        records: &mut Records,
+    ) -> Result<i64, MetadataError> {
+        let mut identity = request.identity;
+        identity.rack = identity.rack.filter(|rack| !rack.is_empty());
+        self.check_identity(&identity)?;
+        let id = identity.id;
+        let (mut is_unclean, mut is_lost) = (request.may_have_lost_records, false);
+        if let Some(old) = self.broker(id).cloned() {
+            if old.identity.incarnation == identity.incarnation {
+                self.control_mut().sessions.renew(id);
+                return Ok(old.epoch);
+            }
+            is_lost = old.identity.directory != identity.directory;
+            // The directory is locked by its process, so a later startup on it proves that the old one has exited.
+            let is_restart = !is_lost && identity.generation > old.identity.generation;
+            if !is_restart && self.control().sessions.is_live(id) {
+                let Endpoint { host, port, .. } = &old.identity.cluster_endpoint;
+                return Err(MetadataError::DuplicateBrokerRegistration(format!(
+                    "Node ID {id} is in use by the broker at {host}:{port}. Stop that broker, or choose another node ID."
+                )));
+            }
+            is_unclean |= !is_restart;
+        } else if self.brokers().count() >= BROKERS_MAX {
+            return Err(MetadataError::InvalidRegistration(format!(
+                "A cluster has at most {BROKERS_MAX} brokers. Unregister those that are no longer used."
+            )));
+        }
+
+        let epoch = self.state.version().cast_signed();
+        let registration = BrokerRegistration {
+            identity: Arc::new(identity),
+            epoch,
+            is_fenced: true,
+            is_shutting_down: false,
+        };
+        self.write(MetadataRecord::SetBroker(registration), records);
+        let sessions = &mut self.control_mut().sessions;
+        sessions.remove(id);
+        sessions.renew(id);
+        if is_lost {
+            self.remove_lost_broker(id, records);
+        } else if is_unclean && !mutant::is(Mutant::ElrKeptAfterUncleanRegistration) {
+            self.change_partitions(
+                |_, state| state.isr.contains(&id) || state.elr.contains(&id),
+                |change| change.remove_incomplete(id),
+                records,
+            );
+        } else if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
+            self.remove_from_isrs(id, records);
+        }
+        Ok(epoch)
+    }
+
+    fn check_identity(&self, identity: &BrokerIdentity) -> Result<(), MetadataError> {
+        let id = identity.id;
+        let reject = |fault: &str| {
+            let message = format!("The registration of broker {id} is invalid: {fault}.");
+            Err(MetadataError::InvalidRegistration(message))
+        };
+        if id < 0 || identity.shards == 0 {
+            return reject("the node ID is negative or the shard count is zero");
+        }
+        if identity.listeners.len().max(identity.features.len()) > ENTRIES_MAX {
+            return reject(&format!(
+                "it has more than {ENTRIES_MAX} listeners or features"
+            ));
+        }
+        let endpoints = identity
+            .listeners
+            .iter()
+            .chain([&identity.cluster_endpoint]);
+        let names = endpoints.flat_map(|endpoint| [&endpoint.listener, &endpoint.host]);
+        let mut names = names.chain(&identity.rack).chain(identity.features.keys());
+        if names.any(|name| name.len() > NAME_BYTES_MAX) {
+            return reject(&format!(
+                "a host, listener, rack or feature name is longer than {NAME_BYTES_MAX} bytes"
+            ));
+        }
+        let cluster = self.state.image().cluster();
+        for (name, level) in cluster.into_iter().flat_map(|cluster| cluster.features()) {
+            if !identity.supports(name, *level) {
+                return reject(&format!(
+                    "it does not support level {level} of the feature {name}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the registration that has this broker epoch.
+    pub(super) fn check_broker_epoch(
+        &self,
+        id: i32,
+        epoch: i64,
+    ) -> Result<&BrokerRegistration, MetadataError> {
+        match self.broker(id) {
+            Some(broker) if epoch == broker.epoch => Ok(broker),
+            // Only a later controller can have assigned such an epoch.
+            Some(broker) if epoch > broker.epoch => Err(MetadataError::NotController),
+            None if epoch >= self.state.version().cast_signed() => {
+                Err(MetadataError::NotController)
+            }
+            _ => Err(MetadataError::StaleBrokerEpoch),
+        }
+    }
+
+    pub(in crate::controller) fn handle_heartbeat(
+        &mut self,
+        request: &BrokerHeartbeatRequest,
+        records: &mut Records,
+    ) -> Result<BrokerHeartbeatResponse, MetadataError> {
+        let id = request.broker_id;
+        let broker = self.check_broker_epoch(id, request.broker_epoch)?.clone();
+        let session = self.control_mut().sessions.renew(id);
+        session.metadata_version = request.metadata_version;
+        let was_degraded = std::mem::replace(&mut session.is_degraded, request.is_degraded);
+
+        let mut should_shut_down = false;
+        if request.wants_shutdown || broker.is_shutting_down {
+            should_shut_down = self.continue_shutdown(broker, records);
+        } else if broker.is_fenced {
+            let is_caught_up = request.metadata_version > broker.epoch.cast_unsigned();
+            let is_delayed = || self.control().sessions.is_flapping(id) && !self.is_needed(id);
+            if request.is_ready && is_caught_up && !is_delayed() {
+                self.unfence(broker, records);
+            }
+        } else if was_degraded != request.is_degraded {
+            // After a recovery, this broker may be what another degraded member needs in order to leave.
+            self.change_partitions(|_, state| state.isr.contains(&id), |_| {}, records);
+        }
+        Ok(BrokerHeartbeatResponse {
+            is_fenced: self.broker(id).is_none_or(|broker| broker.is_fenced),
+            should_shut_down,
+        })
+    }
+
+    /// Returns whether the broker has a replica of a partition that is offline or below its minimum ISR size.
+    fn is_needed(&self, id: i32) -> bool {
+        self.state.image().topics().any(|topic| {
+            let min_isr = topic.config.min_insync_replicas;
+            let mut states = topic.states.iter();
+            states.any(|state| {
+                state.isr.len() < state.effective_min_isr(min_isr) && state.replicas.contains(&id)
+            })
+        })
+    }
+
+    /// Starts or continues a controlled shutdown. Returns whether the broker may exit.
+    fn continue_shutdown(&mut self, mut broker: BrokerRegistration, records: &mut Records) -> bool {
+        let id = broker.identity.id;
+        let was_shutting_down = std::mem::replace(&mut broker.is_shutting_down, true);
+        // A fenced broker is marked too, so that a delayed heartbeat cannot unfence it after it has exited.
+        if !was_shutting_down {
+            self.write(MetadataRecord::SetBroker(broker.clone()), records);
+            self.remove_from_isrs(id, records);
+        }
+        if !broker.is_fenced {
+            let unfenced = self.brokers().filter(|broker| !broker.is_fenced);
+            let observers: Vec<i32> = unfenced.map(|broker| broker.identity.id).collect();
+            let version = self.state.version();
+            if !self
+                .control_mut()
+                .sessions
+                .is_shutdown_complete(id, version, &observers)
+            {
+                return false;
+            }
+            self.fence(broker, records);
+        }
+        self.control_mut().sessions.end(id);
+        true
+    }
+
+    pub(super) fn fence(&mut self, mut broker: BrokerRegistration, records: &mut Records) {
+        let id = broker.identity.id;
+        broker.is_fenced = true;
+        self.write(MetadataRecord::SetBroker(broker), records);
+        self.remove_from_isrs(id, records);
+    }
+
+    fn unfence(&mut self, mut broker: BrokerRegistration, records: &mut Records) {
+        broker.is_fenced = false;
+        self.write(MetadataRecord::SetBroker(broker), records);
+        self.elect_missing_leaders(records);
+    }
+
+    pub(super) fn elect_missing_leaders(&mut self, records: &mut Records) {
+        self.change_partitions(|_, state| state.leader == NO_LEADER, |_| {}, records);
+    }
+
+    fn remove_from_isrs(&mut self, id: i32, records: &mut Records) {
+        self.change_partitions(
+            |_, state| state.isr.contains(&id),
+            |change| change.remove_from_isr(id),
+            records,
+        );
+    }
+
+    fn remove_lost_broker(&mut self, id: i32, records: &mut Records) {
+        self.change_partitions(
+            |_, state| state.replicas.contains(&id),
+            |change| change.remove_lost(id),
+            records,
+        );
+    }
+
+    /// Removes a registration. The broker's replicas stay assigned, but count as lost, because the directory of the next
+    /// broker with this ID cannot be compared with the old one.
+    pub(in crate::controller) fn unregister_broker(
+        &mut self,
+        id: i32,
+        records: &mut Records,
+    ) -> Result<(), MetadataError> {
+        if !self.is_clustered() && self.nodes.has(id) {
+            let message = "A standalone broker cannot be unregistered.";
+            return Err(MetadataError::InvalidRequest(message.to_owned()));
+        }
+        if self.broker(id).is_none() {
+            return Err(MetadataError::BrokerIdNotRegistered(id));
+        }
+        self.write(MetadataRecord::RemoveBroker { id }, records);
+        self.control_mut().sessions.remove(id);
+        self.remove_lost_broker(id, records);
+        Ok(())
+    }
+}

@@ -1,0 +1,146 @@
+//! Broker sessions, like Kafka's `BrokerHeartbeatManager`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The shortest gap between two calls that counts as a pause of the controller.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// A broker is flapping if it fails again within this time.
+const FLAPPING_WINDOW: Duration = Duration::from_secs(60);
+/// The time for which a broker stays fenced after its second failure. It doubles with each further one.
+const FENCE_TIME_MIN: Duration = Duration::from_millis(500);
+const FENCE_TIME_MAX: Duration = Duration::from_secs(16);
+/// The longest that a controlled shutdown waits for the brokers to apply its leader changes.
+const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// What the controller knows about one incarnation of a broker.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Session {
+    /// The time of the last heartbeat, or `None` once the session has ended.
+    last_contact: Option<Duration>,
+    /// The metadata version in the last heartbeat.
+    pub(super) metadata_version: u64,
+    pub(super) is_degraded: bool,
+    /// The metadata version that a controlled shutdown waits for, and the end of that wait.
+    shutdown: Option<(u64, Duration)>,
+    /// The time of the last failure, and how long the broker stays fenced after it.
+    failure: Option<(Duration, Duration)>,
+}
+
+/// The sessions of the registered brokers, and the controller's clock.
+#[derive(Clone, Debug)]
+pub(super) struct Sessions {
+    timeout: Duration,
+    now: Duration,
+    by_broker: BTreeMap<i32, Session>,
+}
+
+impl Sessions {
+    pub(super) fn new(timeout: Duration, now: Duration) -> Self {
+        Self {
+            timeout,
+            now,
+            by_broker: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.now
+    }
+
+    /// Advances the clock. A pause does not count against the sessions, because no heartbeat could be handled.
+    pub(super) fn set_time(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.now);
+        self.now += elapsed;
+        if elapsed > PAUSE_MIN.max(self.timeout / 2) {
+            for session in self.by_broker.values_mut() {
+                session.last_contact = session.last_contact.map(|time| time + elapsed);
+            }
+        }
+    }
+
+    /// Starts or extends a broker's session.
+    pub(super) fn renew(&mut self, id: i32) -> &mut Session {
+        let session = self.by_broker.entry(id).or_default();
+        session.last_contact = Some(self.now);
+        session
+    }
+
+    pub(super) fn backdate(&mut self, id: i32, last_contact: Duration) {
+        if let Some(session) = self.by_broker.get_mut(&id) {
+            session.last_contact = session.last_contact.map(|time| time.min(last_contact));
+        }
+    }
+
+    pub(super) fn end(&mut self, id: i32) {
+        if let Some(session) = self.by_broker.get_mut(&id) {
+            session.last_contact = None;
+        }
+    }
+
+    /// Forgets an incarnation, including its failures.
+    pub(super) fn remove(&mut self, id: i32) {
+        self.by_broker.remove(&id);
+    }
+
+    pub(super) fn is_live(&self, id: i32) -> bool {
+        let last_contact = self
+            .by_broker
+            .get(&id)
+            .and_then(|session| session.last_contact);
+        last_contact.is_some_and(|time| !self.has_expired(time))
+    }
+
+    fn has_expired(&self, last_contact: Duration) -> bool {
+        self.now.saturating_sub(last_contact) > self.timeout
+    }
+
+    /// Returns the broker whose session expired first, among those that have not been ended.
+    pub(super) fn oldest_expired(&self) -> Option<i32> {
+        let sessions = self.by_broker.iter();
+        let contacts = sessions.filter_map(|(id, session)| Some((session.last_contact?, *id)));
+        let (last_contact, id) = contacts.min()?;
+        self.has_expired(last_contact).then_some(id)
+    }
+
+    pub(super) fn is_degraded(&self, id: i32) -> bool {
+        self.by_broker
+            .get(&id)
+            .is_some_and(|session| session.is_degraded)
+    }
+
+    /// Records that a broker is being fenced without having asked for it.
+    pub(super) fn count_failure(&mut self, id: i32) {
+        let session = self.by_broker.entry(id).or_default();
+        let recent = session
+            .failure
+            .filter(|(time, _)| self.now - *time < FLAPPING_WINDOW);
+        let fence_time = recent.map_or(Duration::ZERO, |(_, previous)| {
+            (previous * 2).clamp(FENCE_TIME_MIN, FENCE_TIME_MAX)
+        });
+        session.failure = Some((self.now, fence_time));
+    }
+
+    /// Returns whether the broker should stay fenced because it has failed repeatedly.
+    pub(super) fn is_flapping(&self, id: i32) -> bool {
+        let failure = self.by_broker.get(&id).and_then(|session| session.failure);
+        failure.is_some_and(|(time, fence_time)| self.now < time + fence_time)
+    }
+
+    /// Returns whether broker `id` may exit: all `observers` have applied the version that was current at the first
+    /// call, or the wait for that has timed out.
+    pub(super) fn is_shutdown_complete(
+        &mut self,
+        id: i32,
+        version: u64,
+        observers: &[i32],
+    ) -> bool {
+        let shutdown = &mut self.by_broker.entry(id).or_default().shutdown;
+        let (version, deadline) = *shutdown.get_or_insert((version, self.now + SHUTDOWN_WAIT_MAX));
+        let has_applied = |id| {
+            let session = self.by_broker.get(id);
+            session.is_some_and(|session| session.metadata_version >= version)
+        };
+        self.now >= deadline || observers.iter().all(has_applied)
+    }
+}

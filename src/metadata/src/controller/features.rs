@@ -1,0 +1,102 @@
+//! UpdateFeatures (KIP-584), and the responses to quorum requests where there is no quorum.
+
+use uuid::Uuid;
+
+use super::Controller;
+use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
+use crate::{MetadataError, MetadataRecord, supported_features};
+use tailwater_shards::ShardId;
+
+impl Controller {
+    /// Changes finalized feature levels, either all or none. A standalone broker always uses its highest levels.
+    pub(super) fn update_features(
+        &mut self,
+        request: &UpdateFeaturesRequest,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let mut changes = Vec::new();
+        for (name, &(level, may_downgrade)) in &request.updates {
+            let current = self
+                .check_feature_level(name, level, may_downgrade)
+                .map_err(|reason| {
+                    MetadataError::InvalidFeatureUpdate(format!(
+                        "Invalid update version {level} for feature {name}. {reason}"
+                    ))
+                })?;
+            if level != current && !request.validate_only {
+                let name = name.clone();
+                changes.push(MetadataRecord::SetFeatureLevel { name, level });
+            }
+        }
+        changes
+            .into_iter()
+            .for_each(|record| self.write(record, records));
+        Ok(())
+    }
+
+    /// Returns a feature's current level, or the reason why it cannot be changed to `level`.
+    fn check_feature_level(
+        &self,
+        name: &str,
+        level: i16,
+        may_downgrade: bool,
+    ) -> Result<i16, String> {
+        let Some((min, max)) = supported_features().remove(name) else {
+            return Err("The controller does not support this feature.".to_owned());
+        };
+        let (min, current) = match self.state.image().cluster() {
+            Some(cluster) => (min, cluster.features().get(name).copied().unwrap_or(0)),
+            None => (max, max),
+        };
+        if !(min..=max).contains(&level) {
+            return Err(format!(
+                "The controller only supports versions {min}-{max}."
+            ));
+        }
+        if let Some(broker) = self
+            .brokers()
+            .find(|broker| !broker.identity.supports(name, level))
+        {
+            return Err(format!(
+                "Broker {} does not support this version.",
+                broker.identity.id
+            ));
+        }
+        if level < current && !may_downgrade {
+            return Err("A downgrade must be requested explicitly.".to_owned());
+        }
+        Ok(current)
+    }
+}
+
+/// In a cluster, the owner of the Raft log serves the quorum requests, because this state machine does not know the
+/// voters.
+impl Controller {
+    /// Describes a standalone broker as the only voter. In a cluster, describes a quorum without a leader.
+    pub(super) fn describe_quorum(&self) -> QuorumDescription {
+        let node_id = self.nodes.id(ShardId(0));
+        let end_offset = self.state.version().cast_signed();
+        let itself = (!self.is_clustered()).then(|| QuorumMember {
+            node_id,
+            directory: Uuid::nil(),
+            is_voter: true,
+            address: String::new(),
+            log_end_offset: end_offset,
+            last_contact_ms: -1,
+        });
+        QuorumDescription {
+            leader_id: itself.as_ref().map_or(-1, |member| member.node_id),
+            leader_epoch: i32::try_from(self.generation).unwrap_or(i32::MAX),
+            high_watermark: end_offset,
+            members: Vec::from_iter(itself),
+        }
+    }
+
+    pub(super) fn reject_voter_change(&self) -> Result<(), MetadataError> {
+        if self.is_clustered() {
+            return Err(MetadataError::NotController);
+        }
+        let message = "A standalone broker has no metadata quorum. Convert it first with `tailwater serve --convert-to-cluster --voters ID@HOST:PORT`.";
+        Err(MetadataError::InvalidRequest(message.to_owned()))
+    }
+}
