@@ -303,7 +303,14 @@ async fn params_of(
             .deadline
             .update(|deadline| deadline.min(now() + wait));
     }
+    // A response counts against the throttle only afterwards, so limit it to one second's worth.
+    let rate = image.settings().replica_fetch.leader_bytes_per_s;
+    let rate = rate.filter(|_| state.is_catching_up);
+    let throttled_bytes_max = rate.and_then(|rate| usize::try_from(rate).ok());
     FetchParams {
+        bytes_max: params
+            .bytes_max
+            .min(throttled_bytes_max.unwrap_or(usize::MAX)),
         bytes_min: params.bytes_min.min(1),
         rack: None,
         replica: Some(ReplicaParams {

@@ -229,6 +229,10 @@ impl Fetcher {
             share
         };
         let config = &settings.replica_fetch;
+        // A response counts against the throttle only afterwards, so limit it to one second's worth.
+        let rate = config.follower_bytes_per_s;
+        let rate = rate.filter(|_| !self.assignment.id.is_in_sync);
+        let share = share.min(rate.unwrap_or(u64::MAX));
         let response_bytes_max = config
             .response_bytes_max
             .min(i32::try_from(share).unwrap_or(i32::MAX));
