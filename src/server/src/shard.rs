@@ -127,7 +127,10 @@ impl Shard {
         listener_security: Arc<ListenerSecurity>,
         memory: ClusterMemory,
     ) -> Self {
-        let replies = ResponseMemory::new(memory.replies_bytes);
+        // Fetches reserve from the broker's budget. This one is for the other, rarely large, responses.
+        let replies = ResponseMemory::new(0);
+        self.broker
+            .set_replica_response_memory_limit(memory.replies_bytes);
         let peers = Self {
             listener_security,
             serves_peers: true,

@@ -30,6 +30,8 @@ struct Script {
     ended: RefCell<Option<String>>,
     memory: RefCell<Option<RequestMemory>>,
     counters: RefCell<Option<Counters>>,
+    /// If set, a fetch waits for this connection's next request instead of its release.
+    interrupts: RefCell<Option<Rc<ConnectionControl>>>,
 }
 
 impl Script {
@@ -110,7 +112,11 @@ impl Service for Scripted {
     ) -> OrderedStage<'_, Scripting> {
         Box::pin(async move {
             if pending.ordering == RequestOrdering::ExclusiveLongPoll {
-                (&mut pending.request.released).await;
+                let interrupts = self.0.interrupts.borrow().clone();
+                match interrupts {
+                    Some(control) => control.next_request().await,
+                    None => (&mut pending.request.released).await,
+                }
                 self.0.note("fetched", pending.request.id);
             }
             pending
@@ -236,6 +242,25 @@ fn responses_are_sent_in_request_order() {
         });
         assert_eq!(simulation.run_until_done(&client), [1, 2, 3]);
     }
+}
+
+#[test]
+fn long_poll_can_wait_for_the_next_request() {
+    let mut simulation = Simulation::new(1);
+    let script = Rc::<Script>::default();
+    let client = run(
+        &mut simulation,
+        &script,
+        |stream, script, control| async move {
+            script.interrupts.replace(Some(control));
+            send(&stream, &[(b'F', 1), (b'O', 2), (b'F', 3)]).await;
+            run_until_idle().await;
+            assert_eq!(script.log(), ["begin 1", "fetched 1", "begin 2", "begin 3"]);
+            send(&stream, &[(b'O', 4)]).await;
+            responses(&stream, 4).await
+        },
+    );
+    assert_eq!(simulation.run_until_done(&client), [1, 2, 3, 4]);
 }
 
 #[test]
