@@ -21,18 +21,16 @@ const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(5);
 pub(super) struct LeaderConnection(Box<PeerConnection>);
 
 impl LeaderConnection {
-    /// Connects to the leader's shard with this shard's number. With equal shard counts, it owns the same partitions.
+    /// Connects to the leader's current registration.
     pub(super) async fn open(shared: &Shared, leader_id: i32) -> Result<Self, FetchError> {
-        let (cluster_id, leader) = {
-            let image = shared.broker.image();
-            let leader = image.cluster().and_then(|of| of.broker(leader_id)).cloned();
-            (shared.broker.cluster_id(), leader.ok_or(FetchError::Stale)?)
-        };
-        let connecting =
-            shared
-                .peers
-                .connect_to_broker(cluster_id, &leader, tailwater_shards::shard());
-        Ok(Self(Box::new(Box::pin(connecting).await?)))
+        let leader = shared
+            .broker
+            .image()
+            .cluster()
+            .and_then(|of| of.broker(leader_id))
+            .cloned();
+        let connecting = (shared.connect)(leader.ok_or(FetchError::Stale)?);
+        Ok(Self(Box::new(connecting.await?)))
     }
 
     /// Sends a fetch and returns its response, which may have `frame_bytes_max` bytes. If `interrupt` completes first,

@@ -19,26 +19,44 @@ mod fetcher;
 mod replica;
 mod response;
 mod session;
+#[cfg(test)]
+mod tests;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::Broker;
-use tailwater_shards::{Task, spawn};
+use tailwater_metadata::BrokerRegistration;
+use tailwater_shards::{Task, shard, spawn};
 use tailwater_storage::TopicPartition;
 
 use self::assignment::{Assignment, FetcherId};
 use self::fetcher::Fetcher;
-use crate::PeerConnector;
+use crate::{PeerConnection, PeerConnector, PeerError};
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
 /// yet appended use at most `memory_bytes`, plus one batch per fetcher.
 pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_bytes: u64) {
+    let local = broker.clone();
+    // With equal shard counts, the leader's shard with this shard's number owns the same partitions.
+    let connect = move |leader: BrokerRegistration| {
+        let (peers, cluster_id) = (peers.clone(), local.cluster_id());
+        async move { peers.connect_to_broker(cluster_id, &leader, shard()).await }.boxed_local()
+    };
+    run(broker, Box::new(connect), memory_bytes).await;
+}
+
+/// A function that opens a connection to a leader.
+type Connect =
+    dyn Fn(BrokerRegistration) -> LocalBoxFuture<'static, Result<PeerConnection, PeerError>>;
+
+async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
     let mut fetchers = Fetchers {
         shared: Rc::new(Shared {
             broker,
-            peers,
+            connect,
             memory_bytes,
             fetcher_count: Cell::new(0),
         }),
@@ -56,7 +74,7 @@ pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_b
 /// What all fetchers of a shard use.
 struct Shared {
     broker: Broker,
-    peers: PeerConnector,
+    connect: Box<Connect>,
     memory_bytes: u64,
     /// The number of fetchers that share `memory_bytes`.
     fetcher_count: Cell<u64>,
