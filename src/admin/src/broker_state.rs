@@ -38,6 +38,8 @@ pub struct BrokerViews {
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists shadow topics, with `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
     pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced. Must not block.
+    pub is_fenced: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl std::fmt::Debug for BrokerViews {
@@ -65,6 +67,8 @@ pub(crate) struct ServingState {
 pub(crate) enum Readiness {
     Starting,
     Ready,
+    /// The broker is a cluster node that has not joined its cluster or is fenced.
+    Fenced,
     /// This shard has not run a task for a few seconds.
     Stalled(ShardId),
     Stopping,
@@ -173,6 +177,7 @@ impl BrokerState {
         match (self.is_stopping.load(Ordering::Acquire), self.serving.get()) {
             (true, _) => Readiness::Stopping,
             (false, None) => Readiness::Starting,
+            _ if self.views().is_some_and(|views| (views.is_fenced)()) => Readiness::Fenced,
             (false, Some(_)) => self
                 .stalled_for(STALLED_SAMPLES_NOT_READY)
                 .map_or(Readiness::Ready, Readiness::Stalled),
@@ -293,6 +298,21 @@ mod tests {
         state.set_stopping();
         let stopping = state.metrics(now + METRICS_AGE_MAX);
         assert!(stopping.windows(17).any(|it| it == b"tailwater_ready 0"));
+    }
+
+    #[test]
+    fn fenced_node_is_not_ready() {
+        let (state, is_fenced) = (state(), Arc::new(AtomicBool::new(true)));
+        let flag = Arc::clone(&is_fenced);
+        state.set_views(BrokerViews {
+            connections: Box::new(Vec::new),
+            partitions: Box::new(Vec::new),
+            shadows: Box::new(Vec::new),
+            is_fenced: Box::new(move || flag.load(Ordering::Relaxed)),
+        });
+        assert_eq!(state.readiness(), Readiness::Fenced);
+        is_fenced.store(false, Ordering::Relaxed);
+        assert_eq!(state.readiness(), Readiness::Ready);
     }
 
     #[test]

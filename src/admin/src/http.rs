@@ -282,6 +282,10 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
             let message = format!("shard {} is stalled\n", shard.0);
             (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
+        Readiness::Fenced => {
+            let message = "not joined to the cluster, or fenced\n";
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+        }
         Readiness::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         Readiness::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping\n").into_response(),
     }

@@ -12,7 +12,9 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
         partitions,
     } = running.shard_queries();
     let shadow = running.shadow();
+    let node = running.node_status();
     BrokerViews {
+        is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
         shadows: Box::new(move || {
             let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
             topics

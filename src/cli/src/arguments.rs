@@ -21,6 +21,14 @@ pub(crate) enum Action {
         /// Whether to generate a CA and an admin user, and require TLS and SASL.
         secure: bool,
     },
+    /// Run a cluster of local processes, with demo data in a temporary directory.
+    #[cfg(feature = "tools")]
+    PlaygroundCluster {
+        /// The settings of all nodes.
+        line: CommandLine,
+        /// The number of nodes.
+        nodes: u16,
+    },
     /// Run the broker and copy topics from another cluster.
     #[cfg(feature = "tools")]
     Shadow {
@@ -73,6 +81,11 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
             secure: of.get_flag("secure"),
             json: of.get_flag("json"),
             client: of.get_one::<PathBuf>("command-config").cloned(),
+        },
+        #[cfg(feature = "tools")]
+        Some(("serve", of)) if of.get_one::<u16>("nodes") > Some(&1) => Action::PlaygroundCluster {
+            line: command_line(of),
+            nodes: *of.get_one("nodes").expect("the guard saw it"),
         },
         Some(("serve", of)) => Action::Serve {
             line: command_line(of),
@@ -166,6 +179,18 @@ fn serve() -> Command {
             .action(ArgAction::SetTrue)
             .conflicts_with_all(["data-dir", "secure"])
             .help("Run with generated demo data in a temporary directory that is deleted on exit"),
+    );
+    #[cfg(feature = "tools")]
+    let command = command.arg(
+        Arg::new("nodes")
+            .long("nodes")
+            .value_name("N")
+            .value_parser(value_parser!(u16).range(1..=9))
+            .requires("playground")
+            .conflicts_with_all([
+                "node-id", "rack", "voters", "advertise", "cluster-listen", "cluster-advertise", "wal-dir", "admin-tls",
+            ])
+            .help("With --playground, run a cluster of this many local processes, to try failover. Their ports count up from those of --listen and --admin"),
     );
     command
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use tailwater_server::{Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
+use tailwater_server::{ClusterInfo, Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
 use tailwater_shadow::{Shadow, TopicStatus};
 use tailwater_shards::BootError;
 
@@ -45,7 +45,7 @@ pub(crate) fn startup_banner(
     let mut listeners = info.listeners.iter();
     let first = listeners.next().map(listener).unwrap_or_default();
     let others = listeners.map(|info| format!("  listener  on {}", listener(info)));
-    let others: String = others.collect();
+    let others: String = others.chain(info.cluster.iter().map(cluster)).collect();
     format!(
         "tailwater {} on {first}\
          {others}  \
@@ -64,6 +64,33 @@ pub(crate) fn startup_banner(
         info.cluster_id.as_deref().unwrap_or("not joined yet"),
         info.staging,
         info.recovery,
+    )
+}
+
+/// Formats a cluster node's ID, rack, cluster listener and voters.
+fn cluster(info: &ClusterInfo) -> String {
+    let rack = info
+        .rack
+        .as_ref()
+        .map_or_else(String::new, |rack| format!(" in rack {rack}"));
+    let ListenerInfo {
+        addr,
+        protocol,
+        advertised,
+        ..
+    } = &info.listener;
+    let voters = info.voters.iter();
+    let voters: Vec<String> = voters
+        .map(|voter| format!("{}@{}", voter.node_id, voter.address))
+        .collect();
+    format!(
+        "  node      {}{rack}; accepts clients once it has joined the cluster\n  \
+         cluster   on {addr} (advertised as {}; {})\n  \
+         voters    {}\n",
+        info.node_id,
+        advertised.as_deref().unwrap_or_default(),
+        protocol.name(),
+        voters.join(","),
     )
 }
 

@@ -18,6 +18,8 @@ mod machine;
 mod panic_hook;
 #[cfg(feature = "tools")]
 mod playground;
+#[cfg(feature = "tools")]
+mod playground_cluster;
 mod plural;
 mod secure;
 mod settings;
@@ -64,6 +66,8 @@ pub fn run() -> ExitCode {
             playground,
             secure,
         } => serve(line, playground, secure, None),
+        #[cfg(feature = "tools")]
+        Action::PlaygroundCluster { line, nodes } => playground_cluster::run(line, nodes),
         #[cfg(feature = "tools")]
         Action::Shadow {
             line,
@@ -114,6 +118,8 @@ fn serve(
     if let Some(playground) = &playground {
         playground.add_flags(&mut line);
     }
+    #[cfg(feature = "tools")]
+    playground_cluster::exit_with_parent();
     let mut settings = boot::settings(&line).map_err(to_message)?;
     let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
     let mut config = boot::server_config(&settings).map_err(to_message)?;
@@ -148,8 +154,9 @@ fn serve(
     let listening = listening.map_err(to_message)?;
     is_starting.store(false, Ordering::SeqCst);
     if let Some(admin) = &admin {
-        admin.status().set_serving(running.metrics());
+        // The views come first, because they tell whether a cluster node is ready.
         admin.status().set_views(admin_views::views(&running));
+        admin.status().set_serving(running.metrics());
         #[cfg(feature = "tools")]
         admin.status().set_console_client(
             console::client(&credentials, running.addr())?,

@@ -17,6 +17,9 @@ Playground: producing demo records to the topic `orders`. Everything is deleted 
   tailwater top
 ";
 
+/// The address of the admin API, unless `--admin` is given.
+pub(crate) const ADMIN_DEFAULT: &str = "127.0.0.1:9644";
+
 /// Prefix of the directory name, which ends with the process ID.
 const PREFIX: &str = "tailwater-playground-";
 
@@ -45,18 +48,23 @@ impl Playground {
         Self(parent.join(format!("{PREFIX}{}", std::process::id())))
     }
 
+    /// Returns the directory's path.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.0
+    }
+
     /// Sets the data directory, and enables the admin API unless `--admin` was given.
     pub(crate) fn add_flags(&self, line: &mut CommandLine) {
         line.flags.push(("data-dir", self.0.display().to_string()));
         if !line.flags.iter().any(|(name, _)| *name == "admin") {
-            line.flags.push(("admin", "127.0.0.1:9644".to_owned()));
+            line.flags.push(("admin", ADMIN_DEFAULT.to_owned()));
         }
     }
 
     /// Starts producing demo data and prints the suggested commands.
     pub(crate) fn begin(addr: SocketAddr) -> std::io::Result<()> {
         let orders = move || {
-            if let Err(error) = crate::commands::produce_demo_orders(addr) {
+            if let Err(error) = crate::commands::produce_demo_orders(&[addr]) {
                 tracing::warn!("demo producer stopped: {error}");
             }
         };

@@ -1,6 +1,8 @@
 //! `serve --secure`: generates a CA, a broker certificate, an admin user and client configuration files in the data
 //! directory.
 //!
+//! In a cluster the first voter also generates the cluster secret, and the other nodes need a copy of its files.
+//!
 //! Passwords are never printed, only the paths of the files that contain them. Only their owner can read those files.
 
 use std::fmt::Write as _;
@@ -18,11 +20,14 @@ use tailwater_admin::AdminAuth;
 use tailwater_server::ServerConfig;
 use tailwater_storage::SECURE_DIR_NAME;
 
-use crate::machine;
 use crate::settings::{Settings, Source, advertised, jaas, properties};
+use crate::{boot, machine};
 
 /// The admin user's name.
 const ADMIN: &str = "admin";
+
+/// The file with the secret that the nodes of a cluster share.
+const CLUSTER_SECRET: &str = "cluster.secret";
 
 /// The location of the generated files, and the broker address used in them.
 pub(crate) struct Secure {
@@ -68,11 +73,12 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
             false => format!("{host}:{port}"),
         },
     };
+    let others = text("super.users").filter(|users| !users.is_empty());
+    let cluster_host = secure.join_cluster(settings)?;
     secure
-        .make(&host)
+        .make(&host, cluster_host.as_deref())
         .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
     let file = |name: &str| secure.dir.join(name).display().to_string();
-    let others = text("super.users").filter(|users| !users.is_empty());
     let others = others.map_or_else(String::new, |users| users + ";");
     let authorizer = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
     for (name, value) in [
@@ -105,6 +111,7 @@ pub(crate) fn exclude_memory_from_core_dumps(config: &ServerConfig, admin_api: &
             .shadow
             .as_ref()
             .is_some_and(|own| own.source.tls.is_some() || own.source.sasl.is_some())
+        || config.security.cluster_secret.is_some()
         || admin_api.tls.is_some()
         || admin_api.token.is_some();
     if has_secrets && let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
@@ -156,7 +163,51 @@ fn ca_params() -> Result<CertificateParams, rcgen::Error> {
 }
 
 impl Secure {
-    fn make(&self, host: &str) -> Result<(), String> {
+    /// Points the settings of a cluster node at the files that all nodes share. Returns the host at which other nodes
+    /// reach this one, or `None` for a standalone broker.
+    ///
+    /// # Errors
+    /// The node would generate a CA that the other nodes do not trust.
+    fn join_cluster(&self, settings: &mut Settings) -> Result<Option<String>, String> {
+        let Some(cluster) = boot::cluster_config(settings).map_err(|error| error.to_string())?
+        else {
+            return Ok(None);
+        };
+        let first = cluster.voters.first().expect("there is a voter").node_id;
+        let is_first = settings
+            .value("node-id")
+            .is_some_and(|(id, _)| id.trim().parse() == Ok(first));
+        let mut shared = ["ca.pem", "ca-key.pem", "admin.password", CLUSTER_SECRET].into_iter();
+        if !is_first && let Some(missing) = shared.find(|name| !self.dir.join(name).exists()) {
+            let dir = self.dir.display();
+            return Err(format!(
+                "{dir}/{missing} does not exist. With --secure all nodes share their CA and secrets: start node {first} first, then copy its `{SECURE_DIR_NAME}` directory to {dir}"
+            ));
+        }
+        for (key, name) in [
+            ("cluster-secret-file", CLUSTER_SECRET),
+            ("cluster-ca", "ca.pem"),
+        ] {
+            if settings.value(key).is_none() {
+                let file = self.dir.join(name).display().to_string();
+                settings.put(key, file, Source::Flag("--secure".to_owned()));
+            }
+        }
+        Ok(Some(cluster.advertise.host))
+    }
+
+    /// Returns the secret in a file, which is generated if it does not exist.
+    fn secret(&self, name: &str) -> io::Result<String> {
+        let path = self.dir.join(name);
+        if let Ok(secret) = fs::read_to_string(&path) {
+            return Ok(secret.trim_end().to_owned());
+        }
+        let secret = tailwater_security::base64(&tailwater_security::random_bytes::<24>());
+        write(&path, &format!("{secret}\n"), true)?;
+        Ok(secret)
+    }
+
+    fn make(&self, host: &str, cluster_host: Option<&str>) -> Result<(), String> {
         let to_message = |error: io::Error| error.to_string();
         let mut folder = fs::DirBuilder::new();
         folder
@@ -164,18 +215,12 @@ impl Secure {
             .mode(0o700)
             .create(&self.dir)
             .map_err(to_message)?;
-        self.generate_certificates(host)
+        self.generate_certificates(host, cluster_host)
             .map_err(|error| error.to_string())??;
-        let path = self.dir.join("admin.password");
-        let password = match fs::read_to_string(&path) {
-            Ok(password) => password.trim_end().to_owned(),
-            Err(_) => {
-                let password =
-                    tailwater_security::base64(&tailwater_security::random_bytes::<24>());
-                write(&path, &format!("{password}\n"), true).map_err(to_message)?;
-                password
-            }
-        };
+        if cluster_host.is_some() {
+            self.secret(CLUSTER_SECRET).map_err(to_message)?;
+        }
+        let password = self.secret("admin.password").map_err(to_message)?;
         for (name, text) in self.client_settings(&password) {
             write(&self.dir.join(name), &text, true).map_err(to_message)?;
         }
@@ -183,7 +228,11 @@ impl Secure {
     }
 
     /// Generates the CA on first startup, and a broker certificate for the current host names on every startup.
-    fn generate_certificates(&self, host: &str) -> Result<Result<(), String>, rcgen::Error> {
+    fn generate_certificates(
+        &self,
+        host: &str,
+        cluster_host: Option<&str>,
+    ) -> Result<Result<(), String>, rcgen::Error> {
         let to_message = |error: io::Error| error.to_string();
         let key_path = self.dir.join("ca-key.pem");
         let key = match fs::read_to_string(&key_path) {
@@ -201,6 +250,7 @@ impl Secure {
         };
         let mut names = vec![host.to_owned(), machine::host_name()];
         names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+        names.extend(cluster_host.map(str::to_owned));
         names.sort();
         names.dedup();
         let mut params = CertificateParams::new(names)?;
@@ -283,9 +333,9 @@ mod tests {
             address: "broker.example:9092".to_owned(),
         };
         let read = |name: &str| fs::read_to_string(secure.dir.join(name)).unwrap();
-        secure.make("broker.example").unwrap();
+        secure.make("broker.example", None).unwrap();
         let first = ["ca.pem", "admin.password", "client.properties"].map(read);
-        secure.make("other.example").unwrap();
+        secure.make("other.example", None).unwrap();
         assert_eq!(
             ["ca.pem", "admin.password", "client.properties"].map(read),
             first

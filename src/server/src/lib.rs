@@ -61,6 +61,7 @@ pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
 pub use observability::request_stages::Stages;
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
+pub use tailwater_client::Address;
 pub use tailwater_cluster::{ClusterConfig, Voter};
 pub use tailwater_partition::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};

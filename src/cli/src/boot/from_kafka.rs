@@ -1,5 +1,5 @@
-//! Translates Kafka's keys for the data directory, node ID, listeners and advertised listeners to Tailwater's own keys,
-//! and validates the controller settings.
+//! Translates Kafka's keys for the data directory, node ID, rack, voters and listeners to Tailwater's own keys, and
+//! validates the controller settings.
 //!
 //! An unsupported setting is rejected, never ignored, if ignoring it would expose the broker or split a cluster.
 
@@ -18,7 +18,9 @@ const CONTROLLERS: &str = "controller.quorum.bootstrap.servers";
 pub(super) const TRANSLATED_KEYS: &[&str] = &[
     ADVERTISED,
     "broker.id",
+    "broker.rack",
     "controller.listener.names",
+    VOTERS,
     "listener.security.protocol.map",
     LISTENERS,
     "log.dir",
@@ -32,7 +34,14 @@ pub(super) const TRANSLATED_KEYS: &[&str] = &[
 /// # Errors
 /// A setting is invalid. The error names the key, its value and its source.
 pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
+    if items(text(settings, VOTERS).unwrap_or_default()).count() > 1 {
+        settings.translate_key(VOTERS, "voters", |text| Ok(text.to_owned()))?;
+    }
     check_controllers(settings)?;
+    if settings.value("voters").is_some() {
+        translate_controller_listener(settings)?;
+    }
+    settings.translate_key("broker.rack", "rack", |text| Ok(text.to_owned()))?;
     // As in Kafka, `broker.id=-1` means unset, and `log.dirs` overrides `log.dir`.
     if text(settings, "broker.id") == Some("-1") || settings.value("node.id").is_some() {
         check_ids(settings)?;
@@ -119,6 +128,32 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     Ok(())
 }
 
+/// Uses Kafka's controller listener as the cluster listener, unless that has its own settings.
+fn translate_controller_listener(settings: &mut Settings) -> Result<(), SettingsError> {
+    let known = Listeners::of(settings);
+    if let Some(protocol) = known.secured_controller_protocol()
+        && settings.value("cluster-secret-file").is_none()
+    {
+        let reason = format!(
+            "the controller listener uses {protocol}, and nodes authenticate each other with a shared secret"
+        );
+        return Err(Settings::missing("cluster-secret-file", reason));
+    }
+    for (kafka_key, own, default_host) in [
+        (LISTENERS, "cluster-listen", "0.0.0.0".to_owned()),
+        (ADVERTISED, "cluster-advertise", machine::host_name()),
+    ] {
+        if let Some((list, source)) = settings.value(kafka_key)
+            && let Some(address) = known.controller_address(list)
+            && settings.value(own).is_none()
+        {
+            let (address, source) = (with_host(address, &default_host), source.clone());
+            settings.put(own, address, source);
+        }
+    }
+    Ok(())
+}
+
 /// Converts an address as Kafka allows it to HOST:PORT: the host may be empty, or IPv6 without brackets.
 fn with_host(address: &str, default_host: &str) -> String {
     match address.rsplit_once(':') {
@@ -128,14 +163,17 @@ fn with_host(address: &str, default_host: &str) -> String {
     }
 }
 
-/// Rejects configurations that name other controllers. This broker is its own controller, so it would silently form a
-/// separate cluster instead of joining theirs.
+/// Rejects configurations that name other controllers without making this broker a cluster node. A standalone broker is
+/// its own controller, so it would silently form a separate cluster instead of joining theirs.
 fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     if let Some(roles) = text(settings, "process.roles")
         && !items(roles).any(|role| role == "broker")
     {
         let reason = "controller-only nodes are not supported: the roles must include broker";
         return Err(settings.reject("process.roles", reason.to_owned()));
+    }
+    if settings.value("voters").is_some() {
+        return Ok(());
     }
     let own_id = text(settings, "node.id").unwrap_or_default();
     for key in [VOTERS, CONTROLLERS] {
@@ -148,7 +186,7 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         let other = elsewhere.or_else(|| controllers.get(1));
         if let Some(other) = other {
             let reason = format!(
-                "`{other}` is another controller, but this broker can only be its own controller and would form a separate cluster. Remove {key} to run it standalone"
+                "`{other}` is another controller, but without voters this broker is its own controller and would form a separate cluster. Set voters to join a Tailwater cluster, or remove {key} to run standalone"
             );
             return Err(settings.reject(key, reason));
         }

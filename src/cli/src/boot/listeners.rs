@@ -11,7 +11,7 @@ use crate::settings::Settings;
 pub(super) struct Listeners {
     /// The security protocol of each listener name.
     protocols: BTreeMap<String, String>,
-    /// Names of controller listeners, which the broker ignores.
+    /// Names of controller listeners, which do not serve clients.
     controllers: Vec<String>,
 }
 
@@ -83,6 +83,24 @@ impl Listeners {
             true => Err("at least one client listener is required".to_owned()),
             false => Ok(listeners),
         }
+    }
+
+    /// Returns the address of the first controller listener in `list`.
+    pub(super) fn controller_address<'a>(&self, list: &'a str) -> Option<&'a str> {
+        let mut named = items(list).filter_map(|item| item.split_once("://"));
+        let found = named.find(|(name, _)| self.controllers.contains(&name.to_uppercase()));
+        found.map(|(_, address)| address)
+    }
+
+    /// Returns the protocol of a controller listener that is not plaintext, if there is one.
+    pub(super) fn secured_controller_protocol(&self) -> Option<&str> {
+        let protocols = self
+            .controllers
+            .iter()
+            .filter_map(|name| self.protocols.get(name));
+        protocols
+            .map(String::as_str)
+            .find(|protocol| *protocol != "PLAINTEXT")
     }
 
     fn one(&self, item: &str, bare: Option<Protocol>) -> Result<Option<Listener>, String> {

@@ -2,6 +2,7 @@
 //! that does not need the data directory.
 
 mod clamp;
+mod cluster;
 mod from_kafka;
 mod listener_keys;
 mod listener_security;
@@ -23,6 +24,8 @@ use tailwater_server::{
 };
 use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
+
+pub(crate) use cluster::cluster_config;
 
 use crate::machine;
 use crate::settings::{
@@ -62,13 +65,22 @@ fn settings_of(
     let mut settings = Settings::load(line, environment, &KafkaKeys)?;
     clamp::clamp_values(&mut settings);
     from_kafka::translate(&mut settings)?;
+    cluster::default_client_addresses(&mut settings)?;
     Ok(settings)
 }
 
 /// Returns the sorted names of the Kafka keys that are set but have no effect in Tailwater.
 pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
     let settings = BrokerSettings::from_pairs(&config.broker).unwrap_or_default();
-    settings.without_effect().map(str::to_owned).collect()
+    let is_unused = |name: &&str| config.cluster.is_none() && config.broker.contains_key(*name);
+    let unused = cluster::TIMING_KEYS.into_iter().filter(is_unused);
+    let mut names: Vec<String> = settings
+        .without_effect()
+        .chain(unused)
+        .map(str::to_owned)
+        .collect();
+    names.sort();
+    names
 }
 
 /// Returns the name, default and description of each Kafka broker key that has an effect and no Tailwater equivalent.
@@ -99,17 +111,24 @@ pub(crate) const CONNECTIONS_MAX: &str = "max.connections";
 pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, SettingsError> {
     let poll = poll(settings)?;
     let cpus = cpus(settings, poll)?;
-    let broker: BTreeMap<String, String> = settings
+    let mut broker: BTreeMap<String, String> = settings
         .broker_pairs()
         .map(|(name, value, _)| (name.to_owned(), value.to_owned()))
         .collect();
+    if let Some((rack, _)) = settings.value("rack") {
+        broker.insert("broker.rack".to_owned(), rack.to_owned());
+    }
     let wal_bytes = required(settings, "wal-size", |text| at_least(text, WAL_BYTES_MIN))?;
     let mut limits = limits(settings, &broker)?;
     limits.connections_max = connections_max(settings, &limits, cpus.len(), wal_bytes)?;
     let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
+    let cluster = cluster_config(settings)?;
+    if let Some(cluster) = &cluster {
+        cluster::check_client_addresses(settings, cluster, &listeners)?;
+    }
     Ok(ServerConfig {
-        cluster: None,
+        cluster,
         listeners,
         security: security(settings)?,
         data_dir: required(settings, "data-dir", directory)?,
@@ -146,7 +165,10 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
         .map(|(secret, _)| secret.trim())
         .filter(|secret| !secret.is_empty());
     Ok(SecurityConfig {
-        cluster_secret: None,
+        cluster_secret: settings.parse("cluster-secret-file", first_line)?,
+        cluster_trust: settings
+            .value("cluster-ca")
+            .map(|(file, _)| Keystore::file(file)),
         token_secret: token_secret.map(|secret| Secret(secret.to_owned())),
         first_user: settings.parse("first-user", |text| {
             let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;

@@ -142,12 +142,8 @@ fn unsupported_topology_is_rejected_with_reason() {
             "controller-only nodes are not supported",
         ),
         (
-            "controller.quorum.voters=1@a:9093,2@b:9093,3@c:9093\nnode.id=1",
+            "controller.quorum.voters=2@b:9093\nnode.id=1",
             "`2@b:9093` is another",
-        ),
-        (
-            "controller.quorum.voters=1@localhost:1,2@localhost:2",
-            "`2@localhost:2` is another",
         ),
         (
             "controller.quorum.bootstrap.servers=elsewhere:9093",

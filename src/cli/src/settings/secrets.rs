@@ -16,8 +16,8 @@ const CERTIFICATE_KEYS: [&str; 2] = [
 
 /// Returns whether messages must not show this value of the key.
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
-    // These two keys take a file path, but a user may pass the secret itself by mistake.
-    matches!(name, "admin-token" | "first-user")
+    // These keys take a file path, but a user may pass the secret itself by mistake.
+    matches!(name, "admin-token" | "cluster-secret-file" | "first-user")
         || BrokerSettings::is_secret(name)
         || embeds_secret(value)
 }

@@ -28,6 +28,13 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         "Whether a Metadata request for an unknown topic creates it, if the client allows that.",
     )),
     of(Key::works(
+        "broker.heartbeat.interval.ms",
+        INT,
+        "100",
+        ANY,
+        "In a cluster, the milliseconds between the heartbeats that this broker sends to the active controller.",
+    )),
+    of(Key::works(
         "broker.id",
         INT,
         "-1",
@@ -39,6 +46,13 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         STRING,
         ANY,
         "Rack name reported to clients in Metadata and DescribeCluster. In a cluster, the replicas of each partition are spread over racks.",
+    )),
+    of(Key::works(
+        "broker.session.timeout.ms",
+        INT,
+        "1000",
+        ANY,
+        "In a cluster, the milliseconds without a heartbeat after which this node, while it is the active controller, fences a broker and moves its leaderships.",
     )),
     of(Key::only_default_null(
         "client.quota.callback.class",
@@ -65,6 +79,20 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         LIST,
         ANY,
         "Entries of <code>listeners</code> that are meant for a KRaft controller. Tailwater does not bind them, because the controller is built in.",
+    )),
+    of(Key::works(
+        "controller.quorum.election.timeout.ms",
+        INT,
+        "150",
+        at_least(0),
+        "In a cluster, the shortest time in milliseconds that a voter waits for the active controller before it starts an election.",
+    )),
+    of(Key::works(
+        "controller.quorum.voters",
+        LIST,
+        "",
+        ANY,
+        "The voters of a new cluster, as ID@HOST:PORT. Several voters mean the same as --voters. A single voter must be this node, which then runs standalone.",
     )),
     of(Key::only_default_null(
         "create.topic.policy.class.name",

@@ -178,6 +178,14 @@ impl ServerConfig {
         for name in ["log.dir", "log.dirs"] {
             put(name, self.data_dir.display().to_string());
         }
+        if let Some(cluster) = &self.cluster {
+            let voters = cluster.voters.iter();
+            let voters = voters.map(|voter| format!("{}@{}", voter.node_id, voter.address));
+            put(
+                "controller.quorum.voters",
+                voters.collect::<Vec<_>>().join(","),
+            );
+        }
         let listeners = self.listeners.iter();
         let listeners =
             listeners.map(|listener| format!("{}://{}", listener.name, listener.listen));

@@ -23,6 +23,8 @@ pub struct SecurityConfig {
     pub console: Option<Secret>,
     /// The secret with which the nodes of a cluster authenticate each other.
     pub cluster_secret: Option<Secret>,
+    /// The truststore for the certificates of other nodes; `None` means that of the first TLS listener.
+    pub cluster_trust: Option<Keystore>,
 }
 
 /// A user that is created at first startup.

@@ -37,8 +37,7 @@ pub(crate) async fn handle(
     drop(permit);
     stages.stamp_done();
     let held = match response.len() > SMALL_FRAME_BYTES_MAX {
-        // Use the half of the budget that the fetches of followers that keep up do not.
-        true => Some(shard.replies.reserve(response.len() as u64, true).await),
+        true => Some(shard.replies.reserve(response.len() as u64, false).await),
         false => None,
     };
     context.reply(

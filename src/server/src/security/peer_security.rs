@@ -7,6 +7,7 @@
 //! Invariants: only the cluster secret authenticates a peer, and it authenticates no client. Nothing here depends on
 //! dynamic configuration, so no change to the metadata can disconnect the nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_client::SaslCredentials;
@@ -49,6 +50,7 @@ impl PeerSecurity {
         let tls = config.listeners.iter().find_map(|of| of.tls.clone());
         let tls = tls.map(|tls| ServerTls {
             client_auth: ClientAuth::None,
+            trust: config.security.cluster_trust.clone().or(tls.trust),
             ..tls
         });
         let client_tls = tls.as_ref().map(|tls| ClientTls {
@@ -63,7 +65,7 @@ impl PeerSecurity {
             sasl: secret.map(|_| Sasl {
                 mechanisms: vec![Mechanism::Scram(MECHANISM)],
                 oauth: OAuth::default(),
-                session_max: Default::default(),
+                session_max: BTreeMap::new(),
             }),
             ..ListenerConfig::plaintext(cluster.listen)
         })?;
@@ -82,7 +84,7 @@ impl PeerSecurity {
             let (client, host) = (client.load()?, &cluster.advertise.host);
             check_handshake(Arc::clone(&client), server, host).map_err(|reason| {
                 format!(
-                    "other nodes would reject this node's TLS certificate: {reason}; it must be valid for {host}, and its CA must be in --tls-client-ca or ssl.truststore.location"
+                    "other nodes would reject this node's TLS certificate: {reason}; it must be valid for {host}, and its CA must be in --cluster-ca"
                 )
             })?;
             connector.set_tls(client);

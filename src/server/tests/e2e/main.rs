@@ -5,6 +5,7 @@ mod admin;
 mod batch_sizes;
 mod client;
 mod cluster;
+mod cluster_node;
 mod groups;
 mod hostile;
 mod lifecycle;

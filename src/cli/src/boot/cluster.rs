@@ -1,0 +1,370 @@
+//! The settings of a cluster node: its voters, its cluster listener and its timing.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tailwater_server::{Address, ClusterConfig, ListenerConfig, Voter};
+
+use super::listeners::items;
+use super::required;
+use crate::settings::{
+    Settings, SettingsError, Source, advertised, number, parse_listen_address, words,
+};
+
+const HEARTBEAT_INTERVAL: &str = "broker.heartbeat.interval.ms";
+const SESSION_TIMEOUT: &str = "broker.session.timeout.ms";
+const ELECTION_TIMEOUT: &str = "controller.quorum.election.timeout.ms";
+
+/// Kafka's keys that have an effect only in a cluster.
+pub(super) const TIMING_KEYS: [&str; 3] = [HEARTBEAT_INTERVAL, SESSION_TIMEOUT, ELECTION_TIMEOUT];
+
+/// The range of the timing keys, in ms.
+const TIMING_MS_MIN: u64 = 10;
+const TIMING_MS_MAX: u64 = 3_600_000;
+
+/// The number of heartbeats that must fit in a session, so that one lost heartbeat does not fence a broker.
+const HEARTBEATS_PER_SESSION_MIN: u32 = 3;
+
+/// Returns the configuration of a cluster node, or `None` for a standalone broker.
+///
+/// # Errors
+/// A setting is invalid. The error names the key, its value and its source.
+pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig>, SettingsError> {
+    let switch = |name| {
+        required(settings, name, |text| {
+            words(text, &[("true", true), ("false", false)])
+        })
+    };
+    let (convert, restored_from_backup) = (
+        switch("convert-to-cluster")?,
+        switch("restored-from-backup")?,
+    );
+    let Some(voters) = settings.parse("voters", voters)? else {
+        let values = [
+            "cluster-listen",
+            "cluster-advertise",
+            "cluster-secret-file",
+            "cluster-ca",
+        ];
+        let values = values.map(|name| (name, settings.value(name).is_some()));
+        let switches = [
+            ("convert-to-cluster", convert),
+            ("restored-from-backup", restored_from_backup),
+        ];
+        return match values
+            .into_iter()
+            .chain(switches)
+            .find(|(_, is_set)| *is_set)
+        {
+            Some((name, _)) => {
+                Err(settings.reject(name, "this setting requires voters".to_owned()))
+            }
+            None => Ok(None),
+        };
+    };
+    let node_id = required(settings, "node-id", |text| number(text, 0, i32::MAX))?;
+    if convert && !matches!(&voters[..], [only] if only.node_id == node_id) {
+        let reason = format!(
+            "convert-to-cluster needs this node, {node_id}, as the only voter; add the other nodes after the conversion"
+        );
+        return Err(settings.reject("voters", reason));
+    }
+    let advertise = own_address(settings, node_id, &voters)?;
+    let listen = match settings.parse("cluster-listen", parse_listen_address)? {
+        Some(listen) if listen.port() == 0 => {
+            return Err(
+                settings.reject("cluster-listen", "other nodes need a fixed port".to_owned())
+            );
+        }
+        Some(listen) => listen,
+        None => default_listen(&advertise)
+            .map_err(|reason| settings.reject("cluster-listen", reason))?,
+    };
+    let mut config = ClusterConfig {
+        convert,
+        restored_from_backup,
+        ..ClusterConfig::new(voters, listen, advertise)
+    };
+    set_timing(settings, &mut config)?;
+    Ok(Some(config))
+}
+
+/// Parses `ID@HOST:PORT,...`.
+fn voters(text: &str) -> Result<Vec<Voter>, String> {
+    let mut voters: Vec<Voter> = Vec::new();
+    for item in items(text) {
+        let (id, at) = item
+            .split_once('@')
+            .ok_or_else(|| format!("expected ID@HOST:PORT, not `{item}`"))?;
+        let in_item = |reason| format!("in `{item}`, {reason}");
+        let (node_id, address) = (
+            number(id, 0, i32::MAX).map_err(in_item)?,
+            address(at).map_err(in_item)?,
+        );
+        if voters.iter().any(|other| other.node_id == node_id) {
+            return Err(format!("node ID {node_id} appears twice"));
+        }
+        if voters.iter().any(|other| other.address == address) {
+            return Err(format!("the address {address} appears twice"));
+        }
+        voters.push(Voter { node_id, address });
+    }
+    let first = voters.first().ok_or("expected ID@HOST:PORT,...")?;
+    check_reachable(&first.address, &voters)?;
+    Ok(voters)
+}
+
+fn address(text: &str) -> Result<Address, String> {
+    match advertised(text)? {
+        (_, 0) => Err("other nodes need a fixed port".to_owned()),
+        (host, port) => Ok(Address { host, port }),
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    let ip = host
+        .parse()
+        .map(|ip: IpAddr| ip.to_canonical().is_loopback());
+    ip.unwrap_or_else(|_| host.eq_ignore_ascii_case("localhost"))
+}
+
+/// Checks that `own` and the voters are either all on loopback or all not.
+fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), String> {
+    let mut others = voters.iter().map(|voter| &voter.address);
+    let Some(other) = others.find(|other| is_loopback(&other.host) != is_loopback(&own.host))
+    else {
+        return Ok(());
+    };
+    let (local, remote) = if is_loopback(&own.host) {
+        (own, other)
+    } else {
+        (other, own)
+    };
+    Err(format!(
+        "the node at {remote} cannot reach the loopback address {local}; use a host name or address that all nodes can reach"
+    ))
+}
+
+/// Returns the address at which other nodes reach this one.
+fn own_address(
+    settings: &Settings,
+    node_id: i32,
+    voters: &[Voter],
+) -> Result<Address, SettingsError> {
+    let explicit = settings.parse("cluster-advertise", |text| {
+        let own = address(text)?;
+        check_reachable(&own, voters)?;
+        match voters
+            .iter()
+            .find(|voter| voter.address == own && voter.node_id != node_id)
+        {
+            Some(voter) => Err(format!(
+                "this is the address of voter {}, but node-id is {node_id}",
+                voter.node_id
+            )),
+            None => Ok(own),
+        }
+    })?;
+    let listed = voters.iter().find(|voter| voter.node_id == node_id);
+    let own = explicit.or_else(|| listed.map(|voter| voter.address.clone()));
+    own.ok_or_else(|| {
+        let reason = format!("node {node_id} is not in voters, so set the HOST:PORT at which other nodes reach it, or correct node-id");
+        Settings::missing("cluster-advertise", reason)
+    })
+}
+
+fn default_listen(advertise: &Address) -> Result<SocketAddr, String> {
+    match is_loopback(&advertise.host) {
+        true => parse_listen_address(&advertise.to_string()),
+        false => Ok(SocketAddr::new(
+            wildcard_for(&advertise.host),
+            advertise.port,
+        )),
+    }
+}
+
+fn wildcard_for(host: &str) -> IpAddr {
+    match host.parse::<Ipv6Addr>() {
+        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+        Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), SettingsError> {
+    for (name, time) in [
+        (HEARTBEAT_INTERVAL, &mut config.heartbeat_interval),
+        (SESSION_TIMEOUT, &mut config.session_timeout),
+        (ELECTION_TIMEOUT, &mut config.election_timeout),
+    ] {
+        if let Some((text, _)) = settings.value(name) {
+            let ms = number(text, TIMING_MS_MIN, TIMING_MS_MAX);
+            *time = Duration::from_millis(ms.map_err(|reason| settings.reject(name, reason))?);
+        }
+    }
+    let (heartbeat, session) = (config.heartbeat_interval, config.session_timeout);
+    if session >= heartbeat * HEARTBEATS_PER_SESSION_MIN {
+        return Ok(());
+    }
+    let name = match settings.value(SESSION_TIMEOUT) {
+        Some(_) => SESSION_TIMEOUT,
+        None => HEARTBEAT_INTERVAL,
+    };
+    let reason = format!(
+        "{SESSION_TIMEOUT} ({session:?}) must be at least {HEARTBEATS_PER_SESSION_MIN} times {HEARTBEAT_INTERVAL} ({heartbeat:?})"
+    );
+    Err(settings.reject(name, reason))
+}
+
+/// Makes a node that other hosts reach serve clients at the same host name, unless its addresses are set. The default
+/// of a standalone broker, loopback, would send the clients of other nodes to the wrong machine.
+///
+/// # Errors
+/// Same as [`cluster_config`].
+pub(super) fn default_client_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
+    let own = cluster_config(settings)?.map(|config| config.advertise);
+    let Some(Address { host, .. }) = own.filter(|own| !is_loopback(&own.host)) else {
+        return Ok(());
+    };
+    let (listen, source) = settings.value("listen").expect("the key has a default");
+    let bound = parse_listen_address(
+        listen
+            .split_once("://")
+            .map_or(listen, |(_, address)| address),
+    );
+    // With several listeners there is no single address, and each needs its own advertised one.
+    let Ok(mut bound) = bound else {
+        return Ok(());
+    };
+    if *source == Source::Default {
+        bound.set_ip(wildcard_for(&host));
+        settings.put("listen", bound.to_string(), Source::Default);
+    }
+    if bound.ip().is_unspecified() && settings.value("advertise").is_none() {
+        // Port 0 stands for the bound port.
+        settings.put(
+            "advertise",
+            Address { host, port: 0 }.to_string(),
+            Source::Default,
+        );
+    }
+    Ok(())
+}
+
+/// Rejects a node on the network that would advertise only loopback addresses without being told to.
+///
+/// # Errors
+/// Same as [`cluster_config`].
+pub(super) fn check_client_addresses(
+    settings: &Settings,
+    cluster: &ClusterConfig,
+    listeners: &[ListenerConfig],
+) -> Result<(), SettingsError> {
+    let is_local = |listener: &ListenerConfig| {
+        listener.advertise.is_none() && listener.listen.ip().is_loopback()
+    };
+    if is_loopback(&cluster.advertise.host) || !listeners.iter().all(is_local) {
+        return Ok(());
+    }
+    let reason = "clients of the other nodes would be sent to this loopback address; listen on an address that they can reach, or set advertise";
+    Err(settings.reject("listen", reason.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_server::ServerConfig;
+
+    use crate::boot::{server_config, settings_of};
+    use crate::settings::CommandLine;
+
+    const VOTERS: &str = "voters=1@h1:9093,2@h2:9093,3@h3:9093";
+
+    /// Builds the configuration from `KEY=VALUE` pairs that are separated by spaces.
+    fn config(pairs: &str) -> Result<ServerConfig, String> {
+        let line = CommandLine {
+            pairs: pairs.split(' ').map(str::to_owned).collect(),
+            ..CommandLine::default()
+        };
+        let config =
+            settings_of(&line, std::iter::empty()).and_then(|settings| server_config(&settings));
+        config.map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn voter_entry_gives_the_cluster_and_client_addresses() {
+        let config = config(&format!("{VOTERS} node-id=2 rack=b")).unwrap();
+        let (cluster, listener) = (config.cluster.unwrap(), &config.listeners[0]);
+        assert_eq!(cluster.advertise.to_string(), "h2:9093");
+        assert_eq!(cluster.listen.to_string(), "0.0.0.0:9093");
+        assert_eq!(listener.listen.to_string(), "0.0.0.0:9092");
+        assert_eq!(listener.advertise.as_ref().unwrap().host, "h2");
+        assert_eq!(config.broker["broker.rack"], "b");
+    }
+
+    #[test]
+    fn cluster_on_loopback_stays_on_loopback() {
+        let config = config("voters=1@127.0.0.1:9093,2@127.0.0.1:9095").unwrap();
+        assert_eq!(config.cluster.unwrap().listen.to_string(), "127.0.0.1:9093");
+        assert_eq!(config.listeners[0].listen.to_string(), "127.0.0.1:9092");
+    }
+
+    #[test]
+    fn kafka_quorum_keys_configure_a_cluster_only_with_several_voters() {
+        let common = "node.id=1 controller.listener.names=CONTROLLER listeners=PLAINTEXT://:9092,CONTROLLER://:9099 broker.heartbeat.interval.ms=2000";
+        let alone = config(&format!("{common} controller.quorum.voters=1@h1:9093"));
+        assert_eq!(alone.unwrap().cluster, None);
+        let several = format!("{common} controller.quorum.{VOTERS} broker.session.timeout.ms=9000");
+        let cluster = config(&several).unwrap().cluster.unwrap();
+        assert_eq!((cluster.voters.len(), cluster.listen.port()), (3, 9099));
+        assert_eq!(
+            (
+                cluster.heartbeat_interval.as_secs(),
+                cluster.session_timeout.as_secs()
+            ),
+            (2, 9)
+        );
+        let secured =
+            format!("{several} listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:SSL");
+        assert!(
+            config(&secured)
+                .unwrap_err()
+                .contains("cluster-secret-file")
+        );
+    }
+
+    #[test]
+    fn inconsistent_cluster_settings_are_rejected() {
+        for (pairs, expected_message) in [
+            ("voters=h1:9093", "expected ID@HOST:PORT"),
+            ("voters=1@h1:0", "fixed port"),
+            ("voters=1@h1:9093,1@h2:9093", "node ID 1 appears twice"),
+            ("voters=1@h1:9093,2@h1:9093", "h1:9093 appears twice"),
+            (
+                "voters=1@localhost:9093,2@h2:9093",
+                "cannot reach the loopback",
+            ),
+            ("cluster-listen=127.0.0.1:9093", "requires voters"),
+            ("convert-to-cluster=true", "requires voters"),
+            ("VOTERS node-id=4", "`cluster-advertise` is not set"),
+            (
+                "VOTERS node-id=4 cluster-advertise=127.0.0.1:1",
+                "cannot reach the loopback",
+            ),
+            (
+                "VOTERS node-id=4 cluster-advertise=h1:9093",
+                "address of voter 1",
+            ),
+            ("VOTERS convert-to-cluster=true", "as the only voter"),
+            (
+                "VOTERS broker.heartbeat.interval.ms=2000",
+                "at least 3 times",
+            ),
+            (
+                "VOTERS listen=127.0.0.1:9092",
+                "sent to this loopback address",
+            ),
+        ] {
+            let message = config(&pairs.replace("VOTERS", VOTERS)).unwrap_err();
+            assert!(message.contains(expected_message), "{pairs}: {message}");
+        }
+    }
+}
