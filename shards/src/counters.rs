@@ -117,6 +117,14 @@ counters! {
     ReplicationBytesIn => "replication_bytes_in",
     /// Truncations of a follower's log to match its leader's.
     ReplicaTruncations => "replica_truncations",
+    /// Followers added to the ISR of a partition that this broker leads.
+    IsrExpands => "isr_expands",
+    /// Followers removed from the ISR of a partition that this broker leads, not counting fast removals.
+    IsrShrinks => "isr_shrinks",
+    /// Followers removed from an ISR because they alone held back the high watermark.
+    IsrFastShrinks => "isr_fast_shrinks",
+    /// Proposed ISR changes that the controller rejected or did not respond to.
+    IsrUpdateFailures => "isr_update_failures",
     /// Partitions taken offline because of corruption.
     CorruptPartitions => "corrupt_partitions",
 }

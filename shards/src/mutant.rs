@@ -136,6 +136,21 @@ mutant! {
     HighWatermarkTooFar,
     /// Injected bug: the high watermark follows the written offset instead of the durable one.
     HighWatermarkFollowsWritten,
+    /// Injected bug (replication): the high watermark does not wait for a follower whose addition to the ISR is only
+    /// proposed.
+    ProposedIsrMemberIgnored,
+    /// Injected bug (replication): the high watermark stops waiting for a follower as soon as its removal is proposed.
+    IsrRemovalCountedEarly,
+    /// Injected bug (replication): the high watermark advances while the ISR is smaller than `min.insync.replicas`.
+    HighWatermarkAdvancesBelowMinIsr,
+    /// Injected bug (replication): a follower joins the ISR at a new leader's stale high watermark (KAFKA-7128).
+    IsrJoinedBeforeEpochStart,
+    /// Injected bug (replication): a replica truncates to its high watermark when it starts to follow (KIP-101).
+    FollowerTruncatesToHighWatermark,
+    /// Injected bug (replication): a wait for an acknowledgement continues after its leader epoch has ended.
+    WaitOutlivesLeaderEpoch,
+    /// Injected bug (replication): a new leader serves ListOffsets from its stale high watermark (KIP-207).
+    StaleHighWatermarkListed,
     /// Injected bug: a fetch reads up to the log end offset instead of the high watermark.
     FetchPassesHighWatermark,
     /// Injected bug: a delayed fetch is not woken when the high watermark advances.

@@ -119,7 +119,7 @@ impl BrokerShard {
             return (Role::Shadow, -1);
         }
         let state = self.partition_state(topic, tp.partition);
-        (Role::of_leader(&state), state.leader_epoch)
+        (Role::SoleLeader, state.leader_epoch)
     }
 
     fn stop_partitions(&self, topic: &Topic) -> Vec<TopicPartition> {

@@ -170,7 +170,7 @@ impl Broker {
             generation: seed.generation,
             data_dir: config.data_dir.clone(),
             mesh,
-            partitions: RefCell::default(),
+            partitions: RefCell::new(PartitionTable::new(None)),
             fetches,
             groups: Coordinators::new(),
             transactions: Coordinators::new(),

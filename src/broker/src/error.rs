@@ -32,6 +32,14 @@ pub enum BrokerError {
         "For requests intended only for the leader, this error indicates that the broker is not the current leader. For requests intended for any replica, this error indicates that the broker is not a replica of the topic partition."
     )]
     NotLeaderOrFollower,
+    /// The ISR is smaller than `min.insync.replicas`, so the batch was not appended.
+    #[error("The partition has fewer in-sync replicas than min.insync.replicas.")]
+    NotEnoughReplicas,
+    /// The ISR became smaller than `min.insync.replicas` after the batch was appended.
+    #[error(
+        "The records were appended, but the partition has fewer in-sync replicas than min.insync.replicas."
+    )]
+    NotEnoughReplicasAfterAppend,
     /// The caller's leader epoch is below the partition's.
     #[error("The leader epoch in the request is older than the epoch on the broker.")]
     FencedLeaderEpoch {
@@ -181,6 +189,8 @@ impl BrokerError {
             Self::ResponseTooLarge => code::POLICY_VIOLATION,
             Self::UnsupportedVersion(_) => code::UNSUPPORTED_VERSION,
             Self::NotLeaderOrFollower | Self::ShuttingDown => code::NOT_LEADER_OR_FOLLOWER,
+            Self::NotEnoughReplicas => code::NOT_ENOUGH_REPLICAS,
+            Self::NotEnoughReplicasAfterAppend => code::NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             Self::FencedLeaderEpoch { .. } => code::FENCED_LEADER_EPOCH,
             Self::UnknownLeaderEpoch { .. } => code::UNKNOWN_LEADER_EPOCH,
             Self::OffsetOutOfRange { .. } => code::OFFSET_OUT_OF_RANGE,
@@ -239,6 +249,8 @@ impl From<PartitionError> for BrokerError {
             PartitionError::WrongRole => Self::NotLeaderOrFollower,
             PartitionError::ShuttingDown => Self::ShuttingDown,
             PartitionError::TimedOut => Self::RequestTimedOut,
+            PartitionError::NotEnoughReplicas => Self::NotEnoughReplicas,
+            PartitionError::NotEnoughReplicasAfterAppend => Self::NotEnoughReplicasAfterAppend,
             PartitionError::FencedLeaderEpoch { got, current } => {
                 Self::FencedLeaderEpoch { got, current }
             }

@@ -36,7 +36,7 @@ impl Acks {
 
     /// Returns whether the in-sync followers must have the records too.
     #[inline]
-    pub(crate) fn needs_followers(self) -> bool {
+    pub fn needs_followers(self) -> bool {
         matches!(self, Self::All | Self::Durable)
     }
 }

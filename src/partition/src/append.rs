@@ -107,14 +107,14 @@ impl Partition {
     /// Appends a batch that a coordinator built, without checking sequences. `now_ms` is in Unix ms.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, or if storage rejects the batch.
+    /// Fails if the partition is unavailable or not led here, if its ISR is too small, or if storage rejects the batch.
     pub fn append_internal(
         &self,
         batch: Bytes,
         header: &BatchHeader,
         now_ms: i64,
     ) -> Result<AppendedBatch, PartitionError> {
-        self.check_leader()?;
+        self.check_leader_with_isr()?;
         let appended = self.append_to_log(batch, header, Durability::Durable, now_ms)?;
         if header.attributes.is_transactional() {
             let never_expires = i64::MAX;
@@ -135,7 +135,7 @@ impl Partition {
         marker: &TxnMarker,
         now_ms: i64,
     ) -> Result<AppendedBatch, PartitionError> {
-        self.check_leader()?;
+        self.check_leader_with_isr()?;
         let is_in_cluster = self.topic().state(self.tp().partition).is_some();
         if let Some(offset) = self.producers().check_marker(marker, is_in_cluster)? {
             return Ok(AppendedBatch {
@@ -197,6 +197,14 @@ impl Partition {
         self.is_leader()
             .then_some(())
             .ok_or(PartitionError::WrongRole)
+    }
+
+    fn check_leader_with_isr(&self) -> Result<(), PartitionError> {
+        self.check_leader()?;
+        match self.is_below_min_isr() {
+            true => Err(PartitionError::NotEnoughReplicas),
+            false => Ok(()),
+        }
     }
 
     #[inline]

@@ -10,20 +10,29 @@ use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
 use tailwater_storage::{WalBatchTimes, WalWait};
 
 use crate::acks::{Acks, DurabilityLevel};
-use crate::follower_progress::WaiterId;
+use crate::role::WaiterId;
 use crate::{Partition, PartitionError};
 
+/// A follower's fetch that advanced the high watermark, which makes that follower the slowest replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FollowerAck {
+    /// The follower's broker ID.
+    pub broker_id: i32,
+    /// When the leader handled the fetch.
+    pub at: Instant,
+}
+
 impl Partition {
-    /// Waits until the records below `end_offset` satisfy `acks`: first in the local log, then on the in-sync
-    /// followers. Each partition commits independently of the others.
+    /// Waits until the records below `end_offset` satisfy `acks`: first in the local log, then below the high
+    /// watermark. Each partition commits independently of the others.
     ///
     /// If the replica may have lost and regained the leadership since the append, `end_offset` may name other records.
     /// Call this without an await after the append, or rule that out.
     ///
     /// # Errors
-    /// The wait fails if this replica is or becomes a follower, if the broker shuts down, or if the
+    /// The wait fails if this replica is a follower or its leader epoch ends, if the broker shuts down, or if the
     /// [deadline](CommitWait::with_deadline) passes. While it waits for followers, it also fails if the partition is
-    /// deleted. After any failure the records may still be committed.
+    /// deleted, and with [`Acks::All`] if the ISR is too small. After any failure the records may still be committed.
     #[inline]
     pub fn wait_committed(self: &Rc<Self>, end_offset: i64, acks: Acks) -> CommitWait {
         let acks = mutant::mutate(Mutant::AckOneBeforeWrite, acks, |acks| match acks {
@@ -34,7 +43,7 @@ impl Partition {
             partition: Rc::clone(self),
             end_offset,
             acks,
-            resignations: self.resignation_count(),
+            leadership: self.leadership(),
             log_wait: None,
             follower_wait: None,
             deadline: None,
@@ -49,9 +58,9 @@ pub struct CommitWait {
     partition: Rc<Partition>,
     end_offset: i64,
     acks: Acks,
-    /// The partition's resignation count when the wait began. Once it changes, `end_offset` may be reused for another
+    /// The partition's leadership when the wait began. Once it changes, `end_offset` may be reused for another
     /// leader's records.
-    resignations: Option<u32>,
+    leadership: Option<u32>,
     /// The latest wait for the local log.
     log_wait: Option<(DurabilityLevel, WalWait)>,
     /// Set once this wait has registered with the partition's followers.
@@ -85,9 +94,17 @@ impl CommitWait {
         self.log_wait.as_ref().map(|(_, wait)| wait.batch_times())
     }
 
+    /// Returns the slowest follower of a wait that has just completed, or `None` if the local log was slower than all
+    /// followers or none was awaited. If the high watermark has advanced again since, it describes that advance.
+    #[inline]
+    pub fn slowest_follower(&self) -> Option<FollowerAck> {
+        let ack = self.partition.replica()?.last_ack;
+        ack.filter(|_| self.acks.needs_followers())
+    }
+
     /// Polls the local log. The required level is computed on every poll, because `write.caching` can change.
     fn poll_log(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PartitionError>> {
-        if self.resignations.is_none() || self.resignations != self.partition.resignation_count() {
+        if self.leadership.is_none() || self.leadership != self.partition.leadership() {
             return Poll::Ready(Err(PartitionError::WrongRole));
         }
         let log = self.partition.log();
@@ -103,14 +120,21 @@ impl CommitWait {
     }
 
     fn poll_followers(&mut self, cx: &Context<'_>) -> Poll<Result<(), PartitionError>> {
-        if !self.acks.needs_followers() || self.partition.is_replicated(self.end_offset) {
+        let partition = &*self.partition;
+        if !self.acks.needs_followers() || self.end_offset <= partition.high_watermark().0 {
             return Poll::Ready(Ok(()));
         }
-        self.partition.check_available()?;
-        let id =
-            self.partition
-                .register_commit_waiter(self.end_offset, self.follower_wait, cx.waker());
-        self.follower_wait = Some(id);
+        let is_below_min_isr = partition.is_below_min_isr();
+        let Some(mut replica) = partition.replica() else {
+            return Poll::Ready(Ok(()));
+        };
+        partition.check_available()?;
+        // Coordinators keep waiting, because their state depends on the records.
+        if is_below_min_isr && self.acks == Acks::All {
+            return Poll::Ready(Err(PartitionError::NotEnoughReplicasAfterAppend));
+        }
+        self.follower_wait =
+            Some(replica.register(self.end_offset, self.follower_wait, cx.waker()));
         Poll::Pending
     }
 
@@ -155,8 +179,10 @@ impl Future for CommitWait {
 impl Drop for CommitWait {
     #[inline]
     fn drop(&mut self) {
-        if let Some(id) = self.follower_wait {
-            self.partition.unregister_commit_waiter(self.end_offset, id);
+        if let Some(id) = self.follower_wait
+            && let Some(mut replica) = self.partition.replica()
+        {
+            replica.unregister(self.end_offset, id);
         }
     }
 }

@@ -18,6 +18,12 @@ pub enum PartitionError {
     /// The records were not committed before the deadline. They may still be committed later.
     #[error("the records were not committed in time")]
     TimedOut,
+    /// The ISR is smaller than `min.insync.replicas`, so nothing was appended.
+    #[error("the ISR is smaller than min.insync.replicas")]
+    NotEnoughReplicas,
+    /// The ISR became smaller than `min.insync.replicas` after the append. The records may still be committed later.
+    #[error("the ISR became smaller than min.insync.replicas before the records were committed")]
+    NotEnoughReplicasAfterAppend,
     /// The caller's leader epoch is below the partition's.
     #[error("leader epoch {got} is older than the current epoch {current}")]
     FencedLeaderEpoch {

@@ -161,7 +161,7 @@ impl Partition {
 
     fn check_follower(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        match self.is_leader() {
+        match self.is_leader() || (self.is_follower() && self.followed_leader().is_none()) {
             true => Err(PartitionError::WrongRole),
             false => Ok(()),
         }

@@ -10,6 +10,7 @@
 //! | wait for an acknowledgement | [`Partition::wait_committed`] |
 //! | read | [`Partition::validate_fetch`], then [`Partition::try_read`] or [`Partition::read`] |
 //! | look up or delete by offset | [`Partition::list_offset`], [`Partition::epoch_end`], [`Partition::delete_records`] |
+//! | lead or follow in a cluster | [`Partition::apply_state`], [`Partition::record_follower_fetch`], [`Partition::isr_proposal`] |
 //! | copy another log | [`Partition::append_as_follower`], [`Partition::truncate`] |
 //!
 //! ```
@@ -39,12 +40,14 @@ mod append;
 mod commit_wait;
 mod error;
 mod follower;
-mod follower_progress;
+mod isr;
+mod leadership;
 mod log_config;
 mod offsets;
 mod partition;
 mod producer_state;
 mod read;
+mod replica_context;
 mod replica_fetch;
 mod replication;
 mod role;
@@ -54,14 +57,16 @@ mod watchers;
 
 pub use acks::Acks;
 pub use append::{AppendParams, AppendedBatch};
-pub use commit_wait::CommitWait;
+pub use commit_wait::{CommitWait, FollowerAck};
 pub use error::{PartitionError, ProducerError};
 pub use follower::Truncation;
+pub use leadership::ReplicationStats;
 pub use log_config::log_config;
 pub use offsets::{EpochEnd, OffsetFound, OffsetSpec};
 pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats};
 pub use producer_state::{ActiveProducer, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
+pub use replica_context::{PartitionQueue, ReplicaContext};
 pub use replication::{FollowedLeader, FollowerFetch, FollowerStatus};
 pub use role::Role;
 pub use table::PartitionTable;

@@ -1,5 +1,7 @@
 //! Offset lookups and record deletion: ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
+use std::rc::Rc;
+
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::TimestampHit;
 
@@ -58,7 +60,8 @@ impl Partition {
     /// Looks up an offset among the records that are visible at `isolation`. Finding none is not an error.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable, `current_leader_epoch` differs from its epoch, or a read fails.
+    /// Fails if the partition is unavailable or not led here, `current_leader_epoch` differs from its epoch, or a read
+    /// fails. A new leader also fails if the result could be lower than one that its predecessor returned (KIP-207).
     pub async fn list_offset(
         &self,
         spec: OffsetSpec,
@@ -67,7 +70,48 @@ impl Partition {
     ) -> Result<OffsetFound, PartitionError> {
         self.check_available()?;
         self.check_epoch(current_leader_epoch)?;
-        let (log, visible_end) = (self.log(), self.visible_end(isolation));
+        self.check_serves_as_leader()?;
+        let may_be_stale = self.replica().is_some()
+            && !self.has_committed_epoch_start()
+            && !mutant::is(Mutant::StaleHighWatermarkListed);
+        let found = self.find_offset(spec, self.visible_end(isolation)).await?;
+        let depends_on_end = match spec {
+            OffsetSpec::Latest => true,
+            OffsetSpec::MaxTimestamp | OffsetSpec::Timestamp(_) => found.offset < 0,
+            OffsetSpec::Earliest | OffsetSpec::Tiered => false,
+        };
+        match may_be_stale && depends_on_end {
+            true => Err(PartitionError::OffsetNotAvailable),
+            false => Ok(found),
+        }
+    }
+
+    /// Like [`Self::list_offset`], but for a follower, which sees the whole log.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable or not led here, `current_leader_epoch` differs from its epoch, or a read
+    /// fails.
+    pub async fn list_offset_for_follower(
+        &self,
+        spec: OffsetSpec,
+        current_leader_epoch: i32,
+    ) -> Result<OffsetFound, PartitionError> {
+        self.check_available()?;
+        self.check_epoch(current_leader_epoch)?;
+        self.check_serves_as_leader()?;
+        let end = match spec {
+            OffsetSpec::Latest => self.log_end(),
+            _ => self.high_watermark().0,
+        };
+        self.find_offset(spec, end).await
+    }
+
+    async fn find_offset(
+        &self,
+        spec: OffsetSpec,
+        visible_end: i64,
+    ) -> Result<OffsetFound, PartitionError> {
+        let log = self.log();
         Ok(match spec {
             OffsetSpec::Latest => OffsetFound {
                 timestamp: -1,
@@ -97,10 +141,10 @@ impl Partition {
         })
     }
 
-    /// Returns the end of `leader_epoch`. The current epoch ends at the high watermark, as in Kafka for consumers.
+    /// Returns the end of `leader_epoch`. On a standalone broker, the current epoch ends at the high watermark.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable, or if `current_leader_epoch` differs from its epoch.
+    /// Fails if the partition is unavailable or not led here, or if `current_leader_epoch` differs from its epoch.
     pub fn epoch_end(
         &self,
         leader_epoch: i32,
@@ -108,7 +152,13 @@ impl Partition {
     ) -> Result<EpochEnd, PartitionError> {
         self.check_available()?;
         self.check_epoch(current_leader_epoch)?;
-        let end = self.log().epoch_end(leader_epoch, self.high_watermark().0);
+        self.check_serves_as_leader()?;
+        // A new leader's high watermark may be below a consumer's position, which would look like a truncation.
+        let upto = match self.replica() {
+            Some(_) => self.log_end(),
+            None => self.high_watermark().0,
+        };
+        let end = self.log().epoch_end(leader_epoch, upto);
         let (leader_epoch, end_offset) = end.unwrap_or((-1, -1));
         Ok(EpochEnd {
             leader_epoch,
@@ -117,15 +167,16 @@ impl Partition {
     }
 
     /// Advances the log start offset to `offset`, or to the high watermark if `offset` is -1 (KIP-107). Reads see the
-    /// change at once. The returned future yields the new log start offset when it is durable.
+    /// change at once. The returned future yields the new log start offset when it is durable and all live followers have
+    /// adopted it. The caller limits that wait.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable, or if `offset` is negative or above the high watermark.
+    /// Fails if the partition is unavailable or not led here, or if `offset` is negative or above the high watermark.
     pub fn delete_records(
-        &self,
+        self: &Rc<Self>,
         offset: i64,
     ) -> Result<impl Future<Output = Result<i64, PartitionError>> + use<>, PartitionError> {
-        self.check_available()?;
+        self.check_serves_as_leader()?;
         let (log_start, high_watermark) = (self.log_start(), self.high_watermark().0);
         let target = if offset == -1 { high_watermark } else { offset };
         if !(0..=high_watermark).contains(&target) {
@@ -139,11 +190,44 @@ impl Partition {
         // Retention or another request may just have advanced the log start further; that must become durable too.
         let new_log_start = target.max(log_start);
         let durable = self.log().wait_log_start_durable(new_log_start);
+        let (partition, leadership) = (Rc::clone(self), self.leadership());
         Ok(async move {
             if !mutant::is(Mutant::LogStartAckedEarly) {
                 durable.await?;
             }
-            Ok(new_log_start)
+            let low_watermark = partition.wait_low_watermark(target, leadership).await?;
+            Ok(new_log_start.min(low_watermark))
         })
+    }
+
+    /// Waits until the log start offsets of all unfenced followers have reached `target`, and returns the lowest.
+    async fn wait_low_watermark(
+        &self,
+        target: i64,
+        leadership: Option<u32>,
+    ) -> Result<i64, PartitionError> {
+        let Some(context) = self.replica().map(|replica| Rc::clone(&replica.context)) else {
+            return Ok(i64::MAX);
+        };
+        let is_live = |id| {
+            context
+                .broker_epoch_if(id, |broker| !broker.is_fenced)
+                .is_some()
+        };
+        loop {
+            self.check_available()?;
+            if self.leadership() != leadership {
+                return Err(PartitionError::WrongRole);
+            }
+            let followers = self.followers().into_iter();
+            let live = followers.filter(|follower| is_live(follower.broker_id));
+            let low_watermark = live
+                .map(|follower| follower.log_start)
+                .fold(i64::MAX, i64::min);
+            if low_watermark >= target {
+                return Ok(low_watermark);
+            }
+            context.low_watermark_changed.notified().await;
+        }
     }
 }

@@ -4,7 +4,6 @@ use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::task::Waker;
 
 use bytes::Bytes;
 use tailwater_metadata::Topic;
@@ -13,12 +12,14 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
 
 use crate::acks::DurabilityLevel;
-use crate::follower_progress::WaiterId;
 use crate::producer_state::ProducerStates;
-use crate::role::{Role, RoleState};
+use crate::role::{Replica, Role, RoleState};
 use crate::tail_snapshot::TailPublisher;
 use crate::watchers::Watchers;
-use crate::{PartitionError, TailSnapshotCell};
+use crate::{PartitionError, ReplicationStats, TailSnapshotCell};
+
+/// The most batches above the high watermark whose sizes are tracked separately. Further ones are merged into the last.
+const UNCOMMITTED_BATCHES_MAX: usize = 1 << 14;
 
 /// The offset below which records are visible to consumers. Only truncation lowers it. Without `write.caching`, records
 /// below it survive a power loss.
@@ -42,6 +43,8 @@ pub struct PartitionStats {
     pub appended: u64,
     /// Bytes read since startup.
     pub read: u64,
+    /// The role, ISR and follower lag; `None` on a standalone broker.
+    pub replication: Option<ReplicationStats>,
 }
 
 /// Whether the partition accepts appends and reads.
@@ -52,6 +55,8 @@ enum Lifecycle {
     Truncating,
     /// The topic was deleted.
     Deleted,
+    /// The replica was moved to another broker, or is being replaced.
+    Removed,
     /// The broker is shutting down.
     Stopping,
 }
@@ -65,9 +70,8 @@ pub struct Partition {
     write_caching: Cell<bool>,
     lifecycle: Cell<Lifecycle>,
     role: RefCell<RoleState>,
-    /// The number of times that this replica has gone from leader to follower.
-    resignations: Cell<u32>,
-    last_waiter_id: Cell<WaiterId>,
+    /// The number of leader epochs that have ended while the partition was open.
+    ended_epochs: Cell<u32>,
     high_watermark: Cell<HighWatermark>,
     last_stable_offset: Cell<LastStableOffset>,
     /// The log start offset that was last signalled to watchers.
@@ -108,15 +112,18 @@ impl Partition {
                 .into_iter()
                 .for_each(|transaction| log.record_aborted(transaction));
         }
+        let high_watermark = match role {
+            Role::Replica(_) => log.recovered_high_watermark(),
+            Role::SoleLeader | Role::Shadow => log.log_start(),
+        };
         let partition = Rc::new(Self {
             tp: log.topic_partition(),
             write_caching: Cell::new(is_write_cached(&topic)),
             topic: RefCell::new(topic),
             lifecycle: Cell::new(Lifecycle::Open),
-            role: RefCell::new(RoleState::Follower),
-            resignations: Cell::new(0),
-            last_waiter_id: Cell::new(0),
-            high_watermark: Cell::new(HighWatermark(log.log_start())),
+            role: RefCell::new(RoleState::new(role)),
+            ended_epochs: Cell::new(0),
+            high_watermark: Cell::new(HighWatermark(high_watermark)),
             last_stable_offset: Cell::new(LastStableOffset(log.log_start())),
             notified_log_start: Cell::new(log.log_start()),
             uncommitted: RefCell::default(),
@@ -129,7 +136,7 @@ impl Partition {
             log,
         });
         partition.observe_source_epoch();
-        partition.set_role(role);
+        partition.advance();
         let observer = Observer(Rc::downgrade(&partition));
         partition.log.set_observer(Rc::new(observer));
         Ok(partition)
@@ -146,18 +153,22 @@ impl Partition {
         self.topic.replace(topic);
         self.tail.invalidate();
         self.observe_source_epoch();
+        self.update_min_isr();
+    }
+
+    /// Changes the replica's role, as when a shadow topic is promoted.
+    ///
+    /// # Panics
+    /// Panics if the role is [`Role::Replica`] already, which is permanent.
+    pub fn set_role(&self, role: Role) {
+        assert!(self.replica().is_none(), "a replica stays in its cluster");
+        self.role.replace(RoleState::new(role));
         self.advance();
     }
 
-    /// Changes the replica's role. If a leader becomes a follower, its pending [commit waits](Self::wait_committed)
-    /// fail.
-    pub fn set_role(&self, role: Role) {
-        let was_leader = self.is_leader();
-        self.role.borrow_mut().change_to(role);
-        if was_leader && !self.is_leader() {
-            self.resignations.update(|count| count.wrapping_add(1));
-        }
-        self.advance();
+    /// Closes the replica of a partition that continues to exist, and wakes everything that waits for it.
+    pub fn remove(&self) {
+        self.close(Lifecycle::Removed);
     }
 
     /// Closes the partition because its topic was deleted, and wakes everything that waits for it.
@@ -184,17 +195,37 @@ impl Partition {
 
     /// Replaces the state that described the records at and above `end`, which were truncated.
     pub(crate) fn reset_to(&self, end: i64, mut producers: ProducerStates) {
-        let stable_end = producers.stable_end(end).max(self.log_start());
-        self.high_watermark.set(HighWatermark(end));
+        let mut high_watermark = end;
+        if let Some(mut replica) = self.replica() {
+            let before = self.high_watermark().0;
+            if end < before {
+                tracing::error!(
+                    partition = %self.name(),
+                    high_watermark = before,
+                    log_end = end,
+                    "truncated below the high watermark; committed records were lost"
+                );
+            }
+            high_watermark = before.min(end).max(self.log_start());
+            replica.leader_high_watermark = 0;
+        }
+        let stable_end = producers.stable_end(high_watermark).max(self.log_start());
+        self.high_watermark.set(HighWatermark(high_watermark));
         self.last_stable_offset.set(LastStableOffset(stable_end));
         self.producers.replace(producers);
-        self.uncommitted.borrow_mut().clear();
+        let mut uncommitted = self.uncommitted.borrow_mut();
+        uncommitted.retain(|(batch_end, _)| (high_watermark + 1..=end).contains(batch_end));
     }
 
     /// Resumes serving, unless the partition was closed during the truncation.
     pub(crate) fn end_truncation(&self) {
         if self.is_truncating() {
             self.lifecycle.set(Lifecycle::Open);
+            if self.begin_leading()
+                && let Some(replica) = self.replica()
+            {
+                replica.context.deferred_leaders.push(self.tp);
+            }
             self.advance();
             self.watchers.borrow().wake_all();
         }
@@ -239,8 +270,8 @@ impl Partition {
     }
 
     /// Returns whether a record that is appended to `later` after one was appended here can be committed only if the
-    /// earlier one is. That holds only if neither partition has other replicas: a partition cannot leave its thread,
-    /// so both are on this shard and share a WAL, which becomes durable in order. Followers replicate each partition separately.
+    /// earlier one is. That holds only on a standalone broker: a partition cannot leave its thread, so both are on this
+    /// shard and share a WAL, which becomes durable in order. In a cluster, followers replicate each partition separately.
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
@@ -295,18 +326,19 @@ impl Partition {
             size: self.size_bytes(),
             appended: self.appended_bytes.get(),
             read: self.read_bytes.get() + self.tail.read_bytes(),
+            replication: self.replication_stats(),
         }
     }
 
     /// Checks that the partition serves requests.
     ///
     /// # Errors
-    /// Fails if the partition is truncating, deleted, shutting down or offline.
+    /// Fails if the partition is truncating, removed, deleted, shutting down or offline.
     #[inline]
     pub fn check_available(&self) -> Result<(), PartitionError> {
         match self.lifecycle.get() {
             Lifecycle::Open => self.check_online(),
-            Lifecycle::Truncating => Err(PartitionError::WrongRole),
+            Lifecycle::Truncating | Lifecycle::Removed => Err(PartitionError::WrongRole),
             Lifecycle::Deleted => Err(PartitionError::NotFound),
             Lifecycle::Stopping => Err(PartitionError::ShuttingDown),
         }
@@ -337,6 +369,16 @@ impl Partition {
     #[inline]
     pub(crate) fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// Returns the state that only a replica in a cluster has. Drop it before calling a method that reads the role.
+    #[inline]
+    pub(crate) fn replica(&self) -> Option<RefMut<'_, Replica>> {
+        let role = RefMut::filter_map(self.role.borrow_mut(), |role| match role {
+            RoleState::Replica(replica) => Some(&mut **replica),
+            RoleState::SoleLeader | RoleState::Shadow => None,
+        });
+        role.ok()
     }
 
     #[inline]
@@ -382,16 +424,6 @@ impl Partition {
 
 /// The high watermark, and the fetches and produce requests that wait for it.
 impl Partition {
-    /// Records that the follower on broker `node` has durably replicated the records below `end_offset`. Does nothing
-    /// unless this replica is the leader and the follower is in sync.
-    pub fn update_follower(&self, node: i32, end_offset: i64) {
-        if let RoleState::Leader(followers) = &mut *self.role.borrow_mut() {
-            followers.update(node, end_offset.min(self.log_end()));
-            followers.wake_upto(followers.replicated_end());
-        }
-        self.advance();
-    }
-
     /// Signals `marker` when records become visible or the partition changes otherwise. `set` identifies the fetch. A
     /// fetch session (`in_session`) watches a partition only once, so its previous watcher is replaced.
     pub fn watch(&self, set: u64, marker: ReadyMarker, in_session: bool) {
@@ -423,44 +455,24 @@ impl Partition {
     #[inline]
     pub(crate) fn record_append(&self, end_offset: i64, bytes: usize) {
         self.appended_bytes.update(|total| total + bytes as u64);
-        self.uncommitted.borrow_mut().push_back((end_offset, bytes));
+        let mut uncommitted = self.uncommitted.borrow_mut();
+        let merged = match uncommitted.len() {
+            UNCOMMITTED_BATCHES_MAX => uncommitted.pop_back().map_or(0, |(_, size)| size),
+            _ => 0,
+        };
+        uncommitted.push_back((end_offset, merged + bytes));
     }
 
-    /// Returns how often this replica has stopped leading, or `None` for a follower, which commits nothing.
-    /// It is local to this process, and is not the leader epoch.
+    /// Returns a number that changes whenever a leader epoch ends, or `None` for a follower, which commits nothing.
     #[inline]
-    pub(crate) fn resignation_count(&self) -> Option<u32> {
-        let is_follower = matches!(*self.role.borrow(), RoleState::Follower);
-        (!is_follower).then(|| self.resignations.get())
+    pub(crate) fn leadership(&self) -> Option<u32> {
+        let commits = !self.is_follower() || mutant::is(Mutant::WaitOutlivesLeaderEpoch);
+        commits.then(|| self.ended_epochs.get())
     }
 
-    /// Returns whether the followers need not be awaited for the records below `end_offset`.
-    #[inline]
-    pub(crate) fn is_replicated(&self, end_offset: i64) -> bool {
-        end_offset <= self.high_watermark().0 || end_offset <= self.role.borrow().replicated_end()
-    }
-
-    /// Registers a task that waits for the followers, or updates the one registered as `id`. Returns its ID.
-    pub(crate) fn register_commit_waiter(
-        &self,
-        end_offset: i64,
-        id: Option<WaiterId>,
-        waker: &Waker,
-    ) -> WaiterId {
-        let id = id.unwrap_or_else(|| {
-            self.last_waiter_id.update(|last| last + 1);
-            self.last_waiter_id.get()
-        });
-        if let RoleState::Leader(followers) = &mut *self.role.borrow_mut() {
-            followers.register(end_offset, id, waker);
-        }
-        id
-    }
-
-    pub(crate) fn unregister_commit_waiter(&self, end_offset: i64, id: WaiterId) {
-        if let RoleState::Leader(followers) = &mut *self.role.borrow_mut() {
-            followers.unregister(end_offset, id);
-        }
+    /// Makes the pending commit waits fail when they are next polled.
+    pub(crate) fn fail_commit_waits(&self) {
+        self.ended_epochs.update(|count| count.wrapping_add(1));
     }
 
     /// Returns the offset below which acks=all is satisfied.
@@ -473,15 +485,21 @@ impl Partition {
         if level == DurabilityLevel::Durable && mutant::is(Mutant::HighWatermarkTooFar) {
             end = self.log_end().min(end + 1);
         }
-        end.min(self.role.borrow().replicated_end())
+        match self.replica() {
+            Some(mut replica) => replica.advance(self, end),
+            None => end,
+        }
     }
 
     /// Recomputes the high watermark and last stable offset, and signals watchers of any change.
-    fn advance(&self) {
+    pub(crate) fn advance(&self) {
         if self.lifecycle.get() != Lifecycle::Open {
             return;
         }
         if self.log.health().is_err() {
+            if let Some(replica) = self.replica() {
+                replica.context.offline.push(self.tp);
+            }
             return self.wake_all();
         }
         let log_start = self.log_start();
@@ -491,7 +509,9 @@ impl Partition {
         let stable_end = self.producers().stable_end(high_watermark);
         self.last_stable_offset
             .set(LastStableOffset(stable_end.max(log_start)));
+        // The sizes of recovered batches are unknown, but they must wake delayed fetches too.
         let bytes = self.take_committed_bytes(high_watermark);
+        let bytes = bytes.max(u64::from(high_watermark > before));
         let log_start_moved = log_start != self.notified_log_start.replace(log_start);
         (self.watchers.borrow_mut()).notify_followers(|| self.replicated_offsets());
         if mutant::is(Mutant::FetchNotWoken) && bytes > 0 {
@@ -513,12 +533,12 @@ impl Partition {
         bytes
     }
 
-    /// Makes all fetches and commit waits look at the partition again, after it has become unavailable.
-    fn wake_all(&self) {
+    /// Makes all fetches and commit waits look at the partition again, after its role or availability has changed.
+    pub(crate) fn wake_all(&self) {
         self.tail.invalidate();
         self.watchers.borrow().wake_all();
-        if let RoleState::Leader(followers) = &mut *self.role.borrow_mut() {
-            followers.wake_upto(i64::MAX);
+        if let Some(mut replica) = self.replica() {
+            replica.wake_all();
         }
     }
 }
@@ -552,5 +572,11 @@ impl LogObserver for Observer {
     fn stable_end(&self) -> i64 {
         let partition = self.0.upgrade();
         partition.map_or(0, |partition| partition.last_stable_offset().0)
+    }
+
+    fn high_watermark(&self) -> Option<i64> {
+        let partition = self.0.upgrade()?;
+        let is_in_cluster = partition.topic().state(partition.tp.partition).is_some();
+        is_in_cluster.then(|| partition.high_watermark().0)
     }
 }

@@ -84,7 +84,7 @@ impl Partition {
     /// Checks a fetch's epochs and offset, and determines what it may read.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable, the leader epoch differs, or the offset is outside the log.
+    /// Fails if the partition is unavailable or isolated, the leader epoch differs, or the offset is outside the log.
     pub fn validate_fetch(
         &self,
         position: FetchPosition,
@@ -92,6 +92,9 @@ impl Partition {
     ) -> Result<FetchStart, PartitionError> {
         self.check_available()?;
         self.check_epoch(position.current_leader_epoch)?;
+        if self.is_isolated() {
+            return Err(PartitionError::WrongRole);
+        }
         let (offset, log_start, end) = (position.offset, self.log_start(), self.log_end());
         let out_of_range = || PartitionError::OffsetOutOfRange {
             offset,

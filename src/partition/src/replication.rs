@@ -1,7 +1,8 @@
 //! The interface between a replica and the fetch path.
 
-#![allow(unused_variables)]
+use tailwater_metadata::NO_LEADER;
 
+use crate::isr::Isr;
 use crate::{Partition, PartitionError};
 
 /// What a follower's fetch request says about its replica.
@@ -48,22 +49,87 @@ impl Partition {
     /// # Errors
     /// Fails if this replica is not the leader, the sender is not a replica, or its broker epoch is stale.
     pub fn record_follower_fetch(&self, fetch: FollowerFetch) -> Result<(), PartitionError> {
-        todo!("replicas")
+        self.check_available()?;
+        let mut replica = self.replica().ok_or(PartitionError::WrongRole)?;
+        let registered = replica.context.broker_epoch_if(fetch.broker_id, |_| true);
+        let is_stale = registered.is_some_and(|epoch| fetch.broker_epoch < epoch);
+        let current = replica.state.leader_epoch;
+        let isr = replica.isr.as_mut().filter(|_| !is_stale);
+        let isr = isr.ok_or(PartitionError::WrongRole)?;
+        if !(0..=self.log_end()).contains(&fetch.offset) {
+            return Err(PartitionError::OffsetOutOfRange {
+                offset: fetch.offset,
+                log_start: self.log_start(),
+                end: self.log_end(),
+            });
+        }
+        // The sender may know of a reassignment before this broker does. As in Kafka, this error makes it retry.
+        let log_start_before =
+            isr.record_fetch(fetch)
+                .ok_or(PartitionError::UnknownLeaderEpoch {
+                    got: current,
+                    current,
+                })?;
+        if log_start_before != fetch.log_start {
+            replica.context.low_watermark_changed.notify_all();
+        }
+        drop(replica);
+        let before = self.high_watermark();
+        self.advance();
+        if self.high_watermark() > before
+            && let Some(mut replica) = self.replica()
+        {
+            replica.record_ack(fetch.broker_id);
+        }
+        Ok(())
     }
 
     /// Returns the status of each follower. Empty unless this replica is the leader.
     pub fn followers(&self) -> smallvec::SmallVec<[FollowerStatus; 4]> {
-        todo!("replicas")
+        let Some(replica) = self.replica() else {
+            return smallvec::SmallVec::new();
+        };
+        replica.isr.iter().flat_map(Isr::followers).collect()
     }
 
-    /// Returns the leader to fetch from, or `None` if this replica leads or the partition has no leader.
+    /// Returns the leader to fetch from, or `None` if this replica leads or is offline, or the partition has no leader.
     pub fn followed_leader(&self) -> Option<FollowedLeader> {
-        todo!("replicas")
+        let replica = self.replica()?;
+        let (state, own_id) = (&replica.state, replica.context.broker_id());
+        let follows = ![NO_LEADER, own_id].contains(&state.leader) && self.log().health().is_ok();
+        follows.then(|| FollowedLeader {
+            broker_id: state.leader,
+            leader_epoch: state.leader_epoch,
+            is_in_sync: state.isr.contains(&own_id),
+        })
+    }
+
+    /// Checks that this replica still follows the leader of `leader_epoch`. There must be no await between this check
+    /// and the append, truncation or high watermark update that a response of that leader calls for.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable, or if its leader epoch has changed.
+    pub fn check_following(&self, leader_epoch: i32) -> Result<(), PartitionError> {
+        self.check_available()?;
+        match self.followed_leader() {
+            Some(leader) if leader.leader_epoch == leader_epoch => Ok(()),
+            _ => Err(PartitionError::WrongRole),
+        }
+    }
+
+    /// Returns whether this is a replica in a cluster that does not lead, even if no other replica does.
+    #[inline]
+    pub fn is_follower(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.isr.is_none())
     }
 
     /// Raises a follower's high watermark to the leader's, but not beyond the records that it has stored. The caller
     /// has checked that the logs do not diverge.
     pub fn follow_high_watermark(&self, leader_high_watermark: i64) {
-        todo!("replicas")
+        if let Some(mut replica) = self.replica() {
+            replica.leader_high_watermark =
+                replica.leader_high_watermark.max(leader_high_watermark);
+        }
+        self.advance();
     }
 }

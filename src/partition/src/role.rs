@@ -1,83 +1,171 @@
 //! A replica's role, which decides what besides the local log limits the high watermark.
 
-use tailwater_metadata::PartitionState;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::task::Waker;
+use std::time::Duration;
 
-use crate::follower_progress::Followers;
+use tailwater_metadata::{BrokerIds, BrokerRegistration, PartitionState};
+use tailwater_shards::poll_began;
+
+use crate::isr::{Isr, IsrInputs};
+use crate::{FollowerAck, Partition, ReplicaContext};
 
 /// The role of a replica in its partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub enum Role {
-    /// Leads a partition that has no other replica. The local log alone decides what is committed.
+    /// Leads a partition of a standalone broker. The local log alone decides what is committed.
     SoleLeader,
-    /// Leads a partition that has other replicas.
-    Leader {
-        /// The node IDs of the other in-sync replicas, all of which must have a record before it is committed.
-        in_sync_followers: Vec<i32>,
-    },
-    /// Follows another replica. It commits nothing on its own, so its high watermark stays where it was. The broker
-    /// does not assign this role yet.
-    Follower,
     /// The only replica of a shadow topic's partition. It copies records that its source cluster has already committed,
     /// so the local log alone decides what is visible. It accepts no produce requests.
     Shadow,
-}
-
-impl Role {
-    /// Returns the role of the partition's leader.
-    pub fn of_leader(state: &PartitionState) -> Self {
-        if state.replicas.len() == 1 {
-            return Self::SoleLeader;
-        }
-        let followers = state.isr.iter().filter(|node| **node != state.leader);
-        Self::Leader {
-            in_sync_followers: followers.copied().collect(),
-        }
-    }
+    /// A replica in a cluster, even if it is the only one, because a reassignment can add others at any time. It leads
+    /// or follows as [`Partition::apply_state`] directs, and does neither before.
+    Replica(Rc<ReplicaContext>),
 }
 
 /// A [`Role`] with the state that it needs.
 pub(crate) enum RoleState {
     SoleLeader,
-    /// Boxed to keep partitions without followers small.
-    Leader(Box<Followers>),
-    Follower,
     Shadow,
+    /// Boxed to keep the partitions of a standalone broker small.
+    Replica(Box<Replica>),
 }
 
 impl RoleState {
-    /// Changes the role. Tasks that wait for followers are woken, so that they check their condition again.
-    pub(crate) fn change_to(&mut self, role: Role) {
-        let mut followers = match std::mem::replace(self, Self::Follower) {
-            Self::Leader(followers) => Some(followers),
-            Self::SoleLeader | Self::Follower | Self::Shadow => None,
-        };
-        if let Some(followers) = &mut followers {
-            followers.wake_upto(i64::MAX);
-        }
-        *self = match role {
+    pub(crate) fn new(role: Role) -> Self {
+        match role {
             Role::SoleLeader => Self::SoleLeader,
-            Role::Follower => Self::Follower,
             Role::Shadow => Self::Shadow,
-            Role::Leader { in_sync_followers } => {
-                let mut followers = followers.unwrap_or_default();
-                followers.set_in_sync(&in_sync_followers);
-                Self::Leader(followers)
-            }
-        };
+            Role::Replica(context) => Self::Replica(Box::new(Replica::new(context))),
+        }
     }
 
     #[inline]
     pub(crate) fn is_leader(&self) -> bool {
-        matches!(self, Self::SoleLeader | Self::Leader(_))
+        match self {
+            Self::SoleLeader => true,
+            Self::Shadow => false,
+            Self::Replica(replica) => replica.isr.is_some(),
+        }
+    }
+}
+
+/// Identifies one wait for a partition's high watermark.
+pub(crate) type WaiterId = u64;
+
+/// The state of a replica in a cluster.
+pub(crate) struct Replica {
+    pub(crate) context: Rc<ReplicaContext>,
+    /// The newest known state. It may be newer than the image, if it came with an AlterPartition response.
+    pub(crate) state: PartitionState,
+    /// Present while this replica leads.
+    pub(crate) isr: Option<Isr>,
+    /// On a follower, the highest high watermark that the current leader has reported.
+    pub(crate) leader_high_watermark: i64,
+    /// The fetch that last advanced the high watermark, or `None` if the local log did.
+    pub(crate) last_ack: Option<FollowerAck>,
+    /// The time of the scheduled ISR check.
+    check_at: Option<Duration>,
+    /// The tasks that wait for the high watermark, by awaited offset and waiter ID. Each entry belongs to a live
+    /// [`CommitWait`](crate::CommitWait), so the limits on requests in flight bound this map.
+    waiters: BTreeMap<(i64, WaiterId), Waker>,
+    last_waiter_id: WaiterId,
+}
+
+impl Replica {
+    fn new(context: Rc<ReplicaContext>) -> Self {
+        Self {
+            context,
+            state: PartitionState {
+                partition_epoch: -1,
+                ..PartitionState::new(BrokerIds::new(), BrokerIds::new(), -1)
+            },
+            isr: None,
+            leader_high_watermark: 0,
+            last_ack: None,
+            check_at: None,
+            waiters: BTreeMap::new(),
+            last_waiter_id: 0,
+        }
     }
 
-    /// Returns the offset up to which the other replicas allow the high watermark to advance.
-    #[inline]
-    pub(crate) fn replicated_end(&self) -> i64 {
-        match self {
-            Self::Leader(followers) => followers.replicated_end(),
-            Self::Follower => 0,
-            Self::SoleLeader | Self::Shadow => i64::MAX,
+    /// Returns the new high watermark, given that the local log satisfies acks=all below `local_end`. Wakes the tasks
+    /// that wait for it, and passes on the ISR's proposal and deadline.
+    pub(crate) fn advance(&mut self, partition: &Partition, local_end: i64) -> i64 {
+        let before = partition.high_watermark().0;
+        let Some(isr) = &mut self.isr else {
+            let high_watermark = local_end.min(self.leader_high_watermark);
+            self.wake_upto(high_watermark);
+            return high_watermark;
+        };
+        let context = &*self.context;
+        let (now, timeouts) = (context.clock(), context.timeouts());
+        let high_watermark = isr.update(IsrInputs {
+            now,
+            timeouts,
+            local_end,
+            written_end: partition.log().written_offset().0,
+            high_watermark: before.max(partition.log_start()),
+            has_controller: context.has_controller(),
+            active_epoch: &|id| context.broker_epoch_if(id, BrokerRegistration::is_active),
+        });
+        if isr.take_new_proposal() {
+            context.isr_proposals.push(partition.tp());
+        }
+        // A check that comes too early is harmless, and cheaper than moving it with every fetch.
+        let deadline = isr.next_deadline(now, timeouts);
+        if deadline.is_some_and(|deadline| self.check_at.is_none_or(|at| deadline < at)) {
+            self.schedule_check(partition, deadline);
+        }
+        if high_watermark > before {
+            self.last_ack = None;
+            self.wake_upto(high_watermark);
+        }
+        high_watermark
+    }
+
+    pub(crate) fn schedule_check(&mut self, partition: &Partition, at: Option<Duration>) {
+        let before = std::mem::replace(&mut self.check_at, at);
+        self.context.move_isr_check(partition.tp(), before, at);
+    }
+
+    /// Records that a fetch of broker `broker_id` has just advanced the high watermark.
+    pub(crate) fn record_ack(&mut self, broker_id: i32) {
+        let at = poll_began();
+        self.last_ack = Some(FollowerAck { broker_id, at });
+    }
+
+    /// Registers a task that waits for the high watermark, or updates the one registered as `id`. Returns its ID.
+    pub(crate) fn register(
+        &mut self,
+        end_offset: i64,
+        id: Option<WaiterId>,
+        waker: &Waker,
+    ) -> WaiterId {
+        let id = id.unwrap_or_else(|| {
+            self.last_waiter_id += 1;
+            self.last_waiter_id
+        });
+        self.waiters.insert((end_offset, id), waker.clone());
+        id
+    }
+
+    pub(crate) fn unregister(&mut self, end_offset: i64, id: WaiterId) {
+        self.waiters.remove(&(end_offset, id));
+    }
+
+    /// Makes every task that waits for this replica check its condition again.
+    pub(crate) fn wake_all(&mut self) {
+        self.wake_upto(i64::MAX);
+        self.context.low_watermark_changed.notify_all();
+    }
+
+    fn wake_upto(&mut self, end_offset: i64) {
+        while let Some(waiter) = self.waiters.first_entry()
+            && waiter.key().0 <= end_offset
+        {
+            waiter.remove().wake();
         }
     }
 }

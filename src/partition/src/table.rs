@@ -1,28 +1,47 @@
 //! The partitions that a shard owns.
 
-use crate::{Partition, PartitionError};
+use crate::{Partition, PartitionError, ReplicaContext};
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::rc::Rc;
 use tailwater_storage::TopicPartition;
 
 /// The partitions of one shard, by ID. The broker generates the IDs, so a fast non-cryptographic hasher is safe.
-#[derive(Default)]
 pub struct PartitionTable {
     partitions: HashMap<TopicPartition, Rc<Partition>, FxBuildHasher>,
+    /// Present on a cluster node.
+    context: Option<Rc<ReplicaContext>>,
 }
 
 impl PartitionTable {
-    /// Returns the partition if it exists on this shard.
+    /// Creates an empty table. A cluster node passes its `context`.
+    pub fn new(context: Option<Rc<ReplicaContext>>) -> Self {
+        Self {
+            partitions: HashMap::default(),
+            context,
+        }
+    }
+
+    /// Returns the partition if it is open on this shard.
     ///
     /// # Errors
-    /// Returns [`PartitionError::NotFound`] otherwise.
+    /// Returns [`PartitionError::WrongRole`] if other brokers may have it, and otherwise [`PartitionError::NotFound`].
     #[inline]
     pub fn find(&self, tp: TopicPartition) -> Result<Rc<Partition>, PartitionError> {
-        self.partitions
-            .get(&tp)
-            .cloned()
-            .ok_or(PartitionError::NotFound)
+        let partition = self.partitions.get(&tp).cloned();
+        partition.ok_or_else(|| self.error_for_missing(tp))
+    }
+
+    #[cold]
+    fn error_for_missing(&self, tp: TopicPartition) -> PartitionError {
+        let may_exist = self.context.as_ref().is_some_and(|context| {
+            let image = context.image();
+            image.cluster().is_none() || image.topic_by_id(tp.topic).is_some()
+        });
+        match may_exist {
+            true => PartitionError::WrongRole,
+            false => PartitionError::NotFound,
+        }
     }
 
     /// Returns whether the partition exists on this shard.

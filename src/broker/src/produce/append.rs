@@ -147,7 +147,7 @@ impl ShardAppend {
             };
             let partition = broker.partitions.borrow().find(pending.tp);
             let outcome = partition.map_err(Into::into).and_then(|partition| {
-                let (appended, produced) = append_batch(broker, &partition, pending, now_ms)?;
+                let (appended, produced) = append_batch(broker, &partition, pending, acks, now_ms)?;
                 start_now |= appended.is_duplicate || partition.write_caching();
                 // A duplicate is acknowledged only once the original batch satisfies `acks`.
                 let skips_wait = appended.is_duplicate && mutant::is(Mutant::DuplicateAckedEarly);
@@ -184,6 +184,7 @@ fn append_batch(
     broker: &BrokerShard,
     partition: &Partition,
     pending: &mut PendingBatch,
+    acks: Acks,
     now_ms: i64,
 ) -> Result<(AppendedBatch, Produced), Box<ProduceRejection>> {
     // As in Kafka, errors that concern the batch itself come with the log start offset.
@@ -198,6 +199,10 @@ fn append_batch(
             return Err(with_log_start(rejection.clone()));
         }
     };
+    if let Err(error) = partition.check_accepts_produce(acks.needs_followers()) {
+        partition.expect_retry(&validated.header);
+        return Err(error.into());
+    }
     let params = AppendParams {
         now_ms,
         producer_expiration_ms: broker.image.borrow().settings().producer_id_expiration_ms,

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tailwater_metadata::{TRANSACTIONS_TOPIC, error_code as code};
-use tailwater_partition::{Acks, Partition, PartitionError, Role};
+use tailwater_metadata::{PartitionState, TRANSACTIONS_TOPIC, error_code as code};
+use tailwater_partition::{Acks, FollowerFetch, Partition, PartitionError, ReplicaContext, Role};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::{IoKind, Matching};
 use tailwater_storage::TopicPartition;
@@ -18,6 +18,7 @@ use crate::produce::PartOutcome;
 use crate::transaction::State;
 use crate::{code_of, coordinator};
 
+const LEADER: i32 = 1;
 const FOLLOWER: i32 = 2;
 /// Far longer than an fsync, and shorter than the produce timeout.
 const A_WHILE: Duration = Duration::from_millis(200);
@@ -57,16 +58,36 @@ fn with_partition<T: 'static>(
 
 /// Gives a partition an in-sync follower that does not replicate anything new.
 fn hold_back(machine: &mut SimMachine, topic: &'static str, index: i32) {
+    let image = machine.on(0, async |broker| broker.image());
     with_partition(machine, topic, index, |partition| {
-        let in_sync_followers = vec![FOLLOWER];
-        partition.set_role(Role::Leader { in_sync_followers });
+        partition.set_role(Role::Replica(ReplicaContext::new(LEADER, image)));
+        elect(&partition, &[LEADER, FOLLOWER]);
     });
+}
+
+/// Returns a state in the given leader epoch, which the first member of `isr` leads.
+fn state(leader_epoch: i32, isr: &[i32]) -> PartitionState {
+    PartitionState {
+        partition_epoch: 2 * leader_epoch,
+        ..PartitionState::new([LEADER, FOLLOWER][..].into(), isr.into(), leader_epoch)
+    }
+}
+
+/// Starts the next leader epoch, which the first member of `isr` leads.
+fn elect(partition: &Partition, isr: &[i32]) {
+    partition.apply_state(&state(partition.leader_epoch() + 1, isr));
 }
 
 /// Reports that the follower has replicated the records below `end_offset`.
 fn replicate(machine: &mut SimMachine, topic: &'static str, index: i32, end_offset: i64) {
     with_partition(machine, topic, index, move |partition| {
-        partition.update_follower(FOLLOWER, end_offset)
+        let fetch = FollowerFetch {
+            broker_id: FOLLOWER,
+            broker_epoch: 1,
+            offset: end_offset.min(partition.log_end()),
+            log_start: 0,
+        };
+        partition.record_follower_fetch(fetch).unwrap();
     });
 }
 
@@ -176,16 +197,17 @@ fn pending_produce_ends_when_role_or_topic_changes() {
         codes(machine.finish(produce))[0]
     };
     let shrink_isr = |machine: &mut _| {
-        let in_sync_followers = Vec::new();
         with_partition(machine, "t", 0, |partition| {
-            partition.set_role(Role::Leader { in_sync_followers })
+            let mut shrunk = state(partition.leader_epoch(), &[LEADER]);
+            shrunk.partition_epoch += 1;
+            partition.apply_state(&shrunk);
         });
     };
     assert_eq!(code_after(shrink_isr), code::NONE);
     let resign_and_return = |machine: &mut _| {
         with_partition(machine, "t", 0, |partition| {
-            partition.set_role(Role::Follower);
-            partition.set_role(Role::SoleLeader);
+            elect(&partition, &[FOLLOWER]);
+            elect(&partition, &[LEADER]);
         });
     };
     assert_eq!(code_after(resign_and_return), code::NOT_LEADER_OR_FOLLOWER);
@@ -203,14 +225,16 @@ fn follower_commits_nothing() {
     machine.produce(0, "t", 0, 1, batch.clone()).unwrap();
     machine.sim.run_for(A_WHILE);
     let committed = with_partition(&mut machine, "t", 0, |partition| {
-        partition.set_role(Role::Follower);
+        elect(&partition, &[FOLLOWER, LEADER]);
         partition.wait_committed(1, Acks::Durable).now_or_never()
     });
     assert_eq!(committed, Some(Err(PartitionError::WrongRole)));
     assert!(machine.values("t", 0, 0).is_empty());
 
     // Back as the leader, it must not acknowledge a retry of the record that no follower has.
-    hold_back(&mut machine, "t", 0);
+    with_partition(&mut machine, "t", 0, |partition| {
+        elect(&partition, &[LEADER, FOLLOWER])
+    });
     let retry = machine.produce(0, "t", 0, -1, batch);
     assert_eq!(codes(vec![retry]), [code::REQUEST_TIMED_OUT]);
 }
@@ -318,9 +342,10 @@ fn coordinator_runs_only_while_its_partition_leads() {
     let mut machine = machine(7);
     let producer = open_transaction(&mut machine);
     let shard = owner(&mut machine, TRANSACTIONS_TOPIC, 0);
-    let describe_as = |machine: &mut SimMachine, role| {
-        with_partition(machine, TRANSACTIONS_TOPIC, 0, |partition| {
-            partition.set_role(role)
+    hold_back(&mut machine, TRANSACTIONS_TOPIC, 0);
+    let describe_as = |machine: &mut SimMachine, leader| {
+        with_partition(machine, TRANSACTIONS_TOPIC, 0, move |partition| {
+            elect(&partition, &[leader])
         });
         machine.on(shard, async |broker| {
             coordinator::follow_leadership::<TransactionCoordinatorShard>(&broker.inner);
@@ -328,11 +353,11 @@ fn coordinator_runs_only_while_its_partition_leads() {
         })
     };
     assert_eq!(
-        describe_as(&mut machine, Role::Follower),
+        describe_as(&mut machine, FOLLOWER),
         Some(TransactionError::NotCoordinator)
     );
     assert_eq!(
-        describe_as(&mut machine, Role::SoleLeader),
+        describe_as(&mut machine, LEADER),
         Some(TransactionError::CoordinatorLoadInProgress)
     );
     assert_eq!(producer.state(&mut machine), State::Ongoing);

@@ -40,6 +40,10 @@ pub struct BrokerSettings {
     pub described_partitions_max: i32,
     /// `producer.id.expiration.ms`.
     pub producer_id_expiration_ms: i64,
+    /// `replica.lag.time.max.ms`.
+    pub replica_lag_max: Duration,
+    /// `replica.stall.time.max.ms`; zero disables fast removal from the ISR.
+    pub replica_stall_max: Duration,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval_ms: u64,
     /// `socket.request.max.bytes`.
@@ -321,6 +325,8 @@ impl BrokerSettings {
             replica_fetch: ReplicaFetchConfig::default(),
             described_partitions_max: 0,
             producer_id_expiration_ms: 0,
+            replica_lag_max: Duration::ZERO,
+            replica_stall_max: Duration::ZERO,
             retention_check_interval_ms: 0,
             request_bytes_max: 0,
             connections_max: 0,
@@ -344,6 +350,10 @@ impl BrokerSettings {
         settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");
         settings.producer_id_expiration_ms = settings.number("producer.id.expiration.ms");
+        settings.replica_lag_max =
+            Duration::from_millis(settings.number("replica.lag.time.max.ms"));
+        settings.replica_stall_max =
+            Duration::from_millis(settings.number("replica.stall.time.max.ms"));
         settings.retention_check_interval_ms = settings.number("log.retention.check.interval.ms");
         settings.request_bytes_max = settings.number("socket.request.max.bytes");
         settings.connections_max = settings.number("max.connections");

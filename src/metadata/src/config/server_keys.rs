@@ -265,6 +265,20 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         ANY,
         "There is no tiered storage.",
     )),
+    of(Key::works(
+        "replica.lag.time.max.ms",
+        LONG,
+        "30000",
+        at_least(1),
+        "The leader removes a follower from the ISR when it has lacked a record for this many milliseconds.",
+    )),
+    dynamic(Key::works(
+        "replica.stall.time.max.ms",
+        LONG,
+        "100",
+        at_least(0),
+        "Tailwater only. The leader removes a follower from the ISR when it alone has held back the high watermark for this many milliseconds, provided that min.insync.replicas and a majority of the replicas remain. 0 disables this.",
+    )),
     of(Key::no_effect(
         "security.inter.broker.protocol",
         STRING,

@@ -1,0 +1,225 @@
+//! The role changes of a replica in a cluster, and its ISR changes as the leader.
+
+use tailwater_metadata::PartitionState;
+use tailwater_metadata::cluster_request::IsrChange;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count_many};
+
+use crate::isr::Isr;
+use crate::{Partition, PartitionError};
+
+/// The replication state of a replica in a cluster, for the admin API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicationStats {
+    /// Whether this replica leads the partition.
+    pub is_leader: bool,
+    /// The broker ID of the leader, or -1 if there is none.
+    pub leader: i32,
+    /// The brokers that hold a replica.
+    pub replicas: Vec<i32>,
+    /// The size of the committed ISR.
+    pub isr_size: usize,
+    /// The effective `min.insync.replicas`.
+    pub min_isr: usize,
+    /// On the leader, the most records that a follower lacks, among those that have fetched in this leader epoch.
+    pub follower_lag_max: i64,
+}
+
+impl Partition {
+    /// Adopts the controller's state of the partition, unless a newer one is known. Does not wait for the disk.
+    ///
+    /// A new leader epoch fails all pending [commit waits](Self::wait_committed). If this replica is to lead while its
+    /// log is being truncated, it does so when the truncation ends, and is then listed in
+    /// [`deferred_leaders`](crate::ReplicaContext::deferred_leaders).
+    pub fn apply_state(&self, state: &PartitionState) {
+        let Some(mut replica) = self.replica() else {
+            return;
+        };
+        if state.partition_epoch <= replica.state.partition_epoch {
+            return;
+        }
+        let before = std::mem::replace(&mut replica.state, state.clone());
+        if (before.leader_epoch, before.leader) == (state.leader_epoch, state.leader) {
+            let now = replica.context.clock();
+            if let Some(isr) = &mut replica.isr {
+                let changes = isr.commit(state, now);
+                count_many(Counter::IsrExpands, changes.added);
+                count_many(Counter::IsrShrinks, changes.removed);
+                count_many(Counter::IsrFastShrinks, changes.removed_fast);
+            }
+            drop(replica);
+            return self.update_min_isr();
+        }
+        replica.isr = None;
+        replica.leader_high_watermark = 0;
+        replica.schedule_check(self, None);
+        drop(replica);
+        if !mutant::is(Mutant::WaitOutlivesLeaderEpoch) {
+            self.fail_commit_waits();
+        }
+        self.log().observe_epoch(state.leader_epoch);
+        self.begin_leading();
+        self.wake_all();
+        self.advance();
+    }
+
+    /// Starts the current leader epoch if this replica is its leader and is able to. Returns whether it did.
+    pub(crate) fn begin_leading(&self) -> bool {
+        let Some(mut replica) = self.replica() else {
+            return false;
+        };
+        let state = &replica.state;
+        if state.leader != replica.context.broker_id() || self.check_available().is_err() {
+            return false;
+        }
+        // The start of the epoch need not be durable before serving, because no process leads twice in one epoch.
+        if let Err(error) = self.log().begin_epoch(state.leader_epoch) {
+            tracing::error!(partition = %self.name(), %error, "failed to begin leader epoch");
+            return false;
+        }
+        let (min_isr, now) = (self.min_isr(state), replica.context.clock());
+        replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
+        true
+    }
+
+    /// Applies a change of `min.insync.replicas`, of the replicas or of the ISR.
+    pub(crate) fn update_min_isr(&self) {
+        if let Some(mut replica) = self.replica() {
+            let min_isr = self.min_isr(&replica.state);
+            if let Some(isr) = &mut replica.isr {
+                isr.set_min_isr(min_isr);
+                if isr.is_below_min() {
+                    replica.wake_all();
+                }
+            }
+        }
+        self.advance();
+    }
+
+    fn min_isr(&self, state: &PartitionState) -> usize {
+        state.effective_min_isr(self.topic().config.min_insync_replicas)
+    }
+
+    /// Reevaluates a leader's decisions after its [`ReplicaContext`](crate::ReplicaContext) has changed.
+    pub fn refresh(&self) {
+        if !self.is_leader() {
+            return;
+        }
+        self.advance();
+        if self.is_isolated() {
+            self.wake_all();
+        }
+    }
+
+    /// Proposes ISR changes whose time has come. See
+    /// [`ReplicaContext::due_isr_checks`](crate::ReplicaContext::due_isr_checks).
+    pub fn check_isr(&self) {
+        if let Some(mut replica) = self.replica() {
+            replica.schedule_check(self, None);
+            let (now, timeouts) = (replica.context.clock(), replica.context.timeouts());
+            if let Some(isr) = &mut replica.isr {
+                isr.remove_laggards(now, timeouts);
+            }
+        }
+        self.advance();
+    }
+
+    /// Returns the ISR change that this leader wants the controller to commit, if any. It stays the same until a state
+    /// with a higher partition epoch is applied.
+    pub fn isr_proposal(&self) -> Option<IsrChange> {
+        let replica = self.replica()?;
+        Some(IsrChange {
+            topic_id: self.tp().topic,
+            partition: self.tp().partition,
+            leader_epoch: replica.state.leader_epoch,
+            partition_epoch: replica.state.partition_epoch,
+            new_isr: replica.isr.as_ref()?.proposal()?.to_vec(),
+        })
+    }
+
+    /// Adopts the state that the controller returned for a proposal, which saves waiting for the image. A new leader
+    /// epoch is left to the image, so that roles and coordinators change together.
+    pub fn apply_committed_isr(&self, state: &PartitionState) {
+        let is_same_epoch = self.replica().is_some_and(|replica| {
+            (replica.state.leader, replica.state.leader_epoch) == (state.leader, state.leader_epoch)
+        });
+        if is_same_epoch {
+            self.apply_state(state);
+        }
+    }
+
+    /// Returns whether this replica leads, and its high watermark has reached the start of its leader epoch. Until then
+    /// the high watermark may be lower than one that the previous leader reported (KIP-207).
+    pub fn has_committed_epoch_start(&self) -> bool {
+        let Some(replica) = self.replica() else {
+            return self.is_leader();
+        };
+        let isr = replica.isr.as_ref();
+        isr.is_some_and(|isr| self.high_watermark().0 >= isr.epoch_start())
+    }
+
+    /// Returns whether this is a leader that has lost contact with both the controller and its in-sync followers.
+    #[inline]
+    pub fn is_isolated(&self) -> bool {
+        self.replica().is_some_and(|replica| {
+            replica.isr.is_some() && replica.context.is_isolated_from(&replica.state.isr)
+        })
+    }
+
+    /// Checks that the partition serves the client requests that only a leader may serve. A shadow partition does.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable, is not led here, or is [isolated](Self::is_isolated).
+    #[inline]
+    pub fn check_serves_as_leader(&self) -> Result<(), PartitionError> {
+        self.check_available()?;
+        match self.is_follower() || self.is_isolated() {
+            true => Err(PartitionError::WrongRole),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks the conditions in a cluster under which a leader accepts a produce request. `needs_isr` says whether the
+    /// request will wait for the in-sync replicas.
+    ///
+    /// # Errors
+    /// Fails if the leader is isolated or is handing over, or if the ISR is needed and too small.
+    #[inline]
+    pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
+        let Some(replica) = self.replica() else {
+            return Ok(());
+        };
+        let Some(isr) = &replica.isr else {
+            return Ok(());
+        };
+        let (context, members) = (&replica.context, &replica.state.isr);
+        if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {
+            return Err(PartitionError::WrongRole);
+        }
+        match needs_isr && isr.is_below_min() {
+            true => Err(PartitionError::NotEnoughReplicas),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether this replica leads, and its ISR is smaller than `min.insync.replicas`.
+    pub fn is_below_min_isr(&self) -> bool {
+        self.replica()
+            .is_some_and(|replica| replica.isr.as_ref().is_some_and(Isr::is_below_min))
+    }
+
+    pub(crate) fn replication_stats(&self) -> Option<ReplicationStats> {
+        let replica = self.replica()?;
+        let followers = replica.isr.iter().flat_map(Isr::followers);
+        let ends = followers.map(|follower| follower.end_offset);
+        let slowest = ends.filter(|end| *end >= 0).min();
+        Some(ReplicationStats {
+            is_leader: replica.isr.is_some(),
+            leader: replica.state.leader,
+            replicas: replica.state.replicas.to_vec(),
+            isr_size: replica.state.isr.len(),
+            min_isr: self.min_isr(&replica.state),
+            follower_lag_max: slowest.map_or(0, |end| self.log_end() - end),
+        })
+    }
+}

@@ -1,0 +1,214 @@
+//! The state that all replicas on one shard of a cluster node share.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_metadata::{BrokerIds, BrokerRegistration, MetadataImage};
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Instant, now, poll_began, timeout};
+use tailwater_storage::TopicPartition;
+
+use crate::isr::IsrTimeouts;
+
+/// The limits on one sleep of the ISR timer. The lower one lets a wake-up serve many partitions.
+const TIMER_SLEEP_MIN: Duration = Duration::from_millis(10);
+const TIMER_SLEEP_MAX: Duration = Duration::from_secs(1);
+/// The lateness of the ISR timer from which the shard counts as having been paused.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the queue.
+#[derive(Default)]
+pub struct PartitionQueue {
+    partitions: RefCell<BTreeSet<TopicPartition>>,
+    added: Notify,
+}
+
+impl PartitionQueue {
+    /// Adds a partition unless it is listed already.
+    pub fn push(&self, tp: TopicPartition) {
+        self.partitions.borrow_mut().insert(tp);
+        self.added.notify_one();
+    }
+
+    /// Waits until the queue is not empty, and removes at most `count_max` partitions. Cancellation safe.
+    pub async fn take(&self, count_max: usize) -> Vec<TopicPartition> {
+        while self.partitions.borrow().is_empty() {
+            self.added.notified().await;
+        }
+        let mut partitions = self.partitions.borrow_mut();
+        std::iter::from_fn(|| partitions.pop_first())
+            .take(count_max)
+            .collect()
+    }
+}
+
+/// What the replicas on one shard know about the cluster, and the work that they leave to the broker.
+pub struct ReplicaContext {
+    /// The leaders that have a new [ISR proposal](crate::Partition::isr_proposal).
+    pub isr_proposals: PartitionQueue,
+    /// The replicas that corruption has taken offline.
+    pub offline: PartitionQueue,
+    /// The replicas that became the leader later than their state was applied, because a truncation was running.
+    pub deferred_leaders: PartitionQueue,
+    /// Notified when the low watermark of any partition may have changed.
+    pub(crate) low_watermark_changed: Notify,
+    broker_id: i32,
+    image: RefCell<Arc<MetadataImage>>,
+    /// While the controller is unreachable, the brokers that are still in contact.
+    reachable_peers: RefCell<Option<BrokerIds>>,
+    is_handing_over: Cell<bool>,
+    /// The next ISR check of each leader that needs one, by [`Self::clock`]. Idle partitions have none.
+    isr_checks: RefCell<BTreeSet<(Duration, TopicPartition)>>,
+    earlier_check: Notify,
+    /// When the ISR timer should run next, unless it is idle.
+    timer_due: Cell<Option<Instant>>,
+    /// The total time for which the shard was found to be paused.
+    paused: Cell<Duration>,
+}
+
+impl ReplicaContext {
+    /// Creates the context of a shard of broker `broker_id`.
+    pub fn new(broker_id: i32, image: Arc<MetadataImage>) -> Rc<Self> {
+        Rc::new(Self {
+            isr_proposals: PartitionQueue::default(),
+            offline: PartitionQueue::default(),
+            deferred_leaders: PartitionQueue::default(),
+            low_watermark_changed: Notify::new(),
+            broker_id,
+            image: RefCell::new(image),
+            reachable_peers: RefCell::default(),
+            is_handing_over: Cell::new(false),
+            isr_checks: RefCell::default(),
+            earlier_check: Notify::new(),
+            timer_due: Cell::new(None),
+            paused: Cell::default(),
+        })
+    }
+
+    /// Replaces the metadata. If brokers or settings have changed, the caller then
+    /// [refreshes](crate::Partition::refresh) the replicas.
+    pub fn set_image(&self, image: Arc<MetadataImage>) {
+        self.image.replace(image);
+        self.low_watermark_changed.notify_all();
+    }
+
+    /// Sets the brokers that are in contact while the controller is not, or `None` if the controller is. Returns whether
+    /// that is a change, after which the caller [refreshes](crate::Partition::refresh) the replicas.
+    pub fn set_reachable_peers(&self, peers: Option<BrokerIds>) -> bool {
+        let before = self.reachable_peers.replace(peers);
+        before != *self.reachable_peers.borrow()
+    }
+
+    /// Makes the leaders that have a successor reject produce requests from now on, for a controlled shutdown.
+    pub fn begin_handover(&self) {
+        self.is_handing_over.set(true);
+    }
+
+    /// Waits until some partitions are due for [`Partition::check_isr`](crate::Partition::check_isr), and returns them.
+    /// One task must call this in a loop. The time by which it wakes late does not count as lag of the followers.
+    pub async fn due_isr_checks(&self) -> Vec<TopicPartition> {
+        loop {
+            let next = self.isr_checks.borrow().first().map(|(at, _)| *at);
+            // Several short sleeps reveal a pause that would fit into one long sleep.
+            let sleep = next.map(|at| {
+                (at.saturating_sub(self.clock()) / 4).clamp(TIMER_SLEEP_MIN, TIMER_SLEEP_MAX)
+            });
+            self.timer_due.set(sleep.map(|sleep| now() + sleep));
+            let earlier = self.earlier_check.notified();
+            match sleep {
+                Some(sleep) => drop(timeout(sleep, earlier).await),
+                None => earlier.await,
+            }
+            let late = self
+                .timer_due
+                .take()
+                .map_or(Duration::ZERO, Instant::elapsed);
+            if late >= PAUSE_MIN {
+                self.paused.update(|paused| paused + late);
+            }
+            let (clock, mut checks) = (self.clock(), self.isr_checks.borrow_mut());
+            let mut due = Vec::new();
+            while checks.first().is_some_and(|(at, _)| *at <= clock) {
+                due.extend(checks.pop_first().map(|(_, tp)| tp));
+            }
+            if !due.is_empty() {
+                return due;
+            }
+        }
+    }
+
+    /// Moves a partition's ISR check from one time to another. `None` means no check.
+    pub(crate) fn move_isr_check(
+        &self,
+        tp: TopicPartition,
+        from: Option<Duration>,
+        to: Option<Duration>,
+    ) {
+        let mut checks = self.isr_checks.borrow_mut();
+        if let Some(from) = from {
+            checks.remove(&(from, tp));
+        }
+        let Some(to) = to else {
+            return;
+        };
+        if checks.first().is_none_or(|(first, _)| to < *first) {
+            let now = poll_began();
+            self.timer_due
+                .update(|due| Some(due.map_or(now, |due| due.min(now))));
+            self.earlier_check.notify_one();
+        }
+        checks.insert((to, tp));
+    }
+
+    /// Returns the time on a clock that leaves out the shard's pauses.
+    pub(crate) fn clock(&self) -> Duration {
+        Duration::from_nanos(poll_began().as_nanos()).saturating_sub(self.paused.get())
+    }
+
+    pub(crate) fn broker_id(&self) -> i32 {
+        self.broker_id
+    }
+
+    pub(crate) fn image(&self) -> Ref<'_, Arc<MetadataImage>> {
+        self.image.borrow()
+    }
+
+    /// Returns a broker's epoch if it is registered and satisfies `condition`.
+    pub(crate) fn broker_epoch_if(
+        &self,
+        id: i32,
+        condition: fn(&BrokerRegistration) -> bool,
+    ) -> Option<i64> {
+        let image = self.image.borrow();
+        let broker = image.cluster()?.broker(id)?;
+        condition(broker).then_some(broker.epoch)
+    }
+
+    pub(crate) fn timeouts(&self) -> IsrTimeouts {
+        let image = self.image.borrow();
+        let settings = image.settings();
+        IsrTimeouts {
+            lag_max: settings.replica_lag_max,
+            stall_max: Some(settings.replica_stall_max).filter(|max| !max.is_zero()),
+        }
+    }
+
+    pub(crate) fn has_controller(&self) -> bool {
+        self.reachable_peers.borrow().is_none()
+    }
+
+    /// Returns whether `isr` has other members, but neither they nor the controller are in contact. One of them has
+    /// then probably been elected.
+    pub(crate) fn is_isolated_from(&self, isr: &[i32]) -> bool {
+        let peers = self.reachable_peers.borrow();
+        let reaches_none = |peers: &BrokerIds| !isr.iter().any(|id| peers.contains(id));
+        isr.len() > 1 && peers.as_ref().is_some_and(reaches_none)
+    }
+
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.is_handing_over.get()
+    }
+}
