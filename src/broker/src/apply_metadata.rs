@@ -1,4 +1,5 @@
-//! Applies metadata updates on a shard: opens, reconfigures and closes the partitions that it owns.
+//! Applies metadata updates on a shard of a standalone broker: opens, reconfigures and closes the partitions that it
+//! owns. In a cluster, the [`replica_manager`](crate::replica_manager) does that.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,7 +47,13 @@ impl BrokerShard {
                 MetadataRecord::SetBrokerValues { .. } => {
                     delta.image.topics().for_each(|topic| self.configure(topic))
                 }
-                _ => {}
+                MetadataRecord::GrantProducerIds { .. }
+                | MetadataRecord::Secure(_)
+                | MetadataRecord::SetBroker(_)
+                | MetadataRecord::RemoveBroker { .. }
+                | MetadataRecord::SetBrokerConfigs { .. }
+                | MetadataRecord::SetPartitionStates { .. }
+                | MetadataRecord::SetFeatureLevel { .. } => {}
             }
         }
         coordinator::apply_metadata::<GroupCoordinatorShard>(self, &delta);

@@ -6,6 +6,7 @@ use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
+use crate::replica_manager::ReplicaManager;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
 use crate::transaction::TransactionChannel;
@@ -20,7 +21,7 @@ use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     Controller, MetadataImage, MetadataState, Nodes, PartitionState, Topic, TopicTarget,
 };
-use tailwater_partition::{PartitionStats, PartitionTable};
+use tailwater_partition::{PartitionStats, PartitionTable, ReplicaContext};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Mesh, ShardId, UnattachedMesh};
@@ -133,6 +134,8 @@ pub(crate) struct BrokerShard {
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
     pub(crate) is_cluster_node: bool,
+    /// Present on a cluster node.
+    pub(crate) replicas: Option<Box<ReplicaManager>>,
     /// The control plane of a cluster node; present on shard 0 only.
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
     /// The controller of a standalone broker; present on shard 0 only.
@@ -162,6 +165,8 @@ impl Broker {
                 Controller::new(seed.metadata, seed.generation.0, config.nodes.clone());
             ControllerService::new(controller)
         });
+        let context = (config.is_cluster_node)
+            .then(|| ReplicaContext::new(config.nodes.id(shard), image.clone()));
         let inner = Rc::new(BrokerShard {
             shard,
             shards,
@@ -170,7 +175,7 @@ impl Broker {
             generation: seed.generation,
             data_dir: config.data_dir.clone(),
             mesh,
-            partitions: RefCell::new(PartitionTable::new(None)),
+            partitions: RefCell::new(PartitionTable::new(context.clone())),
             fetches,
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
@@ -184,6 +189,7 @@ impl Broker {
             producer_id_requests: Semaphore::new(1),
             producer_ids: ProducerIds::new(),
             is_cluster_node: config.is_cluster_node,
+            replicas: context.map(|context| Box::new(ReplicaManager::new(context))),
             control_plane: OnceCell::new(),
             controller,
             stopping: Notify::new(),
@@ -198,6 +204,9 @@ impl Broker {
         }
         for topic in image.topics() {
             inner.open_partitions(topic)?;
+        }
+        if let Some(replicas) = &inner.replicas {
+            replicas.start(&inner);
         }
         crate::cross_shard::serve(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
@@ -322,6 +331,9 @@ impl Broker {
     pub async fn shutdown(&self) {
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
+        if let Some(replicas) = &self.inner.replicas {
+            replicas.stop();
+        }
         coordinator::stop::<GroupCoordinatorShard>(&self.inner);
         coordinator::stop::<TransactionCoordinatorShard>(&self.inner);
         for partition in self.inner.partitions.borrow().all() {

@@ -1,7 +1,5 @@
 //! The broker's interface to the rest of a cluster. The `cluster` crate implements the traits and calls the methods.
 
-#![allow(unused_variables, dead_code)]
-
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -14,6 +12,7 @@ use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
+use crate::replica_manager::ClusterUpdate;
 use crate::{Broker, BrokerError};
 
 /// This node's part in the metadata quorum. It runs on shard 0.
@@ -81,19 +80,11 @@ impl Broker {
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
     ) {
-        todo!("replicas")
-    }
-
-    /// Makes a round trip to every shard, so it returns only while all of them make progress. `has_controller` tells them
-    /// whether the active controller has responded within the session timeout.
-    pub async fn check_health(&self, has_controller: bool) -> BrokerHealth {
-        todo!("replicas")
-    }
-
-    /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can move, and waits briefly
-    /// for their followers to catch up.
-    pub async fn prepare_handover(&self) {
-        todo!("replicas")
+        let update = Arc::new(ClusterUpdate::new(&self.image(), image, changes));
+        let apply =
+            async move |broker: &Rc<BrokerShard>| broker.apply_cluster_update(&update).await;
+        // Ignore errors: a shard is unreachable only when the process is shutting down.
+        self.inner.broadcast(apply).await;
     }
 
     /// Returns this shard's replica of a partition.
@@ -101,9 +92,9 @@ impl Broker {
         self.inner.partitions.borrow().find(tp).ok()
     }
 
-    /// Waits until this shard's replicas have changed, and returns those that were opened or closed or got a new
+    /// Waits until this shard's replicas have changed, and returns those that were opened or closed, went offline or got a new
     /// [`PartitionState`](tailwater_metadata::PartitionState) since the previous call. For the replica fetchers only.
     pub async fn changed_replicas(&self) -> Vec<TopicPartition> {
-        todo!("replicas")
+        self.inner.replica_manager().changed.take(usize::MAX).await
     }
 }

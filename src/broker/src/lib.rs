@@ -22,6 +22,7 @@ mod group;
 pub mod offsets;
 pub mod produce;
 mod producer_ids;
+mod replica_manager;
 mod response_budget;
 pub mod response_memory;
 mod routing;

@@ -138,12 +138,13 @@ impl Partition {
     }
 
     /// Adopts the state that the controller returned for a proposal, which saves waiting for the image. A new leader
-    /// epoch is left to the image, so that roles and coordinators change together.
+    /// epoch is left to the image, so that roles and coordinators change together. So is a state with eligible leader
+    /// replicas, which may be due to a higher `min.insync.replicas` than this broker knows.
     pub fn apply_committed_isr(&self, state: &PartitionState) {
         let is_same_epoch = self.replica().is_some_and(|replica| {
             (replica.state.leader, replica.state.leader_epoch) == (state.leader, state.leader_epoch)
         });
-        if is_same_epoch {
+        if is_same_epoch && state.elr.is_empty() {
             self.apply_state(state);
         }
     }

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_metadata::Topic;
+use tailwater_metadata::{PartitionState, Topic};
 use tailwater_shards::ReadyMarker;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
@@ -144,6 +144,24 @@ impl Partition {
 
     /// Applies changed topic metadata. `config` is the topic's [`log_config`](crate::log_config).
     pub fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
+        self.set_topic(topic, config);
+        self.update_min_isr();
+    }
+
+    /// Like [`Self::configure`] and [`Self::apply_state`] in one step. In between, the high watermark could advance
+    /// under a combination of ISR and `min.insync.replicas` that the controller never had.
+    pub fn configure_with_state(
+        &self,
+        topic: Arc<Topic>,
+        config: Rc<LogConfig>,
+        state: &PartitionState,
+    ) {
+        self.set_topic(topic, config);
+        self.apply_state(state);
+        self.update_min_isr();
+    }
+
+    fn set_topic(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
         assert_eq!(
             topic.id, self.tp.topic,
             "a partition's topic ID cannot change"
@@ -153,7 +171,6 @@ impl Partition {
         self.topic.replace(topic);
         self.tail.invalidate();
         self.observe_source_epoch();
-        self.update_min_isr();
     }
 
     /// Changes the replica's role, as when a shadow topic is promoted.

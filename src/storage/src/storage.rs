@@ -302,6 +302,12 @@ impl Storage {
         self.shared.logs.borrow().keys().copied().collect()
     }
 
+    /// Returns whether the partition has a log on this shard, either recovered or opened.
+    #[must_use]
+    pub fn has_log(&self, tp: TopicPartition) -> bool {
+        self.shared.logs.borrow().contains_key(&tp)
+    }
+
     /// Closes a log and deletes its files in the background. Call this once the deletion is durable in the metadata.
     /// Later appends and reads fail, and no write to the log's files is in flight on return.
     ///

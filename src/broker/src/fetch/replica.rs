@@ -159,6 +159,7 @@ impl Broker {
         let (broker, image) = (&self.inner, self.image());
         let opened = async {
             let memory = memory_of(broker, &image, replica)?;
+            broker.note_peer_contact(replica.broker_id);
             let state = open(broker, &image, session.0.take(), replica, &mut request).await?;
             Ok::<_, BrokerError>((memory, state))
         };

@@ -3,10 +3,11 @@
 use super::{EpochQuery, OffsetQuery};
 use crate::{BrokerError, ResponseBudget};
 use std::cell::RefCell;
+use std::time::Duration;
 use tailwater_partition::{
     ActiveProducer, EpochEnd, Isolation, OffsetFound, OffsetSpec, PartitionTable,
 };
-use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
+use tailwater_shards::{YieldBudget, YieldingIterator, now, timeout, yield_now};
 use tailwater_storage::TopicPartition;
 
 const LATEST: i64 = -1;
@@ -16,10 +17,10 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// Looks up the offsets sequentially.
+/// Looks up the offsets sequentially. A follower has no `isolation`.
 pub(super) async fn handle_list_offsets(
     partitions: &RefCell<PartitionTable>,
-    isolation: Isolation,
+    isolation: Option<Isolation>,
     queries: Vec<(TopicPartition, OffsetQuery)>,
 ) -> Vec<Result<OffsetFound, BrokerError>> {
     let mut results = Vec::with_capacity(queries.len());
@@ -34,9 +35,11 @@ pub(super) async fn handle_list_offsets(
         let lookup = async {
             let partition = partitions.borrow().find(tp)?;
             let spec = offset_spec(query.timestamp)?;
-            Ok(partition
-                .list_offset(spec, isolation, query.current_leader_epoch)
-                .await?)
+            let epoch = query.current_leader_epoch;
+            Ok(match isolation {
+                Some(isolation) => partition.list_offset(spec, isolation, epoch).await?,
+                None => Box::pin(partition.list_offset_for_follower(spec, epoch)).await?,
+            })
         };
         results.push(lookup.await);
     }
@@ -70,16 +73,19 @@ pub(super) fn handle_epoch_ends(
     queries.iter().map(lookup).collect()
 }
 
-/// Advances log start offsets and waits until they are durable.
+/// Advances log start offsets and waits until they are durable and the followers have them, for at most `wait_max`.
 pub(super) async fn handle_delete_records(
     partitions: &RefCell<PartitionTable>,
     parts: Vec<(TopicPartition, i64)>,
+    wait_max: Duration,
 ) -> Vec<Result<i64, BrokerError>> {
     let delete = |(tp, offset)| partitions.borrow().find(tp)?.delete_records(offset);
     let deletions: Vec<_> = parts.into_iter().map(delete).collect();
     let mut results = Vec::with_capacity(deletions.len());
+    let deadline = now() + wait_max;
     for deletion in deletions {
-        results.push(async { Ok(deletion?.await?) }.await);
+        let result = timeout(deadline - now(), async { Ok(deletion?.await?) }).await;
+        results.push(result.unwrap_or(Err(BrokerError::RequestTimedOut)));
     }
     results
 }

@@ -20,11 +20,31 @@ use tailwater_partition::{ActiveProducer, EpochEnd, Isolation, OffsetFound};
 use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
 
+/// The time after a timeout in which another shard's results are still used.
+const OWNER_REPLY_DELAY_MAX: Duration = Duration::from_millis(50);
+
 impl Broker {
     /// Handles ListOffsets. Returns one result per query, in order.
     pub async fn list_offsets(
         &self,
         isolation: Isolation,
+        queries: Vec<OffsetQuery>,
+    ) -> Vec<Result<OffsetFound, BrokerError>> {
+        self.list_offsets_for(Some(isolation), queries).await
+    }
+
+    /// Like [`Self::list_offsets`], for a follower that the caller has authenticated. The latest offset is then the log
+    /// end offset.
+    pub async fn list_offsets_for_follower(
+        &self,
+        queries: Vec<OffsetQuery>,
+    ) -> Vec<Result<OffsetFound, BrokerError>> {
+        self.list_offsets_for(None, queries).await
+    }
+
+    async fn list_offsets_for(
+        &self,
+        isolation: Option<Isolation>,
         queries: Vec<OffsetQuery>,
     ) -> Vec<Result<OffsetFound, BrokerError>> {
         let broker = &self.inner;
@@ -51,7 +71,7 @@ impl Broker {
         .await
     }
 
-    /// Durably advances log start offsets. Returns one result per partition, in order.
+    /// Durably advances log start offsets, on the leader and on all live followers. Returns one result per partition, in order.
     pub async fn delete_records(
         &self,
         parts: Vec<DeleteRecords>,
@@ -65,11 +85,12 @@ impl Broker {
         scatter_gather(parts.into_iter().map(route), async |owner, parts| {
             let deleted = async {
                 let delete = async move |broker: &Rc<BrokerShard>| {
-                    handle_delete_records(&broker.partitions, parts).await
+                    handle_delete_records(&broker.partitions, parts, wait_max).await
                 };
                 Ok(invoke_with_disk_io(broker, owner, delete).await?)
             };
-            timeout(wait_max, deleted)
+            // The owner applies the timeout to each partition. This one covers the wait for the owner.
+            timeout(wait_max + OWNER_REPLY_DELAY_MAX, deleted)
                 .await
                 .unwrap_or(Err(BrokerError::RequestTimedOut))
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tailwater_broker::BrokerError;
 use tailwater_broker::offsets::OffsetQuery;
-use tailwater_metadata::TopicTarget;
+use tailwater_metadata::{TopicTarget, error_code};
 use tailwater_partition::OffsetFound;
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator};
@@ -20,6 +20,8 @@ use crate::shard::Shard;
 
 /// The value of an absent offset or timestamp.
 const NONE: i64 = -1;
+/// The first version whose clients know OFFSET_NOT_AVAILABLE (KIP-207).
+const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
 
 pub(crate) async fn handle(
     shard: &Shard,
@@ -59,10 +61,11 @@ pub(crate) async fn handle(
             timestamp: partition.timestamp,
         });
     }
-    let responses = shard
-        .broker
-        .list_offsets(isolation(request.isolation_level), queries)
-        .await;
+    let (broker, isolation) = (&shard.broker, isolation(request.isolation_level));
+    let responses = match shard.serves_peers && request.replica_id.0 >= 0 {
+        true => Box::pin(broker.list_offsets_for_follower(queries)).await,
+        false => broker.list_offsets(isolation, queries).await,
+    };
     let mut responses = responses.into_iter();
     let mut rejections = rejections.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
@@ -73,7 +76,7 @@ pub(crate) async fn handle(
                     .next()
                     .expect("the broker returns a result for each query"),
             };
-            partition_response(partition.partition_index, result)
+            partition_response(partition.partition_index, context.header.version, result)
         });
         ListOffsetsTopicResponse::default()
             .with_partitions(partitions.collect())
@@ -86,6 +89,7 @@ pub(crate) async fn handle(
 
 fn partition_response(
     index: i32,
+    version: i16,
     result: Result<OffsetFound, BrokerError>,
 ) -> ListOffsetsPartitionResponse {
     let response = ListOffsetsPartitionResponse::default().with_partition_index(index);
@@ -95,7 +99,12 @@ fn partition_response(
             .with_offset(found.offset)
             .with_leader_epoch(found.leader_epoch),
         Err(error) => response
-            .with_error_code(error.code())
+            .with_error_code(match error {
+                BrokerError::OffsetNotAvailable if version < OFFSET_NOT_AVAILABLE_FROM => {
+                    error_code::LEADER_NOT_AVAILABLE
+                }
+                error => error.code(),
+            })
             .with_timestamp(NONE)
             .with_offset(NONE),
     }

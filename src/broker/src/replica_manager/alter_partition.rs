@@ -1,0 +1,88 @@
+//! Sends ISR proposals to the controller (KIP-497): one request at a time, for all partitions that have one.
+//!
+//! No response withdraws a proposal, because an earlier request that timed out may still be committed. A partition
+//! keeps its proposal, and waits for its proposed members, until it gets a state with a higher partition epoch.
+
+use std::rc::Rc;
+
+use tailwater_metadata::cluster_request::{AlterPartitionRequest, IsrChange};
+use tailwater_metadata::{MetadataError, PartitionState};
+use tailwater_partition::Partition;
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Counter, count, count_many};
+
+use super::{Backoff, REQUEST_PARTITIONS_MAX};
+use crate::BrokerError;
+use crate::broker::BrokerShard;
+
+pub(super) async fn run(broker: Rc<BrokerShard>) {
+    let queue = &broker.replica_manager().context.isr_proposals;
+    let (limit, mut backoff) = (Semaphore::new(1), Backoff::default());
+    loop {
+        let proposal = |tp| {
+            let partition = broker.replica(tp)?;
+            let change = partition.isr_proposal()?;
+            Some((partition, change))
+        };
+        let queued = queue.take(REQUEST_PARTITIONS_MAX).await;
+        let (mut partitions, changes): (Vec<_>, Vec<_>) =
+            queued.into_iter().filter_map(proposal).unzip();
+        if changes.is_empty() {
+            continue;
+        }
+        match send(&broker, &limit, changes).await {
+            Ok(results) => {
+                let mut results = results.into_iter();
+                partitions.retain(|partition| {
+                    results
+                        .next()
+                        .is_none_or(|result| needs_retry(partition, result))
+                });
+            }
+            Err(error) => {
+                count_many(Counter::IsrUpdateFailures, partitions.len() as u64);
+                tracing::debug!(%error, partitions = partitions.len(), "AlterPartition failed; retrying");
+            }
+        }
+        partitions
+            .iter()
+            .for_each(|partition| queue.push(partition.tp()));
+        backoff.after_request(!partitions.is_empty()).await;
+    }
+}
+
+async fn send(
+    broker: &BrokerShard,
+    limit: &Semaphore,
+    changes: Vec<IsrChange>,
+) -> Result<Vec<Result<PartitionState, MetadataError>>, BrokerError> {
+    let request = AlterPartitionRequest {
+        broker_id: broker.broker_id(),
+        broker_epoch: broker.broker_epoch(),
+        changes,
+    };
+    Ok(broker.send_to_controller_within(limit, request).await??)
+}
+
+/// Applies one partition's result. Returns whether its proposal must be sent again.
+fn needs_retry(partition: &Partition, result: Result<PartitionState, MetadataError>) -> bool {
+    let error = match result {
+        Ok(state) => {
+            tracing::debug!(partition = %partition.name(), isr = ?state.isr, "ISR changed");
+            partition.apply_committed_isr(&state);
+            return false;
+        }
+        Err(error) => error,
+    };
+    count(Counter::IsrUpdateFailures);
+    tracing::debug!(partition = %partition.name(), %error, "ISR change rejected");
+    // After these errors the controller has a newer state, which the metadata will bring.
+    !matches!(
+        error,
+        MetadataError::IneligibleReplica
+            | MetadataError::FencedLeaderEpoch
+            | MetadataError::InvalidUpdateVersion
+            | MetadataError::UnknownTopicId
+            | MetadataError::UnknownTopicOrPartition
+    )
+}

@@ -1,0 +1,92 @@
+//! A broker's health as its heartbeats report it, its contact with other brokers, and its controlled shutdown.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_metadata::BrokerIds;
+use tailwater_shards::{now, poll_began, sleep};
+
+use crate::broker::BrokerShard;
+use crate::{Broker, BrokerHealth};
+
+/// The duration of one WAL write or fsync from which the broker is degraded.
+const WAL_STALL_MAX: Duration = Duration::from_millis(500);
+/// How long after a follower's longest fetch its next one must arrive for it to count as reachable.
+const FETCH_GAP_MAX: Duration = Duration::from_millis(500);
+/// The longest wait for followers before a controlled shutdown, and the interval between checks.
+const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(100);
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
+impl Broker {
+    /// Makes a round trip to every shard, so it returns only while all of them make progress. `has_controller` tells them
+    /// whether the active controller has responded within the session timeout. If it has not, partitions whose in-sync
+    /// followers are all silent too stop serving clients, until a later call finds that contact is restored.
+    pub async fn check_health(&self, has_controller: bool) -> BrokerHealth {
+        let mut reachable_peers = None;
+        if !has_controller {
+            // A follower's connection need not be on the shard that owns the partition.
+            let find = async |broker: &Rc<BrokerShard>| broker.peers_in_contact();
+            let found = self.inner.broadcast(find).await;
+            let mut peers: BrokerIds = found.into_iter().flatten().flatten().collect();
+            peers.sort_unstable();
+            peers.dedup();
+            reachable_peers = Some(peers);
+        }
+        let is_degraded = async move |broker: &Rc<BrokerShard>| {
+            let context = &broker.replica_manager().context;
+            if context.set_reachable_peers(reachable_peers) {
+                broker.refresh_leaders();
+            }
+            broker.storage.is_full() || broker.storage.wal_stall() >= WAL_STALL_MAX
+        };
+        let results = self.inner.broadcast(is_degraded).await;
+        BrokerHealth {
+            is_degraded: results.contains(&Ok(true)),
+        }
+    }
+
+    /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can move, and waits briefly
+    /// for their followers to catch up.
+    pub async fn prepare_handover(&self) {
+        let prepare = async |broker: &Rc<BrokerShard>| {
+            broker.replica_manager().context.begin_handover();
+            let deadline = now() + HANDOVER_WAIT_MAX;
+            let mut behind = broker.partitions.borrow().all();
+            loop {
+                behind.retain(|partition| {
+                    let (end, followers) = (partition.log_end(), partition.followers());
+                    followers
+                        .iter()
+                        .any(|of| of.is_in_sync && of.end_offset < end)
+                });
+                if behind.is_empty() || now() >= deadline {
+                    return;
+                }
+                sleep(HANDOVER_CHECK_INTERVAL).await;
+            }
+        };
+        self.inner.broadcast(prepare).await;
+    }
+}
+
+impl BrokerShard {
+    /// Records that a follower's fetch request has arrived on this shard.
+    pub(crate) fn note_peer_contact(&self, broker_id: i32) {
+        let image = self.image.borrow();
+        if let Some(manager) = &self.replicas
+            && image
+                .cluster()
+                .is_some_and(|of| of.broker(broker_id).is_some())
+        {
+            let mut contact = manager.peer_contact.borrow_mut();
+            contact.insert(broker_id, poll_began());
+        }
+    }
+
+    fn peers_in_contact(&self) -> BrokerIds {
+        let silence_max = self.settings().replica_fetch.wait_max + FETCH_GAP_MAX;
+        let mut contact = self.replica_manager().peer_contact.borrow_mut();
+        contact.retain(|_, at| at.elapsed() < silence_max);
+        contact.keys().copied().collect()
+    }
+}

@@ -1,0 +1,86 @@
+//! Reports corrupt replicas to the controller, and decides when they may be replaced by empty ones.
+
+use std::rc::Rc;
+
+use tailwater_metadata::cluster_request::ReportLostReplicasRequest;
+use tailwater_metadata::{NO_LEADER, PartitionState};
+use tailwater_shards::sync::Semaphore;
+use tailwater_storage::TopicPartition;
+
+use super::{Backoff, REQUEST_PARTITIONS_MAX};
+use crate::broker::BrokerShard;
+
+/// A replica that is offline, or could not be opened.
+pub(super) struct LostReplica {
+    /// The last leader epoch in which it may have acknowledged records.
+    last_leader_epoch: i32,
+    is_reported: bool,
+}
+
+impl LostReplica {
+    pub(super) fn new(last_leader_epoch: i32) -> Self {
+        Self {
+            last_leader_epoch,
+            is_reported: false,
+        }
+    }
+
+    /// Returns whether nothing relies on the records of the replica on broker `broker_id`, and another broker can
+    /// supply them. That needs a new leader epoch, which the report causes: in the old one, the leader could add the
+    /// empty replica to the ISR because of a fetch of its predecessor.
+    pub(super) fn is_replaceable(&self, state: &PartitionState, broker_id: i32) -> bool {
+        self.is_reported
+            && state.leader_epoch > self.last_leader_epoch
+            && ![NO_LEADER, broker_id].contains(&state.leader)
+            && !state.isr.contains(&broker_id)
+            && !state.elr.contains(&broker_id)
+    }
+}
+
+pub(super) async fn run(broker: Rc<BrokerShard>) {
+    let manager = broker.replica_manager();
+    let queue = &manager.context.offline;
+    let (limit, mut backoff) = (Semaphore::new(1), Backoff::default());
+    loop {
+        let mut tps = queue.take(REQUEST_PARTITIONS_MAX).await;
+        tps.retain(|tp| needs_report(&broker, *tp));
+        if tps.is_empty() {
+            continue;
+        }
+        let request = ReportLostReplicasRequest {
+            broker_id: broker.broker_id(),
+            broker_epoch: broker.broker_epoch(),
+            partitions: tps.iter().map(|tp| (tp.topic, tp.partition)).collect(),
+        };
+        let response = broker.send_to_controller_within(&limit, request).await;
+        let result = response.and_then(|result| Ok(result?));
+        if let Err(error) = &result {
+            tracing::debug!(%error, "failed to report corrupt replicas; retrying");
+            tps.iter().for_each(|tp| queue.push(*tp));
+        } else {
+            for tp in &tps {
+                if let Some(lost) = manager.lost.borrow_mut().get_mut(tp) {
+                    lost.is_reported = true;
+                }
+            }
+            // The resulting metadata may have arrived before the response.
+            tps.retain(|tp| broker.is_replaceable(*tp));
+            broker.reconcile_all(tps);
+        }
+        backoff.after_request(result.is_err()).await;
+    }
+}
+
+/// Registers a replica as lost if it is offline. Returns whether the controller has yet to learn of that.
+fn needs_report(broker: &BrokerShard, tp: TopicPartition) -> bool {
+    let manager = broker.replica_manager();
+    let mut lost = manager.lost.borrow_mut();
+    let offline = broker.replica(tp).filter(|of| of.check_online().is_err());
+    if let Some(partition) = offline {
+        lost.entry(tp).or_insert_with(|| {
+            manager.changed.push(tp);
+            LostReplica::new(partition.leader_epoch())
+        });
+    }
+    lost.get(&tp).is_some_and(|lost| !lost.is_reported)
+}

@@ -1,0 +1,140 @@
+//! Manages the replicas of one shard of a cluster node, like Kafka's `ReplicaManager`.
+//!
+//! | module | work |
+//! |---|---|
+//! | `assignment` | opens and drops replicas, and applies their roles, as the metadata directs |
+//! | `alter_partition` | sends the leaders' ISR proposals to the controller |
+//! | `lost_replicas` | reports corrupt replicas, so that they can be replaced |
+//! | `health` | detects a degraded disk and the loss of contact, and prepares a controlled shutdown |
+
+mod alter_partition;
+mod assignment;
+mod health;
+mod lost_replicas;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_partition::{Partition, PartitionQueue, ReplicaContext};
+use tailwater_shards::{Instant, Task, sleep, spawn};
+use tailwater_storage::TopicPartition;
+
+use crate::broker::BrokerShard;
+use lost_replicas::LostReplica;
+
+pub(crate) use assignment::ClusterUpdate;
+
+/// The most partitions in one request to the controller.
+const REQUEST_PARTITIONS_MAX: usize = 2000;
+/// The limits on the delay before a failed request to the controller is repeated.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// The replication state of one shard.
+pub(crate) struct ReplicaManager {
+    context: Rc<ReplicaContext>,
+    /// The replicas that the fetchers must look at again.
+    pub(crate) changed: PartitionQueue,
+    /// The replicas whose logs are being dropped. They cannot be opened again until that is durable.
+    dropping: RefCell<BTreeSet<TopicPartition>>,
+    /// The corrupt replicas that await their replacement.
+    lost: RefCell<BTreeMap<TopicPartition, LostReplica>>,
+    /// When each registered broker last sent a fetch to this shard.
+    peer_contact: RefCell<BTreeMap<i32, Instant>>,
+    /// The background tasks, which keep the broker alive until [`Self::stop`].
+    tasks: RefCell<Vec<Task<()>>>,
+}
+
+impl ReplicaManager {
+    pub(crate) fn new(context: Rc<ReplicaContext>) -> Self {
+        Self {
+            context,
+            changed: PartitionQueue::default(),
+            dropping: RefCell::default(),
+            lost: RefCell::default(),
+            peer_contact: RefCell::default(),
+            tasks: RefCell::default(),
+        }
+    }
+
+    /// Starts the background tasks.
+    pub(crate) fn start(&self, broker: &Rc<BrokerShard>) {
+        let broker = || Rc::clone(broker);
+        self.tasks.replace(vec![
+            spawn("isr checks", run_isr_checks(broker())),
+            spawn("alter partition", Box::pin(alter_partition::run(broker()))),
+            spawn("lost replicas", Box::pin(lost_replicas::run(broker()))),
+            spawn("deferred leaders", run_deferred_leaders(broker())),
+        ]);
+    }
+
+    /// Cancels the background tasks.
+    pub(crate) fn stop(&self) {
+        self.tasks.take();
+    }
+}
+
+impl BrokerShard {
+    /// Returns the replica manager.
+    ///
+    /// # Panics
+    /// Panics on a standalone broker.
+    pub(crate) fn replica_manager(&self) -> &ReplicaManager {
+        self.replicas
+            .as_deref()
+            .expect("the broker is a cluster node")
+    }
+
+    fn replica(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
+        self.partitions.borrow().find(tp).ok()
+    }
+
+    /// Returns this process's broker epoch, or -1 before its first metadata.
+    fn broker_epoch(&self) -> i64 {
+        let image = self.image.borrow();
+        let registration = image.cluster().and_then(|of| of.broker(self.broker_id()));
+        registration.map_or(-1, |registration| registration.epoch)
+    }
+
+    /// Makes every leader take a change of the [`ReplicaContext`] into account.
+    fn refresh_leaders(&self) {
+        let all = self.partitions.borrow().all();
+        all.iter().for_each(|partition| partition.refresh());
+    }
+}
+
+async fn run_isr_checks(broker: Rc<BrokerShard>) {
+    loop {
+        let due = broker.replica_manager().context.due_isr_checks().await;
+        for partition in due.into_iter().filter_map(|tp| broker.replica(tp)) {
+            partition.check_isr();
+        }
+    }
+}
+
+/// Loads the coordinators of partitions that began to lead when their truncation ended.
+async fn run_deferred_leaders(broker: Rc<BrokerShard>) {
+    let queue = &broker.replica_manager().context.deferred_leaders;
+    loop {
+        queue.take(usize::MAX).await;
+        broker.update_coordinators(Vec::new());
+    }
+}
+
+/// An exponential back-off between requests to the controller.
+#[derive(Default)]
+struct Backoff(Duration);
+
+impl Backoff {
+    /// Sleeps if the last request has failed, and otherwise resets the delay.
+    async fn after_request(&mut self, has_failed: bool) {
+        if has_failed {
+            self.0 = (self.0 * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            sleep(self.0).await;
+        } else {
+            self.0 = Duration::ZERO;
+        }
+    }
+}
