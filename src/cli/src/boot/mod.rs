@@ -126,6 +126,8 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     let cluster = cluster_config(settings)?;
     if let Some(cluster) = &cluster {
         cluster::check_client_addresses(settings, cluster, &listeners)?;
+    } else {
+        check_standalone(settings)?;
     }
     Ok(ServerConfig {
         cluster,
@@ -421,6 +423,17 @@ fn connections_max(
         settings.warn(CONNECTIONS_MAX, &reason);
     }
     Ok(requested.min(capacity))
+}
+
+/// Rejects Kafka's broker keys whose value needs a cluster.
+fn check_standalone(settings: &Settings) -> Result<(), SettingsError> {
+    for (name, value, source) in settings.broker_pairs() {
+        let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+        BrokerSettings::from_pairs(&one)
+            .and_then(|parsed| parsed.check_standalone())
+            .map_err(|error| Settings::bad(name, value, source, reason_only(&error.to_string())))?;
+    }
+    Ok(())
 }
 
 /// Validates Kafka's broker keys with the `broker` crate and extracts the connection limits.

@@ -66,8 +66,8 @@ fn has_all_kafka_broker_keys_once_plus_four() {
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
     assert_eq!(keys().filter(|key| key.listed).count(), 340 + 4);
     // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's
-    // authorizer and 2 of Tailwater's.
-    assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 2);
+    // authorizer and 3 of Tailwater's.
+    assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 3);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn unknown_key_error_suggests_closest_name() {
 #[test]
 fn keys_without_effect_are_stored_and_reported() {
     let pairs = [
-        ("min.insync.replicas", "2"),
+        ("num.network.threads", "2"),
         ("num.io.threads", "16"),
         ("num.partitions", "3"),
         ("rsm.config.bucket", "b"),

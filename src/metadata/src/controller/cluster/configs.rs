@@ -1,5 +1,7 @@
 //! Configuration changes that are specific to a cluster, and their effect on partitions.
 
+use std::collections::BTreeSet;
+
 use super::{REPLICATING_VOTERS_MIN, Records};
 use crate::config::{Alteration, BrokerScope, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS};
 use crate::limits::{BROKER_CONFIGS, config_usage};
@@ -89,7 +91,7 @@ impl Controller {
         let topics = self.state.image().topics();
         let changed =
             topics.filter(|topic| old_min_isr(topic.id) != Some(topic.config.min_insync_replicas));
-        let changed: std::collections::BTreeSet<_> = changed.map(|topic| topic.id).collect();
+        let changed: BTreeSet<_> = changed.map(|topic| topic.id).collect();
         if !changed.is_empty() {
             self.change_partitions(
                 |topic, state| state.replicas.len() > 1 && changed.contains(&topic.id),

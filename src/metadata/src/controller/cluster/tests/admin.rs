@@ -1,0 +1,322 @@
+//! Placement, configuration, features, conversion, and the same requests on a standalone broker.
+
+use super::*;
+use crate::request::{AllocateProducerIdsRequest, CreatePartitionsRequest};
+
+fn standalone() -> Controller {
+    let mut controller = Controller::new(
+        MetadataState::new(settings(&[("node.id", "1")])),
+        2,
+        Nodes::one(1),
+    );
+    let topics = vec![(topic("t", 1, 1), Uuid::from_u128(77))];
+    controller.handle(
+        CreateTopicsRequest {
+            topics,
+            validate_only: false,
+        }
+        .into(),
+    );
+    controller
+}
+
+fn call<R: ControllerCall>(controller: &mut Controller, request: R) -> R::Response {
+    R::extract_response(controller.handle(request.into()).response).unwrap()
+}
+
+#[test]
+fn placement_spreads_leaders_over_brokers_and_shards() {
+    let mut cluster = Cluster::new(3);
+    assert_eq!(
+        cluster
+            .create(topic("t", 7, -1))
+            .unwrap()
+            .replication_factor,
+        3
+    );
+    let topics = vec![CreatePartitions {
+        name: "t".to_owned(),
+        count: 36,
+        assignments: None,
+    }];
+    cluster
+        .call(CreatePartitionsRequest {
+            topics,
+            validate_only: false,
+        })
+        .remove(0)
+        .1
+        .unwrap();
+    let states = cluster.states("t");
+    assert!(states.iter().all(|state| counts(&state.isr) == [1; 3]));
+    let leaders = states.iter().enumerate();
+    assert_eq!(
+        counts(leaders.map(|(index, state)| (state.leader, index % 6))),
+        [2; 18]
+    );
+    assert_eq!(
+        counts(states.iter().map(|state| (state.leader, state.replicas[1]))).len(),
+        6
+    );
+}
+
+#[test]
+fn placement_uses_every_rack_and_balances_replicas() {
+    let mut cluster = Cluster::new(0);
+    for id in 0..6 {
+        let rack = Some(format!("rack{}", id / 2));
+        cluster.join(BrokerIdentity {
+            rack,
+            ..identity(id)
+        });
+    }
+    cluster.create(topic("t", 60, 3)).unwrap();
+    let states = cluster.states("t");
+    assert!(
+        states
+            .iter()
+            .all(|state| counts(state.replicas.iter().map(|id| id / 2)) == [1; 3])
+    );
+    assert_eq!(
+        counts(states.iter().flat_map(|state| &state.replicas)),
+        [30; 6]
+    );
+}
+
+#[test]
+fn placement_counts_fenced_brokers_and_skips_cordoned_ones() {
+    let mut cluster = Cluster::new(4);
+    cluster.fence(3);
+    cluster
+        .configure("4", "cordoned.log.dirs", Some("*"))
+        .unwrap();
+    assert_eq!(
+        cluster.create(topic("t", 1, 4)).unwrap_err().code(),
+        error_code::INVALID_REPLICATION_FACTOR
+    );
+    cluster.create(topic("t", 6, 3)).unwrap();
+    for state in cluster.states("t") {
+        assert!(state.replicas.contains(&3) && !state.replicas.contains(&4));
+        assert_eq!((state.isr.len(), state.leader), (2, state.replicas[0]));
+    }
+    for brokers in [vec![3], vec![1, 4], vec![1, 1], vec![9]] {
+        let assignments = vec![(0, brokers)];
+        let error = cluster
+            .create(CreateTopic {
+                assignments,
+                ..topic("u", -1, -1)
+            })
+            .unwrap_err();
+        assert_eq!(error.code(), error_code::INVALID_REPLICA_ASSIGNMENT);
+    }
+}
+
+#[test]
+fn configured_replication_factors_replace_automatic_ones() {
+    let statics = [
+        ("default.replication.factor", "1"),
+        ("offsets.topic.replication.factor", "2"),
+        (MIN_ISR, "1"),
+    ];
+    let mut cluster = Cluster::from_state(MetadataState::new(settings(&statics)), 3);
+    (1..=3).for_each(|id| cluster.join(identity(id)));
+    for (name, factor, min_isr) in [
+        ("t", 1, 1),
+        (OFFSETS_TOPIC, 2, 1),
+        (TRANSACTIONS_TOPIC, 3, 2),
+    ] {
+        assert_eq!(
+            cluster
+                .create(topic(name, 1, -1))
+                .unwrap()
+                .replication_factor,
+            factor
+        );
+        assert_eq!(
+            cluster
+                .image()
+                .topic(name)
+                .unwrap()
+                .config
+                .min_insync_replicas,
+            min_isr
+        );
+    }
+}
+
+#[test]
+fn nil_or_duplicate_topic_id_is_rejected() {
+    let mut cluster = Cluster::with_topic();
+    for id in [Uuid::nil(), cluster.image().topic("t").unwrap().id] {
+        let request = CreateTopicsRequest {
+            topics: vec![(topic("u", 1, 1), id)],
+            validate_only: false,
+        };
+        assert_eq!(
+            cluster.call(request).remove(0).1.unwrap_err().code(),
+            error_code::INVALID_REQUEST
+        );
+    }
+}
+
+#[test]
+fn min_isr_is_cluster_wide_and_rises_with_third_voter() {
+    let min_isr = |cluster: &Cluster| {
+        restore(&cluster.follower, &[(MIN_ISR, "5")])
+            .image()
+            .settings()
+            .number::<i32>(MIN_ISR)
+    };
+    let mut cluster = Cluster::from_state(MetadataState::new(settings(&[])), 1);
+    cluster.join(identity(1));
+    assert_eq!(min_isr(&cluster), 1);
+    cluster.run(|controller| controller.set_voter_count(3));
+    assert_eq!(min_isr(&cluster), 2);
+    cluster.configure("1", MIN_ISR, Some("1")).unwrap_err();
+    cluster.configure("", MIN_ISR, None).unwrap_err();
+    cluster.configure("", MIN_ISR, Some("1")).unwrap();
+    cluster.run(|controller| controller.set_voter_count(5));
+    assert_eq!(min_isr(&cluster), 1);
+}
+
+#[test]
+fn per_broker_config_applies_only_on_that_node() {
+    let key = "message.max.bytes";
+    let mut cluster = Cluster::new(2);
+    cluster.configure("2", key, Some("2000")).unwrap();
+    assert_eq!(
+        cluster.configure("3", key, Some("3000")),
+        Err(MetadataError::BrokerIdNotRegistered(3))
+    );
+    cluster
+        .configure("", "broker.maintenance", Some("true"))
+        .unwrap_err();
+    let has_value = |state: &MetadataState| state.image().settings().value(key) == Some("2000");
+    assert!(has_value(&cluster.follower) && !has_value(cluster.controller.state()));
+    assert!(has_value(&restore(
+        cluster.controller.state(),
+        &[("node.id", "2")]
+    )));
+    assert!(!has_value(&restore(&cluster.follower, &[("node.id", "1")])));
+}
+
+#[test]
+fn feature_update_is_checked_against_supported_levels() {
+    let update = |name: &str, level| UpdateFeaturesRequest {
+        updates: [(name.to_owned(), (level, true))].into(),
+        validate_only: false,
+    };
+    for mut controller in [Cluster::new(1).controller, standalone()] {
+        call(&mut controller, update("transaction.version", 2)).unwrap();
+        for request in [
+            update("transaction.version", 1),
+            update(METADATA_FORMAT_FEATURE, 99),
+            update("unknown", 1),
+        ] {
+            assert_eq!(
+                call(&mut controller, request).unwrap_err().code(),
+                error_code::INVALID_UPDATE_VERSION
+            );
+        }
+    }
+}
+
+#[test]
+fn conversion_continues_leader_epochs_and_producer_ids() {
+    let mut controller = standalone();
+    controller.handle(config_request("1", "message.max.bytes", Some("2000")).into());
+    // The topic was created in generation 2, and the conversion runs in generation 5.
+    let mut cluster = Cluster::from_state(controller.state().clone(), 1);
+    cluster.assert_partition(NO_LEADER, &[], &[1]);
+    cluster.register(identity(1), true).unwrap();
+    cluster.heartbeat(1);
+    cluster.assert_partition(1, &[1], &[]);
+    assert_eq!(cluster.state().leader_epoch, 4);
+    assert_eq!(
+        cluster.call(AllocateProducerIdsRequest),
+        Ok(6 * PRODUCER_IDS_PER_GENERATION)
+    );
+    assert_eq!(
+        cluster
+            .image()
+            .cluster()
+            .unwrap()
+            .broker_configs(1)
+            .unwrap()
+            .len(),
+        1
+    );
+
+    // Adding replicas does not raise the minimum ISR size until they are in sync.
+    cluster.run(|controller| controller.set_voter_count(3));
+    (2..=3).for_each(|id| cluster.join(identity(id)));
+    cluster.reassign(Some(&[1, 2, 3])).unwrap();
+    assert_eq!(cluster.state().effective_min_isr(2), 1);
+    assert_eq!(
+        cluster.alter_isr(&[1, 2, 3]).unwrap().effective_min_isr(2),
+        2
+    );
+}
+
+#[test]
+fn truncated_cluster_snapshot_is_rejected() {
+    let snapshot = Cluster::with_topic().follower.snapshot();
+    let settings = settings(&[]);
+    for end in (0..snapshot.len()).step_by(7) {
+        MetadataState::replay(settings.clone(), Some(&snapshot[..end]), [[0_u8; 0]; 0])
+            .unwrap_err();
+    }
+}
+
+#[test]
+fn standalone_controller_responds_like_single_broker() {
+    let controller = &mut standalone();
+    let version = controller.state().version();
+    let partitions = Some(vec![("t".to_owned(), 0), ("t".to_owned(), 1)]);
+    let results = call(
+        controller,
+        ElectLeadersRequest {
+            is_unclean: false,
+            partitions,
+        },
+    );
+    assert_eq!(results[0].1, Err(MetadataError::ElectionNotNeeded));
+    assert_eq!(results[1].1, Err(MetadataError::UnknownTopicOrPartition));
+    assert_eq!(call(controller, reassignment(Some(&[1]))), Ok(vec![Ok(())]));
+    assert!(call(controller, reassignment(Some(&[1, 2]))).unwrap()[0].is_err());
+    assert_eq!(
+        call(controller, reassignment(None)),
+        Ok(vec![Err(MetadataError::NoReassignmentInProgress)])
+    );
+    assert_eq!(call(controller, DescribeQuorumRequest).leader_id, 1);
+    let error = call(
+        controller,
+        AddVoterRequest {
+            node_id: 2,
+            directory: Uuid::nil(),
+        },
+    )
+    .unwrap_err();
+    assert!(error.to_string().contains("--convert-to-cluster"));
+    call(controller, UnregisterBrokerRequest { broker_id: 1 }).unwrap_err();
+    call(
+        controller,
+        RegisterBrokerRequest {
+            identity: identity(2),
+            may_have_lost_records: false,
+        },
+    )
+    .unwrap_err();
+    assert!(
+        call(
+            controller,
+            config_request("1", "cordoned.log.dirs", Some("*"))
+        )[0]
+        .1
+        .is_err()
+    );
+    assert_eq!(controller.state().version(), version);
+    settings(&[("default.replication.factor", "3")])
+        .check_standalone()
+        .unwrap_err();
+}
