@@ -415,6 +415,11 @@ impl RaftNode {
             self.0.network.retain_idle(is_member);
         }
         if membership_changed || leadership != previous {
+            // openraft's timer fires five times per heartbeat, but only voters and the leader act on it.
+            let mut voters =
+                (membership.voter_ids()).chain(metrics.committed_membership_config.voter_ids());
+            let needs_timer = leads || voters.any(|id| id == self.id());
+            self.0.raft.runtime_config().tick(needs_timer);
             self.0.changed.notify_all();
         }
     }

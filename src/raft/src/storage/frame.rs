@@ -16,6 +16,9 @@ const HEADER_BYTES: usize = 8;
 /// The size limit of one read or write.
 const IO_BYTES_MAX: usize = 1 << 20;
 
+const READ_ATTEMPTS: u32 = 3;
+const EIO: i32 = 5;
+
 /// Returns the space that a frame takes in a file.
 pub(super) fn size(payload: &[u8]) -> u64 {
     (HEADER_BYTES + payload.len()).next_multiple_of(BLOCK_BYTES) as u64
@@ -50,12 +53,23 @@ pub(super) async fn write(
     Ok(())
 }
 
+/// Reads blocks. Those that keep failing with EIO count as damaged: a bad sector or a torn write can cause that.
+async fn read_blocks(file: &File, position: u64, len: usize) -> io::Result<Bytes> {
+    for _ in 0..READ_ATTEMPTS {
+        match file.read(IoClass::Maintenance, position, len).await {
+            Err(error) if error.raw_os_error() == Some(EIO) => {}
+            result => return result,
+        }
+    }
+    Err(corrupt(format!(
+        "the block at byte {position} is unreadable"
+    )))
+}
+
 /// Reads the payload of the frame at `position`, which must end at or before `limit`.
 pub(super) async fn read(file: &File, position: u64, limit: u64) -> io::Result<Bytes> {
     let damaged = || corrupt(format!("the frame at byte {position} is damaged"));
-    let first = file
-        .read(IoClass::Maintenance, position, BLOCK_BYTES)
-        .await?;
+    let first = read_blocks(file, position, BLOCK_BYTES).await?;
     let mut header = Reader::new(&first);
     let (Ok(len), Ok(expected)) = (header.u32(), header.u32()) else {
         return Err(damaged());
@@ -70,7 +84,7 @@ pub(super) async fn read(file: &File, position: u64, limit: u64) -> io::Result<B
     while frame.len() < padded {
         let wanted = (padded - frame.len()).min(IO_BYTES_MAX);
         let at = position + frame.len() as u64;
-        let piece = file.read(IoClass::Maintenance, at, wanted).await?;
+        let piece = read_blocks(file, at, wanted).await?;
         if piece.len() < wanted {
             return Err(damaged());
         }

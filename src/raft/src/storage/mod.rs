@@ -21,8 +21,7 @@ const SNAPSHOT: &str = "snapshot";
 
 /// Opens or creates the files in `path`, and checks that they belong together.
 pub(crate) async fn open(path: &Path, node_id: i32) -> io::Result<(LogStore, SnapshotStore)> {
-    dir::create_all(path).await?;
-    sync_parent(path).await?;
+    create_durably(path).await?;
     // A killed process may have renamed a file without syncing the directory.
     dir::sync(path).await?;
     let snapshots = SnapshotStore::open(path).await?;
@@ -48,6 +47,22 @@ pub(crate) async fn discard(path: &Path) -> io::Result<()> {
     }
     dir::rename(path, &aside).await?;
     sync_parent(path).await
+}
+
+/// Creates the directory and its missing parents, and makes their names durable.
+async fn create_durably(path: &Path) -> io::Result<()> {
+    let mut unsynced = vec![path];
+    for parent in path.ancestors().skip(1) {
+        if parent.as_os_str().is_empty() || dir::exists(parent).await? {
+            break;
+        }
+        unsynced.push(parent);
+    }
+    dir::create_all(path).await?;
+    for created in unsynced {
+        sync_parent(created).await?;
+    }
+    Ok(())
 }
 
 async fn sync_parent(path: &Path) -> io::Result<()> {
