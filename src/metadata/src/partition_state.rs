@@ -24,8 +24,8 @@ pub const NO_LEADER: i32 = -1;
 pub struct PartitionState {
     /// The broker ID of the leader, or [`NO_LEADER`].
     pub leader: i32,
-    /// The leader epoch, which increases whenever `leader` changes. A shadow topic has its source's, or -1 if that is
-    /// unknown.
+    /// The leader epoch, which increases whenever `leader` changes, or a replica is removed or reported as lost. A
+    /// shadow topic has its source's, or -1 if that is unknown.
     pub leader_epoch: i32,
     /// The partition epoch, which increases with every change to this state.
     pub partition_epoch: i32,

@@ -20,7 +20,7 @@ use tailwater_partition::{Isolation, OffsetFound};
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::{ReadyMarker, ReadySet, ShardId, sleep, spawn};
-use tailwater_storage::{RecoveredShard, Storage, StorageConfig, recover};
+use tailwater_storage::{RecoveredShard, Storage, StorageConfig, recover, recover_cluster_node};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 20;
@@ -45,7 +45,7 @@ pub(super) struct SimMachine {
     pub(super) sim: Simulation,
     shards: u16,
     settings: Arc<BrokerSettings>,
-    nodes: Nodes,
+    config: BrokerConfig,
     process: Process,
     shared: Rc<Shared>,
 }
@@ -89,15 +89,24 @@ impl SimMachine {
         Self::made(seed, shards, settings, nodes)
     }
 
+    /// Starts node 1 of a cluster, without any metadata.
+    pub(super) fn cluster_node(seed: u64, shards: u16, settings: BrokerSettings) -> Self {
+        Self::configured(seed, shards, settings, broker_config(Nodes::one(1), true))
+    }
+
     fn made(seed: u64, shards: u16, settings: BrokerSettings, nodes: Nodes) -> Self {
+        Self::configured(seed, shards, settings, broker_config(nodes, false))
+    }
+
+    fn configured(seed: u64, shards: u16, settings: BrokerSettings, config: BrokerConfig) -> Self {
         let settings = Arc::new(settings);
         let mut sim = Simulation::new(seed);
-        let (process, shared) = boot(&mut sim, shards, &settings, &nodes);
+        let (process, shared) = boot(&mut sim, shards, &settings, &config);
         let mut machine = Self {
             sim,
             shards,
             settings,
-            nodes,
+            config,
             process,
             shared,
         };
@@ -133,7 +142,7 @@ impl SimMachine {
     /// Starts a new process after the previous one has ended.
     pub(super) fn start(&mut self, shards: u16) {
         self.shards = shards;
-        (self.process, self.shared) = boot(&mut self.sim, shards, &self.settings, &self.nodes);
+        (self.process, self.shared) = boot(&mut self.sim, shards, &self.settings, &self.config);
         self.wait_for_start();
     }
 
@@ -444,18 +453,26 @@ fn storage_config() -> StorageConfig {
     }
 }
 
+fn broker_config(nodes: Nodes, is_cluster_node: bool) -> BrokerConfig {
+    BrokerConfig {
+        nodes,
+        data_dir: "/data".to_owned(),
+        is_cluster_node,
+    }
+}
+
 fn boot(
     sim: &mut Simulation,
     shards: u16,
     settings: &Arc<BrokerSettings>,
-    nodes: &Nodes,
+    config: &BrokerConfig,
 ) -> (Process, Rc<Shared>) {
     let shared = Rc::new(Shared::default());
     let ends = broker_mesh(shards).into_iter();
     *shared.ends.borrow_mut() = (0..).zip(ends).collect();
-    let (state, settings, nodes) = (shared.clone(), settings.clone(), nodes.clone());
+    let (state, settings, config) = (shared.clone(), settings.clone(), config.clone());
     let process = sim.boot(shards, move |me| {
-        run(me, shards, state.clone(), settings.clone(), nodes.clone())
+        run(me, shards, state.clone(), settings.clone(), config.clone())
     });
     (process, shared)
 }
@@ -465,24 +482,27 @@ async fn run(
     shards: u16,
     shared: Rc<Shared>,
     settings: Arc<BrokerSettings>,
-    nodes: Nodes,
+    broker_config: BrokerConfig,
 ) {
     let config = storage_config();
     if me == ShardId(0) {
-        let mut replayed = None;
-        let recovered = recover(&config, 1, shards, |replay| {
-            let state =
-                MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
-                    .map_err(|error| error.to_string())?;
-            let topics = crate::recovery_topics(&state);
-            replayed = Some(state);
-            Ok(topics)
-        });
-        let recovered = recovered.await.unwrap();
+        let mut metadata = MetadataState::new(settings.clone());
+        let recovered = if broker_config.is_cluster_node {
+            recover_cluster_node(&config, 1, shards).await
+        } else {
+            let recovered = recover(&config, 1, shards, |replay| {
+                metadata =
+                    MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
+                        .map_err(|error| error.to_string())?;
+                Ok(crate::recovery_topics(&metadata))
+            });
+            recovered.await
+        };
+        let recovered = recovered.unwrap();
         let seed = RecoveredMetadata {
             generation: recovered.generation,
             cluster_id: recovered.cluster_id,
-            metadata: replayed.unwrap(),
+            metadata,
         };
         let seeds = recovered
             .shard_states
@@ -500,11 +520,6 @@ async fn run(
     let ends = shared.ends.borrow_mut().remove(&me.0).unwrap();
     let storage = Storage::start(storage_seed, &config).await.unwrap();
     let mesh = ends.attach();
-    let broker_config = BrokerConfig {
-        is_cluster_node: false,
-        nodes,
-        data_dir: "/data".to_owned(),
-    };
     let broker = Broker::start(seed, storage.clone(), mesh.clone(), &broker_config).unwrap();
     shared
         .brokers

@@ -1,5 +1,6 @@
 //! Broker tests in the deterministic simulator. Each tests one property, usually across two or more shards.
 
+mod cluster_node;
 mod compacting;
 mod deleted_topics;
 mod fetching;
@@ -10,9 +11,11 @@ mod groups;
 mod groups_full_disk;
 mod harness;
 mod high_watermark;
+mod isr;
 mod metadata;
 mod producing;
 mod recovery;
+mod replica_roles;
 mod routing;
 mod sessions;
 mod transaction_add_partitions;

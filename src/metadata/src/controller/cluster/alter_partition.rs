@@ -93,8 +93,9 @@ impl Controller {
             {
                 let mut change = PartitionChange::new(state, &topic.config, &brokers);
                 change.remove_lost(request.broker_id);
-                // The leader may be proposing to add the replica, under a broker epoch that is still current.
-                change.must_raise_epoch = true;
+                // The broker epoch stays the same, so only a new leader epoch keeps the leader from adding the replica
+                // to the ISR because of an earlier fetch.
+                change.must_raise_leader_epoch = true;
                 if let Some(new) = change.build() {
                     pending.set(topic, partition, new);
                 }

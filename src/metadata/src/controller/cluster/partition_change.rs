@@ -28,6 +28,8 @@ pub(super) struct PartitionChange<'a> {
     pub(super) election: Election,
     /// Whether to raise the partition epoch even if nothing else changes, which invalidates ISR changes in flight.
     pub(super) must_raise_epoch: bool,
+    /// Whether to raise the leader epoch even if the leader stays, which makes it forget its followers' progress.
+    pub(super) must_raise_leader_epoch: bool,
     /// A broker that may lack committed records, and so cannot be in the ELR.
     incomplete: Option<i32>,
 }
@@ -57,6 +59,7 @@ impl<'a> PartitionChange<'a> {
             target: old.clone(),
             election: Election::IfNeeded,
             must_raise_epoch: false,
+            must_raise_leader_epoch: false,
             incomplete: None,
         }
     }
@@ -98,12 +101,14 @@ impl<'a> PartitionChange<'a> {
         }
         new.lost_replicas
             .retain(|id| new.replicas.contains(id) && !new.isr.contains(id));
-        if new == *old && !self.must_raise_epoch {
+        if new == *old && !self.must_raise_epoch && !self.must_raise_leader_epoch {
             return None;
         }
-        new.leader_epoch = old
-            .leader_epoch
-            .saturating_add((new.leader != old.leader).into());
+        // A removed replica deletes its log. If it is added again, its earlier fetches must no longer count.
+        let is_new_epoch = new.leader != old.leader
+            || self.must_raise_leader_epoch
+            || !without(&old.replicas, &new.replicas).is_empty();
+        new.leader_epoch = old.leader_epoch.saturating_add(is_new_epoch.into());
         new.partition_epoch = old.partition_epoch.saturating_add(1);
         Some(new)
     }
