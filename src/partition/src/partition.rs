@@ -264,7 +264,8 @@ impl Partition {
         self.tp
     }
 
-    /// Returns the topic's current metadata. Do not hold the reference across an await.
+    /// Returns the topic's metadata as of its last configuration change, so its partition states may be stale. Do not
+    /// hold the reference across an await.
     pub fn topic(&self) -> Ref<'_, Arc<Topic>> {
         self.topic.borrow()
     }

@@ -61,7 +61,7 @@ fn hold_back(machine: &mut SimMachine, topic: &'static str, index: i32) {
     let image = machine.on(0, async |broker| broker.image());
     with_partition(machine, topic, index, |partition| {
         partition.set_role(Role::Replica(ReplicaContext::new(LEADER, image)));
-        elect(&partition, &[LEADER, FOLLOWER]);
+        partition.apply_state(&state(partition.leader_epoch(), &[LEADER, FOLLOWER]));
     });
 }
 
