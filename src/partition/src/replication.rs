@@ -93,6 +93,7 @@ impl Partition {
     }
 
     /// Returns the leader to fetch from, or `None` if this replica leads or is offline, or the partition has no leader.
+    /// A response of that leader may be applied only while its epoch is still the one returned here.
     pub fn followed_leader(&self) -> Option<FollowedLeader> {
         let replica = self.replica()?;
         let (state, own_id) = (&replica.state, replica.context.broker_id());
@@ -102,19 +103,6 @@ impl Partition {
             leader_epoch: state.leader_epoch,
             is_in_sync: state.isr.contains(&own_id),
         })
-    }
-
-    /// Checks that this replica still follows the leader of `leader_epoch`. There must be no await between this check
-    /// and the append, truncation or high watermark update that a response of that leader calls for.
-    ///
-    /// # Errors
-    /// Fails if the partition is unavailable, or if its leader epoch has changed.
-    pub fn check_following(&self, leader_epoch: i32) -> Result<(), PartitionError> {
-        self.check_available()?;
-        match self.followed_leader() {
-            Some(leader) if leader.leader_epoch == leader_epoch => Ok(()),
-            _ => Err(PartitionError::WrongRole),
-        }
     }
 
     /// Returns whether this is a replica in a cluster that does not lead, even if no other replica does.

@@ -115,8 +115,6 @@ fn election_during_a_truncation_takes_effect_when_it_ends() {
     node.run_for(SECOND);
     assert_eq!(node.produce(-1), code::NONE);
     assert_eq!(node.machine.values("t", 0, 0), ["kept", "a"]);
-    let stale = node.with_replica(async |partition| partition.check_following(0));
-    assert_eq!(stale, Err(PartitionError::WrongRole));
 }
 
 fn begin_delete(node: &mut ClusterNode, offset: i64) -> Call<LowWatermark> {
