@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Instant, now};
+use tailwater_shards::{Instant, ShardId, now};
 use tailwater_storage::TopicPartition;
 
 use super::error::{FetchError, LogLimiter};
@@ -16,6 +16,8 @@ use super::replica::{Replica, ReplicaState};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FetcherId {
     pub(super) leader_id: i32,
+    /// The leader's shard that owns the fetcher's partitions.
+    pub(super) leader_shard: ShardId,
     /// Whether the fetcher's replicas are in the ISR.
     pub(super) is_in_sync: bool,
 }

@@ -8,6 +8,7 @@ use tailwater_client::kafka_protocol::messages::{ApiVersionsRequest, FetchReques
 use tailwater_client::{OnShard, Runtime};
 
 use super::Shared;
+use super::assignment::FetcherId;
 use super::error::FetchError;
 use crate::PeerConnection;
 
@@ -22,14 +23,14 @@ pub(super) struct LeaderConnection(Box<PeerConnection>);
 
 impl LeaderConnection {
     /// Connects to the leader's current registration.
-    pub(super) async fn open(shared: &Shared, leader_id: i32) -> Result<Self, FetchError> {
+    pub(super) async fn open(shared: &Shared, id: FetcherId) -> Result<Self, FetchError> {
         let leader = shared
             .broker
             .image()
             .cluster()
-            .and_then(|of| of.broker(leader_id))
+            .and_then(|of| of.broker(id.leader_id))
             .cloned();
-        let connecting = (shared.connect)(leader.ok_or(FetchError::Stale)?);
+        let connecting = (shared.connect)(leader.ok_or(FetchError::Stale)?, id.leader_shard);
         Ok(Self(Box::new(connecting.await?)))
     }
 

@@ -196,7 +196,7 @@ impl Fetcher {
         let exchange = async {
             let mut connection = match open {
                 Some((connection, _)) => connection,
-                None => LeaderConnection::open(shared, leader_id).await?,
+                None => LeaderConnection::open(shared, assignment.id).await?,
             };
             let response = connection
                 .fetch(&request, frame_bytes_max, assignment.new_replicas())

@@ -1,5 +1,7 @@
 //! Followers' fetchers. Each shard has one per leader for its in-sync replicas, and one per leader for the replicas that
-//! are catching up, so that those never delay an acknowledgement.
+//! are catching up, so that those never delay an acknowledgement. If the leader has a different shard count, there is
+//! such a pair for each of its shards that leads some of the partitions. A fetch then never needs the leader's mesh,
+//! whose credits are held by the produce requests that wait for it.
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
@@ -29,8 +31,8 @@ use std::rc::Rc;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::Broker;
 use tailwater_metadata::BrokerRegistration;
-use tailwater_shards::{Task, shard, spawn};
-use tailwater_storage::TopicPartition;
+use tailwater_shards::{ShardId, Task, spawn};
+use tailwater_storage::{TopicPartition, owner};
 
 use self::assignment::{Assignment, FetcherId};
 use self::fetcher::Fetcher;
@@ -40,17 +42,18 @@ use crate::{PeerConnection, PeerConnector, PeerError};
 /// yet appended use at most `memory_bytes`, plus one batch per fetcher.
 pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_bytes: u64) {
     let local = broker.clone();
-    // With equal shard counts, the leader's shard with this shard's number owns the same partitions.
-    let connect = move |leader: BrokerRegistration| {
+    let connect = move |leader: BrokerRegistration, shard| {
         let (peers, cluster_id) = (peers.clone(), local.cluster_id());
-        async move { peers.connect_to_broker(cluster_id, &leader, shard()).await }.boxed_local()
+        async move { peers.connect_to_broker(cluster_id, &leader, shard).await }.boxed_local()
     };
     run(broker, Box::new(connect), memory_bytes).await;
 }
 
-/// A function that opens a connection to a leader.
-type Connect =
-    dyn Fn(BrokerRegistration) -> LocalBoxFuture<'static, Result<PeerConnection, PeerError>>;
+/// A function that opens a connection to a shard of a leader.
+type Connect = dyn Fn(
+    BrokerRegistration,
+    ShardId,
+) -> LocalBoxFuture<'static, Result<PeerConnection, PeerError>>;
 
 async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
     let mut fetchers = Fetchers {
@@ -93,8 +96,12 @@ impl Fetchers {
     fn reassign(&mut self, tp: TopicPartition) {
         let followed = self.shared.broker.replica(tp).and_then(|partition| {
             let leader = partition.followed_leader()?;
+            let image = self.shared.broker.image();
+            let registration = image.cluster().and_then(|of| of.broker(leader.broker_id));
+            let shards = registration.map_or(1, |of| of.identity.shards.max(1));
             let id = FetcherId {
                 leader_id: leader.broker_id,
+                leader_shard: owner(tp, shards),
                 is_in_sync: leader.is_in_sync,
             };
             Some((id, partition, leader.leader_epoch))

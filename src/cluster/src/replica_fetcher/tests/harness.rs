@@ -104,7 +104,7 @@ impl Node {
         };
         let broker =
             Broker::start(seed, storage, broker_mesh(1).remove(0).attach(), &config).unwrap();
-        let connect = |leader: BrokerRegistration| {
+        let connect = |leader: BrokerRegistration, _| {
             let address = Address {
                 host: leader.identity.cluster_endpoint.host.clone(),
                 port: PORT,
