@@ -29,7 +29,7 @@ use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Acks, Partition, PartitionError};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, Instant, count, now, random_uuid, sleep, wall_clock_ms};
+use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
 use uuid::Uuid;
 
 use super::CoordinatorKind;
@@ -41,9 +41,6 @@ const PENDING_MAX: usize = 65_536;
 
 /// The longest time that a reply waits for its records to be committed in a cluster, where that may never happen.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The pause before a failed commit wait without a deadline is repeated.
-const COMMIT_RETRY: Duration = Duration::from_millis(50);
 
 /// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 40;
@@ -158,15 +155,12 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self,
         end_offset: i64,
     ) -> Result<(), PartitionError> {
-        while !self.is_closed() {
-            let wait = self.partition.wait_committed(end_offset, Acks::Durable);
-            match wait.await {
-                Err(_) if self.is_in_cluster => self.partition.check_available()?,
-                result => return result,
-            }
-            sleep(COMMIT_RETRY).await;
+        if self.is_closed() {
+            return Err(PartitionError::WrongRole);
         }
-        Err(PartitionError::WrongRole)
+        self.partition
+            .wait_committed(end_offset, Acks::Durable)
+            .await
     }
 
     /// Returns whether the state still has to be loaded from the log.
@@ -185,7 +179,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Returns the error for new requests if the coordinator is not active.
     pub(crate) fn rejection(&self) -> Option<CoordinatorError> {
-        if self.is_closed() {
+        // An isolated leader has probably been replaced, so its state may be stale.
+        if self.is_closed() || self.partition.is_isolated() {
             return Some(CoordinatorError::NotCoordinator);
         }
         match &*self.state.borrow() {
@@ -344,15 +339,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     fn is_replication_stalled(&self) -> bool {
         self.is_in_cluster
             && (self.partition.high_watermark().0 < self.overdue_end.get()
-                || self.is_under_min_isr())
-    }
-
-    fn is_under_min_isr(&self) -> bool {
-        let topic = self.partition.topic();
-        let state = topic.state(self.partition.tp().partition);
-        state.is_some_and(|state| {
-            state.isr.len() < state.effective_min_isr(topic.config.min_insync_replicas)
-        })
+                || self.partition.is_below_min_isr())
     }
 
     /// Runs one state machine step. Returns false if its records could not be appended and it must be reloaded.

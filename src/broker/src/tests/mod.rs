@@ -2,6 +2,7 @@
 
 mod cluster_node;
 mod compacting;
+mod coordinator_failover;
 mod deleted_topics;
 mod fetching;
 mod group_batches;
