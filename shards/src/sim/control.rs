@@ -8,10 +8,13 @@ use super::client::ClientTask;
 use super::durable_view::DurableView;
 use super::engine::Shard;
 use super::faults::Faults;
-use super::io::{CutKind, CutMoment, CutPlan, IoCounts};
+use super::io::{CutKind, CutMoment, IoCounts};
+use super::machine::{Machine, MachineId};
 use super::net::Network;
 use super::simulation::{Process, Simulation};
-use super::world::ProcessExit;
+use super::world::{CLIENTS, ProcessExit};
+use crate::context;
+use crate::engine::EngineHandle;
 use crate::time::Instant;
 
 /// The virtual time after which `run_until` and related methods fail the test.
@@ -27,6 +30,14 @@ pub fn work_for(time: Duration) {
     shared.world(|world| world.pass(time));
 }
 
+/// Returns the machine on which the caller runs, or `None` in a client task and outside a simulated shard.
+pub fn current_machine() -> Option<MachineId> {
+    match &context::try_current()?.engine {
+        EngineHandle::Sim(shard) if shard.process() != CLIENTS => Some(shard.machine),
+        _ => None,
+    }
+}
+
 impl Simulation {
     /// Returns the seed that determines all random choices.
     pub fn seed(&self) -> u64 {
@@ -40,12 +51,13 @@ impl Simulation {
 
     /// Returns the wall clock's time, in Unix milliseconds.
     pub fn wall_clock_ms(&self) -> i64 {
-        self.shared.world(|world| world.wall_clock_ms())
+        self.first_machine().wall_clock_ms()
     }
 
     /// Moves the wall clock forward, or back if `by_ms` is negative. The monotonic clock is unaffected.
     pub fn jump_wall_clock(&mut self, by_ms: i64) {
-        self.shared.world(|world| world.jump_wall_clock(by_ms));
+        self.shared
+            .world(|world| world.machine(MachineId::FIRST).wall_offset_ms += by_ms);
     }
 
     /// Runs until no task is ready and no disk or network operation is in flight. Timers may remain. Like the other
@@ -142,16 +154,65 @@ impl Simulation {
         self.end(process.id(), ProcessExit::Killed);
     }
 
-    /// Simulates a power loss. All processes exit, and each unsynced change is lost, torn or kept. Clients keep running
-    /// and see their connections reset a few seconds later.
+    /// Stops running the tasks of a process, as SIGSTOP does. Its timers expire, its disk operations complete, and its
+    /// sockets accept connections and buffer data. Does nothing if the process has exited.
+    pub fn pause(&mut self, process: Process) {
+        if self.is_running(process) {
+            self.shared.ready().pause(process.id());
+        }
+    }
+
+    /// Resumes a paused process.
+    pub fn resume(&mut self, process: Process) {
+        self.shared.ready().resume(process.id());
+    }
+
+    /// Returns whether the process is paused.
+    pub fn is_paused(&self, process: Process) -> bool {
+        self.shared.ready().is_paused(process.id())
+    }
+
+    /// Adds a machine that has power and an empty disk.
+    pub fn add_machine(&mut self) -> Machine {
+        Machine::add(&self.shared)
+    }
+
+    fn first_machine(&self) -> Machine {
+        Machine::new(self.shared.clone(), MachineId::FIRST)
+    }
+
+    /// Simulates a brief power loss of the first machine. Its processes exit, and each unsynced change is lost, torn or
+    /// kept. Clients keep running and see their connections reset a few seconds later.
     pub fn power_cut(&mut self) {
-        let processes = self.live_processes();
+        self.lose_power(MachineId::FIRST, false);
+    }
+
+    /// Cuts a machine's power, with the effects of [`Self::power_cut`] on its processes and its disk. Until it is
+    /// powered on, it neither refuses nor resets connections: its peers only see timeouts.
+    pub fn power_off(&mut self, machine: &Machine) {
+        self.lose_power(machine.id(), true);
+    }
+
+    /// Restores a machine's power. It refuses connections until a process listens, and resets its old connections
+    /// within a second.
+    pub fn power_on(&mut self, machine: &Machine) {
+        self.shared.world(|world| {
+            if !std::mem::replace(&mut world.machine(machine.id()).has_power, true) {
+                world.net_power_returns(machine.id());
+            }
+        });
+    }
+
+    pub(super) fn lose_power(&mut self, machine: MachineId, stays_off: bool) {
+        let mut processes = self.live_processes();
         // Mark all processes as dead before dropping any of their futures.
         self.shared.world(|world| {
+            world.machine(machine).has_power = !stays_off;
+            processes.retain(|process| world.machine_of(*process) == machine);
             for process in &processes {
                 world.process_ends(*process, ProcessExit::PowerCut);
             }
-            world.disk_loses_power();
+            world.disk_loses_power(machine);
         });
         for process in processes {
             self.end(process, ProcessExit::PowerCut);
@@ -161,26 +222,22 @@ impl Simulation {
     /// Schedules a crash at the `nth` disk-modifying or sync operation from now, counted from 1; see
     /// [`IoCounts::changes`]. A crash at submission stops the submitting task immediately.
     pub fn cut_at_io(&mut self, nth: u64, moment: CutMoment, kind: CutKind) {
-        assert!(nth > 0, "operations are counted from 1");
-        self.shared.world(|world| {
-            let nth = world.ios.counts.changes + nth;
-            world.ios.plan = Some(CutPlan { nth, moment, kind });
-        });
+        self.first_machine().cut_at_io(nth, moment, kind);
     }
 
     /// Cancels a crash scheduled by [`Self::cut_at_io`] that has not happened yet.
     pub fn cancel_cut(&mut self) {
-        self.shared.world(|world| world.ios.plan = None);
+        self.first_machine().cancel_cut();
     }
 
     /// Returns a handle for injecting disk faults.
     pub fn faults(&self) -> Faults {
-        Faults::new(self.shared.clone())
+        self.first_machine().faults()
     }
 
     /// Returns a live view of the data that would survive a power loss.
     pub fn durable_view(&self) -> DurableView {
-        DurableView::new(self.shared.clone())
+        self.first_machine().durable_view()
     }
 
     /// Returns a handle for controlling network partitions and delays.
@@ -200,28 +257,22 @@ impl Simulation {
 
     /// Returns the disk operation counts of all processes so far.
     pub fn io_counts(&self) -> IoCounts {
-        self.shared.world(|world| world.ios.counts)
+        self.first_machine().io_counts()
     }
 
     /// Returns whether a power loss now would change nothing on the disk.
     pub fn disk_is_synced(&self) -> bool {
-        self.shared.world(|world| world.disk.is_synced())
+        self.shared
+            .world(|world| world.machine(MachineId::FIRST).disk.is_synced())
     }
 
     /// Returns the disk space used by files, in bytes.
     pub fn disk_used_bytes(&self) -> u64 {
-        self.shared.world(|world| world.disk.used_bytes())
+        self.first_machine().disk_used_bytes()
     }
 
     /// Returns a file's contents as a process would see them now.
     pub fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let read = self.shared.world(|world| {
-            world.disk.inspect(path, |file| {
-                let len = usize::try_from(file.bytes()).expect("it fits in memory");
-                file.read(0, len)
-            })
-        });
-        let bytes = read.ok_or(io::ErrorKind::NotFound)?;
-        bytes.ok_or_else(|| io::Error::from_raw_os_error(super::faults::EIO))
+        self.first_machine().read_file(path)
     }
 }

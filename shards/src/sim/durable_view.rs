@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::machine::MachineId;
 use super::world::Shared;
 
 /// A view of the data that would survive any power loss; see `Simulation::durable_view`. It covers durable bytes that no
@@ -9,18 +10,19 @@ use super::world::Shared;
 #[derive(Clone)]
 pub struct DurableView {
     shared: Arc<Shared>,
+    machine: MachineId,
 }
 
 impl DurableView {
-    pub(crate) fn new(shared: Arc<Shared>) -> DurableView {
-        DurableView { shared }
+    pub(crate) fn new(shared: Arc<Shared>, machine: MachineId) -> DurableView {
+        DurableView { shared, machine }
     }
 
     /// Returns whether `visit` accepts any contiguous range of durable bytes in a file. Holes and zero blocks end a
     /// range.
     pub fn any_run(&self, visit: impl FnMut(&[u8]) -> bool) -> bool {
         self.shared
-            .world(|world| world.disk.any_durable_extent(visit))
+            .world(|world| world.machine(self.machine).disk.any_durable_extent(visit))
     }
 }
 

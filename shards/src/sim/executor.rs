@@ -4,7 +4,7 @@
 //! to `OVERTAKEN_MAX` others, so code cannot rely on any order between tasks. A task that yields runs after all tasks
 //! that were ready at that time, as `yield_now` guarantees.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::task::Waker;
@@ -22,6 +22,14 @@ const OVERTAKEN_MAX: u64 = 4;
 pub(crate) struct ShardKey {
     pub(crate) process: ProcessId,
     pub(crate) shard: u16,
+}
+
+impl ShardKey {
+    /// Returns the range of the keys of a process's shards.
+    pub(crate) fn all_of(process: ProcessId) -> std::ops::RangeInclusive<ShardKey> {
+        let key = |shard| ShardKey { process, shard };
+        key(0)..=key(u16::MAX)
+    }
 }
 
 /// The metadata stored with each task.
@@ -43,6 +51,9 @@ struct ShardQueue {
 /// The ready tasks of all shards.
 pub(crate) struct Ready {
     queues: BTreeMap<ShardKey, ShardQueue>,
+    /// The shards that have a ready task and are not paused, sorted. A step therefore never visits idle shards.
+    runnable: Vec<ShardKey>,
+    paused: BTreeSet<ProcessId>,
     rng: Rng,
     next_task: u64,
     next_position: u64,
@@ -52,6 +63,8 @@ impl Ready {
     pub(crate) fn new(rng: Rng) -> Ready {
         Ready {
             queues: BTreeMap::new(),
+            runnable: Vec::new(),
+            paused: BTreeSet::new(),
             rng,
             next_task: 0,
             next_position: 0,
@@ -71,36 +84,50 @@ impl Ready {
             .or_default()
             .ready
             .insert((position + later, position), runnable);
+        if !self.paused.contains(&key.process)
+            && let Err(at) = self.runnable.binary_search(&key)
+        {
+            self.runnable.insert(at, key);
+        }
+    }
+
+    /// Stops scheduling the tasks of a process. They can still be woken.
+    pub(crate) fn pause(&mut self, process: ProcessId) {
+        self.paused.insert(process);
+        self.runnable.retain(|key| key.process != process);
+    }
+
+    pub(crate) fn resume(&mut self, process: ProcessId) {
+        if self.paused.remove(&process) {
+            let queues = self.queues.range(ShardKey::all_of(process));
+            let ready = queues.filter(|(_, queue)| !queue.ready.is_empty());
+            self.runnable.extend(ready.map(|(key, _)| *key));
+            self.runnable.sort_unstable();
+        }
+    }
+
+    pub(crate) fn is_paused(&self, process: ProcessId) -> bool {
+        self.paused.contains(&process)
     }
 
     /// Picks the next task to run.
     pub(crate) fn next(&mut self) -> Option<(ShardKey, Runnable<TaskMeta>)> {
-        let waiting = self
-            .queues
-            .values()
-            .filter(|queue| !queue.ready.is_empty())
-            .count();
-        if waiting == 0 {
-            return None;
-        }
-        let nth = if waiting == 1 {
-            0
-        } else {
-            self.rng.index(waiting)
+        let nth = match self.runnable.len() {
+            0 => return None,
+            1 => 0,
+            waiting => self.rng.index(waiting),
         };
-        let mut candidates = self
-            .queues
-            .iter_mut()
-            .filter(|(_, queue)| !queue.ready.is_empty());
-        let (key, queue) = candidates
-            .nth(nth)
-            .expect("the index is below the shard count");
+        let key = self.runnable[nth];
+        let queue = self.queues.get_mut(&key).expect("the shard has a queue");
         let (_, runnable) = queue.ready.pop_first().expect("not empty");
-        Some((*key, runnable))
+        if queue.ready.is_empty() {
+            self.runnable.remove(nth);
+        }
+        Some((key, runnable))
     }
 
     pub(crate) fn has_ready(&self) -> bool {
-        self.queues.values().any(|queue| !queue.ready.is_empty())
+        !self.runnable.is_empty()
     }
 
     pub(crate) fn coin(&mut self) -> bool {
@@ -123,6 +150,7 @@ impl Ready {
 
     /// Takes the ready tasks of a shard, to drop them.
     pub(crate) fn take_ready(&mut self, key: ShardKey) -> Vec<Runnable<TaskMeta>> {
+        self.runnable.retain(|other| *other != key);
         let queue = self.queues.get_mut(&key);
         queue
             .map(|queue| std::mem::take(&mut queue.ready).into_values().collect())

@@ -8,6 +8,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::disk::IoKind;
+use super::machine::MachineId;
 use super::world::Shared;
 
 /// Input/output error.
@@ -94,15 +95,16 @@ impl FaultRules {
     }
 }
 
-/// A handle for injecting faults; see `Simulation::faults`. Faults persist across process restarts.
+/// A handle for injecting faults into one machine's disk; see `Machine::faults`. Faults persist across process restarts.
 #[derive(Clone)]
 pub struct Faults {
     shared: Arc<Shared>,
+    machine: MachineId,
 }
 
 impl Faults {
-    pub(crate) fn new(shared: Arc<Shared>) -> Faults {
-        Faults { shared }
+    pub(crate) fn new(shared: Arc<Shared>, machine: MachineId) -> Faults {
+        Faults { shared, machine }
     }
 
     fn add(&self, matching: Matching, skip: u64, times: u64, effect: Effect) {
@@ -112,7 +114,8 @@ impl Faults {
             times,
             effect,
         };
-        self.shared.world(|world| world.faults.rules.push(rule));
+        self.shared
+            .world(|world| world.machine(self.machine).faults.rules.push(rule));
     }
 
     /// Fails the `nth` matching operation from now, counted from 0, with `errno`. A failed write may have written a
@@ -133,8 +136,14 @@ impl Faults {
     /// Returns whether an injected error has yet to hit an operation.
     pub fn errors_left(&self) -> bool {
         let is_error = |rule: &Rule| rule.effect.errno.is_some();
-        self.shared
-            .world(|world| world.faults.rules.iter().any(is_error))
+        self.shared.world(|world| {
+            world
+                .machine(self.machine)
+                .faults
+                .rules
+                .iter()
+                .any(is_error)
+        })
     }
 
     /// Fails all matching operations from now on.
@@ -164,22 +173,44 @@ impl Faults {
         );
     }
 
-    /// Removes all fault rules. Existing corruption remains.
+    /// Stalls the disk for `length`: no operation completes, including those already in flight.
+    pub fn stall(&self, length: Duration) {
+        self.shared
+            .world(|world| world.io_stall(self.machine, Some(length)));
+    }
+
+    /// Stalls the disk until [`Self::release`] is called.
+    pub fn stall_until_released(&self) {
+        self.shared
+            .world(|world| world.io_stall(self.machine, None));
+    }
+
+    /// Ends a stall, if there is one.
+    pub fn release(&self) {
+        self.shared
+            .world(|world| world.io_release_stall(self.machine));
+    }
+
+    /// Removes all fault rules. Existing corruption and a stall remain.
     pub fn clear(&self) {
         self.shared
-            .world(|world| world.faults = FaultRules::default());
+            .world(|world| world.machine(self.machine).faults = FaultRules::default());
     }
 
     /// Sets the disk's capacity. Allocations beyond it fail with ENOSPC.
     pub fn disk_bytes(&self, total: u64) {
-        self.shared.world(|world| world.disk.set_capacity(total));
+        self.shared
+            .world(|world| world.machine(self.machine).disk.set_capacity(total));
     }
 
     /// Flips the `mask` bits of the byte at `offset`, in both the visible and the durable contents.
     pub fn corrupt(&self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
-        let found = self
-            .shared
-            .world(|world| world.disk.inspect(path, |file| file.corrupt(offset, mask)));
+        let found = self.shared.world(|world| {
+            world
+                .machine(self.machine)
+                .disk
+                .inspect(path, |file| file.corrupt(offset, mask))
+        });
         match found {
             Some(true) => Ok(()),
             Some(false) => Err(io::Error::new(
@@ -194,6 +225,7 @@ impl Faults {
     pub fn unreadable(&self, path: &Path, offset: u64) -> io::Result<()> {
         let found = self.shared.world(|world| {
             world
+                .machine(self.machine)
                 .disk
                 .inspect(path, |file| file.make_unreadable(offset))
         });
@@ -202,9 +234,12 @@ impl Faults {
 
     /// Makes the 4 KiB block at `offset` readable again, with `bytes` (at most one block) padded with zeros.
     pub fn restore(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let found = self
-            .shared
-            .world(|world| world.disk.inspect(path, |file| file.restore(offset, bytes)));
+        let found = self.shared.world(|world| {
+            world
+                .machine(self.machine)
+                .disk
+                .inspect(path, |file| file.restore(offset, bytes))
+        });
         match found {
             Some(true) => Ok(()),
             Some(false) => Err(io::Error::new(
@@ -218,13 +253,18 @@ impl Faults {
     /// Injects a fault: syncs report success without making anything durable. A durability test that still passes with
     /// this fault is ineffective.
     pub fn fake_syncs(&self, enabled: bool) {
-        self.shared.world(|world| world.faults.fake_syncs = enabled);
+        self.shared
+            .world(|world| world.machine(self.machine).faults.fake_syncs = enabled);
     }
 
     /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all earlier writes to the
     /// file. A real engine may behave either way.
     pub fn durable_write_covers_itself_only(&self, only: bool) {
-        self.shared
-            .world(|world| world.faults.durable_write_covers_itself_only = only);
+        self.shared.world(|world| {
+            world
+                .machine(self.machine)
+                .faults
+                .durable_write_covers_itself_only = only
+        });
     }
 }

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::disk::{BLOCK_BYTES, IoKind, Op, Output, error};
+use super::machine::MachineId;
 use super::rng::Rng;
 use super::world::{CLIENTS, Event, ProcessId, Shared, World};
 use rustix::io::Errno;
@@ -78,6 +79,8 @@ struct InFlight {
     orphaned: bool,
     /// Whether its future was dropped.
     forgotten: bool,
+    /// Whether it came due during a stall, and so has no completion event.
+    held: bool,
 }
 
 /// In-flight operations, and results that have not been taken yet.
@@ -88,8 +91,21 @@ pub(crate) struct IoState {
     next: u64,
     pub(crate) counts: IoCounts,
     pub(crate) plan: Option<CutPlan>,
-    /// A scheduled crash that is now due, with the process whose operation triggered it.
-    pub(crate) cut: Option<(ProcessId, CutKind)>,
+    /// Whether the disk is stalled, so that no operation takes effect.
+    is_stalled: bool,
+    /// The key of the event that ends the stall.
+    stall_end: Option<(u64, u64)>,
+}
+
+impl IoState {
+    fn hold_if_stalled(&mut self, id: u64) -> bool {
+        if self.is_stalled
+            && let Some(in_flight) = self.in_flight.get_mut(&id)
+        {
+            in_flight.held = true;
+        }
+        self.is_stalled
+    }
 }
 
 fn is_aligned(op: &Op) -> bool {
@@ -123,32 +139,42 @@ fn latency(op: &Op, rng: &mut Rng) -> Duration {
 
 impl World {
     /// Submits an operation and schedules its completion event.
-    pub(crate) fn io_submit(&mut self, process: ProcessId, op: Op) -> u64 {
-        let id = self.ios.next;
-        self.ios.next += 1;
+    pub(crate) fn io_submit(&mut self, machine: MachineId, process: ProcessId, op: Op) -> u64 {
+        let id = self.machine(machine).ios.next;
+        self.machine(machine).ios.next += 1;
         if !self.is_alive(process) {
             return id;
         }
         if !is_aligned(&op) {
-            self.ios.done.insert(id, Err(error(Errno::INVAL)));
+            self.machine(machine)
+                .ios
+                .done
+                .insert(id, Err(error(Errno::INVAL)));
             return id;
         }
         if let Some(fd) = op.fd() {
-            self.disk.begin(fd);
+            self.machine(machine).disk.begin(fd);
         }
-        self.io_start(id, process, op, None);
+        self.io_start(machine, id, process, op, None);
         id
     }
 
-    fn io_start(&mut self, id: u64, process: ProcessId, op: Op, waker: Option<Waker>) {
+    fn io_start(
+        &mut self,
+        machine: MachineId,
+        id: u64,
+        process: ProcessId,
+        op: Op,
+        waker: Option<Waker>,
+    ) {
         let now = self.now();
         self.trace.step(2, now, id);
         self.trace.word(op.kind() as u64);
-        let path = self.disk.path_of(&op);
-        let effect = self.faults.effect(op.kind(), &path);
+        let path = self.machine(machine).disk.path_of(&op);
+        let effect = self.machine(machine).faults.effect(op.kind(), &path);
         let delay = latency(&op, &mut self.rng.disk) + effect.delay;
-        let event = self.after(delay, Event::Io(id));
-        let nth = self.io_count(process, &op);
+        let event = self.after(delay, Event::Io(machine, id));
+        let nth = self.io_count(machine, process, &op);
         let in_flight = InFlight {
             op,
             process,
@@ -158,16 +184,17 @@ impl World {
             nth,
             orphaned: false,
             forgotten: false,
+            held: false,
         };
-        self.ios.in_flight.insert(id, in_flight);
-        self.io_cut_if_planned(process, nth, CutMoment::Submitted);
+        self.machine(machine).ios.in_flight.insert(id, in_flight);
+        self.io_cut_if_planned(machine, process, nth, CutMoment::Submitted);
     }
 
-    fn io_count(&mut self, process: ProcessId, op: &Op) -> Option<u64> {
+    fn io_count(&mut self, machine: MachineId, process: ProcessId, op: &Op) -> Option<u64> {
         if process == CLIENTS {
             return None;
         }
-        let counts = &mut self.ios.counts;
+        let counts = &mut self.machine(machine).ios.counts;
         counts.submitted += 1;
         match op.kind() {
             IoKind::Write => counts.writes += 1,
@@ -181,19 +208,29 @@ impl World {
         })
     }
 
-    fn io_cut_if_planned(&mut self, process: ProcessId, nth: Option<u64>, moment: CutMoment) {
-        if let (Some(nth), Some(plan)) = (nth, self.ios.plan)
+    fn io_cut_if_planned(
+        &mut self,
+        machine: MachineId,
+        process: ProcessId,
+        nth: Option<u64>,
+        moment: CutMoment,
+    ) {
+        if let (Some(nth), Some(plan)) = (nth, self.machine(machine).ios.plan)
             && plan.nth == nth
             && plan.moment == moment
         {
-            self.ios.plan = None;
-            self.ios.cut = Some((process, plan.kind));
+            self.machine(machine).ios.plan = None;
+            self.cut = Some((process, plan.kind));
         }
     }
 
     /// Performs an operation when its completion event fires.
-    pub(crate) fn io_completes(&mut self, id: u64) {
+    pub(crate) fn io_completes(&mut self, machine: MachineId, id: u64) {
+        if self.machine(machine).ios.hold_if_stalled(id) {
+            return;
+        }
         let in_flight = self
+            .machine(machine)
             .ios
             .in_flight
             .remove(&id)
@@ -211,14 +248,14 @@ impl World {
         let now = self.now();
         self.trace.step(3, now, id);
         if orphaned {
-            self.disk.perform_orphaned(&op, &mut self.rng.disk);
-            self.io_release(&op);
+            self.io_perform_orphaned(machine, &op);
+            self.io_release(machine, &op);
             return;
         }
         if process != CLIENTS {
-            self.ios.counts.completed += 1;
+            self.machine(machine).ios.counts.completed += 1;
         }
-        let result = self.io_perform(&op, process, fault);
+        let result = self.io_perform(machine, &op, process, fault);
         self.io_trace(&op, &result);
         if let (
             Op::Write {
@@ -229,26 +266,29 @@ impl World {
             Ok(_),
         ) = (&op, &result)
         {
-            let covers = self.disk.seq();
-            let only = self.faults.durable_write_covers_itself_only;
+            let covers = self.machine(machine).disk.seq();
+            let only = self
+                .machine(machine)
+                .faults
+                .durable_write_covers_itself_only;
             let fd = *fd;
-            self.io_cut_if_planned(process, nth, CutMoment::Completed);
-            if self.ios.cut.is_none() {
-                self.io_start(id, process, Op::Sync { fd, covers, only }, waker);
-                if let Some(sync) = self.ios.in_flight.get_mut(&id) {
+            self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
+            if self.cut.is_none() {
+                self.io_start(machine, id, process, Op::Sync { fd, covers, only }, waker);
+                if let Some(sync) = self.machine(machine).ios.in_flight.get_mut(&id) {
                     sync.forgotten = forgotten;
                 }
             } else {
-                self.io_release(&op);
+                self.io_release(machine, &op);
             }
             return;
         }
-        self.io_release(&op);
-        self.io_cut_if_planned(process, nth, CutMoment::Completed);
+        self.io_release(machine, &op);
+        self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
         if forgotten {
-            self.io_discard(result);
+            self.io_discard(machine, result);
         } else {
-            self.ios.done.insert(id, result);
+            self.machine(machine).ios.done.insert(id, result);
         }
         if let Some(waker) = waker {
             self.wake(waker);
@@ -257,13 +297,14 @@ impl World {
 
     fn io_perform(
         &mut self,
+        machine: MachineId,
         op: &Op,
         process: ProcessId,
         fault: Option<Errno>,
     ) -> io::Result<Output> {
         match (op, fault) {
             (Op::Sync { fd, covers, .. }, Some(errno)) => {
-                self.disk.abandon(*fd, *covers);
+                self.machine(machine).disk.abandon(*fd, *covers);
                 Err(error(errno))
             }
             (
@@ -286,15 +327,17 @@ impl World {
                         data,
                         then_sync: *then_sync,
                     };
-                    drop(self.disk.perform(&part, process));
+                    drop(self.machine(machine).disk.perform(&part, process));
                 }
                 Err(error(errno))
             }
             (_, Some(errno)) => Err(error(errno)),
-            (Op::Sync { .. } | Op::SyncDir { .. }, None) if self.faults.fake_syncs => {
+            (Op::Sync { .. } | Op::SyncDir { .. }, None)
+                if self.machine(machine).faults.fake_syncs =>
+            {
                 Ok(Output::Done)
             }
-            (op, None) => self.disk.perform(op, process),
+            (op, None) => self.machine(machine).disk.perform(op, process),
         }
     }
 
@@ -312,75 +355,118 @@ impl World {
         }
     }
 
-    fn io_release(&mut self, op: &Op) {
+    fn io_perform_orphaned(&mut self, machine: MachineId, op: &Op) {
+        let disk = &mut self.machines[machine.index()].disk;
+        disk.perform_orphaned(op, &mut self.rng.disk);
+    }
+
+    /// Stalls a disk for `length`, or until it is released. Replaces an earlier stall's length.
+    pub(crate) fn io_stall(&mut self, machine: MachineId, length: Option<Duration>) {
+        let end = length.map(|length| self.after(length, Event::StallEnds(machine)));
+        let ios = &mut self.machine(machine).ios;
+        ios.is_stalled = true;
+        if let Some(earlier) = std::mem::replace(&mut ios.stall_end, end) {
+            self.cancel(earlier);
+        }
+    }
+
+    /// Ends a stall, and reschedules the operations that it held.
+    pub(crate) fn io_release_stall(&mut self, machine: MachineId) {
+        let ios = &mut self.machine(machine).ios;
+        ios.is_stalled = false;
+        let end = ios.stall_end.take();
+        let mut in_flight = std::mem::take(&mut ios.in_flight);
+        if let Some(end) = end {
+            self.cancel(end);
+        }
+        for (id, operation) in in_flight.iter_mut().filter(|(_, io)| io.held) {
+            let delay = latency(&operation.op, &mut self.rng.disk);
+            operation.event = self.after(delay, Event::Io(machine, *id));
+            operation.held = false;
+        }
+        self.machine(machine).ios.in_flight = in_flight;
+    }
+
+    fn io_release(&mut self, machine: MachineId, op: &Op) {
         if let Some(fd) = op.fd() {
-            self.disk.end(fd);
+            self.machine(machine).disk.end(fd);
         }
     }
 
     /// Takes the operation's result, or stores the waker until it is available.
-    pub(crate) fn io_poll(&mut self, id: u64, waker: &Waker) -> Poll<io::Result<Output>> {
-        if let Some(result) = self.ios.done.remove(&id) {
+    pub(crate) fn io_poll(
+        &mut self,
+        machine: MachineId,
+        id: u64,
+        waker: &Waker,
+    ) -> Poll<io::Result<Output>> {
+        if let Some(result) = self.machine(machine).ios.done.remove(&id) {
             return Poll::Ready(result);
         }
         // If the operation is not found, its process has exited and it never completes.
-        if let Some(in_flight) = self.ios.in_flight.get_mut(&id) {
+        if let Some(in_flight) = self.machine(machine).ios.in_flight.get_mut(&id) {
             in_flight.waker = Some(waker.clone());
         }
         Poll::Pending
     }
 
     /// Handles a dropped future. The operation still runs, and any descriptor that it opens is closed.
-    pub(crate) fn io_forget(&mut self, id: u64) {
-        if let Some(in_flight) = self.ios.in_flight.get_mut(&id) {
+    pub(crate) fn io_forget(&mut self, machine: MachineId, id: u64) {
+        if let Some(in_flight) = self.machine(machine).ios.in_flight.get_mut(&id) {
             in_flight.waker = None;
             in_flight.forgotten = true;
         }
-        if let Some(result) = self.ios.done.remove(&id) {
-            self.io_discard(result);
+        if let Some(result) = self.machine(machine).ios.done.remove(&id) {
+            self.io_discard(machine, result);
         }
     }
 
-    fn io_discard(&mut self, result: io::Result<Output>) {
+    fn io_discard(&mut self, machine: MachineId, result: io::Result<Output>) {
         if let Ok(Output::Fd(fd)) = result {
-            self.disk.close(fd);
+            self.machine(machine).disk.close(fd);
         }
     }
 
     /// Decides for each in-flight operation of an exiting process whether it takes effect later or never.
     pub(crate) fn io_process_ends(&mut self, process: ProcessId) {
+        let machine = self.machine_of(process);
         let is_owned = |in_flight: &InFlight| in_flight.process == process && !in_flight.orphaned;
-        let all = self.ios.in_flight.iter();
+        let all = self.machine(machine).ios.in_flight.iter();
         let ids: Vec<u64> = all
             .filter(|(_, io)| is_owned(io))
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
-            let mut in_flight = self.ios.in_flight.remove(&id).expect("listed above");
+            let mut in_flight = self
+                .machine(machine)
+                .ios
+                .in_flight
+                .remove(&id)
+                .expect("listed above");
             self.cancel(in_flight.event);
             in_flight.waker = None;
             in_flight.orphaned = true;
+            in_flight.held = false;
             let is_applied = in_flight.op.changes_the_disk() && self.rng.disk.coin();
             if is_applied && in_flight.op.fd().is_none() {
                 // A directory operation is a synchronous system call, so it finishes before the process releases its
                 // descriptors and locks.
-                self.disk
-                    .perform_orphaned(&in_flight.op, &mut self.rng.disk);
-                self.io_release(&in_flight.op);
+                self.io_perform_orphaned(machine, &in_flight.op);
+                self.io_release(machine, &in_flight.op);
             } else if is_applied {
                 let delay = orphan_delay(&mut self.rng.disk);
-                in_flight.event = self.after(delay, Event::Io(id));
-                self.ios.in_flight.insert(id, in_flight);
+                in_flight.event = self.after(delay, Event::Io(machine, id));
+                self.machine(machine).ios.in_flight.insert(id, in_flight);
             } else {
-                self.io_release(&in_flight.op);
+                self.io_release(machine, &in_flight.op);
             }
         }
-        self.disk.close_all(process);
+        self.machine(machine).disk.close_all(process);
     }
 
     /// Applies a random subset of the in-flight operations in random order, just before a power loss.
-    pub(crate) fn io_power_cut(&mut self) {
-        let mut left: Vec<InFlight> = std::mem::take(&mut self.ios.in_flight)
+    pub(crate) fn io_power_cut(&mut self, machine: MachineId) {
+        let mut left: Vec<InFlight> = std::mem::take(&mut self.machine(machine).ios.in_flight)
             .into_values()
             .collect();
         while !left.is_empty() {
@@ -388,8 +474,7 @@ impl World {
             let in_flight = left.swap_remove(at);
             self.cancel(in_flight.event);
             if in_flight.op.changes_the_disk() && self.rng.disk.coin() {
-                self.disk
-                    .perform_orphaned(&in_flight.op, &mut self.rng.disk);
+                self.io_perform_orphaned(machine, &in_flight.op);
             }
         }
     }
@@ -407,14 +492,16 @@ fn orphan_delay(rng: &mut Rng) -> Duration {
 /// The future for a disk operation. Dropping it does not cancel the operation.
 pub(crate) struct IoFuture {
     shared: Arc<Shared>,
+    machine: MachineId,
     id: u64,
     finished: bool,
 }
 
 impl IoFuture {
-    pub(crate) fn new(shared: Arc<Shared>, id: u64) -> IoFuture {
+    pub(crate) fn new(shared: Arc<Shared>, machine: MachineId, id: u64) -> IoFuture {
         IoFuture {
             shared,
+            machine,
             id,
             finished: false,
         }
@@ -427,7 +514,7 @@ impl Future for IoFuture {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let polled = self
             .shared
-            .world(|world| world.io_poll(self.id, cx.waker()));
+            .world(|world| world.io_poll(self.machine, self.id, cx.waker()));
         self.finished |= polled.is_ready();
         polled
     }
@@ -436,7 +523,8 @@ impl Future for IoFuture {
 impl Drop for IoFuture {
     fn drop(&mut self) {
         if !self.finished {
-            self.shared.world(|world| world.io_forget(self.id));
+            self.shared
+                .world(|world| world.io_forget(self.machine, self.id));
         }
     }
 }

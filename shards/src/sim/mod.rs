@@ -1,6 +1,6 @@
 //! The deterministic simulator: many shards on one thread, in virtual time, driven by one seed.
 //!
-//! A [`Simulation`] is one machine with a disk and a network. Processes can be started sequentially or concurrently and
+//! A [`Simulation`] starts as one machine with a disk and a network. Processes can be started sequentially or concurrently and
 //! then killed, or the machine can lose power; the disk persists. Client tasks run outside any process. The seed
 //! determines everything: the same seed and test give the same [`Simulation::trace_hash`].
 //!
@@ -15,6 +15,20 @@
 //! assert!(!sim.is_running(process));
 //! ```
 //!
+//! [`Simulation::add_machine`] adds a [`Machine`] with its own disk, IP address, wall clock and power:
+//!
+//! ```
+//! use std::time::Duration;
+//! use tailwater_shards::{sim::Simulation, sleep};
+//!
+//! let mut sim = Simulation::new(7);
+//! let (a, b) = (sim.add_machine(), sim.add_machine());
+//! let process = sim.boot_on(&a, 1, |_shard| sleep(Duration::from_secs(3600)));
+//! sim.network().partition(a.party(), b.party());
+//! sim.power_off(&b);
+//! assert!(sim.is_running(process));
+//! ```
+//!
 //! This module models time, the disk and the network, and is independent of the code that runs on it.
 
 mod client;
@@ -25,6 +39,7 @@ pub(crate) mod engine;
 mod executor;
 mod faults;
 mod io;
+mod machine;
 mod net;
 mod rng;
 mod simulation;
@@ -35,11 +50,12 @@ mod world;
 mod tests;
 
 pub use self::client::ClientTask;
-pub use self::control::work_for;
+pub use self::control::{current_machine, work_for};
 pub use self::disk::IoKind;
 pub use self::durable_view::DurableView;
 pub use self::faults::{EIO, ENOENT, ENOSPC, Faults, Matching};
 pub use self::io::{CutKind, CutMoment, IoCounts};
-pub use self::net::{Network, Party};
+pub use self::machine::{Machine, MachineId};
+pub use self::net::{Network, Party, Traffic};
 pub use self::simulation::{Process, Simulation, Step, StepKind};
 pub use self::world::ProcessExit;

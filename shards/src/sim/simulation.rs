@@ -13,6 +13,7 @@ use super::client::ClientTask;
 use super::engine::Shard;
 use super::executor::{self, ShardKey};
 use super::io::CutKind;
+use super::machine::{Machine, MachineId};
 use super::world::{CLIENTS, ProcessExit, ProcessId, ProcessState, Shared};
 use crate::context::{self, ShardContext, ShardId};
 use crate::engine::EngineHandle;
@@ -69,7 +70,9 @@ type OnStep = Box<dyn FnMut(&Step)>;
 /// The main function of each shard of a process.
 type Main = Rc<dyn Fn(ShardId) -> LocalBoxFuture<'static, ()>>;
 
-/// A simulated machine with its processes, clients, disk and network.
+/// Simulated machines with their processes and disks, client tasks, and the network between them.
+///
+/// Methods that take no [`Machine`] act on the first machine, whose disk and wall clock the client tasks also use.
 pub struct Simulation {
     pub(super) shared: Arc<Shared>,
     contexts: BTreeMap<ShardKey, Rc<ShardContext>>,
@@ -110,6 +113,7 @@ impl Simulation {
         let engine = EngineHandle::Sim(Shard {
             shared: Arc::clone(&self.shared),
             key,
+            machine: self.shared.world(|world| world.machine_of(key.process)),
         });
         let context = ShardContext::new(ShardId(key.shard), shards, engine, metrics);
         self.contexts.insert(key, context);
@@ -123,16 +127,50 @@ impl Simulation {
         Fut: Future<Output = ()> + 'static,
     {
         let main: Main = Rc::new(move |shard| Box::pin(main(shard)));
-        self.start(shards, &main)
+        self.start(MachineId::FIRST, shards, &main)
+    }
+
+    /// Starts a process on `machine`, like [`Self::boot`]. Powers the machine on if it is off.
+    pub fn boot_on<F, Fut>(&mut self, machine: &Machine, shards: u16, main: F) -> Process
+    where
+        F: Fn(ShardId) -> Fut + 'static,
+        Fut: Future<Output = ()> + 'static,
+    {
+        self.power_on(machine);
+        let main: Main = Rc::new(move |shard| Box::pin(main(shard)));
+        self.start(machine.id(), shards, &main)
+    }
+
+    /// Calls `inspect` in the context of a shard, between two steps, so that a test can read state that needs the
+    /// shard's clock or id. Works on a paused process. Returns `None` if the process has exited.
+    pub fn enter<R>(
+        &self,
+        process: Process,
+        shard: ShardId,
+        inspect: impl FnOnce() -> R,
+    ) -> Option<R> {
+        let key = ShardKey {
+            process: process.0,
+            shard: shard.0,
+        };
+        let _entered = context::enter(Rc::clone(self.contexts.get(&key)?));
+        Some(inspect())
     }
 
     /// The non-generic part of `boot`, split out so that it is compiled only once.
-    fn start(&mut self, shards: u16, main: &Main) -> Process {
+    fn start(&mut self, machine: MachineId, shards: u16, main: &Main) -> Process {
         assert!(shards > 0, "a process has at least one shard");
         let process = self.next_process;
         self.next_process += 1;
-        self.shared
-            .world(|world| world.processes.insert(process, ProcessState::default()));
+        self.shared.world(|world| {
+            world.processes.insert(
+                process,
+                ProcessState {
+                    machine,
+                    exit: None,
+                },
+            )
+        });
         self.mains.insert(process, (0..shards).collect());
         let metrics = ShardMetrics::new(shards, crate::PollMode::Park);
         for shard in 0..shards {
@@ -270,7 +308,7 @@ impl Simulation {
         let Some(ends) = payload.downcast_ref::<ProcessEnds>() else {
             self.fail_on_panic(key, task, &panic_message(payload));
         };
-        if self.shared.world(|world| world.ios.cut.is_some()) {
+        if self.shared.world(|world| world.cut.is_some()) {
             return;
         }
         if key.process == CLIENTS {
@@ -292,7 +330,11 @@ impl Simulation {
         let owner = if process == CLIENTS {
             "client".to_owned()
         } else {
-            format!("process {process}, shard {shard}")
+            let machine = self.shared.world(|world| world.machine_of(process));
+            match machine {
+                MachineId::FIRST => format!("process {process}, shard {shard}"),
+                _ => format!("{machine}, process {process}, shard {shard}"),
+            }
         };
         self.fail(&format!("task {task} ({owner}) panicked: {message}"))
     }
@@ -306,10 +348,13 @@ impl Simulation {
 
     /// Applies any injected crash and handles finished `main` tasks, after a step.
     fn finish_step(&mut self) {
-        if let Some((process, kind)) = self.shared.world(|world| world.ios.cut.take()) {
+        if let Some((process, kind)) = self.shared.world(|world| world.cut.take()) {
             match kind {
                 CutKind::Kill => self.end(process, ProcessExit::Killed),
-                CutKind::PowerCut => self.power_cut(),
+                CutKind::PowerCut => {
+                    let machine = self.shared.world(|world| world.machine_of(process));
+                    self.lose_power(machine, machine != MachineId::FIRST);
+                }
             }
         }
         let ended = std::mem::take(&mut *self.ended_mains.borrow_mut());
@@ -342,14 +387,10 @@ impl Simulation {
             return;
         }
         self.shared.world(|world| world.process_ends(process, exit));
-        let first = ShardKey { process, shard: 0 };
-        let last = ShardKey {
-            process,
-            shard: u16::MAX,
-        };
+        self.shared.ready().resume(process);
         let keys: Vec<ShardKey> = self
             .contexts
-            .range(first..=last)
+            .range(ShardKey::all_of(process))
             .map(|(key, _)| *key)
             .collect();
         for key in keys {

@@ -1,20 +1,17 @@
-//! All simulation state except the tasks: clock, events, disk, network and processes.
+//! All simulation state except the tasks: clock, events, machines, network and processes.
 //!
 //! The state is an `Arc<Shared>` with mutexes because wakers and accepted sockets must be `Send`. There is only one
 //! thread, so the mutexes are never contended. No outside code runs while the world is locked; wakers are collected and
 //! woken afterwards. The ready queues have their own mutex, so that a waker can be used while the world is locked.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
-use super::disk::Disk;
-use super::engine::staging::Memory;
 use super::executor::Ready;
-use super::faults::FaultRules;
-use super::io::IoState;
+use super::io::CutKind;
+use super::machine::{MachineId, MachineState};
 use super::net::Net;
 use super::rng::Rng;
 use super::trace::Trace;
@@ -33,7 +30,9 @@ const WALL_CLOCK_START_MS: i64 = 1_767_225_600_000;
 pub(crate) enum Event {
     Timer(u64),
     /// The disk operation with this id takes effect.
-    Io(u64),
+    Io(MachineId, u64),
+    /// The stall of this machine's disk ends.
+    StallEnds(MachineId),
     Net(super::net::NetEvent),
 }
 
@@ -54,26 +53,24 @@ pub enum ProcessExit {
 
 #[derive(Debug, Default)]
 pub(crate) struct ProcessState {
+    pub(crate) machine: MachineId,
     pub(crate) exit: Option<ProcessExit>,
 }
 
 pub(crate) struct World {
     clock: u64,
-    wall_offset_ms: i64,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     timers: BTreeMap<u64, Timer>,
     next_timer: u64,
     to_wake: Vec<Waker>,
     pub(crate) processes: BTreeMap<ProcessId, ProcessState>,
-    pub(crate) disk: Disk,
-    pub(crate) ios: IoState,
-    pub(crate) faults: FaultRules,
+    pub(crate) machines: Vec<MachineState>,
+    /// An injected crash that is now due, with the process whose operation triggered it.
+    pub(crate) cut: Option<(ProcessId, CutKind)>,
     pub(crate) net: Net,
     pub(crate) trace: Trace,
     pub(crate) rng: Streams,
-    /// The staging memory regions, by path. They survive a process kill.
-    pub(crate) staging: BTreeMap<PathBuf, Memory>,
 }
 
 /// The independent random streams of the simulation's components.
@@ -93,16 +90,14 @@ impl World {
     fn new(seed: u64) -> World {
         World {
             clock: 0,
-            wall_offset_ms: 0,
             events: BTreeMap::new(),
             next_event: 0,
             timers: BTreeMap::new(),
             next_timer: 0,
             to_wake: Vec::new(),
             processes: BTreeMap::from([(CLIENTS, ProcessState::default())]),
-            disk: Disk::new(),
-            ios: IoState::default(),
-            faults: FaultRules::default(),
+            machines: vec![MachineState::new()],
+            cut: None,
             net: Net::default(),
             trace: Trace::default(),
             rng: Streams {
@@ -110,7 +105,6 @@ impl World {
                 net: Rng::new(seed, 2),
                 programs: Rng::new(seed, 3),
             },
-            staging: BTreeMap::new(),
         }
     }
 
@@ -127,13 +121,17 @@ impl World {
         self.clock += u64::try_from(time.as_nanos()).unwrap_or(u64::MAX / 4);
     }
 
-    pub(crate) fn wall_clock_ms(&self) -> i64 {
+    pub(crate) fn wall_clock_ms(&self, machine: MachineId) -> i64 {
         let since = i64::try_from(self.clock / 1_000_000).expect("292 million years");
-        WALL_CLOCK_START_MS + since + self.wall_offset_ms
+        WALL_CLOCK_START_MS + since + self.machines[machine.index()].wall_offset_ms
     }
 
-    pub(crate) fn jump_wall_clock(&mut self, by_ms: i64) {
-        self.wall_offset_ms += by_ms;
+    pub(crate) fn machine(&mut self, machine: MachineId) -> &mut MachineState {
+        &mut self.machines[machine.index()]
+    }
+
+    pub(crate) fn machine_of(&self, process: ProcessId) -> MachineId {
+        self.processes[&process].machine
     }
 
     /// Schedules `event` after `delay`. Events at the same instant fire in scheduling order.
@@ -175,7 +173,8 @@ impl World {
                     self.wake(timer.waker);
                 }
             }
-            Event::Io(id) => self.io_completes(id),
+            Event::Io(machine, id) => self.io_completes(machine, id),
+            Event::StallEnds(machine) => self.io_release_stall(machine),
             Event::Net(event) => self.handle_net_event(event),
         }
         true
@@ -233,13 +232,13 @@ impl World {
         self.net_process_ends(process, power_fails);
     }
 
-    /// Applies a power loss to the disk and the staging memory. All processes must have exited.
-    pub(crate) fn disk_loses_power(&mut self) {
-        self.io_power_cut();
-        self.disk.cut(&mut self.rng.disk);
-        let rng = &mut self.rng.disk;
-        self.staging.retain(|_, memory| memory.survives_cut(rng));
-        self.trace.step(6, self.clock, self.disk.used_bytes());
+    /// Applies a power loss to a machine's disk and staging memory. All its processes must have exited.
+    pub(crate) fn disk_loses_power(&mut self, machine: MachineId) {
+        self.io_power_cut(machine);
+        let (state, rng) = (&mut self.machines[machine.index()], &mut self.rng.disk);
+        state.disk.cut(rng);
+        state.staging.retain(|_, memory| memory.survives_cut(rng));
+        self.trace.step(6, self.clock, state.disk.used_bytes());
     }
 }
 

@@ -106,6 +106,31 @@ impl Disk {
         self.capacity_bytes = bytes;
     }
 
+    /// Removes all files. Descriptor numbers are not reused, so closing an old one later has no effect.
+    pub(crate) fn wipe(&mut self) {
+        *self = Disk {
+            next_fd: self.next_fd,
+            capacity_bytes: self.capacity_bytes,
+            ..Disk::new()
+        };
+    }
+
+    /// Returns the path and length of every file, sorted by path.
+    pub(crate) fn files(&self) -> Vec<(PathBuf, u64)> {
+        let (mut found, mut open) = (Vec::new(), vec![(PathBuf::from("/"), ROOT)]);
+        while let Some((path, ino)) = open.pop() {
+            match self.files.get(&ino) {
+                Some(file) => found.push((path, file.image.bytes())),
+                None => {
+                    let children = self.names.list(ino).into_iter().flatten();
+                    open.extend(children.map(|(name, child)| (path.join(name), child)));
+                }
+            }
+        }
+        found.sort();
+        found
+    }
+
     pub(crate) fn has(&self, path: &Path) -> bool {
         self.names.resolve(path).is_ok()
     }

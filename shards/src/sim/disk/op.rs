@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-/// A file descriptor number, never reused within a simulation.
+/// A file descriptor number, never reused on a machine.
 pub(crate) type Fd = u64;
 
 /// A kind of disk operation, used to select the targets of an injected fault or crash.

@@ -70,7 +70,7 @@ pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
 }
 
 pub(crate) async fn sync(path: &Path) -> io::Result<()> {
-    let covers = Shard::current().shared.world(|world| world.disk.seq());
+    let covers = Shard::current().on_machine(|machine| machine.disk.seq());
     done(Op::SyncDir {
         path: path.to_owned(),
         covers,
@@ -90,10 +90,10 @@ pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Returns a constant id, because files on the simulated disk are never copied.
+/// Returns an id of the machine, because files on a simulated disk are never copied.
 pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
     match exists(path).await? {
-        true => Ok(1),
+        true => Ok(1 + Shard::current().machine.index() as u128),
         false => Err(io::ErrorKind::NotFound.into()),
     }
 }

@@ -23,7 +23,7 @@ struct Descriptor {
 
 impl Drop for Descriptor {
     fn drop(&mut self) {
-        self.shard.shared.world(|world| world.disk.close(self.fd));
+        self.shard.on_machine(|machine| machine.disk.close(self.fd));
     }
 }
 
@@ -66,8 +66,7 @@ impl File {
     pub(crate) fn try_lock(&self) -> io::Result<bool> {
         self.descriptor
             .shard
-            .shared
-            .world(|world| world.disk.try_lock(self.descriptor.fd))
+            .on_machine(|machine| machine.disk.try_lock(self.descriptor.fd))
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
@@ -82,7 +81,10 @@ impl File {
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
-        let covers = self.descriptor.shard.shared.world(|world| world.disk.seq());
+        let covers = self
+            .descriptor
+            .shard
+            .on_machine(|machine| machine.disk.seq());
         self.done(Op::Sync {
             fd: self.descriptor.fd,
             covers,

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use super::disk::Op;
 use super::executor::{self, ShardKey};
 use super::io::IoFuture;
+use super::machine::{MachineId, MachineState};
 use super::world::{ProcessId, Shared};
 use crate::context;
 use crate::engine::EngineHandle;
@@ -23,6 +24,7 @@ pub(crate) mod staging;
 pub(crate) struct Shard {
     pub(super) shared: Arc<Shared>,
     pub(super) key: ShardKey,
+    pub(super) machine: MachineId,
 }
 
 impl Shard {
@@ -41,12 +43,17 @@ impl Shard {
         self.key.process
     }
 
+    /// Runs `act` on the state of this shard's machine.
+    fn on_machine<R>(&self, act: impl FnOnce(&mut MachineState) -> R) -> R {
+        self.shared.world(|world| act(world.machine(self.machine)))
+    }
+
     pub(crate) fn now_nanos(&self) -> u64 {
         self.shared.world(|world| world.now())
     }
 
     pub(crate) fn wall_clock_ms(&self) -> i64 {
-        self.shared.world(|world| world.wall_clock_ms())
+        self.shared.world(|world| world.wall_clock_ms(self.machine))
     }
 
     pub(crate) fn random_u64(&self) -> u64 {
@@ -79,10 +86,10 @@ impl Shard {
     /// Submits a disk operation.
     pub(super) fn submit(&self, op: Op) -> IoFuture {
         let (id, is_cut) = self.shared.world(|world| {
-            let id = world.io_submit(self.process(), op);
-            (id, world.ios.cut.is_some())
+            let id = world.io_submit(self.machine, self.process(), op);
+            (id, world.cut.is_some())
         });
-        let future = IoFuture::new(Arc::clone(&self.shared), id);
+        let future = IoFuture::new(Arc::clone(&self.shared), self.machine, id);
         if is_cut {
             // The scheduled crash is at this operation, so the rest of the poll must not run.
             ProcessEnds::unwind("crash injected at a disk operation");

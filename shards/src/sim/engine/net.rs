@@ -162,10 +162,12 @@ impl Stream {
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let Socket { shared, conn, side } = &self.socket;
-        let Some(first) = bufs.iter().find(|buf| !buf.is_empty()) else {
+        let mut filled = bufs.iter().filter(|buf| !buf.is_empty());
+        let Some(first) = filled.next() else {
             return Poll::Ready(Ok(0));
         };
-        shared.world(|world| world.net_write(*conn, *side, cx.waker(), first))
+        let is_last = filled.next().is_none();
+        shared.world(|world| world.net_write(*conn, *side, cx.waker(), first, is_last))
     }
 
     pub(crate) fn unsent_bytes(&self) -> io::Result<usize> {

@@ -4,11 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use super::Shard;
 use crate::sim::rng::Rng;
-use crate::sim::world::Shared;
 
 const PAGE_BYTES: usize = 4096;
 
@@ -45,18 +43,22 @@ impl Memory {
 }
 
 pub(crate) struct Staged {
-    shared: Arc<Shared>,
+    shard: Shard,
     path: PathBuf,
 }
 
 impl Staged {
     pub(crate) fn write(&self, at: usize, from: &[u8]) {
-        self.shared.world(|world| {
+        self.shard.shared.world(|world| {
             let now = world.now();
             world.trace.step(11, now, at as u64);
             // Once the staging file is unlinked, the process may still write to it, but no other process can see the
             // data.
-            if let Some(memory) = world.staging.get_mut(&self.path) {
+            if let Some(memory) = world
+                .machine(self.shard.machine)
+                .staging
+                .get_mut(&self.path)
+            {
                 memory.write(at, from);
             }
         });
@@ -64,28 +66,26 @@ impl Staged {
 }
 
 fn world<R>(act: impl FnOnce(&mut BTreeMap<PathBuf, Memory>) -> R) -> R {
-    Shard::current()
-        .shared
-        .world(|world| act(&mut world.staging))
+    Shard::current().on_machine(|machine| act(&mut machine.staging))
 }
 
 pub(crate) fn create(path: &Path, bytes: usize) -> io::Result<Staged> {
-    let shared = Shard::current().shared;
-    let is_new = shared.world(|world| {
-        let is_new = !world.staging.contains_key(path);
+    let shard = Shard::current();
+    let is_new = shard.on_machine(|machine| {
+        let is_new = !machine.staging.contains_key(path);
         if is_new {
-            let on_disk = path.parent().is_some_and(|dir| world.disk.has(dir));
+            let on_disk = path.parent().is_some_and(|dir| machine.disk.has(dir));
             let memory = Memory {
                 bytes: vec![0; bytes],
                 before: on_disk.then(|| vec![0; bytes]),
             };
-            world.staging.insert(path.to_owned(), memory);
+            machine.staging.insert(path.to_owned(), memory);
         }
         is_new
     });
     let path = path.to_owned();
     match is_new {
-        true => Ok(Staged { shared, path }),
+        true => Ok(Staged { shard, path }),
         false => Err(io::ErrorKind::AlreadyExists.into()),
     }
 }

@@ -6,7 +6,10 @@ use std::task::Waker;
 
 use bytes::{Buf, Bytes};
 
+use super::Party;
+use crate::sim::machine::MachineId;
 use crate::sim::rng::Rng;
+use crate::sim::simulation::Process;
 use crate::sim::world::ProcessId;
 
 #[derive(Clone, Debug)]
@@ -28,6 +31,8 @@ impl Segment {
 #[derive(Debug)]
 pub(super) struct SocketEnd {
     pub(super) process: ProcessId,
+    /// The endpoint's machine, or `None` for a client task.
+    pub(super) machine: Option<MachineId>,
     pub(super) addr: SocketAddr,
     out: VecDeque<Segment>,
     pub(super) out_bytes: usize,
@@ -50,9 +55,14 @@ pub(super) struct SocketEnd {
 }
 
 impl SocketEnd {
-    pub(super) fn new(process: ProcessId, addr: SocketAddr) -> SocketEnd {
+    pub(super) fn new(
+        process: ProcessId,
+        machine: Option<MachineId>,
+        addr: SocketAddr,
+    ) -> SocketEnd {
         SocketEnd {
             process,
+            machine,
             addr,
             out: VecDeque::new(),
             out_bytes: 0,
@@ -68,6 +78,29 @@ impl SocketEnd {
             read_waker: None,
             write_waker: None,
         }
+    }
+
+    /// Returns the endpoint's machine, or the clients, as a party.
+    pub(super) fn host(&self) -> Party {
+        self.machine.map_or(Party::Clients, Party::Machine)
+    }
+
+    /// Returns the parties that include this endpoint.
+    pub(super) fn parties(&self) -> [Party; 2] {
+        match self.machine {
+            Some(machine) => [
+                Party::Machine(machine),
+                Party::Process(Process(self.process)),
+            ],
+            None => [Party::Clients; 2],
+        }
+    }
+
+    /// Resets this endpoint and drops its segments in flight.
+    pub(super) fn abort(&mut self, keeps_unread: bool) {
+        self.out.clear();
+        self.out_bytes = 0;
+        self.receive(Segment::Reset, keeps_unread);
     }
 
     /// Queues a segment to arrive no earlier than `at`. Returns its arrival time.

@@ -9,8 +9,10 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::endpoint::{Segment, SocketEnd};
-use super::{Conn, ConnId, Net, NetEvent, Opening};
+use super::{Conn, ConnId, Net, NetEvent, Opening, Party};
 use crate::sim::disk::error;
+use crate::sim::machine::MachineId;
+use crate::sim::simulation::Process;
 use crate::sim::world::{CLIENTS, Event, ProcessId, World};
 
 /// The listen backlog. A further connection attempt is retried later, as in TCP.
@@ -22,6 +24,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Listening {
     pub(super) process: ProcessId,
+    machine: MachineId,
     addr: SocketAddr,
     backlog: VecDeque<ConnId>,
     waker: Option<Waker>,
@@ -34,39 +37,45 @@ impl Net {
         port
     }
 
-    fn conflicts(&self, addr: SocketAddr) -> bool {
-        self.listeners.values().any(|listening| {
+    fn conflicts(&self, machine: MachineId, addr: SocketAddr) -> bool {
+        let mut local = self.listeners.values().filter(|l| l.machine == machine);
+        local.any(|listening| {
             let either_any = listening.addr.ip().is_unspecified() || addr.ip().is_unspecified();
             listening.addr.port() == addr.port() && (either_any || listening.addr.ip() == addr.ip())
         })
     }
 
-    fn listener_at(&mut self, addr: SocketAddr) -> Option<&mut Listening> {
-        self.listeners.values_mut().find(|listening| {
+    fn listener_at(&mut self, machine: MachineId, addr: SocketAddr) -> Option<&mut Listening> {
+        let mut local = self.listeners.values_mut().filter(|l| l.machine == machine);
+        local.find(|listening| {
             listening.addr == addr
                 || (listening.addr.port() == addr.port() && listening.addr.ip().is_unspecified())
         })
     }
-
-    /// Returns the source address for a connection from `process`.
-    fn source_ip(&self, process: ProcessId, to: SocketAddr) -> IpAddr {
-        if process == CLIENTS {
-            self.client_ip
-        } else {
-            to.ip()
-        }
-    }
 }
 
 impl World {
+    /// Returns the machine that `ip` refers to on the machine `from`. The first machine has all unassigned addresses.
+    fn route(&self, from: MachineId, ip: IpAddr) -> MachineId {
+        if ip.is_loopback() || ip.is_unspecified() {
+            return from;
+        }
+        let owner = MachineId::with_ip(ip).filter(|id| id.index() < self.machines.len());
+        owner.unwrap_or(MachineId::FIRST)
+    }
+
     pub(crate) fn net_listen(&mut self, process: ProcessId, addr: SocketAddr) -> io::Result<u64> {
+        let machine = self.machine_of(process);
+        if self.route(machine, addr.ip()) != machine {
+            return Err(error(Errno::ADDRNOTAVAIL));
+        }
         let mut addr = addr;
-        while addr.port() == 0 || self.net.conflicts(addr) {
+        while addr.port() == 0 || self.net.conflicts(machine, addr) {
             if addr.port() != 0 {
                 return Err(error(Errno::ADDRINUSE));
             }
             let with_port = SocketAddr::new(addr.ip(), self.net.next_port());
-            if !self.net.conflicts(with_port) {
+            if !self.net.conflicts(machine, with_port) {
                 addr = with_port;
             }
         }
@@ -74,6 +83,7 @@ impl World {
         self.net.next_listener += 1;
         let listening = Listening {
             process,
+            machine,
             addr,
             backlog: VecDeque::new(),
             waker: None,
@@ -122,14 +132,21 @@ impl World {
     pub(crate) fn net_connect(&mut self, process: ProcessId, to: SocketAddr) -> ConnId {
         let id = self.net.next_conn;
         self.net.next_conn += 1;
-        let from = SocketAddr::new(self.net.source_ip(process, to), self.net.next_port());
+        let machine = self.machine_of(process);
+        let destination = self.route(machine, to.ip());
+        let source = (process != CLIENTS).then_some(machine);
+        let source_ip = match source {
+            None => self.net.client_ip,
+            Some(machine) if machine == destination => to.ip(),
+            Some(machine) => machine.ip(),
+        };
+        self.machine(machine).traffic.connects += u64::from(source.is_some());
+        let from = SocketAddr::new(source_ip, self.net.next_port());
         // The other endpoint's process is set when the attempt reaches a listener.
         let ends = [
-            SocketEnd::new(process, from),
-            SocketEnd::new(ProcessId::MAX, to),
+            SocketEnd::new(process, source, from),
+            SocketEnd::new(ProcessId::MAX, Some(destination), to),
         ];
-        let delay = self.net.delay(&mut self.rng.net);
-        self.after(delay, Event::Net(NetEvent::Open { conn: id }));
         let timeout = self.after(OPEN_TIMEOUT, Event::Net(NetEvent::OpenTimeout { conn: id }));
         self.net.conns.insert(
             id,
@@ -139,7 +156,20 @@ impl World {
                 timeout,
             },
         );
+        self.net_send_opening(id);
         id
+    }
+
+    pub(super) fn net_send_opening(&mut self, conn: ConnId) {
+        let delay = self.net.delay(conn, 0, &mut self.rng.net);
+        self.after(delay, Event::Net(NetEvent::Open { conn }));
+    }
+
+    /// Retries the attempts to connect to unreachable machines. Those that are still unreachable will be held again.
+    pub(super) fn net_retry_unreachable(&mut self) {
+        for conn in std::mem::take(&mut self.net.unreachable_openings) {
+            self.net_send_opening(conn);
+        }
     }
 
     pub(super) fn net_opening_arrives(&mut self, conn: ConnId) {
@@ -149,9 +179,16 @@ impl World {
         if !matches!(state.opening, Opening::Waiting(_)) {
             return;
         }
-        let (from, to) = (state.ends[0].process, state.ends[1].addr);
-        let delay = self.net.delay(&mut self.rng.net);
-        let Some(listening) = self.net.listener_at(to) else {
+        let (from, to) = (state.ends[0].parties(), state.ends[1].addr);
+        let machine = state.ends[1].machine.expect("the destination is a machine");
+        let host = [Party::Machine(machine); 2];
+        let is_split = self.net.is_split(from, host) || self.net.is_split(host, from);
+        if is_split || !self.machine(machine).has_power {
+            self.net.unreachable_openings.insert(conn);
+            return;
+        }
+        let delay = self.net.delay(conn, 1, &mut self.rng.net);
+        let Some(listening) = self.net.listener_at(machine, to) else {
             self.after(
                 delay,
                 Event::Net(NetEvent::ConnectResult {
@@ -162,18 +199,24 @@ impl World {
             return;
         };
         let process = listening.process;
-        if self.net.is_split(from, process) || self.net.is_split(process, from) {
+        let listener = match process {
+            CLIENTS => [Party::Clients; 2],
+            _ => [Party::Process(Process(process)); 2],
+        };
+        if self.net.is_split(from, listener) || self.net.is_split(listener, from) {
             self.net.held_openings.push(conn);
             return;
         }
-        let listening = self.net.listener_at(to).expect("found above");
+        let listening = self.net.listener_at(machine, to).expect("found above");
         if listening.backlog.len() >= BACKLOG_MAX {
             self.after(SYN_RETRY_DELAY, Event::Net(NetEvent::Open { conn }));
             return;
         }
         listening.backlog.push_back(conn);
         let waker = listening.waker.take();
-        self.net.conns.get_mut(&conn).expect("found above").ends[1].process = process;
+        let end = &mut self.net.conns.get_mut(&conn).expect("found above").ends[1];
+        end.process = process;
+        end.machine = (process != CLIENTS).then_some(machine);
         if let Some(waker) = waker {
             self.wake(waker);
         }
@@ -225,6 +268,7 @@ impl World {
         self.cancel(timeout);
         if never_arrived {
             self.net.conns.remove(&conn);
+            self.net.unreachable_openings.remove(&conn);
         } else {
             self.net_close(conn, 0);
         }

@@ -12,6 +12,7 @@ mod partition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -23,11 +24,25 @@ pub use self::partition::{Network, Party};
 use self::endpoint::{Segment, SocketEnd};
 use self::listen::Listening;
 use super::disk::error;
+use super::machine::MachineId;
 use super::rng::Rng;
-use super::world::{CLIENTS, Event, ProcessId, World};
+use super::world::{Event, ProcessId, World};
 
 /// The bytes that one direction of a connection buffers before its writer blocks.
 const BUFFERED_BYTES_MAX: usize = 256 * 1024;
+
+/// The network traffic of one machine's processes.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Traffic {
+    /// Completed socket writes. A request or response is one, but several that are written together also count as one.
+    pub messages_sent: u64,
+    /// Bytes written to sockets.
+    pub bytes_sent: u64,
+    /// Bytes that arrived.
+    pub bytes_received: u64,
+    /// Outgoing connection attempts.
+    pub connects: u64,
+}
 
 /// A connection id.
 pub(crate) type ConnId = u64;
@@ -76,7 +91,11 @@ pub(crate) struct Net {
     splits: BTreeSet<(Party, Party)>,
     /// Connection attempts that are waiting for a network partition to heal.
     held_openings: Vec<ConnId>,
-    delay_us: std::ops::Range<u64>,
+    /// Connection attempts to a machine that has no power or is behind a network partition.
+    unreachable_openings: BTreeSet<ConnId>,
+    delay_us: Range<u64>,
+    /// The delays that replace `delay_us` from one machine, or the clients, to another.
+    link_delay_us: BTreeMap<(Party, Party), Range<u64>>,
     client_ip: IpAddr,
 }
 
@@ -90,32 +109,34 @@ impl Default for Net {
             next_port: 49152,
             splits: BTreeSet::new(),
             held_openings: Vec::new(),
+            unreachable_openings: BTreeSet::new(),
             delay_us: 10..150,
+            link_delay_us: BTreeMap::new(),
             client_ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
         }
     }
 }
 
-fn party(process: ProcessId) -> Party {
-    if process == CLIENTS {
-        Party::Clients
-    } else {
-        Party::Process(super::simulation::Process(process))
-    }
-}
-
 impl Net {
-    fn is_split(&self, from: ProcessId, to: ProcessId) -> bool {
-        self.splits.contains(&(party(from), party(to)))
+    /// Returns whether a network partition blocks the direction from any party in `from` to any in `to`.
+    fn is_split(&self, from: [Party; 2], to: [Party; 2]) -> bool {
+        let blocks = |from: &Party| to.iter().any(|to| self.splits.contains(&(*from, *to)));
+        !self.splits.is_empty() && from.iter().any(blocks)
     }
 
-    fn delay(&self, rng: &mut Rng) -> Duration {
+    /// Returns a random delay for a segment from one side of a connection.
+    fn delay(&self, conn: ConnId, from: Side, rng: &mut Rng) -> Duration {
+        let of_link = |state: &Conn| {
+            let link = (state.ends[from].host(), state.ends[1 - from].host());
+            self.link_delay_us.get(&link)
+        };
+        let delay_us = self.conns.get(&conn).and_then(of_link);
         let tail_us = if rng.chance(10) {
             rng.range(500..20_000)
         } else {
             0
         };
-        Duration::from_micros(rng.range(self.delay_us.clone()) + tail_us)
+        Duration::from_micros(rng.range(delay_us.unwrap_or(&self.delay_us).clone()) + tail_us)
     }
 
     /// Removes a connection once both sides are closed. Its remaining events are ignored.
@@ -159,12 +180,18 @@ impl World {
 
     /// Sends a segment, ordered after the earlier ones.
     fn net_send(&mut self, conn: ConnId, from: Side, segment: Segment) {
-        let delay = self.net.delay(&mut self.rng.net);
+        let delay = self.net.delay(conn, from, &mut self.rng.net);
         let now = self.now();
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
         };
         let end = &mut state.ends[from];
+        if end
+            .machine
+            .is_some_and(|machine| !self.machines[machine.index()].has_power)
+        {
+            return;
+        }
         let at = end.push_out(
             segment,
             now + u64::try_from(delay.as_nanos()).expect("short"),
@@ -179,7 +206,7 @@ impl World {
         };
         let is_split = self
             .net
-            .is_split(state.ends[from].process, state.ends[to].process);
+            .is_split(state.ends[from].parties(), state.ends[to].parties());
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
         };
@@ -192,6 +219,9 @@ impl World {
         };
         if let Segment::Data(bytes) = &segment {
             self.trace.bytes(bytes);
+            if let Some(machine) = state.ends[to].machine {
+                self.machines[machine.index()].traffic.bytes_received += bytes.len() as u64;
+            }
         }
         let keeps_unread = self.rng.net.coin();
         let receiver = &mut state.ends[to];
@@ -253,13 +283,15 @@ impl World {
         Poll::Pending
     }
 
-    /// Writes a prefix of `bytes` that fits the buffer, and returns its length.
+    /// Writes a prefix of `bytes` that fits the buffer, and returns its length. `is_last` says that `bytes` is the
+    /// last buffer of a vectored write.
     pub(crate) fn net_write(
         &mut self,
         conn: ConnId,
         side: Side,
         waker: &Waker,
         bytes: &[u8],
+        is_last: bool,
     ) -> Poll<io::Result<usize>> {
         if !self.net_end_is_live(conn, side) {
             return Poll::Pending;
@@ -289,6 +321,11 @@ impl World {
             0 => self.rng.net.index(capacity.min(largest)) + 1,
             _ => capacity.min(largest),
         };
+        if let Some(machine) = end.machine {
+            let traffic = &mut self.machines[machine.index()].traffic;
+            traffic.bytes_sent += taken as u64;
+            traffic.messages_sent += u64::from(is_last && taken == bytes.len());
+        }
         let data = Bytes::copy_from_slice(&bytes[..taken]);
         self.net_send(conn, side, Segment::Data(data));
         Poll::Ready(Ok(taken))
@@ -354,7 +391,7 @@ impl World {
         Ok(state.ends[side].addr)
     }
 
-    /// Closes the sockets of an exiting process. After a power loss, peers notice only a few seconds later.
+    /// Closes the sockets of an exiting process. After a power loss, peers notice only once the power is back.
     pub(crate) fn net_process_ends(&mut self, process: ProcessId, power_fails: bool) {
         let listeners = self
             .net
@@ -392,14 +429,35 @@ impl World {
         end.without_power = true;
         drop(end.take_wakers());
         end.drop_unsent_suffix(&mut self.rng.net);
-        let found_out = Duration::from_millis(self.rng.net.range(1_000..10_000));
-        self.after(
-            found_out,
-            Event::Net(NetEvent::Forgotten {
-                conn,
-                lost_side: side,
-            }),
-        );
+        if end
+            .machine
+            .is_some_and(|machine| self.machines[machine.index()].has_power)
+        {
+            self.net_reset_later(conn, side, 1_000..10_000);
+        }
         self.net.forget_if_closed(conn);
+    }
+
+    fn net_reset_later(&mut self, conn: ConnId, lost_side: Side, after_ms: Range<u64>) {
+        let delay = Duration::from_millis(self.rng.net.range(after_ms));
+        self.after(delay, Event::Net(NetEvent::Forgotten { conn, lost_side }));
+    }
+
+    /// Resets the connections that a machine had before it lost power, and retries the attempts to connect to it.
+    pub(crate) fn net_power_returns(&mut self, machine: MachineId) {
+        let mut lost = Vec::new();
+        for (conn, state) in &self.net.conns {
+            let sides = (0..2).filter(|side| state.ends[*side].machine == Some(machine));
+            lost.extend(sides.map(|side| (*conn, side)));
+        }
+        for (conn, side) in lost {
+            let end = &mut self.net.conns.get_mut(&conn).expect("listed above").ends[side];
+            // A socket that was closed before the power loss may not have sent its FIN.
+            if end.closed {
+                end.without_power = false;
+                self.net_reset_later(conn, side, 0..1_000);
+            }
+        }
+        self.net_retry_unreachable();
     }
 }

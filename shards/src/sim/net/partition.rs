@@ -1,12 +1,14 @@
 //! Network partitions and other network settings.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::NetEvent;
+use super::{Conn, NetEvent};
+use crate::sim::machine::MachineId;
 use crate::sim::simulation::Process;
-use crate::sim::world::{Event, Shared, World};
+use crate::sim::world::{Event, ProcessId, Shared, World};
 
 /// A participant in the network, used to define partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,6 +17,8 @@ pub enum Party {
     Clients,
     /// One simulated process.
     Process(Process),
+    /// All processes on one machine, including those that start later.
+    Machine(MachineId),
 }
 
 /// A handle for controlling the network; see `Simulation::network`.
@@ -50,12 +54,39 @@ impl Network {
         });
     }
 
+    /// Removes all partitions, and delivers the held data.
+    pub fn heal_all(&self) {
+        self.shared.world(|world| {
+            world.net.splits.clear();
+            world.net_healed();
+        });
+    }
+
+    /// Resets the established connections between `a` and `b` at both ends. Data in flight is lost.
+    pub fn reset_connections(&self, a: Party, b: Party) {
+        self.shared.world(|world| world.net_reset_between(a, b));
+    }
+
+    /// Sets the delivery delays from one machine, or the clients, to another. `None` restores the general range.
+    ///
+    /// # Panics
+    /// If a party is a process, or the range is empty.
+    pub fn link_delay(&self, from: Party, to: Party, delay: Option<Range<Duration>>) {
+        let is_process = |party| matches!(party, Party::Process(_));
+        assert!(
+            !is_process(from) && !is_process(to),
+            "links connect machines"
+        );
+        self.shared.world(|world| match delay {
+            Some(delay) => world.net.link_delay_us.insert((from, to), micros(delay)),
+            None => world.net.link_delay_us.remove(&(from, to)),
+        });
+    }
+
     /// Sets the range of delivery delays for TCP segments. A few segments take up to 20 ms longer.
     pub fn delay(&self, least: Duration, most: Duration) {
-        assert!(least < most, "the delay range must not be empty");
-        let micros = |delay: Duration| u64::try_from(delay.as_micros()).expect("a delay");
         self.shared
-            .world(|world| world.net.delay_us = micros(least)..micros(most).max(1));
+            .world(|world| world.net.delay_us = micros(least..most));
     }
 
     /// Sets the source address of later client connections. The default is 127.0.0.1.
@@ -64,13 +95,39 @@ impl Network {
     }
 }
 
+fn micros(range: Range<Duration>) -> Range<u64> {
+    assert!(!range.is_empty(), "the delay range must not be empty");
+    let micros = |delay: Duration| u64::try_from(delay.as_micros()).expect("a delay");
+    micros(range.start)..micros(range.end).max(1)
+}
+
 impl World {
+    fn net_reset_between(&mut self, a: Party, b: Party) {
+        let connects = |state: &Conn, from, to| {
+            let [client, server] = &state.ends;
+            let is_established = server.process != ProcessId::MAX;
+            is_established && client.parties().contains(&from) && server.parties().contains(&to)
+        };
+        let mut wakers = Vec::new();
+        for state in self.net.conns.values_mut() {
+            if connects(state, a, b) || connects(state, b, a) {
+                for end in &mut state.ends {
+                    end.abort(self.rng.net.coin());
+                    wakers.extend(end.take_wakers());
+                }
+            }
+        }
+        for waker in wakers {
+            self.wake(waker);
+        }
+    }
+
     /// Reschedules all held deliveries. Those that are still partitioned will be held again.
     fn net_healed(&mut self) {
         for conn in std::mem::take(&mut self.net.held_openings) {
-            let delay = self.net.delay(&mut self.rng.net);
-            self.after(delay, Event::Net(NetEvent::Open { conn }));
+            self.net_send_opening(conn);
         }
+        self.net_retry_unreachable();
         let mut due = Vec::new();
         for (conn, state) in &mut self.net.conns {
             for (from, end) in state.ends.iter_mut().enumerate() {

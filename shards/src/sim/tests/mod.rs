@@ -6,6 +6,7 @@ mod disk;
 mod durability;
 mod executor;
 mod kills;
+mod machines;
 mod network;
 
 use std::cell::{Cell, RefCell};
