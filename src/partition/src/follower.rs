@@ -170,10 +170,20 @@ impl Partition {
     async fn truncate_log(&self, truncation: Truncation) -> Result<(), PartitionError> {
         match truncation {
             Truncation::TruncateTo(offset) | Truncation::StepTo(offset) => {
-                let producers = self.producers_below(offset).await?;
-                self.log()
-                    .truncate_to(offset, |end| self.on_truncated(producers, end))
-                    .await?
+                let rollback = self.producers().rollback_to(offset);
+                let replayed = match rollback {
+                    Some(_) => ProducerStates::default(),
+                    None => self.producers_below(offset).await?,
+                };
+                let on_truncated = |end| match rollback {
+                    Some(rollback) => {
+                        let mut producers = std::mem::take(&mut *self.producers());
+                        producers.roll_back(rollback);
+                        self.reset_to(end, producers);
+                    }
+                    None => self.on_truncated(replayed, end),
+                };
+                self.log().truncate_to(offset, on_truncated).await?
             }
             Truncation::RestartAt(offset) => {
                 self.log()
@@ -214,6 +224,9 @@ impl Partition {
         let before = std::mem::take(&mut *self.producers());
         if end > self.log_start() {
             producers.take_idle(before, end, wall_clock_ms());
+        }
+        if self.log().is_replicated() {
+            producers.enable_undo();
         }
         self.reset_to(end, producers);
     }

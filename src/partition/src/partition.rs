@@ -105,8 +105,13 @@ impl Partition {
         }
         let snapshot = recovered.snapshot.as_ref().map(|(_, bytes)| &bytes[..]);
         let end = log.log_end_offset().0;
-        let (producers, aborted) =
-            ProducerStates::recover(snapshot, &recovered.batches, end, now_ms)?;
+        let (producers, aborted) = ProducerStates::recover(
+            snapshot,
+            &recovered.batches,
+            end,
+            now_ms,
+            log.is_replicated(),
+        )?;
         if !mutant::is(Mutant::AbortedForgotten) {
             aborted
                 .into_iter()

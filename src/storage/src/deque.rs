@@ -146,7 +146,8 @@ impl<T> PagedDeque<T> {
         }
     }
 
-    fn drop_last(&mut self) {
+    /// Removes the last item.
+    pub(crate) fn drop_last(&mut self) {
         self.len -= 1;
         self.pages
             .back_mut()

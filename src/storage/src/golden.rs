@@ -128,6 +128,7 @@ fn full_log_checkpoint() -> LogCheckpoint {
         tail_offset: 40,
         end: 50,
         high_watermark: 0,
+        earlier_timelines: Vec::new(),
         segments: vec![segment],
         epochs: vec![(17, 18)],
         producers: RecoveredProducers {

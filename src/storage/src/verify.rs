@@ -292,7 +292,9 @@ async fn verify_segment(
     }
     let size = file.size().await.unwrap_or_default();
     file.close().await;
-    if complete && size != segment.len {
+    // A truncation leaves bytes after the end of the segment that it shortens.
+    let is_shortened = size > segment.len && segment.timeline < log.timeline;
+    if complete && size != segment.len && !is_shortened {
         return Err(corrupted(
             size,
             "size of closed segment does not match the checkpoint",

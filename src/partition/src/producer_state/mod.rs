@@ -19,6 +19,7 @@
 
 mod replay;
 mod transactions;
+mod undo;
 
 use crate::{PartitionError, ProducerError};
 use bytes::Bytes;
@@ -30,6 +31,7 @@ use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
 
 use transactions::{LastMarker, PartitionTransactions};
+use undo::UndoLog;
 
 pub use transactions::{ActiveProducer, TxnVerification, VerificationGuard};
 
@@ -104,6 +106,8 @@ pub(crate) struct ProducerStates {
     transactions: PartitionTransactions,
     /// The producer count at which expired producers are swept next.
     sweep_at: usize,
+    /// Present only for a replica.
+    undo: Option<Box<UndoLog>>,
 }
 
 impl ProducerStates {
@@ -237,6 +241,7 @@ impl ProducerStates {
     }
 
     fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) {
+        self.save_for_undo(id, appended.last_offset);
         let producer = self.known(id, epoch, now_ms);
         // A sequence gap within an epoch means that the producer expired in between; replay sees both sides of the gap.
         let continues = producer.batches.is_empty()
@@ -421,6 +426,12 @@ impl Producer {
         self.batches
             .iter()
             .find(|batch| batch.base_sequence == first && batch.last_sequence == last)
+    }
+
+    /// Returns the offset of the producer's last record or marker.
+    fn last_offset(&self) -> i64 {
+        let last = self.batches.last().map_or(-1, |batch| batch.last_offset);
+        last.max(self.last_marker.offset)
     }
 
     fn last_sequence(&self) -> i32 {

@@ -9,18 +9,22 @@ use crate::PartitionError;
 impl ProducerStates {
     /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions aborted in those
     /// batches. Batches at or above the log end offset `end` were lost to corruption and are dropped from the state, so
-    /// that a retry is not treated as a duplicate.
+    /// that a retry is not treated as a duplicate. With `is_replica`, the state [can be rolled back](super::undo).
     pub(crate) fn recover(
         snapshot: Option<&[u8]>,
         batches: &[BatchSummary],
         end: i64,
         now_ms: i64,
+        is_replica: bool,
     ) -> Result<(Self, Vec<AbortedTransaction>), PartitionError> {
         let mut states = match snapshot {
             // A partition that never had a producer may have an empty snapshot.
             Some(bytes) if !bytes.is_empty() => Self::decode(bytes)?,
             _ => Self::default(),
         };
+        if is_replica {
+            states.enable_undo();
+        }
         // The append times are unknown; using the current time errs towards keeping producers longer.
         let aborted = batches
             .iter()
@@ -75,12 +79,7 @@ impl ProducerStates {
     /// Copies from `before` (the state before truncation) the producers whose last write precedes the replayed range.
     pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
         for (id, producer) in before.producers {
-            let last = producer
-                .batches
-                .iter()
-                .map(|batch| batch.last_offset)
-                .fold(producer.last_marker.offset, i64::max);
-            if last < end && !self.producers.contains_key(&id) {
+            if producer.last_offset() < end && !self.producers.contains_key(&id) {
                 self.make_room(id, now_ms, i64::MAX);
                 self.transactions
                     .open

@@ -225,11 +225,11 @@ fn producer_snapshot_round_trips() {
         log.produce(2, 9, sequence, 1).unwrap();
     }
     let snapshot = log.states.snapshot();
-    let (states, _) = ProducerStates::recover(Some(&snapshot), &[], i64::MAX, 5).unwrap();
+    let (states, _) = ProducerStates::recover(Some(&snapshot), &[], i64::MAX, 5, false).unwrap();
     assert_eq!(states.producers, log.states.producers);
     assert_eq!(states.snapshot(), snapshot);
     for end in 1..snapshot.len() {
-        ProducerStates::recover(Some(&snapshot[..end]), &[], i64::MAX, 5).unwrap_err();
+        ProducerStates::recover(Some(&snapshot[..end]), &[], i64::MAX, 5, false).unwrap_err();
     }
 }
 
@@ -249,7 +249,8 @@ fn batches_after_the_snapshot_are_replayed() {
         is_transactional: false,
         marker: None,
     };
-    let (states, _) = ProducerStates::recover(Some(&snapshot), &[after], i64::MAX, 0).unwrap();
+    let (states, _) =
+        ProducerStates::recover(Some(&snapshot), &[after], i64::MAX, 0, false).unwrap();
     let mut log = Log {
         states,
         end: 5,
@@ -273,7 +274,7 @@ fn batch_lost_from_log_is_not_a_duplicate() {
     }
     log.produce(2, 0, 0, 1).unwrap();
     let snapshot = log.states.snapshot();
-    (log.states, _) = ProducerStates::recover(Some(&snapshot), &[], 2, 0).unwrap();
+    (log.states, _) = ProducerStates::recover(Some(&snapshot), &[], 2, 0, false).unwrap();
     log.end = 2;
     log.states.check_invariants(2);
     assert!(matches!(

@@ -247,6 +247,7 @@ impl ProducerStates {
         now_ms: i64,
     ) -> Option<AbortedTransaction> {
         self.make_room(marker.producer_id, now_ms, i64::MAX);
+        self.save_for_undo(marker.producer_id, offset);
         let producer = self.known(marker.producer_id, marker.producer_epoch, now_ms);
         if producer.epoch != marker.producer_epoch {
             producer.epoch = marker.producer_epoch;
@@ -279,8 +280,11 @@ impl ProducerStates {
         self.transactions.open.keys().next().copied()
     }
 
-    /// Returns the last stable offset for the given high watermark.
+    /// Returns the last stable offset for the given high watermark, and drops what is no longer needed below it.
     pub(crate) fn stable_end(&mut self, high_watermark: i64) -> i64 {
+        if let Some(undo) = &mut self.undo {
+            undo.forget_below(high_watermark);
+        }
         let transactions = &mut self.transactions;
         if !transactions.ending.is_empty() {
             transactions

@@ -309,8 +309,10 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
             continue;
         };
         // This cannot delete a file that a concurrent flush is creating: a segment is added to the log's list before
-        // its file is created.
-        if !log.has_segment(name) && !log.is_dropped() {
+        // its file is created. Until a truncation without a sweep of its own is durable, recovery needs the segments
+        // that it removed.
+        let may_be_needed = log.is_dropped() || (log.is_truncating() && log.is_replicated());
+        if !log.has_segment(name) && !may_be_needed {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
         }
     }

@@ -143,6 +143,7 @@ async fn build_offset_map(
     yield_budget: &mut YieldBudget<'_>,
 ) -> Result<(), CleanerError> {
     for source in sources.iter().filter(|source| source.end > first_dirty) {
+        yield_budget.check()?;
         let mut reader = SegmentReader::open(yield_budget.shared, yield_budget.log, source).await?;
         while let Some((header, batch)) = reader.next().await? {
             yield_budget.pause_if_wal_starved().await?;
@@ -252,6 +253,7 @@ async fn fill(
     yield_budget: &mut YieldBudget<'_>,
 ) -> Result<(), CleanerError> {
     for source in group {
+        yield_budget.check()?;
         let mut reader = SegmentReader::open(yield_budget.shared, yield_budget.log, source).await?;
         while let Some((header, batch)) = reader.next().await? {
             yield_budget.pause_if_wal_starved().await?;

@@ -8,6 +8,7 @@ use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions};
 
 use super::CleanerError;
 use crate::error::{Corrupt, StorageError};
+use crate::ids::Timeline;
 use crate::log::{CleanSource, Log};
 use crate::segment::cache::CHUNK_BYTES;
 use crate::segment::index::{CHUNK_CRC_MISMATCH, MemIndex};
@@ -20,6 +21,8 @@ const READ_BYTES: usize = CHUNK_BYTES as usize;
 pub(super) struct SegmentReader<'a> {
     log: &'a Log,
     source: &'a CleanSource,
+    /// The log's timeline when the reader was opened.
+    timeline: Timeline,
     path: PathBuf,
     file: File,
     bytes: Vec<u8>,
@@ -39,6 +42,7 @@ impl<'a> SegmentReader<'a> {
         log: &'a Log,
         source: &'a CleanSource,
     ) -> Result<Self, CleanerError> {
+        let timeline = log.timeline();
         let path = log_path(&shared.config.data_dir, log.topic_partition(), source.name);
         let file = match File::open(&path, OpenOptions::READ).await {
             Ok(file) => file,
@@ -62,6 +66,7 @@ impl<'a> SegmentReader<'a> {
             index,
             log,
             source,
+            timeline,
             path,
             file,
             bytes: Vec::new(),
@@ -81,6 +86,10 @@ impl<'a> SegmentReader<'a> {
     }
 
     fn corrupted(&self, what: &str) -> CleanerError {
+        if self.log.timeline() != self.timeline {
+            // A truncation may have shortened the segment.
+            return CleanerError::Stopped;
+        }
         let corruption = Corrupt {
             file: self.path.clone(),
             position: self.position,

@@ -62,12 +62,16 @@ impl Log {
         if stamp.base_offset > end {
             self.inner.offsets.record_gap(stamp.base_offset);
         }
-        let stable_end = self.cleanable_end();
-        self.inner
-            .segments
-            .borrow_mut()
-            .set_stable_end(end, stable_end);
+        self.record_stable_end(end);
         Ok(appended)
+    }
+
+    /// Records the last stable offset in the active segment if that starts at `base`, which limits the replay of producer
+    /// state after a truncation.
+    fn record_stable_end(&self, base: i64) {
+        let stable_end = self.cleanable_end();
+        let mut segments = self.inner.segments.borrow_mut();
+        segments.set_stable_end(base, stable_end);
     }
 
     /// Starts a leader epoch at the log end offset. Once the returned wait has completed, recovery restores the
@@ -177,6 +181,9 @@ impl Log {
             cached,
         );
         self.inner.flush.add_pending(span.end, wal_seq);
+        if span.position == 0 && self.inner.is_replica.get() {
+            self.record_stable_end(span.segment);
+        }
         self.mark_changed();
         Ok(Appended {
             base_offset: stamp.base_offset,

@@ -124,6 +124,8 @@ pub(crate) struct LogCheckpoint {
     /// End of the last offset gap created by a follower append.
     pub(crate) gaps_upto: i64,
     pub(crate) timeline: Timeline,
+    /// Earlier timelines whose WAL entries still belong to the log, each with the offset at which it was truncated.
+    pub(crate) earlier_timelines: Vec<(Timeline, i64)>,
 }
 
 /// Flag: the log was deleted. This and the following constants are bits of the entry's flags byte.
@@ -136,8 +138,10 @@ const TRANSACTIONS: u8 = 8;
 /// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines (truncation counts), the end
 /// of the last offset gap, and each segment's stable offset.
 const FOLLOWER: u8 = 16;
-/// Flag: the high watermark follows all other fields.
+/// Flag: the high watermark follows the follower's fields.
 const HIGH_WATERMARK: u8 = 32;
+/// Flag: the entry ends with the list of earlier timelines.
+const EARLIER_TIMELINES: u8 = 64;
 
 impl LogCheckpoint {
     /// Creates a tombstone. WAL entries from `timeline` on belong to a new log of the partition. With
@@ -159,6 +163,7 @@ impl LogCheckpoint {
             has_gaps: false,
             gaps_upto: 0,
             timeline,
+            earlier_timelines: Vec::new(),
         }
     }
 
@@ -176,7 +181,8 @@ impl LogCheckpoint {
             + u8::from(has_append_times) * NO_TIMESTAMPS
             + u8::from(transactions) * TRANSACTIONS
             + u8::from(self.has_follower_fields()) * FOLLOWER
-            + u8::from(self.high_watermark > 0) * HIGH_WATERMARK);
+            + u8::from(self.high_watermark > 0) * HIGH_WATERMARK
+            + u8::from(!self.earlier_timelines.is_empty()) * EARLIER_TIMELINES);
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
@@ -221,9 +227,32 @@ impl LogCheckpoint {
         if self.has_follower_fields() {
             self.encode_follower_fields(w);
         }
+        self.encode_replica_fields(w);
+    }
+
+    fn encode_replica_fields(&self, w: &mut Writer) {
         if self.high_watermark > 0 {
             w.i64(self.high_watermark);
         }
+        if !self.earlier_timelines.is_empty() {
+            w.count(self.earlier_timelines.len());
+            for (timeline, end) in &self.earlier_timelines {
+                w.u32(timeline.0);
+                w.i64(*end);
+            }
+        }
+    }
+
+    fn decode_replica_fields(&mut self, bits: u8, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+        if bits & HIGH_WATERMARK != 0 {
+            self.high_watermark = r.i64()?;
+        }
+        if bits & EARLIER_TIMELINES != 0 {
+            for _ in 0..r.count(12)? {
+                self.earlier_timelines.push((Timeline(r.u32()?), r.i64()?));
+            }
+        }
+        Ok(())
     }
 
     fn has_follower_fields(&self) -> bool {
@@ -257,9 +286,8 @@ impl LogCheckpoint {
             partition: r.i32()?,
         };
         let bits = r.u8()?;
-        if bits & !(DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | FOLLOWER | HIGH_WATERMARK)
-            != 0
-        {
+        let known = DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | FOLLOWER;
+        if bits & !(known | HIGH_WATERMARK | EARLIER_TIMELINES) != 0 {
             return Err(r.error(MalformedReason::Invalid("log checkpoint flags")));
         }
         let log_start = r.i64()?;
@@ -316,13 +344,12 @@ impl LogCheckpoint {
             has_gaps: bits & CLEANED != 0,
             gaps_upto: 0,
             timeline: Timeline::FIRST,
+            earlier_timelines: Vec::new(),
         };
         if bits & FOLLOWER != 0 {
             record.decode_follower_fields(r)?;
         }
-        if bits & HIGH_WATERMARK != 0 {
-            record.high_watermark = r.i64()?;
-        }
+        record.decode_replica_fields(bits, r)?;
         if !record.is_consistent() {
             return Err(r.error(MalformedReason::Invalid("log state")));
         }
@@ -363,6 +390,10 @@ impl LogCheckpoint {
             && (0..=self.end).contains(&self.tail_offset)
             && (0..=self.tail_offset).contains(&self.cleaned_upto)
             && (0..=self.end).contains(&self.high_watermark)
+            && self
+                .earlier_timelines
+                .iter()
+                .all(|(timeline, end)| *timeline < self.timeline && (0..=self.end).contains(end))
             && bases.is_sorted()
             && self.segments.iter().all(|segment| {
                 let complete = segment.closed && segment.durable_len == segment.len;

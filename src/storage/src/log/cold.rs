@@ -10,8 +10,10 @@ use tailwater_record::{BatchHeader, HEADER_BYTES, crc32c_append};
 use tailwater_shards::{IoClass, spawn};
 
 use super::read::{ReadLimits, SegmentSource};
+use super::shorten::TruncationPoint;
 use super::{Log, Read};
 use crate::error::{Corrupt, ReadError};
+use crate::ids::Timeline;
 use crate::segment::cache::{CHUNK_BYTES, Key};
 use crate::segment::index::{CHUNK_CRC_MISMATCH, IndexEntry, MemIndex};
 use crate::segment::{Lease, SegmentName, index_path, log_path};
@@ -29,6 +31,8 @@ struct SegmentWindow {
     /// Prevents deletion of the file during the read.
     _lease: Lease,
     limit: u64,
+    /// The log's timeline when the read began.
+    timeline: Timeline,
     /// The segment's index, once loaded. For a compacted segment it provides the chunk checksums.
     index: OnceCell<Rc<MemIndex>>,
 }
@@ -44,6 +48,7 @@ impl SegmentWindow {
             name: source.name,
             _lease: source.lease.clone(),
             limit: source.limit,
+            timeline: log.timeline(),
             index: OnceCell::new(),
         })
     }
@@ -56,6 +61,10 @@ impl SegmentWindow {
     }
 
     fn corrupted(&self, position: u64, what: &str) -> ReadError {
+        if self.log.timeline() != self.timeline {
+            // Not corruption: the bytes may have been truncated.
+            return ReadError::Truncated;
+        }
         if self.log.is_dropped() || !self.log.has_segment(self.name) {
             // Not corruption: the segment is being deleted, which truncates its file first.
             return ReadError::Io {
@@ -304,6 +313,42 @@ pub(super) async fn read_segment(
         *at = source.next.map_or(*at, |next| next.max(*at));
     }
     Ok(more)
+}
+
+/// Finds the end of the segment's last batch that is entirely below `offset`.
+pub(super) async fn truncation_point(
+    log: &Log,
+    source: &SegmentSource,
+    offset: i64,
+) -> Result<TruncationPoint, ReadError> {
+    let segment = source.name.base;
+    let mut point = TruncationPoint {
+        end: segment,
+        segment,
+        position: 0,
+    };
+    if offset == segment {
+        return Ok(point);
+    }
+    let window = SegmentWindow::new(log, source)?;
+    // Start one index entry earlier than a read would, because the batch at that entry may itself contain the offset.
+    let before = |index: &MemIndex| {
+        let entry = index.at_offset(offset - segment)?;
+        index.at_offset(i64::from(entry.relative) - 1)
+    };
+    let entry = window.find(source, before).await?;
+    point.position = u64::from(entry.position);
+    point.end += i64::from(entry.relative);
+    while point.position < source.limit {
+        let header = window.header(point.position, Some(point.end)).await?;
+        if header.next_offset() > offset {
+            break;
+        }
+        window.check(point.position, &header).await?;
+        point.end = header.next_offset();
+        point.position += header.total_bytes() as u64;
+    }
+    Ok(point)
 }
 
 /// Returns the offset of a batch in the segment such that all earlier batches are older than `timestamp`.

@@ -45,6 +45,10 @@ impl Log {
         let completes = segment.closed && durable_bytes == segment.len && !self.awaits_replay();
         let upto = if completes {
             durable_bytes
+        } else if self.is_replicated() {
+            // Leave at least one byte for the flush that completes the segment, because that flush must replace any index
+            // file from before a truncation.
+            (durable_bytes - 1) / BLOCK * BLOCK
         } else {
             durable_bytes - durable_bytes % BLOCK
         };
@@ -64,8 +68,7 @@ impl Log {
     /// recovered producer state has been replayed. A cluster node does not wait: it may not open the log for a long time,
     /// and the WAL files must be freed meanwhile.
     fn awaits_replay(&self) -> bool {
-        self.inner.observer.needs_replay()
-            && self.shared().is_ok_and(|shared| !shared.is_cluster_node())
+        self.inner.observer.needs_replay() && !self.is_replicated()
     }
 
     /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions. If they
@@ -387,6 +390,7 @@ impl Log {
             has_gaps: inner.cleaner.has_gaps(),
             gaps_upto: offsets.gaps_upto(),
             timeline: offsets.timeline(),
+            earlier_timelines: inner.tail.borrow().unflushed_before(offsets.timeline()),
         };
         match entry.corruption {
             None => entry,

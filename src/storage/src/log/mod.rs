@@ -19,7 +19,7 @@
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `listener` (WAL completions), `wait`, `read`,
-//! `timestamps`, `truncate` and `maintenance`.
+//! `timestamps`, `truncate`, `shorten` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
 //! file, in the tail, or queued for a WAL batch.
@@ -39,6 +39,7 @@ mod read;
 mod recovered;
 mod retention;
 mod segments;
+mod shorten;
 mod tail;
 mod timestamps;
 mod truncate;
@@ -63,6 +64,7 @@ use self::offsets::LogOffsets;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredLog};
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;
+pub(crate) use self::shorten::whole_batches_below;
 use self::tail::Tail;
 pub use self::txn_index::AbortedTransaction;
 use self::txn_index::TxnIndex;
@@ -222,6 +224,12 @@ impl Log {
     #[must_use]
     pub fn readable_offset(&self) -> i64 {
         self.inner.readable()
+    }
+
+    /// Returns whether the log belongs to a cluster node, whose logs are routinely truncated after elections.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        self.shared().is_ok_and(|shared| shared.is_cluster_node())
     }
 
     /// Returns the high watermark from the last checkpoint, clamped to the log's offsets. It may be stale.

@@ -263,7 +263,7 @@ impl Log {
         Ok(())
     }
 
-    fn source(&self, at: i64) -> ReadSource {
+    pub(super) fn source(&self, at: i64) -> ReadSource {
         let tail = self.inner.tail.borrow();
         if let Some(extent) = tail.at(at) {
             return match &extent.mem {
@@ -366,9 +366,8 @@ impl Log {
         // unchanged, the file was not reused and the bytes just read are valid.
         let is_unmoved = {
             let tail = self.inner.tail.borrow();
-            tail.at(extent.span.base).is_some_and(|now| {
-                now.location.same(&extent.location) && now.span.timeline == extent.span.timeline
-            })
+            tail.at(extent.span.base)
+                .is_some_and(|now| now.location.same(&extent.location) && now.span == extent.span)
         };
         if !is_unmoved {
             self.check_range(self.inner.offsets.start())?;

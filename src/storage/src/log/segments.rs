@@ -251,6 +251,27 @@ impl SegmentList {
         obsolete
     }
 
+    /// Keeps the first `len` bytes of the segment at `base`, and removes the segments after it. The segment stays open
+    /// unless that would overwrite durable bytes of its file. Returns the files of the removed segments.
+    pub(super) fn shorten(&mut self, base: i64, len: u64) -> Vec<ObsoleteSegment> {
+        let kept = self.count_below(base) + usize::from(len > 0);
+        let removed = self.segments.drain(kept..);
+        let with_file = removed.filter(|segment| segment.durable_len > 0);
+        let obsolete = with_file.map(ObsoleteSegment::from).collect();
+        if let Some(last) = self.segments.back_mut().filter(|_| len > 0) {
+            assert!(last.base == base && len <= last.len && last.version == 0);
+            last.len = len;
+            last.closed = len <= last.durable_len;
+            if last.closed {
+                last.durable_len = len;
+                last.index = None;
+            } else if let Some(index) = &last.index {
+                index.borrow_mut().truncate(len);
+            }
+        }
+        obsolete
+    }
+
     pub(super) fn check_invariants(&self) {
         assert!(
             self.iter().is_sorted_by_key(|segment| segment.base),

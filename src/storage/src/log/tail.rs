@@ -2,12 +2,15 @@
 //! to a segment, preceded by flushed extents that are still cached in memory for caught-up consumers. This module does
 //! no I/O.
 //!
-//! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in memory.
+//! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in memory; timelines
+//! never decrease.
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 
+use super::shorten::TruncationPoint;
 use crate::deque::PagedDeque;
+use crate::ids::Timeline;
 use crate::wal::file::WalFile;
 use crate::wal::listener::{WalExtent, WalPosition};
 use crate::wal::write_queue::LogSpan;
@@ -110,7 +113,7 @@ impl Tail {
     }
 
     /// Returns the unflushed extents below the offset `durable` in WAL files that match `is_old`. Each group is
-    /// contiguous within one segment, and is either at most `bytes_max` long or a single extent.
+    /// contiguous within one segment and timeline, and is either at most `bytes_max` long or a single extent.
     pub(crate) fn relocation_groups(
         &self,
         is_old: impl Fn(&WalFile) -> bool,
@@ -129,7 +132,8 @@ impl Tail {
             bytes += u64::from(extent.len);
             let group = groups.last_mut().filter(|group| {
                 let is_contiguous = group.last().is_some_and(|last| {
-                    last.span.end == extent.span.base && last.span.segment == extent.span.segment
+                    (last.span.end, last.span.segment, last.span.timeline)
+                        == (extent.span.base, extent.span.segment, extent.span.timeline)
                 });
                 is_contiguous && bytes <= bytes_max
             });
@@ -214,10 +218,9 @@ impl Tail {
         let whole = self.extents.get(begin).is_some_and(|extent| {
             (extent.span.timeline, extent.span.base) == (span.timeline, span.base)
         }) && end > begin
-            && self
-                .extents
-                .get(end - 1)
-                .is_some_and(|extent| extent.span.end == span.end);
+            && self.extents.get(end - 1).is_some_and(|extent| {
+                (extent.span.timeline, extent.span.end) == (span.timeline, span.end)
+            });
         if !whole {
             return false;
         }
@@ -253,6 +256,49 @@ impl Tail {
         bytes
     }
 
+    /// Removes everything after `point`. Returns the unflushed bytes removed.
+    pub(super) fn truncate(&mut self, point: TruncationPoint) -> u64 {
+        let mut bytes = 0;
+        while let Some(index) = self.extents.len().checked_sub(1)
+            && self.extents[index].span.end > point.end
+        {
+            let last = &mut self.extents[index];
+            let kept = match last.span.base < point.end {
+                true => {
+                    u32::try_from(point.position - last.span.position).expect("inside an extent")
+                }
+                false => 0,
+            };
+            if !last.in_segment {
+                bytes += u64::from(last.len - kept);
+            }
+            if kept == 0 {
+                self.extents.drop_last();
+                continue;
+            }
+            (last.span.end, last.len) = (point.end, kept);
+            if let Some(mem) = &mut last.mem {
+                mem.truncate(kept as usize);
+            }
+        }
+        bytes
+    }
+
+    /// Returns the timelines before `current` that have unflushed extents, each with the end offset of its last one.
+    pub(super) fn unflushed_before(&self, current: Timeline) -> Vec<(Timeline, i64)> {
+        let mut timelines = Vec::new();
+        let mut index = self.extents.partition_point(|extent| extent.in_segment);
+        while let Some(timeline) = self.extents.get(index).map(|extent| extent.span.timeline)
+            && timeline < current
+        {
+            index = self
+                .extents
+                .partition_point(|extent| extent.span.timeline <= timeline);
+            timelines.push((timeline, self.extents[index - 1].span.end));
+        }
+        timelines
+    }
+
     pub(crate) fn check_invariants(&self) {
         self.extents.check_invariants();
         let mut before: Option<&WalExtent> = None;
@@ -271,6 +317,7 @@ impl Tail {
                     before.in_segment || !extent.in_segment,
                     "flushed extents must precede unflushed ones"
                 );
+                assert!(before.span.timeline <= extent.span.timeline);
                 if before.span.segment == extent.span.segment {
                     assert_eq!(before.end_position(), extent.span.position);
                 }

@@ -1,8 +1,10 @@
 //! Log truncation: removes a suffix of a log, or all of it. See docs/decisions/truncation.md.
 //!
+//! A cluster node usually [shortens](super::shorten) the affected segment. Otherwise its surviving part is copied.
+//!
 //! Invariants:
 //!
-//! - No file is modified in place.
+//! - No surviving record is overwritten.
 //! - A single checkpoint switches atomically from the old log to the new one.
 //! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is deleted.
 
@@ -16,21 +18,38 @@ use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::compaction::{self, CleanerError};
 use crate::error::{ReadError, StorageError};
 use crate::ids::Timeline;
-use crate::segment::Segment;
-use crate::segment::writer::{flush_segments, remove_segment};
+use crate::segment::writer::{flush_segments, remove_segment, shrink_segment};
+use crate::segment::{Segment, SegmentName};
 use crate::storage::StorageShard;
 use crate::wal::write_queue::{Mark, PendingEntry};
 
 /// The requested result of a truncation.
 #[derive(Clone, Copy)]
-enum Target {
+pub(super) enum Target {
     /// Keep the batches that are entirely below this offset.
     Below(i64),
     /// Remove everything and restart the log at this offset.
     EmptyAt(i64),
 }
 
-/// The part of a log that survives a truncation.
+/// The disk space that a truncation frees once it is durable.
+pub(super) struct Leftovers {
+    pub(super) obsolete: Vec<ObsoleteSegment>,
+    /// The segment whose file may be longer than the segment, and the segment's length.
+    pub(super) shortened: Option<(SegmentName, u64)>,
+}
+
+impl Leftovers {
+    async fn remove(self, shared: Rc<StorageShard>, log: Log) {
+        if let Some((name, len)) = self.shortened {
+            shrink_segment(&shared, &log, name, len).await;
+        }
+        let files = self.obsolete.into_iter().map(|file| (log.clone(), file));
+        compaction::remove_obsolete(&shared, files.collect()).await;
+    }
+}
+
+/// The part of a log that survives a truncation by copying.
 enum Remainder {
     Nothing {
         at: i64,
@@ -46,7 +65,7 @@ enum Remainder {
 
 impl Log {
     /// Removes every batch that contains `offset` or a higher one, and every leader epoch that starts there or later.
-    /// The truncation is durable when this returns.
+    /// The truncation is durable when this returns. Concurrent truncations share their checkpoint and fsyncs.
     ///
     /// Returns the new log end offset, which is below `offset` if `offset` was inside a batch or a gap. The log start
     /// offset is lowered if necessary.
@@ -145,44 +164,82 @@ impl Log {
         );
         let shared = self.shared()?;
         self.inner.health.begin_truncation();
-        let remainder = match self.prepare(&shared, target).await {
-            // The next timeline may belong to a new log of the partition.
-            Ok(_) if self.is_dropped() => {
-                self.inner.health.end_truncation();
-                return Err(StorageError::Dropped);
-            }
-            Ok(remainder) => remainder,
-            Err(cleaner_error) => {
-                self.inner.health.end_truncation();
-                return Err(cleaner_error.into_error(self));
-            }
+        let truncated = match self.can_shorten(&shared, target) {
+            true => Box::pin(self.shorten(&shared, target)).await,
+            false => Box::pin(self.truncate_by_copying(&shared, target)).await,
         };
-        let obsolete = self.apply_truncation(remainder);
+        let leftovers = truncated.map_err(|cleaner_error| {
+            self.inner.health.end_truncation();
+            cleaner_error.into_error(self)
+        })?;
+        self.inner.observer.clear_recovered_producers();
+        self.mark_changed();
         let offset = self.inner.offsets.end();
         on_truncated(offset);
         if !mutant::is(Mutant::TruncationNotCheckpointed) {
             checkpoint_with_retry(&shared).await?;
         }
-        let (log, mark) = (self.wal_listener(), Mark::Truncated);
-        shared
-            .wal
-            .durable(
-                shared
-                    .wal
-                    .push(PendingEntry::Mark { log, mark, offset }, None),
-            )
-            .await?;
+        if !self.is_dropped() {
+            let (log, mark) = (self.wal_listener(), Mark::Truncated);
+            let wal_seq = shared
+                .wal
+                .push(PendingEntry::Mark { log, mark, offset }, None);
+            shared.wal.durable(wal_seq).await?;
+        }
         self.inner.health.end_truncation();
-        let files = obsolete
-            .into_iter()
-            .map(|file| (self.clone(), file))
-            .collect();
-        spawn("remove-truncated", async move {
-            compaction::remove_obsolete(&shared, files).await
-        })
-        .detach();
+        if !leftovers.obsolete.is_empty() || leftovers.shortened.is_some() {
+            spawn("remove-truncated", leftovers.remove(shared, self.clone())).detach();
+        }
         self.observe();
         Ok(offset)
+    }
+
+    /// Truncates the log in memory, after copying the surviving part of the affected segment to a new file. The log is
+    /// unchanged after an error.
+    async fn truncate_by_copying(
+        &self,
+        shared: &Rc<StorageShard>,
+        target: Target,
+    ) -> Result<Leftovers, CleanerError> {
+        let remainder = self.prepare(shared, target).await?;
+        self.check_still_available()?;
+        let (keep_below, partial, end) = match remainder {
+            Remainder::Nothing { at } => return Ok(self.apply_restart(at)),
+            Remainder::Prefix {
+                keep_below,
+                partial,
+                end,
+            } => (keep_below, partial, end),
+        };
+        let inner = &self.inner;
+        let (prefix, aborted) = partial.unzip();
+        let obsolete = inner.segments.borrow_mut().truncate(keep_below, prefix);
+        inner
+            .txn_index
+            .truncate(keep_below, aborted.unwrap_or_default());
+        inner.tail.replace(Tail::default());
+        self.end_at(end);
+        Ok(Leftovers {
+            obsolete,
+            shortened: None,
+        })
+    }
+
+    /// Fails if the log went offline or was dropped. The next timeline may then belong to a new log of the partition.
+    pub(super) fn check_still_available(&self) -> Result<(), CleanerError> {
+        Ok(self.inner.health.check_readable()?)
+    }
+
+    /// Returns the aborted transactions whose markers are in `base..end`, in order.
+    pub(super) async fn aborted_in(
+        &self,
+        base: i64,
+        end: i64,
+    ) -> Result<Vec<AbortedTransaction>, ReadError> {
+        let mut aborted = self.aborted(base, end).await?;
+        aborted.retain(|txn| (base..end).contains(&txn.last_offset));
+        aborted.sort_unstable_by_key(|txn| txn.last_offset);
+        Ok(aborted)
     }
 
     /// Performs all fallible steps of a truncation, without any change that is visible to readers.
@@ -206,9 +263,7 @@ impl Log {
             });
         };
         let base = source.name.base;
-        let mut aborted = self.aborted(base, offset).await?;
-        aborted.retain(|txn| (base..offset).contains(&txn.last_offset));
-        aborted.sort_unstable_by_key(|txn| txn.last_offset);
+        let aborted = self.aborted_in(base, offset).await?;
         let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
         Ok(match end > self.log_start() {
             true => Remainder::Prefix {
@@ -253,35 +308,25 @@ impl Log {
         (offset < end).then(|| CleanSource::new(segment, end))
     }
 
-    /// Applies the truncation atomically in memory. Returns the obsolete segment files.
-    fn apply_truncation(&self, remainder: Remainder) -> Vec<ObsoleteSegment> {
+    /// Ends the offsets, the epochs and the compacted range at `end`, and starts the next timeline.
+    pub(super) fn end_at(&self, end: i64) {
+        self.inner.offsets.truncate_to(end);
+        self.inner.epochs.truncate_to(end);
+        self.inner.cleaner.truncate_to(end);
+    }
+
+    /// Empties the log in memory and restarts it at offset `at`.
+    pub(super) fn apply_restart(&self, at: i64) -> Leftovers {
         let inner = &self.inner;
-        let (keep_below, partial) = match remainder {
-            Remainder::Prefix {
-                keep_below,
-                partial,
-                end,
-            } => {
-                inner.offsets.truncate_to(end);
-                inner.epochs.truncate_to(end);
-                inner.cleaner.truncate_to(end);
-                (keep_below, partial)
-            }
-            Remainder::Nothing { at } => {
-                inner.offsets.restart_at(at);
-                inner.epochs.clear_history();
-                inner.cleaner.truncate_to(0);
-                (0, None)
-            }
-        };
-        let (prefix, aborted) = partial.unzip();
-        let obsolete = inner.segments.borrow_mut().truncate(keep_below, prefix);
-        inner
-            .txn_index
-            .truncate(keep_below, aborted.unwrap_or_default());
+        inner.offsets.restart_at(at);
+        inner.epochs.clear_history();
+        inner.cleaner.truncate_to(0);
+        inner.txn_index.truncate(0, Vec::new());
         inner.tail.replace(Tail::default());
-        inner.observer.clear_recovered_producers();
-        self.mark_changed();
-        obsolete
+        inner.flush.release(inner.flush.unflushed_bytes());
+        Leftovers {
+            obsolete: inner.segments.borrow_mut().truncate(0, None),
+            shortened: None,
+        }
     }
 }

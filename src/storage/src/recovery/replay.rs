@@ -120,12 +120,15 @@ const METADATA_REMEDY: &str = "they may define topics, so startup was aborted wi
 
 impl ScanSink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
+        let file = self.file_base + file;
+        if let Some((partition, end)) = self.truncated_at(header) {
+            return partition.add_below(end, header, body, file, position);
+        }
         if !self.counts(header.tp, header.timeline) {
             return;
         }
         match header.kind {
             EntryKind::WalExtent | EntryKind::Relocated => {
-                let file = self.file_base + file;
                 self.partitions
                     .entry(header.tp)
                     .or_default()
@@ -153,6 +156,10 @@ impl ScanSink for Replay {
     }
 
     fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt) {
+        if let Some((partition, end)) = self.truncated_at(header) {
+            let lost = (header.base, header.end.min(end), corruption.clone());
+            return partition.lost.push(lost);
+        }
         if !self.counts(header.tp, header.timeline) {
             return;
         }

@@ -88,6 +88,11 @@ impl MemIndex {
         self.max_timestamp = self.max_timestamp.max(max_timestamp);
     }
 
+    /// Removes the entries at or after byte position `len`. Timestamps remain upper bounds.
+    pub(crate) fn truncate(&mut self, len: u64) {
+        self.entries.retain(|entry| u64::from(entry.position) < len);
+    }
+
     /// Records the checksum of the next chunk of a compacted segment.
     pub(crate) fn note_chunk(&mut self, bytes: &[u8]) {
         self.sums.push(crc32c(bytes));
@@ -183,12 +188,14 @@ impl MemIndex {
         buf.freeze()
     }
 
-    /// Decodes an index file. Returns `None` unless it is valid and matches this base offset and segment length.
+    /// Decodes an index file. Returns `None` unless it is valid and matches this base offset and segment length. The
+    /// segment may be shorter than the file says, because a truncation leaves the index of a complete segment unchanged.
     pub(crate) fn decode(bytes: &Bytes, base: i64, segment_len: u64) -> Option<Self> {
         let header =
             FileHeader::decode(FileKind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
         let mut r = Reader::new(&header.body);
-        if r.i64().ok()? != base || r.u62().ok()? != segment_len {
+        let (indexed_base, indexed_len) = (r.i64().ok()?, r.u62().ok()?);
+        if indexed_base != base || indexed_len < segment_len {
             return None;
         }
         let max_timestamp = r.i64().ok()?;
@@ -220,12 +227,16 @@ impl MemIndex {
         let rises = decoded
             .windows(2)
             .all(|w| matches!(w, [a, b] if a.relative < b.relative && a.position < b.position));
-        rises.then_some(Self {
+        let mut index = Self {
             entries: decoded,
             interval,
             max_timestamp,
             sums,
-        })
+        };
+        if indexed_len > segment_len {
+            index.truncate(segment_len);
+        }
+        (rises && (chunks == 0 || indexed_len == segment_len)).then_some(index)
     }
 
     /// Reads the index file at `path`. Returns `None` if it is missing, corrupt or belongs to another segment.

@@ -3,6 +3,7 @@
 //! A closed segment is completed by writing its last block padded, truncating the file to its exact length and writing
 //! its index. A block that contains acknowledged data is never written twice.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir, now, sleep};
 
+use super::index::MemIndex;
 use super::{SegmentName, aborted_path, index_path, log_path};
 use crate::config::{BLOCK, blocks};
 use crate::error::{Corrupt, StorageError};
@@ -89,7 +91,9 @@ async fn write_segment(
     sync(&file, &path).await?;
     file.close().await;
     if next.completes {
-        write_index(shared, log, next).await?;
+        if let Some(index) = &next.index {
+            write_index(shared, log, next.name, index, next.upto).await?;
+        }
         log.write_aborted(shared, next.name, next.end).await?;
     }
     log.complete_flush(next);
@@ -295,26 +299,21 @@ pub(crate) async fn sync_upwards(from: &Path, data_dir: &Path) -> Result<(), Sto
 /// Writes the index of a completed segment, if the in-memory index covers all of it. The index is durable before the
 /// segment is marked complete, so a complete segment's index is either whole or missing, and a missing one is rebuilt
 /// on demand.
-async fn write_index(
+pub(crate) async fn write_index(
     shared: &StorageShard,
     log: &Log,
-    next: &FlushRange,
+    name: SegmentName,
+    index: &RefCell<MemIndex>,
+    segment_len: u64,
 ) -> Result<(), StorageError> {
-    let Some(index) = &next.index else {
-        return Ok(());
-    };
-    let tp = log.topic_partition();
-    let path = index_path(&shared.config.data_dir, tp, next.name);
+    let path = index_path(&shared.config.data_dir, log.topic_partition(), name);
     let whole = index.borrow().is_whole();
     if !whole {
         return remove_torn_index(&path).await;
     }
-    let buf = index.borrow().encode(
-        shared.cluster_id,
-        shared.generation,
-        next.name.base,
-        next.upto,
-    );
+    let buf = index
+        .borrow()
+        .encode(shared.cluster_id, shared.generation, name.base, segment_len);
     write_small(&path, &buf, IoClass::SegmentFlush)
         .await
         .map_err(StorageError::io("cannot write", &path))
@@ -376,14 +375,26 @@ pub(crate) async fn remove_segment(
     Ok(())
 }
 
+/// Frees the blocks of a segment's file after its first `len` bytes. The last block stays as it is, because shortening it
+/// would rewrite acknowledged data. Errors are ignored, because the rest of the file is never read.
+pub(crate) async fn shrink_segment(shared: &StorageShard, log: &Log, name: SegmentName, len: u64) {
+    let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
+    shrink(&path, len.next_multiple_of(BLOCK), 0).await;
+}
+
 /// Shrinks a file in steps before its deletion. Errors are ignored, because the deletion frees the rest.
 pub(crate) async fn shrink_before_delete(path: &Path) {
+    shrink(path, 0, SHRINK_STEP_BYTES).await;
+}
+
+/// Shrinks a file towards `len` bytes in steps, until at most `excess_max` further bytes are left.
+async fn shrink(path: &Path, len: u64, excess_max: u64) {
     let Ok(file) = File::open(path, OpenOptions::WRITE).await else {
         return;
     };
     if let Ok(mut size) = file.size().await {
-        while size > SHRINK_STEP_BYTES {
-            size -= SHRINK_STEP_BYTES;
+        while size > len + excess_max {
+            size = size.saturating_sub(SHRINK_STEP_BYTES).max(len);
             let began = now();
             if file.truncate(size).await.is_err() {
                 break;

@@ -250,6 +250,27 @@ fn loss_mark_survives_crash_at_every_io() {
 }
 
 #[test]
+fn loss_that_no_log_reveals_sets_loss_mark() {
+    let mut sim = Simulation::new(1);
+    node(&mut sim, &large_wal(), |started| async move {
+        for partition in 0..3 {
+            fill(&started, &started.log(partition), 1, 100).await;
+        }
+        sleep(Duration::from_secs(1)).await;
+    });
+    let end_marker = Path::new("/data/wal/0000000001-00000.ends");
+    sim.run(dir::remove_file(end_marker)).unwrap();
+    sim.faults()
+        .restore(&wal(1, 1), 2 * 4096, &[7; 4096])
+        .unwrap();
+    node(&mut sim, &large_wal(), |started| async move {
+        assert_eq!(started.report.offline_partitions, []);
+        assert_eq!(started.storage.recovered_logs(), [tp(0), tp(2)]);
+        assert!(started.storage.has_loss_mark());
+    });
+}
+
+#[test]
 fn loss_mark_keeps_last_value_that_was_set() {
     let mut sim = Simulation::new(1);
     for (before, after) in [(false, true), (true, true), (true, false), (false, false)] {

@@ -29,6 +29,7 @@ mod metadata;
 mod mutants;
 mod reads;
 mod real_disk;
+mod replica_truncation;
 mod returning_replicas;
 mod single_shard;
 mod staging;

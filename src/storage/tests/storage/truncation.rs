@@ -10,12 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
-use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
+use tailwater_shards::sim::{ProcessExit, Simulation};
 use tailwater_shards::{random_u64, sleep, spawn};
 use tailwater_storage::{
     AbortedTransaction, Compaction, Durability, Log, LogConfig, ReadError, StorageError, verify,
 };
 
+use crate::cluster_node::{CUTS, node};
 use crate::harness::{DATA, small};
 use crate::single_shard::{Started, boot, both, logged, solo, tp};
 
@@ -229,12 +230,27 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
     }
 }
 
-fn run(sim: &mut Simulation, models: &Models, steps: u32) -> ProcessExit {
+/// The kind of broker, which determines the method of truncation.
+#[derive(Clone, Copy)]
+enum Mode {
+    Standalone,
+    ClusterNode,
+}
+
+/// Runs the workload, and returns whether it ran to completion.
+fn run(sim: &mut Simulation, mode: Mode, models: &Models, steps: u32) -> bool {
     let models = Rc::clone(models);
-    let (process, _) = boot(sim, &small(), both(), move |started| async move {
-        assert_eq!(started.report.corruption, []);
-        join_all((0..LOGS).map(|partition| work(&started, &models, partition, steps))).await;
-    });
+    let body = move |started: Started| {
+        let models = Rc::clone(&models);
+        async move {
+            assert_eq!(started.report.corruption, []);
+            join_all((0..LOGS).map(|partition| work(&started, &models, partition, steps))).await;
+        }
+    };
+    if let Mode::ClusterNode = mode {
+        return node(sim, &small(), body);
+    }
+    let (process, _) = boot(sim, &small(), both(), body);
     let exit = sim.run_until_ended(process);
     assert!(
         matches!(
@@ -244,32 +260,31 @@ fn run(sim: &mut Simulation, models: &Models, steps: u32) -> ProcessExit {
         "{exit:?}"
     );
     sim.cancel_cut();
-    exit
+    matches!(exit, ProcessExit::Returned)
 }
 
-fn check_at_last(sim: &mut Simulation, models: &Models) {
-    run(sim, models, 0);
+fn check_at_last(sim: &mut Simulation, mode: Mode, models: &Models) {
+    run(sim, mode, models, 0);
     sim.run_for(Duration::from_secs(1));
     assert_eq!(sim.run(verify(Path::new(DATA), None)).problems, []);
 }
 
-const CUTS: [(CutMoment, CutKind); 4] = [
-    (CutMoment::Submitted, CutKind::Kill),
-    (CutMoment::Completed, CutKind::Kill),
-    (CutMoment::Submitted, CutKind::PowerCut),
-    (CutMoment::Completed, CutKind::PowerCut),
-];
-
 /// Restarts repeatedly, each time with a crash at a random I/O operation.
-pub fn history(seed: u64) {
+fn history_of(mode: Mode, seed: u64) {
     let (mut sim, models) = (Simulation::new(seed), Models::default());
     for _ in 0..6 {
         let (nth, cut) = sim.run(async { (1 + below([150, 2_500][below(2) as usize]), below(4)) });
         let (moment, kind) = CUTS[cut as usize];
         sim.cut_at_io(nth as u64, moment, kind);
-        run(&mut sim, &models, 400);
+        run(&mut sim, mode, &models, 400);
     }
-    check_at_last(&mut sim, &models);
+    check_at_last(&mut sim, mode, &models);
+}
+
+/// Runs a history of each mode.
+pub fn history(seed: u64) {
+    history_of(Mode::ClusterNode, seed);
+    history_of(Mode::Standalone, seed);
 }
 
 /// Set `TRUNCATION_SEEDS=N` to run more seeds.
@@ -283,19 +298,18 @@ fn truncation_is_atomic_across_crashes() {
 /// fails.
 #[test]
 fn checkpoint_used_by_recovery_survives_power_loss() {
-    history(405);
+    history_of(Mode::Standalone, 405);
 }
 
-#[test]
-fn truncation_survives_crash_at_every_io() {
+fn crash_at_every_io(mode: Mode, steps: u32) {
     for (moment, kind) in CUTS {
         let is_cut = |nth: &u64| {
             let (mut sim, models) = (Simulation::new(7), Models::default());
-            run(&mut sim, &models, 15);
+            run(&mut sim, mode, &models, 15);
             sim.cut_at_io(*nth, moment, kind);
-            let exit = run(&mut sim, &models, 20);
-            check_at_last(&mut sim, &models);
-            !matches!(exit, ProcessExit::Returned)
+            let completed = run(&mut sim, mode, &models, steps);
+            check_at_last(&mut sim, mode, &models);
+            !completed
         };
         let operations = (1..).take_while(is_cut).count();
         assert!(
@@ -303,6 +317,16 @@ fn truncation_survives_crash_at_every_io() {
             "{operations} I/O operations are too few to include truncations"
         );
     }
+}
+
+#[test]
+fn truncation_survives_crash_at_every_io() {
+    crash_at_every_io(Mode::Standalone, 20);
+}
+
+#[test]
+fn truncation_of_replica_survives_crash_at_every_io() {
+    crash_at_every_io(Mode::ClusterNode, 50);
 }
 
 /// Appends a one-record batch at each offset.

@@ -21,6 +21,7 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
         tail_offset: 11,
         end: 12,
         high_watermark: 0,
+        earlier_timelines: Vec::new(),
         segments: vec![SegmentMetadata {
             base: 0,
             durable_len: 4096,

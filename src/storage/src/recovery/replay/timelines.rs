@@ -2,10 +2,33 @@
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use super::Replay;
+use super::{Partition, Replay};
 use crate::dir_meta::Mode;
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::LogCheckpoint;
+use crate::log::{LogCheckpoint, whole_batches_below};
+use crate::wal::format::EntryHeader;
+
+impl Partition {
+    /// Adds the part of an extent that survived a truncation to offset `end`.
+    pub(super) fn add_below(
+        &mut self,
+        end: i64,
+        header: &EntryHeader,
+        body: &[u8],
+        file: usize,
+        position: u64,
+    ) {
+        let Some((end, len)) = whole_batches_below(body, end) else {
+            return;
+        };
+        let header = EntryHeader {
+            end,
+            body_len: u32::try_from(len).unwrap_or(header.body_len),
+            ..*header
+        };
+        self.add(&header, body.get(..len).unwrap_or(body), file, position);
+    }
+}
 
 impl Replay {
     pub(crate) fn new(mode: Mode) -> Self {
@@ -41,6 +64,18 @@ impl Replay {
             discarded.push(tp);
         }
         discarded
+    }
+
+    /// Returns the log and the offset at which it was truncated, if the entry is an extent of an earlier timeline that
+    /// starts below that offset and is still needed.
+    pub(super) fn truncated_at(&mut self, header: &EntryHeader) -> Option<(&mut Partition, i64)> {
+        if !self.is_cluster_node || !header.kind.is_extent() {
+            return None;
+        }
+        let partition = self.partitions.get_mut(&header.tp)?;
+        let mut earlier = partition.record.as_ref()?.earlier_timelines.iter();
+        let (_, end) = *earlier.find(|(timeline, _)| *timeline == header.timeline)?;
+        (header.base < end).then_some((partition, end))
     }
 
     /// Returns whether a WAL entry with this timeline belongs to the partition's log. If the entry's timeline is newer

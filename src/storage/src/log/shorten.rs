@@ -1,0 +1,157 @@
+//! Truncation without copying, for a cluster node's logs. See docs/decisions/truncation.md.
+//!
+//! The records below the truncation point stay where they are, in the WAL or in their segment file. Only the recorded
+//! lengths change, so the cost does not depend on the size of the segment.
+//!
+//! Invariant: a byte that is durable in a segment file is never written again. A segment that is truncated within its
+//! durable part is therefore closed.
+
+use std::rc::Rc;
+
+use tailwater_record::batches;
+
+use super::read::ReadSource;
+use super::truncate::{Leftovers, Target};
+use super::{AbortedTransaction, Log, WalExtent, cold};
+use crate::compaction::CleanerError;
+use crate::error::ReadError;
+use crate::segment::writer::write_index;
+use crate::storage::StorageShard;
+
+/// The place at which a truncated log ends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TruncationPoint {
+    /// The new log end offset.
+    pub(super) end: i64,
+    /// Base offset of the first segment that loses records, and the number of its bytes that survive.
+    pub(super) segment: i64,
+    pub(super) position: u64,
+}
+
+impl Log {
+    /// Returns whether the log can be truncated without copying. A compacted segment cannot be shortened, because its
+    /// checksums cover whole chunks.
+    pub(super) fn can_shorten(&self, shared: &StorageShard, target: Target) -> bool {
+        shared.is_cluster_node()
+            && match target {
+                Target::EmptyAt(_) => true,
+                Target::Below(offset) => offset >= self.cleaned_end(),
+            }
+    }
+
+    /// Truncates the log in memory. The log is unchanged after an error.
+    pub(super) async fn shorten(
+        &self,
+        shared: &Rc<StorageShard>,
+        target: Target,
+    ) -> Result<Leftovers, CleanerError> {
+        shared.wal.durable(shared.wal.last_wal_seq()).await?;
+        let at = match target {
+            Target::EmptyAt(at) => at,
+            Target::Below(offset) => match self.truncation_point(offset).await? {
+                point if point.end > self.log_start() => {
+                    return self.shorten_to(shared, point).await;
+                }
+                point => point.end,
+            },
+        };
+        let _exclusive = shared.lock_all_flushes().await;
+        self.check_still_available()?;
+        Ok(self.apply_restart(at))
+    }
+
+    async fn shorten_to(
+        &self,
+        shared: &StorageShard,
+        point: TruncationPoint,
+    ) -> Result<Leftovers, CleanerError> {
+        let aborted = self.aborted_in(point.segment, point.end).await?;
+        let _exclusive = shared.lock_all_flushes().await;
+        self.check_still_available()?;
+        // A segment that is closed here skips its last flush, which would have written the index.
+        let closed = {
+            let segments = self.inner.segments.borrow();
+            let segment = segments.by_base(point.segment).map(|(segment, _)| segment);
+            segment
+                .filter(|segment| (1..=segment.durable_len).contains(&point.position))
+                .filter(|segment| !segment.is_complete())
+                .and_then(|segment| Some((segment.name(), segment.index.clone()?)))
+        };
+        if let Some((name, index)) = closed {
+            let mut index = index.borrow().clone();
+            index.truncate(point.position);
+            let written = write_index(shared, self, name, &index.into(), point.position).await;
+            written.map_err(CleanerError::from_flush_error)?;
+            self.check_still_available()?;
+        }
+        Ok(self.apply_shortening(point, aborted))
+    }
+
+    fn apply_shortening(
+        &self,
+        point: TruncationPoint,
+        aborted: Vec<AbortedTransaction>,
+    ) -> Leftovers {
+        let inner = &self.inner;
+        let (mut segments, mut tail) = (inner.segments.borrow_mut(), inner.tail.borrow_mut());
+        let obsolete = segments.shorten(point.segment, point.position);
+        inner.flush.release(tail.truncate(point));
+        let last = segments.by_base(point.segment).map(|(segment, _)| segment);
+        if let Some(last) = last {
+            inner
+                .flush
+                .release(tail.mark_flushed(last.base, last.durable_len));
+        }
+        let shortened = last.filter(|last| last.is_complete());
+        let shortened = shortened.map(|last| (last.name(), last.len));
+        inner.txn_index.truncate(point.segment, aborted);
+        self.end_at(point.end);
+        Leftovers {
+            obsolete,
+            shortened,
+        }
+    }
+
+    /// Finds the end of the last batch that is entirely below `offset`. Reads at most one extent, or the batch headers
+    /// between two index entries.
+    async fn truncation_point(&self, offset: i64) -> Result<TruncationPoint, ReadError> {
+        loop {
+            self.inner.health.check_readable()?;
+            let (extent, bytes) = match self.source(offset) {
+                ReadSource::Memory(extent, bytes) => (extent, bytes),
+                ReadSource::Wal(extent) => match self.read_extent(&extent).await? {
+                    Some(bytes) => (extent, bytes),
+                    None => continue,
+                },
+                ReadSource::Segment(source) if offset < self.inner.offsets.end() => {
+                    return Box::pin(cold::truncation_point(self, &source, offset)).await;
+                }
+                // No segment has records on both sides of the offset.
+                ReadSource::Segment(_) | ReadSource::Gap(_) | ReadSource::Nowhere => {
+                    return Ok(TruncationPoint {
+                        end: offset,
+                        segment: offset,
+                        position: 0,
+                    });
+                }
+            };
+            return Ok(point_in_extent(&extent, &bytes, offset));
+        }
+    }
+}
+
+fn point_in_extent(extent: &WalExtent, bytes: &[u8], offset: i64) -> TruncationPoint {
+    let (end, len) = whole_batches_below(bytes, offset).unwrap_or((extent.span.base, 0));
+    TruncationPoint {
+        end,
+        segment: extent.span.segment,
+        position: extent.span.position + len as u64,
+    }
+}
+
+/// Returns the end offset and the size of the leading batches that are entirely below `offset`, if there are any.
+pub(crate) fn whole_batches_below(bytes: &[u8], offset: i64) -> Option<(i64, usize)> {
+    let ends = batches(bytes).map_while(Result::ok);
+    let ends = ends.map(|batch| (batch.header.next_offset(), batch.range.end));
+    ends.take_while(|(end, _)| *end <= offset).last()
+}
