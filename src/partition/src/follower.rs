@@ -58,8 +58,12 @@ impl Partition {
             self.guards_valid_from_ns.set(now_ns + 1);
         }
         let summary = BatchSummary::of(header, &batch);
-        self.log()
-            .append_as_follower(batch, header, Durability::Durable)?;
+        // Like the leader, sync transaction markers at once.
+        let durability = match self.write_caching() && !header.attributes.is_control() {
+            true => Durability::Cached,
+            false => Durability::Durable,
+        };
+        self.log().append_as_follower(batch, header, durability)?;
         let aborted = summary.and_then(|batch| {
             self.producers()
                 .copy(&batch, wall_clock_ms(), producer_expiration_ms)
