@@ -220,7 +220,8 @@ impl Partition {
         let mut high_watermark = end;
         if let Some(mut replica) = self.replica() {
             let before = self.high_watermark().0;
-            if end < before {
+            // An empty log restarts lower when its leader sends the batch that contains the log start offset.
+            if end < before && self.notified_log_start.get() < before {
                 tracing::error!(
                     partition = %self.name(),
                     high_watermark = before,

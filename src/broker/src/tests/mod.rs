@@ -16,6 +16,7 @@ mod isr;
 mod metadata;
 mod producing;
 mod recovery;
+mod replica_fetching;
 mod replica_roles;
 mod routing;
 mod sessions;
