@@ -15,9 +15,12 @@ use crate::escape::one_line;
 /// untrusted text.
 pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
 
-/// The log filter if `TAILWATER_LOG` is not set. openraft would log every failed heartbeat, 20 times a second for each
-/// stopped broker; its fatal errors are reported by the broker.
-const LOG_DEFAULT: &str = "warn,tailwater::counters=info,openraft=off";
+/// The log filter if `TAILWATER_LOG` is not set. It includes a cluster's elections and fencings.
+const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater_cluster=info";
+
+/// The Raft library's log target, which is off unless the filter names it. It would log every failed heartbeat, 20 times
+/// a second for each stopped broker. Its fatal errors are reported by the broker.
+const RAFT_TARGET: &str = "openraft";
 
 /// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
 ///
@@ -25,9 +28,12 @@ const LOG_DEFAULT: &str = "warn,tailwater::counters=info,openraft=off";
 /// `TAILWATER_LOG` is invalid.
 pub(crate) fn start() -> Result<(), String> {
     let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
-    let levels: Targets = text
+    let mut levels: Targets = text
         .parse()
         .map_err(|error| format!("invalid log filter `{text}` in `TAILWATER_LOG`: {error}"))?;
+    if !levels.iter().any(|(target, _)| target == RAFT_TARGET) {
+        levels = levels.with_target(RAFT_TARGET, tracing::level_filters::LevelFilter::OFF);
+    }
     let has_colour = std::io::stderr().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
     let escaped_fields = debug_fn(|out, field, value| {
