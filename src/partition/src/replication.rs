@@ -1,6 +1,6 @@
 //! The interface between a replica and the fetch path.
 
-use tailwater_metadata::NO_LEADER;
+use tailwater_metadata::{NO_LEADER, PartitionState};
 
 use crate::isr::Isr;
 use crate::{Partition, PartitionError};
@@ -82,6 +82,12 @@ impl Partition {
             replica.record_ack(fetch.broker_id);
         }
         Ok(())
+    }
+
+    /// Returns the state that this replica last applied, which may be newer than the broker's metadata. `None` on a
+    /// standalone broker.
+    pub fn state(&self) -> Option<PartitionState> {
+        Some(self.replica()?.state.clone())
     }
 
     /// Returns the status of each follower. Empty unless this replica is the leader.

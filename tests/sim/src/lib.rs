@@ -3,12 +3,15 @@
 //! history of such steps is generated from a seed. After each step, the checks in `properties` run against a model that
 //! knows only client-visible results and the durable disk contents.
 //!
-//! This crate must not depend on broker internals: it calls only the API that `tailwater-broker` offers to the server,
-//! plus `check_invariants`.
+//! These histories must not depend on broker internals: they call only the API that `tailwater-broker` offers to the
+//! server, plus `check_invariants`.
+//!
+//! [`cluster`] simulates several whole servers instead, with clients that use the Kafka protocol.
 
 mod checker;
 mod choices;
 mod clients;
+pub mod cluster;
 mod corruption;
 mod disk_faults;
 mod event;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
-use tailwater_broker::BrokerMeshEnds;
+use tailwater_broker::{Broker, BrokerMeshEnds};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::Buckets;
 use tailwater_shadow::Shadow;
@@ -54,6 +54,8 @@ pub struct ServerContext {
     pub(super) shadow: Option<Arc<Shadow>>,
     /// The state of a cluster node; `None` on a standalone broker.
     pub(super) cluster: Option<ClusterContext>,
+    /// Called on each shard when its broker has started.
+    pub(super) broker_hook: OnceLock<fn(&Broker)>,
     pub(super) started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
 }
 
@@ -118,6 +120,7 @@ impl ServerContext {
             shard_addrs: OnceLock::new(),
             identities: OnceLock::new(),
             listener_securities: listener_securities.into_iter().map(Arc::new).collect(),
+            broker_hook: OnceLock::new(),
             started: PerShard::new([sender]),
         };
         Ok((Arc::new(context), receiver))
@@ -131,6 +134,12 @@ impl ServerContext {
     /// Returns the status of a cluster node, or `None` for a standalone broker.
     pub fn node_status(&self) -> Option<Arc<NodeStatus>> {
         Some(Arc::clone(&self.cluster.as_ref()?.status))
+    }
+
+    /// Calls `hook` on each shard when its broker has started, so that a simulation can check the broker's state.
+    #[doc(hidden)]
+    pub fn on_broker_started(&self, hook: fn(&Broker)) {
+        self.broker_hook.get_or_init(|| hook);
     }
 
     /// Runs the main task of shard `me`.

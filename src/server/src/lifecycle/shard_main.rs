@@ -173,6 +173,9 @@ impl ShardMain {
     /// Starts the shard's storage and broker. Returns whether the shard has a staging buffer.
     async fn boot(&self, state: ShardBootState) -> Result<bool, StartError> {
         let booted = startup::start(&self.context, self.broker_mesh.clone(), state).await?;
+        if let Some(hook) = self.context.broker_hook.get() {
+            hook(&booted.broker);
+        }
         if let Some(target) = self.context.config.latency_target {
             latency_target::start(target, booted.storage.clone());
         }

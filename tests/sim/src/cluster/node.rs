@@ -1,0 +1,172 @@
+//! One node of a simulated cluster: its machine, its configuration and its current process.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+
+use tailwater_broker::{Broker, WeakBroker};
+use tailwater_server::{
+    Address, ClusterConfig, ListenerConfig, PollMode, ServerConfig, ServerContext, StartError,
+    StartInfo, Voter,
+};
+use tailwater_shards::sim::{
+    Machine, MachineId, Process, ProcessExit, Simulation, current_machine,
+};
+use tailwater_shards::{ShardId, shard};
+
+/// The port of every node's client listener.
+pub const CLIENT_PORT: u16 = 9092;
+/// The port of every node's cluster listener.
+pub const CLUSTER_PORT: u16 = 9093;
+
+thread_local! {
+    /// The latest broker of each simulated shard. A thread therefore runs one cluster at a time.
+    static BROKERS: RefCell<BTreeMap<(MachineId, ShardId), WeakBroker>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+fn register_broker(broker: &Broker) {
+    let key = (
+        current_machine().expect("a broker runs on a machine"),
+        shard(),
+    );
+    BROKERS.with_borrow_mut(|brokers| brokers.insert(key, broker.downgrade()));
+}
+
+fn cluster_address(machine: &Machine) -> Address {
+    Address {
+        host: machine.ip().to_string(),
+        port: CLUSTER_PORT,
+    }
+}
+
+pub(super) fn voter(node_id: i32, machine: &Machine) -> Voter {
+    Voter {
+        node_id,
+        address: cluster_address(machine),
+    }
+}
+
+/// One run of a node's server.
+struct Run {
+    process: Process,
+    shards: u16,
+    context: Arc<ServerContext>,
+    started: Receiver<Result<StartInfo, StartError>>,
+    start_error: RefCell<Option<String>>,
+}
+
+pub(super) struct Node {
+    pub(super) machine: Machine,
+    /// The configuration for the next startup.
+    pub(super) config: ServerConfig,
+    /// Whether the process may exit by itself without failing the test.
+    pub(super) may_exit: bool,
+    /// Whether a graceful shutdown of the current process was requested.
+    pub(super) is_stopping: bool,
+    run: Option<Run>,
+}
+
+impl Node {
+    /// Creates a stopped node, with sizes that keep a simulation cheap.
+    pub(super) fn new(node_id: i32, machine: Machine, shards: u16, voters: Vec<Voter>) -> Self {
+        let listen = SocketAddr::new(machine.ip(), CLUSTER_PORT);
+        let config = ServerConfig {
+            listeners: vec![ListenerConfig::plaintext(SocketAddr::new(
+                machine.ip(),
+                CLIENT_PORT,
+            ))],
+            security: Default::default(),
+            data_dir: "/data".into(),
+            wal_dir: None,
+            staging_dir: None,
+            wal_bytes: 16 << 20,
+            wal_batch_bytes_max: 64 << 10,
+            wal_in_flight_max: 2,
+            disk_reserve_bytes: 1 << 20,
+            node_id,
+            cpus: (0..usize::from(shards)).collect(),
+            poll: PollMode::Park,
+            engine: None,
+            latency_target: None,
+            memory_bytes: 256 << 20,
+            limits: Default::default(),
+            broker: BTreeMap::new(),
+            shadow: None,
+            cluster: Some(ClusterConfig::new(
+                voters,
+                listen,
+                cluster_address(&machine),
+            )),
+        };
+        Self {
+            machine,
+            config,
+            may_exit: false,
+            is_stopping: false,
+            run: None,
+        }
+    }
+
+    pub(super) fn start(&mut self, sim: &mut Simulation) -> Result<(), StartError> {
+        let (context, started) = ServerContext::new(self.config.clone())?;
+        context.on_broker_started(register_broker);
+        BROKERS.with_borrow_mut(|brokers| {
+            brokers.retain(|(machine, _), _| *machine != self.machine.id())
+        });
+        let shards = u16::try_from(self.config.cpus.len()).expect("the server checked the count");
+        let program = Arc::clone(&context);
+        let process = sim.boot_on(&self.machine, shards, move |me| {
+            Arc::clone(&program).run(me)
+        });
+        self.is_stopping = false;
+        self.run = Some(Run {
+            process,
+            shards,
+            context,
+            started,
+            start_error: RefCell::default(),
+        });
+        Ok(())
+    }
+
+    /// Returns the latest process, which may have exited.
+    pub(super) fn process(&self) -> Option<Process> {
+        self.run.as_ref().map(|run| run.process)
+    }
+
+    pub(super) fn context(&self) -> Option<&ServerContext> {
+        self.run.as_ref().map(|run| &*run.context)
+    }
+
+    pub(super) fn exit(&self, sim: &Simulation) -> Option<ProcessExit> {
+        sim.exit_reason(self.process()?)
+    }
+
+    /// Returns the error with which the latest process failed to start, or shut itself down.
+    pub(super) fn failure(&self, sim: &Simulation) -> Option<String> {
+        let run = self.run.as_ref()?;
+        if let Some(ProcessExit::Fatal(reason) | ProcessExit::Panicked(reason)) = self.exit(sim) {
+            return Some(reason);
+        }
+        if let Ok(Err(error)) = run.started.try_recv() {
+            run.start_error.replace(Some(error.to_string()));
+        }
+        let at_startup = run.start_error.borrow().clone();
+        at_startup.or_else(|| run.context.node_status()?.failure().map(str::to_owned))
+    }
+
+    /// Calls `visit` for each broker of the running process, in the context of its shard.
+    pub(super) fn for_each_broker(&self, sim: &Simulation, mut visit: impl FnMut(&Broker)) {
+        let Some(run) = &self.run else { return };
+        for shard in (0..run.shards).map(ShardId) {
+            sim.enter(run.process, shard, || {
+                let key = (self.machine.id(), shard);
+                if let Some(broker) = BROKERS.with_borrow(|brokers| brokers.get(&key)?.upgrade()) {
+                    visit(&broker);
+                }
+            });
+        }
+    }
+}
