@@ -12,8 +12,8 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use tailwater_shards::sim::{CutKind, CutMoment, IoKind, Matching, ProcessExit, Simulation};
 use tailwater_shards::{ShardId, dir, sleep};
 use tailwater_storage::{
-    AbortedTransaction, CLUSTER_DIR_NAME, Durability, Log, LogConfig, LogObserver, Storage,
-    StorageConfig, is_standalone_directory, recover, recover_cluster_node, verify,
+    AbortedTransaction, CLUSTER_DIR_NAME, Compaction, Durability, Log, LogConfig, LogObserver,
+    Storage, StorageConfig, is_standalone_directory, recover, recover_cluster_node, verify,
 };
 
 use crate::corruption::{large_wal, wal};
@@ -358,6 +358,29 @@ pub fn check_retention_stops_at_high_watermark(seed: u64) {
 #[test]
 fn retention_stops_at_high_watermark() {
     check_retention_stops_at_high_watermark(1);
+}
+
+#[test]
+fn compaction_stops_at_high_watermark() {
+    node(&mut Simulation::new(1), &small(), |started| async move {
+        let config = LogConfig {
+            segment_bytes: 1,
+            delete: false,
+            compact: Some(Compaction {
+                dirty_ratio_min: 0,
+                ..Compaction::default()
+            }),
+            ..LogConfig::default()
+        };
+        let log = started.log_with(0, config);
+        let replica = Replica::observing(&log);
+        fill(&started, &log, 10, 100).await;
+        for high_watermark in [0, 4, 9] {
+            replica.high_watermark.set(high_watermark);
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(log.cleaned_end(), high_watermark);
+        }
+    });
 }
 
 #[test]
