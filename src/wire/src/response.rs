@@ -135,6 +135,7 @@ mod tests {
     /// Returns a default response for `api`.
     fn empty(api: ApiKey) -> Response {
         match api {
+            ApiKey::ClusterRpc => unreachable!("it is not in the API table"),
             ApiKey::Produce => Response::Produce(Default::default()),
             ApiKey::Fetch => Response::Fetch(Default::default()),
             ApiKey::ListOffsets => Response::ListOffsets(Default::default()),
