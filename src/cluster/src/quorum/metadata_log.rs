@@ -133,13 +133,10 @@ impl CommittedMetadata {
         let Some(mut state) = self.state().filter(is_current) else {
             return Ok(());
         };
-        let mut records = Vec::new();
-        for _ in 0..from.count(4)? {
-            let record = MetadataRecord::decode(from.bytes()?)?;
-            state.apply(&record)?;
-            records.push(record);
-        }
+        let records = (0..from.count(4)?).map(|_| MetadataRecord::decode(from.bytes()?));
+        let records = records.collect::<Result<Vec<_>, _>>()?;
         from.finish()?;
+        state.apply_batch(&records)?;
         self.state.replace(Some(state));
         self.last_entry_id.set(Some(id));
         self.unpublished_bytes
@@ -252,6 +249,31 @@ mod tests {
         metadata.apply(records_entry(1, metadata.version(), &records));
         assert_eq!(feature(&metadata), None);
         assert!(metadata.failure.is_reported());
+    }
+
+    #[test]
+    fn forged_records_stop_the_node_instead_of_panicking() {
+        let values = |key: &str| [(key.to_owned(), "x".to_owned())].into();
+        let topic = |partitions, overrides| MetadataRecord::CreateTopic {
+            id: Uuid::from_u128(9),
+            name: "t".into(),
+            partitions,
+            created_generation: 0,
+            overrides,
+        };
+        let broker = MetadataRecord::SetBrokerValues {
+            scope: tailwater_metadata::config::BrokerScope::AllBrokers,
+            values: values("log.retention.ms"),
+        };
+        for record in [
+            topic(1, values("retention.ms")),
+            topic(i32::MAX, Default::default()),
+            broker,
+        ] {
+            let metadata = formed();
+            metadata.apply(records_entry(1, metadata.version(), &[record.encode()]));
+            assert!(metadata.failure.is_reported(), "{record:?}");
+        }
     }
 
     #[test]

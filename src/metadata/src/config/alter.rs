@@ -1,7 +1,9 @@
 //! Validates configuration changes. The functions are pure and return the new overrides. Only the values that a change
 //! sets are validated; existing overrides are not checked again.
 
+use super::broker_keys::broker_key;
 use super::broker_settings::dynamic_key;
+use super::key::Key;
 use super::topic_keys::topic_key;
 use super::{BrokerSettings, ConfigType, TopicConfig};
 use crate::MetadataError;
@@ -193,6 +195,33 @@ fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, Meta
         values.insert(name.clone(), broker_value(name, text)?);
     }
     Ok(values)
+}
+
+/// Checks that a topic's overrides from another node are in canonical form, so that resolving them cannot fail.
+pub(crate) fn check_stored_topic(overrides: &Overrides) -> Result<(), MetadataError> {
+    check_stored(overrides, |name| topic_key(name).map(|key| &key.key))
+}
+
+/// Like [`check_stored_topic`], for dynamic broker configuration.
+pub(crate) fn check_stored_broker(values: &Overrides) -> Result<(), MetadataError> {
+    check_stored(values, |name| broker_key(name).map(|key| &key.key))
+}
+
+/// Unknown keys, which a newer version may have set, are ignored. Any text can be read as a list.
+fn check_stored(
+    values: &Overrides,
+    key_of: fn(&str) -> Option<&'static Key>,
+) -> Result<(), MetadataError> {
+    let is_invalid = |(name, text): &(&String, &String)| {
+        let key = key_of(name).filter(|key| key.kind != ConfigType::List);
+        key.is_some_and(|key| key.parse(text).as_ref() != Ok(text))
+    };
+    match values.iter().find(is_invalid) {
+        Some((name, _)) => Err(MetadataError::StoredMetadata(format!(
+            "invalid value of {name}"
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {

@@ -21,8 +21,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use alter::topic_overrides;
 pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
+pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides};
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};

@@ -7,10 +7,10 @@ use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 use super::MetadataState;
-use crate::config::{BrokerScope, MIN_ISR_CONFIG};
+use crate::config::{BrokerScope, MIN_ISR_CONFIG, check_stored_broker, check_stored_topic};
 use crate::{
-    BrokerIds, ClusterImage, MetadataError, PRODUCER_IDS_PER_GENERATION, PartitionState,
-    TRANSACTIONS_TOPIC, Topic, supported_features,
+    BrokerIds, ClusterImage, MetadataError, MetadataRecord, PRODUCER_IDS_PER_GENERATION,
+    PartitionState, TRANSACTIONS_TOPIC, Topic, supported_features,
 };
 
 impl MetadataState {
@@ -79,6 +79,46 @@ impl MetadataState {
         Ok(self)
     }
 
+    /// Applies one batch of a cluster's metadata log. Unlike [`Self::apply`], it does not trust the records, which come
+    /// from another node.
+    ///
+    /// # Errors
+    /// `StoredMetadata` if no controller would have written the batch. The state must then be discarded.
+    pub fn apply_batch(&mut self, records: &[MetadataRecord]) -> Result<(), MetadataError> {
+        let mut grown = Vec::new();
+        for record in records {
+            match record {
+                MetadataRecord::CreateTopic { id, overrides, .. } => {
+                    check_stored_topic(overrides)?;
+                    grown.push(*id);
+                }
+                MetadataRecord::SetPartitions { id, .. } => grown.push(*id),
+                MetadataRecord::SetTopicOverrides { overrides, .. } => {
+                    check_stored_topic(overrides)?
+                }
+                MetadataRecord::SetBrokerValues { values, .. }
+                | MetadataRecord::SetBrokerConfigs { values, .. } => check_stored_broker(values)?,
+                MetadataRecord::CreateShadow { .. } | MetadataRecord::SetOrigin { .. } => {
+                    return Err(MetadataError::StoredMetadata(
+                        "a shadow topic in a cluster".to_owned(),
+                    ));
+                }
+                _ => {}
+            }
+            self.apply(record)?;
+        }
+        let mut topics = grown
+            .into_iter()
+            .filter_map(|id| self.image.topic_by_id(id));
+        match topics.find(|topic| i32::try_from(topic.states.len()) != Ok(topic.partitions)) {
+            Some(topic) => Err(MetadataError::StoredMetadata(format!(
+                "topic {} has partitions without a state",
+                topic.id
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Updates the settings with the dynamic configuration that the cluster has for this node.
     pub(super) fn apply_own_configs(&mut self) {
         let settings = self.image.settings();
@@ -129,7 +169,12 @@ impl MetadataState {
             let message = format!("metadata version {version} is out of range");
             return Err(MetadataError::StoredMetadata(message));
         }
-        self.image.set_cluster(ClusterImage::decode(from)?);
+        let cluster = ClusterImage::decode(from)?;
+        cluster
+            .broker_configs
+            .values()
+            .try_for_each(check_stored_broker)?;
+        self.image.set_cluster(cluster);
         self.apply_own_configs();
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {

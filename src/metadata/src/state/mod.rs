@@ -7,7 +7,9 @@ use super::image::{MetadataImage, Topic};
 use super::record::MetadataRecord;
 use super::security::SecurityRecord;
 use crate::MetadataError;
-use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
+use crate::config::{
+    BrokerScope, BrokerSettings, Overrides, TopicConfig, check_stored_broker, check_stored_topic,
+};
 use bytes::Bytes;
 use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
@@ -300,6 +302,11 @@ impl MetadataState {
         let next_producer_id = from.i64()?;
         let all = from.string_map()?;
         let this = from.string_map()?;
+        if version == WITH_CLUSTER {
+            [&all, &this]
+                .into_iter()
+                .try_for_each(check_stored_broker)?;
+        }
         let mut settings = settings
             .with_dynamic(BrokerScope::AllBrokers, all)
             .with_dynamic(BrokerScope::ThisBroker, this);
@@ -313,13 +320,11 @@ impl MetadataState {
         for _ in 0..from.count(TOPIC_BYTES_MIN)? {
             let (id, name) = (from.uuid()?, Arc::from(from.str()?));
             let (partitions, created_generation) = (from.i32()?, from.u64()?);
-            state.create(
-                id,
-                &name,
-                partitions,
-                created_generation,
-                &from.string_map()?,
-            )?;
+            let overrides = from.string_map()?;
+            if version == WITH_CLUSTER {
+                check_stored_topic(&overrides)?;
+            }
+            state.create(id, &name, partitions, created_generation, &overrides)?;
         }
         if version > WITHOUT_SECURITY {
             for _ in 0..from.count(1)? {
