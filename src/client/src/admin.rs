@@ -15,6 +15,7 @@ use kafka_protocol::messages::incremental_alter_configs_request::{
 use kafka_protocol::messages::{
     CreatePartitionsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
     DescribeConfigsRequest, DescribeLogDirsRequest, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResponse,
 };
 use kafka_protocol::protocol::Request;
 
@@ -67,6 +68,34 @@ pub enum ConfigChange {
     Reset(String),
 }
 
+fn alter_request(kind: i8, name: &str, changes: &[ConfigChange]) -> IncrementalAlterConfigsRequest {
+    const SET: i8 = 0;
+    const DELETE: i8 = 1;
+    let changes = changes.iter().map(|change| {
+        let (name, operation, value) = match change {
+            ConfigChange::Set(name, value) => (name, SET, Some(text(value))),
+            ConfigChange::Reset(name) => (name, DELETE, None),
+        };
+        AlterableConfig::default()
+            .with_name(text(name))
+            .with_config_operation(operation)
+            .with_value(value)
+    });
+    let resource = AlterConfigsResource::default()
+        .with_resource_type(kind)
+        .with_resource_name(text(name))
+        .with_configs(changes.collect());
+    IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
+}
+
+fn check_altered(response: &IncrementalAlterConfigsResponse, what: &str) -> Result<(), Error> {
+    response.responses.iter().try_for_each(|changed| {
+        Error::check(changed.error_code, changed.error_message.as_deref(), || {
+            format!("changing configurations of {what}")
+        })
+    })
+}
+
 impl<R: Runtime> Client<R> {
     /// Sends a request to the broker advertised as the controller, or to any broker if there is none. In KRaft clusters
     /// any broker forwards it.
@@ -87,7 +116,7 @@ impl<R: Runtime> Client<R> {
         Ok(cluster.brokers.into_keys().collect())
     }
 
-    fn timeout_ms(&self) -> i32 {
+    pub(crate) fn timeout_ms(&self) -> i32 {
         i32::try_from(self.config.request_timeout.as_millis()).unwrap_or(i32::MAX)
     }
 
@@ -247,33 +276,81 @@ impl<R: Runtime> Client<R> {
         changes: &[ConfigChange],
         only_validate: bool,
     ) -> Result<(), Error> {
-        const SET: i8 = 0;
-        const DELETE: i8 = 1;
-        let changes = changes.iter().map(|change| {
-            let (name, operation, value) = match change {
-                ConfigChange::Set(name, value) => (name, SET, Some(text(value))),
-                ConfigChange::Reset(name) => (name, DELETE, None),
+        let request = alter_request(TOPIC, topic, changes).with_validate_only(only_validate);
+        let response = self.request_controller(1, |_| request.clone()).await?;
+        check_altered(&response, topic)
+    }
+
+    /// Changes the dynamic configuration of one broker, or the defaults of all brokers.
+    ///
+    /// # Errors
+    /// Fails if a value is invalid, or the user is not authorized.
+    pub async fn alter_broker_configs(
+        &mut self,
+        broker: Option<i32>,
+        changes: &[ConfigChange],
+    ) -> Result<(), Error> {
+        let name = broker.map(|id| id.to_string()).unwrap_or_default();
+        let what = broker.map_or("all brokers".to_owned(), |id| format!("broker {id}"));
+        let request = |_| alter_request(BROKER, &name, changes);
+        self.retry(async |client| {
+            // Kafka lets only the broker itself validate its configuration.
+            let running = client.brokers().await?;
+            let response = match broker.filter(|id| running.contains(id)) {
+                Some(id) => client.request_node(id, 1, request).await?,
+                None => client.request_any(1, request).await?,
             };
-            AlterableConfig::default()
-                .with_name(text(name))
-                .with_config_operation(operation)
-                .with_value(value)
-        });
-        let resource = AlterConfigsResource::default()
-            .with_resource_type(TOPIC)
-            .with_resource_name(text(topic))
-            .with_configs(changes.collect());
-        let request = |_| {
-            IncrementalAlterConfigsRequest::default()
-                .with_resources(vec![resource.clone()])
-                .with_validate_only(only_validate)
-        };
-        let response = self.request_controller(1, request).await?;
-        response.responses.iter().try_for_each(|changed| {
-            Error::check(changed.error_code, changed.error_message.as_deref(), || {
-                format!("changing configurations of {topic}")
-            })
+            check_altered(&response, &what)
         })
+        .await
+    }
+
+    /// Returns the values of those of `keys` that a running broker has.
+    ///
+    /// # Errors
+    /// Fails if the broker does not respond, or the user is not authorized.
+    pub async fn broker_configs(
+        &mut self,
+        broker: i32,
+        keys: &[&str],
+    ) -> Result<BTreeMap<String, String>, Error> {
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(BROKER)
+            .with_resource_name(text(&broker.to_string()))
+            .with_configuration_keys(Some(keys.iter().map(|key| text(key)).collect()));
+        let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
+        let response = self.retry(async |client| client.request_node(broker, 4, request).await);
+        let mut values = BTreeMap::new();
+        for found in response.await?.results {
+            Error::check(found.error_code, found.error_message.as_deref(), || {
+                format!("describing configurations of broker {broker}")
+            })?;
+            let entries = found.configs.into_iter();
+            values.extend(
+                entries.filter_map(|it| Some((it.name.to_string(), it.value?.to_string()))),
+            );
+        }
+        Ok(values)
+    }
+
+    /// Returns the value of one configuration key by topic name. Omits the topics that cannot be described.
+    ///
+    /// # Errors
+    /// Fails if no broker responds.
+    pub async fn topic_config_values(
+        &mut self,
+        topics: &[&str],
+        key: &str,
+    ) -> Result<BTreeMap<String, String>, Error> {
+        const REQUEST_TOPICS_MAX: usize = 1_000;
+        let mut values = BTreeMap::new();
+        for topics in topics.chunks(REQUEST_TOPICS_MAX) {
+            for (topic, entries) in self.describe_configs(TOPIC, topics, Some(key)).await? {
+                let entry = entries.into_iter().flatten().find(|it| it.name == key);
+                values.extend(entry.and_then(|it| Some((topic, it.value?))));
+            }
+        }
+        Ok(values)
     }
 
     /// Deletes a partition's records below an offset (DeleteRecords). Returns the new log start offset.
@@ -330,26 +407,21 @@ impl<R: Runtime> Client<R> {
         Ok(fullest)
     }
 
-    /// Returns each partition's size on disk in bytes, from the first broker that reports a replica of it.
+    /// Returns each partition's size on disk in bytes, which is that of its largest replica on a running broker.
     ///
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn sizes(&mut self) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
-        let brokers = self.brokers().await?;
-        let mut sizes = BTreeMap::new();
-        for node in brokers {
-            let all = |_| DescribeLogDirsRequest::default().with_topics(None);
-            let response = self.retry(async |client| client.request_node(node, 4, all).await);
-            for dir in response.await?.results {
-                for topic in dir.topics {
-                    let name: Arc<str> = Arc::from(&*topic.name.0);
-                    for partition in topic.partitions {
-                        let at = (Arc::clone(&name), partition.partition_index);
-                        sizes.entry(at).or_insert(partition.partition_size);
-                    }
+        self.retry(async |client| {
+            let mut sizes = BTreeMap::new();
+            for broker in client.brokers().await? {
+                for (partition, size) in client.replica_sizes(broker, None).await? {
+                    let largest = sizes.entry(partition).or_insert(size);
+                    *largest = size.max(*largest);
                 }
             }
-        }
-        Ok(sizes)
+            Ok(sizes)
+        })
+        .await
     }
 }

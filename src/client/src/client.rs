@@ -53,6 +53,8 @@ pub struct Client<R: Runtime> {
     /// The connection to the first reachable broker, used for requests that any broker can serve.
     bootstrap: Option<Connection<R::Stream>>,
     connections: BTreeMap<i32, Connection<R::Stream>>,
+    /// The last address that timed out. It is tried last, because each attempt may take a whole timeout.
+    silent: Option<Address>,
     cluster: Cluster,
     coordinators: BTreeMap<Arc<str>, i32>,
 }
@@ -85,6 +87,7 @@ impl<R: Runtime> Client<R> {
             config,
             bootstrap: None,
             connections: BTreeMap::new(),
+            silent: None,
             cluster: Cluster::default(),
             coordinators: BTreeMap::new(),
         };
@@ -97,20 +100,24 @@ impl<R: Runtime> Client<R> {
         if self.bootstrap.is_none() {
             let mut last = Error::Usage("no bootstrap servers are configured".to_owned());
             let learned = self.cluster.brokers.values().map(|broker| &broker.addr);
-            let addrs: Vec<Address> = self
+            let mut addrs: Vec<Address> = self
                 .config
                 .bootstrap
                 .iter()
                 .chain(learned)
                 .cloned()
                 .collect();
+            addrs.sort_by_key(|addr| self.silent.as_ref() == Some(addr));
             for addr in addrs {
                 match Connection::open(&self.runtime, &addr, &self.config).await {
                     Ok(connection) => {
                         self.bootstrap = Some(connection);
                         break;
                     }
-                    Err(error) => last = error,
+                    Err(error) => {
+                        self.remember_timeout(&error);
+                        last = error;
+                    }
                 }
             }
             if self.bootstrap.is_none() {
@@ -144,7 +151,7 @@ impl<R: Runtime> Client<R> {
                 .cluster
                 .brokers
                 .get(&id)
-                .ok_or_else(|| Error::Usage(format!("the cluster has no broker {id}")))?;
+                .ok_or(Error::UnknownBroker(id))?;
             let opened = Connection::open(&self.runtime, &broker.addr, &self.config).await;
             let connection = opened.map_err(|error| self.misdirected(id, error))?;
             self.connections.insert(id, connection);
@@ -172,9 +179,16 @@ impl<R: Runtime> Client<R> {
         }
     }
 
+    fn remember_timeout(&mut self, error: &Error) {
+        if let Error::TimedOut { addr, .. } = error {
+            self.silent = Some(addr.clone());
+        }
+    }
+
     /// Invalidates the cached leaders and coordinators. Also closes all connections, unless `error` is an error code
     /// from a broker.
     pub(crate) fn invalidate(&mut self, error: &Error) {
+        self.remember_timeout(error);
         if !matches!(error, Error::Broker(_)) {
             self.connections.clear();
             self.bootstrap = None;

@@ -40,6 +40,9 @@ pub enum Error {
         /// The underlying I/O error.
         reason: io::Error,
     },
+    /// The metadata does not list this broker, for example because it has just been fenced.
+    #[error("the cluster has no running broker {0}")]
+    UnknownBroker(i32),
     /// The peer is not a Kafka broker, or requires TLS.
     #[error("{addr} is not a plaintext Kafka listener: {reason}")]
     NotKafka {
@@ -183,9 +186,10 @@ impl Error {
         match self {
             Error::Broker(error_response) => ResponseError::try_from_code(error_response.code)
                 .is_some_and(|error| error.is_retriable()),
-            Error::Broken { .. } | Error::TimedOut { .. } | Error::AdvertisedUnreachable { .. } => {
-                true
-            }
+            Error::Broken { .. }
+            | Error::TimedOut { .. }
+            | Error::AdvertisedUnreachable { .. }
+            | Error::UnknownBroker(_) => true,
             Error::Unreachable { .. }
             | Error::NotKafka { .. }
             | Error::SaslRequired { .. }

@@ -12,6 +12,7 @@ mod admin_api;
 mod bundle;
 mod check;
 mod client_file;
+mod cluster;
 mod completions;
 mod connections;
 mod consume;
@@ -68,6 +69,9 @@ const INTERRUPTED: i32 = 130;
 pub(crate) enum Command {
     /// List the cluster's brokers
     Info(info::Info),
+    /// Show the health of a cluster, move replicas, and add or remove nodes
+    #[command(subcommand)]
+    Cluster(cluster::Cluster),
     /// List, describe, create, alter, delete, export and import topics
     #[command(subcommand)]
     Topics(topics::Topics),
@@ -164,6 +168,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 pub(crate) fn run(command: &Command) -> u8 {
     let done = match command {
         Command::Info(info) => info.run(),
+        Command::Cluster(cluster) => cluster.run(),
         Command::Topics(topics) => topics.run(),
         Command::Groups(groups) => groups.run(),
         Command::Produce(produce) => produce.run(),

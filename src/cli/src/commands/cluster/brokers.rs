@@ -1,0 +1,272 @@
+//! The commands that change one node: `decommission`, `maintenance`, `add-voter` and `remove-voter`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use serde_json::json;
+use tailwater_client::{
+    Client, ConfigChange, Partition, Position, Quorum, QuorumMember, Thread, block_on,
+};
+
+use super::Confirmation;
+use super::mover::{self, METADATA_DELAY_MAX, MoveOptions, Moves};
+use super::planner::Goal;
+use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot};
+use crate::commands::output::{ClusterArgs, Column, Row};
+use crate::commands::target::BlockingClient;
+use crate::escape::notice;
+use crate::plural::counted;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Arguments of `cluster decommission`.
+#[derive(Debug, Args)]
+pub(crate) struct Decommission {
+    /// Broker ID
+    broker: i32,
+    #[command(flatten)]
+    options: MoveOptions,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+/// The plan of `cluster decommission`.
+struct Removal {
+    snapshot: Snapshot,
+    moves: Moves,
+    quorum: Quorum,
+}
+
+impl Decommission {
+    fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Removal> {
+        let (id, snapshot) = (self.broker, Snapshot::read(client)?);
+        ensure!(
+            snapshot.brokers().any(|(known, _)| *known == id)
+                || (snapshot.partitions()).any(|(_, it)| it.replicas.contains(&id)),
+            "the cluster has no broker {id}"
+        );
+        ensure!(
+            snapshot.cluster.brokers.keys().any(|other| *other != id),
+            "too few brokers: {id} is the only one that is running"
+        );
+        let quorum = block_on(client.quorum())?;
+        ensure!(
+            voter(&quorum, id).is_none() || quorum.voter_count() > 1,
+            "node {id} is the only voter: run `tailwater cluster add-voter` for another node first"
+        );
+        let moves = Moves::plan(client, &snapshot, Goal::Drain(id))
+            .with_context(|| format!("cannot decommission broker {id}"))?;
+        Ok(Removal {
+            snapshot,
+            moves,
+            quorum,
+        })
+    }
+
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut planned = None;
+        let rows =
+            |client: &mut BlockingClient| Ok(planned.insert(self.plan(client)?).moves.rows());
+        self.cluster_args.show(&mover::COLUMNS, rows)?;
+        let Some(removal) = planned else {
+            return Ok(());
+        };
+        let (id, running) = (self.broker, &removal.snapshot.cluster.brokers);
+        let (is_running, voter) = (running.contains_key(&id), voter(&removal.quorum, id));
+        let mut steps = Vec::new();
+        steps.extend(is_running.then(|| format!("stop placing new replicas on broker {id}")));
+        steps.extend(removal.moves.steps(self.options));
+        steps.extend(voter.map(|_| voter_step(&removal.quorum, id, false)));
+        steps.push(format!("unregister broker {id}"));
+        if !self.confirmation.confirm(&steps)? {
+            return Ok(());
+        }
+        // Connect to the other brokers, because this one exits.
+        let mut config = self.cluster_args.target.config()?;
+        let others = running.iter().filter(|(other, _)| **other != id);
+        config.bootstrap = others.map(|(_, broker)| broker.addr.clone()).collect();
+        let client = &mut block_on(Client::connect(Thread::default(), config))?;
+        if is_running {
+            let cordon = ConfigChange::Set(CORDONED.to_owned(), "*".to_owned());
+            block_on(client.alter_broker_configs(Some(id), &[cordon]))?;
+        }
+        removal.moves.run(client, self.options)?;
+        let cluster = block_on(client.describe(None))?;
+        let mut partitions = snapshot::partitions(&cluster);
+        if let Some(((topic, index), _)) = partitions.find(|(_, it)| it.replicas.contains(&id)) {
+            bail!(
+                "broker {id} got a replica of {topic}-{index} after the plan was made: run the command again"
+            );
+        }
+        if let Some(voter) = voter {
+            block_on(client.remove_voter(voter))?;
+            notice!("{UPDATE_VOTERS}");
+        }
+        block_on(client.unregister_broker(id))?;
+        notice!("broker {id} was removed from the cluster");
+        Ok(())
+    }
+}
+
+/// Arguments of `cluster maintenance`.
+#[derive(Debug, Args)]
+pub(crate) struct Maintenance {
+    /// Broker ID
+    broker: i32,
+    /// End the maintenance, and give the broker its leaderships back
+    #[arg(long)]
+    end: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const LEADERSHIPS: [Column; 4] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("leader", "current leader's broker ID"),
+    Column("isr", "broker IDs of the in-sync replicas"),
+];
+
+impl Maintenance {
+    /// Returns the partitions whose leader is to change.
+    fn affected(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<(Position, Partition)>> {
+        let (id, cluster) = (self.broker, block_on(client.describe(None))?);
+        let affected = snapshot::partitions(&cluster).filter(|(_, it)| match self.end {
+            true => it.replicas.first() == Some(&id) && it.leader != Some(id),
+            false => it.leader == Some(id),
+        });
+        Ok(affected.map(|(name, it)| (name, it.clone())).collect())
+    }
+
+    /// Rejects an unknown broker, and one that would ignore the configuration key.
+    fn check(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
+        let (id, running) = (self.broker, block_on(client.describe(Some(&[])))?.brokers);
+        ensure!(
+            running.contains_key(&id) || block_on(client.fenced_brokers())?.contains_key(&id),
+            "the cluster has no broker {id}"
+        );
+        let any = running.into_keys().next().unwrap_or(id);
+        ensure!(
+            block_on(client.broker_configs(any, &[MAINTENANCE]))?.contains_key(MAINTENANCE),
+            "maintenance needs a Tailwater cluster: these brokers do not support {MAINTENANCE}"
+        );
+        Ok(())
+    }
+
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut names = Vec::new();
+        let rows = |client: &mut BlockingClient| {
+            self.check(client)?;
+            let row = |((topic, index), it): &(Position, Partition)| -> Row {
+                vec![
+                    json!(&**topic),
+                    json!(index),
+                    json!(it.leader),
+                    json!(it.isr),
+                ]
+            };
+            let affected = self.affected(client)?;
+            names.extend(affected.iter().map(|(name, _)| name.clone()));
+            Ok(affected.iter().map(row).collect())
+        };
+        let Some(mut client) = self.cluster_args.query(&LEADERSHIPS, rows)? else {
+            return Ok(());
+        };
+        let (id, leaderships) = (self.broker, counted(names.len(), "leadership"));
+        let (step, change) = match self.end {
+            true => (
+                format!("end the maintenance of broker {id}, and give it {leaderships} back"),
+                ConfigChange::Reset(MAINTENANCE.to_owned()),
+            ),
+            false => (
+                format!("put broker {id} into maintenance, and move its {leaderships} away"),
+                ConfigChange::Set(MAINTENANCE.to_owned(), "true".to_owned()),
+            ),
+        };
+        if !self.confirmation.confirm(&[step])? {
+            return Ok(());
+        }
+        block_on(client.alter_broker_configs(Some(id), &[change]))?;
+        if self.end {
+            mover::elect(&mut client, &names)?;
+            notice!("the maintenance of broker {id} has ended");
+            return Ok(());
+        }
+        self.wait_for_handover(&mut client)
+    }
+
+    fn wait_for_handover(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
+        let (id, deadline) = (self.broker, Instant::now() + METADATA_DELAY_MAX);
+        let mut led = self.affected(client)?;
+        while led.iter().any(|(_, it)| it.isr.len() > 1) && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+            led = self.affected(client)?;
+        }
+        if let Some(((topic, index), _)) = led.first() {
+            bail!(
+                "broker {id} is in maintenance, but still leads {} that no other broker can take over, such as {topic}-{index}",
+                counted(led.len(), "partition")
+            );
+        }
+        notice!("broker {id} is in maintenance and leads no partitions");
+        Ok(())
+    }
+}
+
+/// Arguments of `cluster add-voter` and `cluster remove-voter`.
+#[derive(Debug, Args)]
+pub(crate) struct VoterChange {
+    /// Node ID
+    node: i32,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const UPDATE_VOTERS: &str = "update --voters on every node before its next start";
+
+fn voter(quorum: &Quorum, id: i32) -> Option<&QuorumMember> {
+    quorum.member(id).filter(|member| member.is_voter)
+}
+
+/// Describes a change of voters, and how many failures the new quorum survives.
+fn voter_step(quorum: &Quorum, id: i32, is_added: bool) -> String {
+    let (change, voters) = match is_added {
+        true => ("add", quorum.voter_count() + 1),
+        false => ("remove", quorum.voter_count().saturating_sub(1)),
+    };
+    format!(
+        "{change} voter {id}, which leaves {} of which {} may fail",
+        counted(voters, "voter"),
+        voters.saturating_sub(1) / 2
+    )
+}
+
+impl VoterChange {
+    pub(super) fn run(&self, is_added: bool) -> anyhow::Result<()> {
+        let id = self.node;
+        self.cluster_args.change(&id.to_string(), |target| {
+            let mut client = target.connect()?;
+            let quorum = block_on(client.quorum())?;
+            let member = quorum.member(id).with_context(|| {
+                format!("node {id} is not a member of the cluster: start it with --voters first")
+            })?;
+            let step = (member.is_voter != is_added).then(|| voter_step(&quorum, id, is_added));
+            if !self.confirmation.confirm(step.as_slice())? {
+                return Ok(false);
+            }
+            match is_added {
+                true => block_on(client.add_voter(member))?,
+                false => block_on(client.remove_voter(member))?,
+            }
+            notice!("the voters have changed: {UPDATE_VOTERS}");
+            Ok(true)
+        })
+    }
+}

@@ -1,0 +1,129 @@
+//! `cluster`: shows the state of a cluster, moves replicas and changes its members.
+
+mod brokers;
+mod mover;
+mod planner;
+mod snapshot;
+mod status;
+mod throttle;
+
+use std::io::IsTerminal as _;
+
+use clap::{Args, Subcommand};
+
+use self::mover::{MoveOptions, Moves};
+use self::planner::Goal;
+use self::snapshot::Snapshot;
+use super::output::ClusterArgs;
+use super::target::BlockingClient;
+use crate::escape::notice;
+
+/// The `cluster` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Cluster {
+    /// Show brokers, the controller, unhealthy partitions and reassignments
+    Status(status::Status),
+    /// Spread replicas and leaders evenly over brokers and racks
+    Rebalance(Rebalance),
+    /// Move all replicas off a broker and remove it from the cluster
+    Decommission(brokers::Decommission),
+    /// Move all leaderships off a broker, or back with --end
+    Maintenance(brokers::Maintenance),
+    /// Give a node a vote in controller elections
+    AddVoter(brokers::VoterChange),
+    /// Take away a node's vote; it remains a broker
+    RemoveVoter(brokers::VoterChange),
+}
+
+impl Cluster {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self {
+            Cluster::Status(status) => status.run(),
+            Cluster::Rebalance(rebalance) => rebalance.run(),
+            Cluster::Decommission(decommission) => decommission.run(),
+            Cluster::Maintenance(maintenance) => maintenance.run(),
+            Cluster::AddVoter(change) => change.run(true),
+            Cluster::RemoveVoter(change) => change.run(false),
+        }
+    }
+}
+
+/// The `--yes` and `--dry-run` options.
+#[derive(Debug, Clone, Copy, Args)]
+struct Confirmation {
+    /// Do not ask before applying the plan
+    #[arg(long, short = 'y', alias = "execute")]
+    yes: bool,
+    /// Only show the plan
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+}
+
+impl Confirmation {
+    /// Prints the steps of a plan, and returns whether to run them. Without a terminal, only `--yes` confirms.
+    fn confirm(self, steps: &[String]) -> std::io::Result<bool> {
+        if steps.is_empty() {
+            notice!("nothing to do");
+            return Ok(false);
+        }
+        for (number, step) in (1..).zip(steps) {
+            notice!("{number}. {step}");
+        }
+        if self.yes {
+            return Ok(true);
+        }
+        if self.dry_run || !std::io::stdin().is_terminal() {
+            notice!("dry run, nothing was changed: use --yes (-y) to apply");
+            return Ok(false);
+        }
+        notice!("Apply this plan? [y/N]");
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line)?;
+        let is_confirmed = matches!(&*line.trim().to_lowercase(), "y" | "yes");
+        if !is_confirmed {
+            notice!("nothing was changed");
+        }
+        Ok(is_confirmed)
+    }
+}
+
+/// Arguments of `cluster rebalance`.
+#[derive(Debug, Args)]
+pub(crate) struct Rebalance {
+    /// Give every partition N replicas, including those of internal topics
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    replication_factor: Option<u16>,
+    #[command(flatten)]
+    options: MoveOptions,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+impl Rebalance {
+    fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Moves> {
+        let snapshot = Snapshot::read(client)?;
+        let mut replicas = snapshot.partitions().flat_map(|(_, it)| &it.replicas);
+        if let Some(id) = replicas.find(|id| !snapshot.cluster.brokers.contains_key(id)) {
+            anyhow::bail!(
+                "broker {id} has replicas but is not running: start it, or run `tailwater cluster decommission {id}`"
+            );
+        }
+        let replication_factor = self.replication_factor.map(usize::from);
+        Moves::plan(client, &snapshot, Goal::Rebalance { replication_factor })
+    }
+
+    fn run(&self) -> anyhow::Result<()> {
+        let mut planned = None;
+        let rows = |client: &mut BlockingClient| Ok(planned.insert(self.plan(client)?).rows());
+        let client = self.cluster_args.query(&mover::COLUMNS, rows)?;
+        if let Some((mut client, moves)) = client.zip(planned)
+            && self.confirmation.confirm(&moves.steps(self.options))?
+        {
+            moves.run(&mut client, self.options)?;
+            notice!("the cluster is balanced");
+        }
+        Ok(())
+    }
+}

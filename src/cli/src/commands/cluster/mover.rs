@@ -1,0 +1,387 @@
+//! Plans reassignments, and runs them in throttled batches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use bytesize::ByteSize;
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use tailwater_client::{Partition, Position, block_on};
+
+use super::planner::{self, Goal, PlannedBroker};
+use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot, without};
+use super::throttle::Throttle;
+use crate::commands::output::{Column, Row};
+use crate::commands::target::BlockingClient;
+use crate::escape::notice;
+use crate::plural::counted;
+
+/// The most partitions that move at a time. This limits the extra disk space, and the size of the throttle's lists.
+const BATCH_PARTITIONS_MAX: usize = 200;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a broker's metadata may take to show a change.
+pub(super) const METADATA_DELAY_MAX: Duration = Duration::from_secs(15);
+/// How often progress is printed if there is no terminal for the progress bar.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) const COLUMNS: [Column; 5] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("replicas", "broker IDs of the current replicas"),
+    Column(
+        "new_replicas",
+        "broker IDs of the planned replicas; the first is the preferred leader",
+    ),
+    Column("copy_bytes", "amount of data to copy"),
+];
+
+/// The `--throttle` option.
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct MoveOptions {
+    /// Bytes per second that each broker may send and receive for the moves, or 0 for no limit
+    #[arg(long, value_name = "SIZE", default_value = "50MiB")]
+    throttle: ByteSize,
+}
+
+/// The reassignment of one partition.
+pub(super) struct Move {
+    pub(super) partition: Position,
+    pub(super) from: Vec<i32>,
+    to: Vec<i32>,
+    /// The size of one replica.
+    size_bytes: u64,
+    /// Whether the same reassignment was already in progress.
+    is_ongoing: bool,
+}
+
+impl Move {
+    pub(super) fn added(&self) -> Vec<i32> {
+        without(&self.to, &self.from)
+    }
+
+    fn copy_bytes(&self) -> u64 {
+        self.size_bytes.saturating_mul(self.added().len() as u64)
+    }
+}
+
+/// A plan: reassignments, followed by preferred leader elections.
+pub(super) struct Moves {
+    /// Ongoing reassignments come first.
+    moves: Vec<Move>,
+    /// The partitions whose leader will not be the preferred one without an election.
+    elections: Vec<Position>,
+    throttle: Throttle,
+}
+
+impl Moves {
+    /// Plans from the state in which the ongoing reassignments end, so a command continues where it was stopped.
+    pub(super) fn plan(
+        client: &mut BlockingClient,
+        snapshot: &Snapshot,
+        goal: Goal,
+    ) -> anyhow::Result<Self> {
+        let (mut brokers, mut in_maintenance) = (BTreeMap::new(), BTreeSet::new());
+        for (&id, broker) in snapshot.brokers() {
+            let mut is_usable = snapshot.cluster.brokers.contains_key(&id);
+            if is_usable {
+                let configs = block_on(client.broker_configs(id, &[CORDONED, MAINTENANCE]))?;
+                is_usable = configs.get(CORDONED).is_none_or(|dirs| dirs != "*");
+                if configs.get(MAINTENANCE).is_some_and(|it| it == "true") {
+                    in_maintenance.insert(id);
+                }
+            }
+            let rack = broker.rack.clone();
+            brokers.insert(id, PlannedBroker { rack, is_usable });
+        }
+        let current = snapshot.assignment();
+        let changed = planner::plan(&brokers, &current, goal)?;
+        let sizes = block_on(client.sizes())?;
+        let (mut moves, mut elections) = (Vec::new(), Vec::new());
+        for (name, partition) in snapshot.partitions() {
+            let to = changed.get(&name).unwrap_or(&current[&name]);
+            let ongoing = snapshot.reassignments.get(&name);
+            let is_moved = ongoing.is_some() || changed.contains_key(&name);
+            let is_elected =
+                |id: &i32| partition.leader != Some(*id) && !in_maintenance.contains(id);
+            if to.first().is_some_and(is_elected) && (is_moved || !matches!(goal, Goal::Drain(_))) {
+                elections.push(name.clone());
+            }
+            if is_moved {
+                moves.push(Move {
+                    from: match ongoing {
+                        Some(ongoing) => without(&ongoing.replicas, &ongoing.adding),
+                        None => partition.replicas.clone(),
+                    },
+                    to: to.clone(),
+                    size_bytes: sizes.get(&name).map_or(0, |it| it.max(&0).unsigned_abs()),
+                    is_ongoing: !changed.contains_key(&name),
+                    partition: name,
+                });
+                check_can_be_copied(&moves[moves.len() - 1], partition)?;
+            }
+        }
+        moves.sort_by_key(|step| !snapshot.reassignments.contains_key(&step.partition));
+        Ok(Self {
+            moves,
+            elections,
+            throttle: Throttle::find(client, &snapshot.cluster)?,
+        })
+    }
+
+    /// Returns one row of [`COLUMNS`] per move.
+    pub(super) fn rows(&self) -> Vec<Row> {
+        let row = |step: &Move| {
+            vec![
+                json!(&*step.partition.0),
+                json!(step.partition.1),
+                json!(step.from),
+                json!(step.to),
+                json!(step.copy_bytes()),
+            ]
+        };
+        self.moves.iter().map(row).collect()
+    }
+
+    fn copy_bytes(&self) -> u64 {
+        let each = self.moves.iter().map(Move::copy_bytes);
+        each.fold(0, u64::saturating_add)
+    }
+
+    /// Describes what [`Self::run`] does.
+    pub(super) fn steps(&self, options: MoveOptions) -> Vec<String> {
+        let mut steps = Vec::new();
+        if !self.moves.is_empty() {
+            let copies = self.moves.iter().map(|step| step.added().len());
+            let rate = match options.throttle {
+                ByteSize(0) => "without a throttle".to_owned(),
+                rate => format!("at up to {rate}/s per broker"),
+            };
+            steps.push(format!(
+                "reassign {}, copying {} ({}) {rate}",
+                counted(self.moves.len(), "partition"),
+                counted(copies.sum::<usize>(), "replica"),
+                ByteSize(self.copy_bytes()),
+            ));
+        }
+        if self.throttle.is_set() {
+            steps.push("remove the throttle of an earlier reassignment".to_owned());
+        }
+        if !self.elections.is_empty() {
+            let partitions = counted(self.elections.len(), "partition");
+            steps.push(format!("elect the preferred leader of {partitions}"));
+        }
+        steps
+    }
+
+    /// Runs the plan. After an error or a signal, it cancels the unfinished moves that it started, which would otherwise
+    /// continue without a throttle. A signal then terminates the process.
+    pub(super) fn run(
+        mut self,
+        client: &mut BlockingClient,
+        options: MoveOptions,
+    ) -> anyhow::Result<()> {
+        let signals = Signals::register()?;
+        let mut progress = Progress::new(self.moves.len(), self.copy_bytes())?;
+        let mut outcome = Ok(());
+        if options.throttle == ByteSize(0) {
+            self.throttle.remove(client)?;
+        }
+        for batch in self.moves.chunks(BATCH_PARTITIONS_MAX) {
+            outcome = (|| {
+                if let ByteSize(rate @ 1..) = options.throttle {
+                    self.throttle.set(client, batch, rate)?;
+                }
+                block_on(client.reassign(&targets(batch, |step| Some(&step.to))))?;
+                wait_for(client, batch, &mut progress, &signals)
+            })();
+            if outcome.is_err() {
+                progress.bar.finish_and_clear();
+                if let Err(error) = block_on(client.reassign(&targets(batch, |_| None))) {
+                    notice!("warning: cannot cancel the unfinished moves: {error}");
+                }
+                break;
+            }
+        }
+        progress.bar.finish_and_clear();
+        if let Err(error) = self.throttle.remove(client) {
+            notice!("warning: the throttle is still set: {error}");
+            outcome = outcome.and(Err(error.into()));
+        }
+        let stopped = format!(
+            "stopped after {} of {}; run the command again to continue",
+            progress.moved,
+            counted(self.moves.len(), "partition")
+        );
+        if let Some(signal) = signals.restore() {
+            notice!("{stopped}");
+            signal_hook::low_level::emulate_default_handler(signal)?;
+        }
+        outcome.context(stopped)?;
+        elect(client, &self.elections)
+    }
+}
+
+/// Rejects a move whose new replicas would have no leader to copy from.
+fn check_can_be_copied(step: &Move, partition: &Partition) -> anyhow::Result<()> {
+    let (topic, index) = &step.partition;
+    anyhow::ensure!(
+        partition.leader.is_some(),
+        "{topic}-{index} is offline and cannot be moved: start one of the brokers {:?}, or delete the topic",
+        step.from
+    );
+    Ok(())
+}
+
+/// Pairs the moves that this run starts with their `target`.
+fn targets<'a>(
+    batch: &'a [Move],
+    target: impl Fn(&'a Move) -> Option<&'a [i32]>,
+) -> Vec<(Position, Option<&'a [i32]>)> {
+    let own = batch.iter().filter(|step| !step.is_ongoing);
+    own.map(|step| (step.partition.clone(), target(step)))
+        .collect()
+}
+
+/// Elects the preferred leaders of `partitions`, and warns about those that cannot lead yet.
+pub(super) fn elect(client: &mut BlockingClient, partitions: &[Position]) -> anyhow::Result<()> {
+    let ineligible = block_on(client.elect_preferred_leaders(partitions))?;
+    if ineligible > 0 {
+        let partitions = counted(ineligible, "partition");
+        notice!(
+            "warning: the preferred leader of {partitions} is not in sync, and was not elected"
+        );
+    }
+    Ok(())
+}
+
+/// Waits until every partition of `batch` has its new replicas, or has been deleted.
+fn wait_for(
+    client: &mut BlockingClient,
+    batch: &[Move],
+    progress: &mut Progress,
+    signals: &Signals,
+) -> anyhow::Result<()> {
+    let mut pending: Vec<&Move> = batch.iter().collect();
+    let mut last_consistent = Instant::now();
+    loop {
+        let ongoing = block_on(client.reassignments())?;
+        let topics: BTreeSet<&str> = pending.iter().map(|step| &*step.partition.0).collect();
+        let cluster = block_on(client.describe(Some(&Vec::from_iter(topics))))?;
+        let states: BTreeMap<_, _> = snapshot::partitions(&cluster).collect();
+        let is_done = |step: &mut &Move| {
+            let state = states.get(&step.partition);
+            !ongoing.contains_key(&step.partition) && state.is_none_or(|it| it.replicas == step.to)
+        };
+        for step in pending.extract_if(.., is_done) {
+            progress.moved += 1;
+            progress.moved_bytes = progress.moved_bytes.saturating_add(step.copy_bytes());
+        }
+        if pending.is_empty() {
+            return Ok(());
+        }
+        let mut names = pending.iter().map(|step| &step.partition);
+        match names.find(|name| !ongoing.contains_key(name)) {
+            None => last_consistent = Instant::now(),
+            Some((topic, index)) => anyhow::ensure!(
+                last_consistent.elapsed() < METADATA_DELAY_MAX,
+                "the reassignment of {topic}-{index} was cancelled or replaced by another client"
+            ),
+        }
+        progress.show(copied_bytes(client, &pending, &cluster));
+        anyhow::ensure!(!signals.is_received(), "interrupted");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns how much of `moves` has been copied. A broker that does not respond counts as having nothing.
+fn copied_bytes(
+    client: &mut BlockingClient,
+    moves: &[&Move],
+    cluster: &tailwater_client::Cluster,
+) -> u64 {
+    let mut copied: u64 = 0;
+    for &broker in cluster.brokers.keys() {
+        let incoming = || moves.iter().filter(|step| step.added().contains(&broker));
+        let names: Vec<Position> = incoming().map(|step| step.partition.clone()).collect();
+        if names.is_empty() {
+            continue;
+        }
+        let sizes = block_on(client.replica_sizes(broker, Some(&names))).unwrap_or_default();
+        for step in incoming() {
+            let size = sizes.get(&step.partition).map_or(0, |it| *it.max(&0));
+            copied = copied.saturating_add(size.unsigned_abs().min(step.size_bytes));
+        }
+    }
+    copied
+}
+
+/// The progress of a plan, shown as a bar on a terminal and as occasional lines otherwise.
+struct Progress {
+    bar: ProgressBar,
+    total: usize,
+    moved: usize,
+    moved_bytes: u64,
+    last_report: Instant,
+}
+
+impl Progress {
+    fn new(total: usize, total_bytes: u64) -> anyhow::Result<Self> {
+        let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}, {msg}, {eta}")?;
+        Ok(Self {
+            bar: ProgressBar::new(total_bytes).with_style(style),
+            total,
+            moved: 0,
+            moved_bytes: 0,
+            last_report: Instant::now(),
+        })
+    }
+
+    /// Shows the completed moves, plus `partial_bytes` of those in progress.
+    fn show(&mut self, partial_bytes: u64) {
+        let bytes = self.moved_bytes.saturating_add(partial_bytes);
+        let message = format!("{} of {}", self.moved, counted(self.total, "partition"));
+        if !std::io::stderr().is_terminal() && self.last_report.elapsed() >= REPORT_INTERVAL {
+            notice!("moved {message}, copied {}", ByteSize(bytes));
+            self.last_report = Instant::now();
+        }
+        self.bar.set_message(message);
+        self.bar.set_position(bytes);
+    }
+}
+
+/// Defers the first SIGINT or SIGTERM until the moves have been cleaned up. A second one terminates the process.
+struct Signals {
+    /// The number of the received signal, or 0.
+    received: Arc<AtomicUsize>,
+    is_fatal: Arc<AtomicBool>,
+}
+
+impl Signals {
+    fn register() -> std::io::Result<Self> {
+        let (received, is_fatal) = (Arc::default(), Arc::default());
+        for signal in [SIGINT, SIGTERM] {
+            signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_fatal))?;
+            signal_hook::flag::register(signal, Arc::clone(&is_fatal))?;
+            let number = signal.unsigned_abs() as usize;
+            signal_hook::flag::register_usize(signal, Arc::clone(&received), number)?;
+        }
+        Ok(Self { received, is_fatal })
+    }
+
+    fn is_received(&self) -> bool {
+        self.received.load(Ordering::SeqCst) != 0
+    }
+
+    /// Stops deferring signals, and returns the one that was received.
+    fn restore(self) -> Option<i32> {
+        self.is_fatal.store(true, Ordering::SeqCst);
+        let number = i32::try_from(self.received.load(Ordering::SeqCst));
+        number.ok().filter(|number| *number != 0)
+    }
+}

@@ -1,0 +1,69 @@
+//! The state of a cluster that the commands start from.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tailwater_client::{Broker, Cluster, Error, Partition, Position, Reassignment, block_on};
+
+use super::planner::Assignment;
+use crate::commands::target::BlockingClient;
+
+/// The per-broker configuration key that moves leaderships off a broker.
+pub(super) const MAINTENANCE: &str = "broker.maintenance";
+/// The per-broker configuration key that keeps new replicas off a broker (KIP-1066).
+pub(super) const CORDONED: &str = "cordoned.log.dirs";
+
+/// The brokers, partitions and reassignments of a cluster.
+pub(super) struct Snapshot {
+    /// The unfenced brokers and all topics.
+    pub(super) cluster: Cluster,
+    pub(super) fenced: BTreeMap<i32, Broker>,
+    pub(super) reassignments: BTreeMap<Position, Reassignment>,
+}
+
+/// Returns the partitions of all topics in `cluster`.
+pub(super) fn partitions(cluster: &Cluster) -> impl Iterator<Item = (Position, &Partition)> {
+    cluster.topics.values().flat_map(|topic| {
+        let partitions = topic.partitions.iter();
+        partitions.map(|partition| ((Arc::clone(&topic.name), partition.index), partition))
+    })
+}
+
+/// Returns the brokers of `ids` that are not in `removed`.
+pub(super) fn without(ids: &[i32], removed: &[i32]) -> Vec<i32> {
+    let kept = ids.iter().filter(|id| !removed.contains(id));
+    kept.copied().collect()
+}
+
+impl Snapshot {
+    pub(super) fn read(client: &mut BlockingClient) -> Result<Self, Error> {
+        // Read first: metadata then never has a reassignment's extra replicas after the reassignment has ended.
+        let reassignments = block_on(client.reassignments())?;
+        Ok(Self {
+            cluster: block_on(client.describe(None))?,
+            fenced: block_on(client.fenced_brokers())?,
+            reassignments,
+        })
+    }
+
+    pub(super) fn partitions(&self) -> impl Iterator<Item = (Position, &Partition)> {
+        partitions(&self.cluster)
+    }
+
+    /// Returns the registered brokers.
+    pub(super) fn brokers(&self) -> impl Iterator<Item = (&i32, &Broker)> {
+        self.fenced.iter().chain(&self.cluster.brokers)
+    }
+
+    /// Returns the replicas that each partition has once the ongoing reassignments are complete.
+    pub(super) fn assignment(&self) -> Assignment {
+        let target = |(name, partition): (Position, &Partition)| {
+            let replicas = match self.reassignments.get(&name) {
+                Some(ongoing) => without(&ongoing.replicas, &ongoing.removing),
+                None => partition.replicas.clone(),
+            };
+            (name, replicas)
+        };
+        self.partitions().map(target).collect()
+    }
+}

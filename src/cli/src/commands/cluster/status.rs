@@ -1,0 +1,396 @@
+//! `cluster status`. It needs only one broker to respond, and reports whatever else is unavailable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+use tailwater_client::{Client, Config, Error, Partition, Position, Quorum, Thread, block_on};
+
+use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
+use crate::commands::output::{Column, Output, Row};
+use crate::commands::target::{BlockingClient, Target};
+use crate::commands::terminal::TerminalSafe;
+use crate::escape::notice;
+
+/// The default timeout of each request, which is short because brokers or the controller may be down.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The most brokers that are queried at a time, each by its own thread.
+const PROBES_MAX: usize = 64;
+/// The most partitions in a table, unless `--all` is given.
+const TABLE_ROWS_MAX: usize = 20;
+
+/// Arguments of `cluster status`.
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    /// List all unhealthy partitions and reassignments, not only the first 20
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+const SUMMARY: [Column; 7] = [
+    Column("cluster", "cluster ID"),
+    Column("controller", "node ID of the active controller"),
+    Column("epoch", "the controller's epoch (Raft term)"),
+    Column("partitions", "number of partitions"),
+    Column(
+        "under_replicated",
+        "number of partitions that have a leader, and a replica outside the ISR other than one being added",
+    ),
+    Column(
+        "under_min_isr",
+        "number of partitions that have a leader, and fewer in-sync replicas than min.insync.replicas",
+    ),
+    Column("offline", "number of partitions without a leader"),
+];
+
+const BROKERS: [Column; 8] = [
+    Column("broker", "node ID"),
+    Column("rack", "rack ID"),
+    Column("address", "advertised address"),
+    Column(
+        "state",
+        "active, maintenance, cordoned, fenced or unreachable; null for a node that is not a broker",
+    ),
+    Column("role", "controller, voter or observer"),
+    Column("replicas", "number of replicas"),
+    Column("leaders", "number of partitions that this broker leads"),
+    Column(
+        "metadata_lag",
+        "number of metadata log entries that it lacks",
+    ),
+];
+
+const UNHEALTHY: [Column; 8] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("state", "offline, under-min-isr or under-replicated"),
+    Column("leader", "leader's broker ID"),
+    Column("replicas", "broker IDs of the replicas"),
+    Column("isr", "broker IDs of the in-sync replicas"),
+    Column("lagging", "broker IDs of the replicas outside the ISR"),
+    Column(
+        "lag",
+        "number of offsets by which each of them is behind the leader, or null if it is down",
+    ),
+];
+
+const REASSIGNMENTS: [Column; 6] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("replicas", "broker IDs of the replicas"),
+    Column("adding", "broker IDs of the replicas being added"),
+    Column("removing", "broker IDs of the replicas being removed"),
+    Column(
+        "lag",
+        "number of offsets by which each added replica is behind the leader",
+    ),
+];
+
+/// A partition's problem, worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    Offline,
+    UnderMinIsr,
+    UnderReplicated,
+}
+
+impl Problem {
+    fn name(self) -> &'static str {
+        match self {
+            Problem::Offline => "offline",
+            Problem::UnderMinIsr => "under-min-isr",
+            Problem::UnderReplicated => "under-replicated",
+        }
+    }
+}
+
+/// What a broker reports about itself.
+struct Probe {
+    state: &'static str,
+    end_offsets: BTreeMap<Position, i64>,
+}
+
+/// Everything that `status` has found out.
+struct Report {
+    snapshot: Snapshot,
+    quorum: Option<Quorum>,
+    probes: BTreeMap<i32, Probe>,
+    /// `min.insync.replicas` of the topics that have a replica outside the ISR.
+    min_isr: BTreeMap<String, String>,
+}
+
+impl Status {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let report = match self.output.is_help() {
+            true => None,
+            false => Some(Report::read(&self.config()?)?),
+        };
+        let rows = |rows: fn(&Report) -> Vec<Row>| report.as_ref().map_or(Vec::new(), rows);
+        let summary = rows(|report| vec![report.summary()]);
+        let sections: [(_, &[Column], _); 3] = [
+            ("brokers", &BROKERS, rows(Report::brokers)),
+            ("unhealthy", &UNHEALTHY, rows(Report::unhealthy)),
+            ("reassignments", &REASSIGNMENTS, rows(Report::reassignments)),
+        ];
+        if self.output.is_non_default() && !self.output.is_help() {
+            // One object, with each further table as an array of objects.
+            let (mut columns, mut row) = (SUMMARY.to_vec(), summary.concat());
+            for (name, fields, rows) in sections {
+                let names = || fields.iter().map(|Column(name, _)| *name);
+                let objects = rows
+                    .into_iter()
+                    .map(|row| Value::from_iter(names().zip(row)));
+                columns.push(Column(name, ""));
+                row.push(objects.collect());
+            }
+            return self.output.print(&columns, vec![row]);
+        }
+        self.output.print(&SUMMARY, summary)?;
+        for (name, columns, mut rows) in sections {
+            if rows.is_empty() && !self.output.is_help() {
+                continue;
+            }
+            let count = rows.len();
+            if !self.all && name != "brokers" {
+                rows.truncate(TABLE_ROWS_MAX);
+            }
+            let omitted = count - rows.len();
+            writeln!(TerminalSafe::stdout(std::io::stdout()), "\n{name}:")?;
+            self.output.print(columns, rows)?;
+            if omitted > 0 {
+                notice!("and {omitted} more; use --all to list them");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the client configuration, with short timeouts unless the user has set them.
+    fn config(&self) -> anyhow::Result<Config> {
+        let (mut config, defaults) = (self.target.config()?, Config::new(Vec::new()));
+        for (timeout, default) in [
+            (&mut config.connect_timeout, defaults.connect_timeout),
+            (&mut config.request_timeout, defaults.request_timeout),
+            (&mut config.timeout, defaults.timeout),
+        ] {
+            if *timeout == default {
+                *timeout = TIMEOUT;
+            }
+        }
+        Ok(config)
+    }
+}
+
+/// Returns the value of `result`, or prints a warning that `what` is unknown.
+fn or_warn<T>(result: Result<T, Error>, what: &str) -> Option<T> {
+    let warn = |error: &Error| notice!("warning: {what}: {error}");
+    result.inspect_err(warn).ok()
+}
+
+/// Returns whether a partition has a replica outside the ISR.
+fn is_incomplete(partition: &Partition) -> bool {
+    partition.isr.len() < partition.replicas.len()
+}
+
+/// Asks a broker for its state, and for the end offsets of its replicas of incomplete partitions.
+fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
+    let mut config = config.clone();
+    config.bootstrap = vec![snapshot.cluster.brokers[&id].addr.clone()];
+    let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
+        return Probe {
+            state: "unreachable",
+            end_offsets: BTreeMap::new(),
+        };
+    };
+    let configs = block_on(client.broker_configs(id, &[MAINTENANCE, CORDONED]));
+    let configs = or_warn(configs, &format!("broker {id} may be in maintenance"));
+    let has = |key, value| {
+        configs
+            .as_ref()
+            .and_then(|it| it.get(key))
+            .is_some_and(|it| it == value)
+    };
+    let hosted = snapshot.partitions();
+    let hosted = hosted.filter(|(_, it)| is_incomplete(it) && it.replicas.contains(&id));
+    let names: Vec<Position> = hosted.map(|(name, _)| name).collect();
+    Probe {
+        state: match (has(MAINTENANCE, "true"), has(CORDONED, "*")) {
+            (true, _) => "maintenance",
+            (false, true) => "cordoned",
+            (false, false) => "active",
+        },
+        end_offsets: block_on(client.replica_end_offsets(id, &names)).unwrap_or_default(),
+    }
+}
+
+/// Probes all unfenced brokers in parallel, so that their timeouts overlap.
+fn probe_all(config: &Config, snapshot: &Snapshot) -> BTreeMap<i32, Probe> {
+    let ids: Vec<i32> = snapshot.cluster.brokers.keys().copied().collect();
+    let mut probes = BTreeMap::new();
+    for ids in ids.chunks(PROBES_MAX) {
+        std::thread::scope(|scope| {
+            let spawn = |&id| scope.spawn(move || (id, probe(config, snapshot, id)));
+            let threads: Vec<_> = ids.iter().map(spawn).collect();
+            probes.extend(threads.into_iter().filter_map(|it| it.join().ok()));
+        });
+    }
+    probes
+}
+
+fn read_min_isr(client: &mut BlockingClient, snapshot: &Snapshot) -> BTreeMap<String, String> {
+    let topics = snapshot.cluster.topics.values();
+    let topics = topics.filter(|topic| topic.partitions.iter().any(is_incomplete));
+    let names: Vec<&str> = topics.map(|topic| &*topic.name).collect();
+    let values = block_on(client.topic_config_values(&names, "min.insync.replicas"));
+    or_warn(values, "min.insync.replicas is unknown").unwrap_or_default()
+}
+
+impl Report {
+    fn read(config: &Config) -> anyhow::Result<Self> {
+        let mut client = block_on(Client::connect(Thread::default(), config.clone()))?;
+        let snapshot = Snapshot {
+            cluster: block_on(client.describe(None))?,
+            fenced: block_on(client.fenced_brokers())?,
+            reassignments: or_warn(
+                block_on(client.reassignments()),
+                "reassignments are unknown",
+            )
+            .unwrap_or_default(),
+        };
+        let min_isr = read_min_isr(&mut client, &snapshot);
+        let (quorum, probes) = std::thread::scope(|scope| {
+            let probes = scope.spawn(|| probe_all(config, &snapshot));
+            (block_on(client.quorum()), probes.join().unwrap_or_default())
+        });
+        let problem = match &quorum {
+            Err(error) if error.is_retriable() => {
+                "no active controller; a majority of the voters must be running"
+            }
+            _ => "the controller is unknown",
+        };
+        Ok(Self {
+            quorum: or_warn(quorum, problem),
+            snapshot,
+            probes,
+            min_isr,
+        })
+    }
+
+    fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
+        let ongoing = self.snapshot.reassignments.get(name);
+        let adding = ongoing.map_or(0, |ongoing| ongoing.adding.len());
+        let factor = partition.replicas.len().saturating_sub(adding);
+        let min_isr = self.min_isr.get(&*name.0).and_then(|it| it.parse().ok());
+        match partition.isr.len() {
+            _ if partition.leader.is_none() => Some(Problem::Offline),
+            in_sync if in_sync >= factor => None,
+            in_sync if in_sync < min_isr.unwrap_or(1) => Some(Problem::UnderMinIsr),
+            _ => Some(Problem::UnderReplicated),
+        }
+    }
+
+    /// Returns the unhealthy partitions, worst first.
+    fn problems(&self) -> Vec<(Problem, Position, &Partition)> {
+        let all = self.snapshot.partitions();
+        let found = all.filter_map(|(name, it)| Some((self.problem(&name, it)?, name, it)));
+        let mut found: Vec<_> = found.collect();
+        found.sort_by_key(|(problem, ..)| *problem);
+        found
+    }
+
+    /// Returns how far each of `replicas` is behind the leader.
+    fn lags(&self, name: &Position, leader: Option<i32>, replicas: &[i32]) -> Vec<Option<i64>> {
+        let end = |id| self.probes.get(&id)?.end_offsets.get(name).copied();
+        let lag = |id: &i32| Some(end(leader?)?.saturating_sub(end(*id)?).max(0));
+        replicas.iter().map(lag).collect()
+    }
+
+    fn summary(&self) -> Row {
+        let problems = self.problems();
+        let count = |problem| problems.iter().filter(|(it, ..)| *it == problem).count();
+        vec![
+            json!(self.snapshot.cluster.id),
+            json!(self.quorum.as_ref().map(|quorum| quorum.leader)),
+            json!(self.quorum.as_ref().map(|quorum| quorum.epoch)),
+            json!(self.snapshot.partitions().count()),
+            json!(count(Problem::UnderReplicated) + count(Problem::UnderMinIsr)),
+            json!(count(Problem::UnderMinIsr)),
+            json!(count(Problem::Offline)),
+        ]
+    }
+
+    fn brokers(&self) -> Vec<Row> {
+        let mut counts: BTreeMap<i32, (usize, usize)> = BTreeMap::new();
+        for (_, partition) in self.snapshot.partitions() {
+            for id in &partition.replicas {
+                let (replicas, leaders) = counts.entry(*id).or_default();
+                *replicas += 1;
+                *leaders += usize::from(partition.leader == Some(*id));
+            }
+        }
+        let registered: BTreeMap<_, _> = self.snapshot.brokers().collect();
+        let members = self.quorum.iter().flat_map(|quorum| &quorum.members);
+        let ids = registered.keys().copied().chain(counts.keys());
+        let ids: BTreeSet<i32> = ids.copied().chain(members.map(|it| it.id)).collect();
+        let row = |id: i32| {
+            let broker = registered.get(&id);
+            let is_broker = broker.is_some() || counts.contains_key(&id);
+            let state = self.probes.get(&id).map(|probe| probe.state);
+            let member = self.quorum.as_ref().and_then(|quorum| quorum.member(id));
+            let is_controller = self.quorum.as_ref().is_some_and(|it| it.leader == id);
+            let (replicas, leaders) = counts.get(&id).copied().unwrap_or_default();
+            vec![
+                json!(id),
+                json!(broker.and_then(|broker| broker.rack.as_ref())),
+                json!(broker.map(|broker| broker.addr.to_string())),
+                json!(state.or(is_broker.then_some("fenced"))),
+                json!(member.map(|member| match member.is_voter {
+                    true if is_controller => "controller",
+                    true => "voter",
+                    false => "observer",
+                })),
+                json!(replicas),
+                json!(leaders),
+                json!(member.and_then(|member| member.lag)),
+            ]
+        };
+        ids.into_iter().map(row).collect()
+    }
+
+    fn unhealthy(&self) -> Vec<Row> {
+        let row = |(problem, name, partition): (Problem, Position, &Partition)| {
+            let lagging = without(&partition.replicas, &partition.isr);
+            vec![
+                json!(&*name.0),
+                json!(name.1),
+                json!(problem.name()),
+                json!(partition.leader),
+                json!(partition.replicas),
+                json!(partition.isr),
+                json!(lagging),
+                json!(self.lags(&name, partition.leader, &lagging)),
+            ]
+        };
+        self.problems().into_iter().map(row).collect()
+    }
+
+    fn reassignments(&self) -> Vec<Row> {
+        let row = |(name, partition): (Position, &Partition)| {
+            let ongoing = self.snapshot.reassignments.get(&name)?;
+            Some(vec![
+                json!(&*name.0),
+                json!(name.1),
+                json!(ongoing.replicas),
+                json!(ongoing.adding),
+                json!(ongoing.removing),
+                json!(self.lags(&name, partition.leader, &ongoing.adding)),
+            ])
+        };
+        self.snapshot.partitions().filter_map(row).collect()
+    }
+}

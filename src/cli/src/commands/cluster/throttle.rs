@@ -1,0 +1,115 @@
+//! Sets and removes Kafka's replication throttle (KIP-73).
+//!
+//! The rates are set as the default of all brokers, which also works while one is down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tailwater_client::{Cluster, ConfigChange, Error, block_on};
+
+use super::mover::Move;
+use crate::commands::TOPIC_UNKNOWN;
+use crate::commands::target::BlockingClient;
+
+const RATES: [&str; 2] = [
+    "leader.replication.throttled.rate",
+    "follower.replication.throttled.rate",
+];
+const LEADERS: &str = "leader.replication.throttled.replicas";
+const FOLLOWERS: &str = "follower.replication.throttled.replicas";
+
+/// The throttle configurations that must be removed again.
+#[derive(Default)]
+pub(super) struct Throttle {
+    topics: BTreeSet<Arc<str>>,
+    has_rates: bool,
+}
+
+impl Throttle {
+    /// Finds the throttle that an earlier run has left behind because it was killed.
+    pub(super) fn find(client: &mut BlockingClient, cluster: &Cluster) -> Result<Self, Error> {
+        let names: Vec<&str> = cluster.topics.keys().map(|name| &**name).collect();
+        let values = block_on(client.topic_config_values(&names, FOLLOWERS))?.into_iter();
+        let throttled = values.filter(|(_, value)| !value.is_empty());
+        let topics: BTreeSet<_> = throttled.map(|(topic, _)| Arc::from(topic)).collect();
+        Ok(Self {
+            has_rates: !topics.is_empty(),
+            topics,
+        })
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.has_rates || !self.topics.is_empty()
+    }
+
+    /// Limits the copying of `moves` to `bytes_per_s` on each broker, instead of the moves that were limited before.
+    pub(super) fn set(
+        &mut self,
+        client: &mut BlockingClient,
+        moves: &[Move],
+        bytes_per_s: u64,
+    ) -> Result<(), Error> {
+        let mut lists: BTreeMap<&Arc<str>, [Vec<String>; 2]> = BTreeMap::new();
+        for step in moves.iter().filter(|step| !step.added().is_empty()) {
+            let (topic, index) = &step.partition;
+            let entry = |broker: &i32| format!("{index}:{broker}");
+            let [leaders, followers] = lists.entry(topic).or_default();
+            leaders.extend(step.from.iter().map(entry));
+            followers.extend(step.added().iter().map(entry));
+        }
+        if lists.is_empty() {
+            return Ok(());
+        }
+        // The lists are set before the rates and removed after them, so that `find` misses nothing.
+        for (topic, [leaders, followers]) in &lists {
+            self.topics.insert(Arc::clone(topic));
+            let changes = [(LEADERS, leaders), (FOLLOWERS, followers)]
+                .map(|(key, list)| ConfigChange::Set(key.to_owned(), list.join(",")));
+            alter_topic(client, topic, &changes)?;
+        }
+        self.has_rates = true;
+        let rates = RATES.map(|key| ConfigChange::Set(key.to_owned(), bytes_per_s.to_string()));
+        block_on(client.alter_broker_configs(None, &rates))?;
+        self.remove_lists(client, |topic| !lists.contains_key(topic))
+    }
+
+    pub(super) fn remove(&mut self, client: &mut BlockingClient) -> Result<(), Error> {
+        if self.has_rates {
+            let rates = RATES.map(|key| ConfigChange::Reset(key.to_owned()));
+            block_on(client.alter_broker_configs(None, &rates))?;
+            self.has_rates = false;
+        }
+        self.remove_lists(client, |_| true)
+    }
+
+    fn remove_lists(
+        &mut self,
+        client: &mut BlockingClient,
+        is_selected: impl Fn(&Arc<str>) -> bool,
+    ) -> Result<(), Error> {
+        let changes = [LEADERS, FOLLOWERS].map(|key| ConfigChange::Reset(key.to_owned()));
+        for topic in self.topics.clone().into_iter().filter(is_selected) {
+            alter_topic(client, &topic, &changes)?;
+            self.topics.remove(&topic);
+        }
+        Ok(())
+    }
+}
+
+/// Changes a topic's configuration, unless the topic has been deleted.
+fn alter_topic(
+    client: &mut BlockingClient,
+    topic: &str,
+    changes: &[ConfigChange],
+) -> Result<(), Error> {
+    let mut alter = || block_on(client.alter_configs(topic, changes, false));
+    let altered = match alter() {
+        // These changes can be repeated safely, for example after the controller has failed.
+        Err(error) if error.is_retriable() => alter(),
+        altered => altered,
+    };
+    match altered {
+        Err(error) if error.code() == Some(TOPIC_UNKNOWN) => Ok(()),
+        altered => altered,
+    }
+}

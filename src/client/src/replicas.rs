@@ -1,0 +1,241 @@
+//! Admin operations for replicas: reassignments, leader elections, and each replica's size and end offset.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kafka_protocol::messages::alter_partition_reassignments_request::{
+    ReassignablePartition, ReassignableTopic,
+};
+use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
+use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use kafka_protocol::messages::{
+    AlterPartitionReassignmentsRequest, BrokerId, DescribeLogDirsRequest, ElectLeadersRequest,
+    ListOffsetsRequest, ListPartitionReassignmentsRequest, TopicName,
+};
+
+use crate::client::topic_name;
+use crate::{Client, Error, Position, Runtime};
+
+const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const PREFERRED_LEADER_NOT_AVAILABLE: i16 = 80;
+const ELECTION_NOT_NEEDED: i16 = 84;
+const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
+
+/// The replica ID with which ListOffsets reads any replica's log, not only the leader's.
+const DEBUGGING_REPLICA_ID: i32 = -2;
+/// The most partitions in one request, which is well within a broker's limits.
+const REQUEST_PARTITIONS_MAX: usize = 1_000;
+
+/// A partition's ongoing reassignment (KIP-455).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reassignment {
+    /// The current replicas, including those being added and removed.
+    pub replicas: Vec<i32>,
+    /// The replicas being added.
+    pub adding: Vec<i32>,
+    /// The replicas being removed.
+    pub removing: Vec<i32>,
+}
+
+/// Groups items by topic.
+fn by_topic<'a, T>(
+    items: impl Iterator<Item = (&'a Arc<str>, T)>,
+) -> impl Iterator<Item = (TopicName, Vec<T>)> {
+    let mut topics: BTreeMap<_, Vec<T>> = BTreeMap::new();
+    for (topic, item) in items {
+        topics.entry(topic).or_default().push(item);
+    }
+    let topics = topics.into_iter();
+    topics.map(|(topic, items)| (topic_name(topic), items))
+}
+
+fn indexes_by_topic(partitions: &[Position]) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
+    by_topic(partitions.iter().map(|(topic, index)| (topic, *index)))
+}
+
+impl<R: Runtime> Client<R> {
+    /// Lists the ongoing reassignments.
+    ///
+    /// # Errors
+    /// Fails if no broker responds, or the user is not authorized.
+    pub async fn reassignments(&mut self) -> Result<BTreeMap<Position, Reassignment>, Error> {
+        let request = ListPartitionReassignmentsRequest::default()
+            .with_timeout_ms(self.timeout_ms())
+            .with_topics(None);
+        let topics = self.retry(async |client| {
+            let response = client.request_any(0, |_| request.clone()).await?;
+            let message = response.error_message.as_deref();
+            Error::check(response.error_code, message, || {
+                "listing reassignments".to_owned()
+            })?;
+            Ok(response.topics)
+        });
+        let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect();
+        let mut all = BTreeMap::new();
+        for topic in topics.await? {
+            let name: Arc<str> = Arc::from(&*topic.name.0);
+            for partition in topic.partitions {
+                let reassignment = Reassignment {
+                    replicas: ids(partition.replicas),
+                    adding: ids(partition.adding_replicas),
+                    removing: ids(partition.removing_replicas),
+                };
+                all.insert((Arc::clone(&name), partition.partition_index), reassignment);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Starts to move each partition to the given replicas, or cancels its reassignment if they are `None`. Skips
+    /// partitions that no longer exist or have no reassignment to cancel.
+    ///
+    /// # Errors
+    /// Returns the first error of any partition. Other partitions may have been changed.
+    pub async fn reassign(&mut self, targets: &[(Position, Option<&[i32]>)]) -> Result<(), Error> {
+        for targets in targets.chunks(REQUEST_PARTITIONS_MAX) {
+            let partitions = targets.iter().map(|((topic, index), replicas)| {
+                let replicas = replicas.map(|ids| ids.iter().copied().map(BrokerId).collect());
+                let partition = ReassignablePartition::default().with_partition_index(*index);
+                (topic, partition.with_replicas(replicas))
+            });
+            let topics = by_topic(partitions).map(|(name, partitions)| {
+                let topic = ReassignableTopic::default().with_name(name);
+                topic.with_partitions(partitions)
+            });
+            let request = AlterPartitionReassignmentsRequest::default()
+                .with_timeout_ms(self.timeout_ms())
+                .with_topics(topics.collect());
+            self.retry(async |client| client.reassign_once(&request).await)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn reassign_once(
+        &mut self,
+        request: &AlterPartitionReassignmentsRequest,
+    ) -> Result<(), Error> {
+        let response = self.request_any(0, |_| request.clone()).await?;
+        let message = response.error_message.as_deref();
+        Error::check(response.error_code, message, || {
+            "reassigning partitions".to_owned()
+        })?;
+        for topic in &response.responses {
+            for partition in &topic.partitions {
+                let code = match partition.error_code {
+                    UNKNOWN_TOPIC_OR_PARTITION | NO_REASSIGNMENT_IN_PROGRESS => 0,
+                    code => code,
+                };
+                Error::check(code, partition.error_message.as_deref(), || {
+                    format!("reassigning {}-{}", topic.name.0, partition.partition_index)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes each partition's first replica its leader. Returns the number of partitions whose first replica is not
+    /// eligible. Skips partitions that no longer exist.
+    ///
+    /// # Errors
+    /// Fails if there is no active controller, or the user is not authorized.
+    pub async fn elect_preferred_leaders(
+        &mut self,
+        partitions: &[Position],
+    ) -> Result<usize, Error> {
+        let mut ineligible = 0;
+        for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
+            let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
+                let topic = TopicPartitions::default().with_topic(name);
+                topic.with_partitions(indexes)
+            });
+            let request = ElectLeadersRequest::default()
+                .with_timeout_ms(self.timeout_ms())
+                .with_topic_partitions(Some(topics.collect()));
+            let elected = self.retry(async |client| client.elect_once(&request).await);
+            ineligible += elected.await?;
+        }
+        Ok(ineligible)
+    }
+
+    async fn elect_once(&mut self, request: &ElectLeadersRequest) -> Result<usize, Error> {
+        let response = self.request_any(2, |_| request.clone()).await?;
+        Error::check(response.error_code, None, || "electing leaders".to_owned())?;
+        let mut ineligible = 0;
+        for topic in &response.replica_election_results {
+            for result in &topic.partition_result {
+                match result.error_code {
+                    UNKNOWN_TOPIC_OR_PARTITION | ELECTION_NOT_NEEDED => {}
+                    PREFERRED_LEADER_NOT_AVAILABLE => ineligible += 1,
+                    code => Error::check(code, result.error_message.as_deref(), || {
+                        let (topic, index) = (&topic.topic.0, result.partition_id);
+                        format!("electing the leader of {topic}-{index}")
+                    })?,
+                }
+            }
+        }
+        Ok(ineligible)
+    }
+
+    /// Returns the size in bytes of a broker's replicas of `partitions`, or of all its replicas. Does not retry.
+    ///
+    /// # Errors
+    /// Fails if the broker does not respond.
+    pub async fn replica_sizes(
+        &mut self,
+        broker: i32,
+        partitions: Option<&[Position]>,
+    ) -> Result<BTreeMap<Position, i64>, Error> {
+        let topic = |(name, indexes)| {
+            let topic = DescribableLogDirTopic::default().with_topic(name);
+            topic.with_partitions(indexes)
+        };
+        let topics = partitions.map(|all| indexes_by_topic(all).map(topic).collect::<Vec<_>>());
+        let request = |_| DescribeLogDirsRequest::default().with_topics(topics.clone());
+        let dirs = self.request_node(broker, 4, request).await?.results;
+        let mut sizes = BTreeMap::new();
+        for topic in dirs.into_iter().flat_map(|dir| dir.topics) {
+            let name: Arc<str> = Arc::from(&*topic.name.0);
+            for partition in topic.partitions {
+                let at = (Arc::clone(&name), partition.partition_index);
+                sizes.insert(at, partition.partition_size);
+            }
+        }
+        Ok(sizes)
+    }
+
+    /// Returns the log end offsets of a broker's replicas, whether they lead or follow. Omits the partitions for which
+    /// it returns an error. Does not retry.
+    ///
+    /// # Errors
+    /// Fails if the broker does not respond.
+    pub async fn replica_end_offsets(
+        &mut self,
+        broker: i32,
+        partitions: &[Position],
+    ) -> Result<BTreeMap<Position, i64>, Error> {
+        const LATEST: i64 = -1;
+        let mut ends = BTreeMap::new();
+        for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
+            let queries = partitions.iter().map(|(topic, index)| {
+                let query = ListOffsetsPartition::default().with_partition_index(*index);
+                (topic, query.with_timestamp(LATEST))
+            });
+            let topics = by_topic(queries).map(|(name, queries)| {
+                let topic = ListOffsetsTopic::default().with_name(name);
+                topic.with_partitions(queries)
+            });
+            let request = ListOffsetsRequest::default()
+                .with_replica_id(BrokerId(DEBUGGING_REPLICA_ID))
+                .with_topics(topics.collect());
+            let response = self.request_node(broker, 7, |_| request.clone()).await?;
+            for topic in response.topics {
+                let name: Arc<str> = Arc::from(&*topic.name.0);
+                let found = topic.partitions.iter().filter(|it| it.error_code == 0);
+                ends.extend(found.map(|it| ((Arc::clone(&name), it.partition_index), it.offset)));
+            }
+        }
+        Ok(ends)
+    }
+}
