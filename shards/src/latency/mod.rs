@@ -69,6 +69,8 @@ stages! {
     WalWrite => "wal_write",
     /// Fsyncing the WAL batch.
     WalFsync => "wal_fsync",
+    /// Waiting for other nodes to acknowledge the data, after the local WAL has it.
+    Replication => "replication",
     /// Waiting for the request's task to resume after the awaited event.
     Wakeup => "wakeup",
     /// Handling a request other than Produce, including its waits. Includes a fetch's long poll, but not its wait for
@@ -87,6 +89,8 @@ pub struct StageTimes {
     nanos: [u64; STAGES],
     /// A bit mask of the stages that the request went through.
     passed: u16,
+    /// The node that ended [`Stage::Replication`], if the request went through it.
+    slowest_node: i32,
     total: u64,
 }
 
@@ -103,6 +107,16 @@ impl StageTimes {
     pub fn of(&self, stage: Stage) -> Option<u64> {
         let passed = self.passed & (1 << stage as usize) != 0;
         passed.then_some(self.nanos[stage as usize])
+    }
+
+    /// Names the node for which [`Stage::Replication`] waited longest.
+    pub fn set_slowest_node(&mut self, node: i32) {
+        self.slowest_node = node;
+    }
+
+    /// Returns the node for which [`Stage::Replication`] waited longest, or `None` if the request skipped that stage.
+    pub fn slowest_node(&self) -> Option<i32> {
+        self.of(Stage::Replication).map(|_| self.slowest_node)
     }
 
     /// Returns the request's total latency.

@@ -3,7 +3,7 @@
 "use strict";
 
 const REFRESH_MS = 2000;
-const STAGES = ["read", "request_queue", "validate", "cross_shard", "append", "wal_queue", "wal_write", "wal_fsync", "wakeup", "handle", "response_send"];
+const STAGES = ["read", "request_queue", "validate", "cross_shard", "append", "wal_queue", "wal_write", "wal_fsync", "replication", "wakeup", "handle", "response_send"];
 
 const byId = (id) => document.getElementById(id);
 
@@ -122,7 +122,13 @@ async function latencyScreen(chosen) {
   if (!of) return [form, make("p", {}, `No ${api} requests in this period.`)];
   const at = of.percentiles[0];
   const summary = `p${percentile} of ${of.requests.toLocaleString("en")} requests: ${duration(at.lower_bound_ns)} to ${duration(at.upper_bound_ns)}. Average time per stage:`;
-  return [form, make("p", {}, summary), waterfall(at.stages)];
+  const parts = [form, make("p", {}, summary), waterfall(at.stages)];
+  if (at.stages.replication) {
+    const replicated = (await getJson("v1/slow")).slowest.filter((one) => one.slowest_follower !== null);
+    const counts = [...Map.groupBy(replicated, (one) => one.slowest_follower)].map(([broker, its]) => [broker, its.length]);
+    parts.push(table(["slowest follower", "recent slow requests"], counts.sort((a, b) => b[1] - a[1])));
+  }
+  return parts;
 }
 
 async function historyScreen(chosen) {
@@ -179,8 +185,8 @@ function draw(canvas, intervals) {
 
 const slowest = (rows) =>
   table(
-    ["duration", "API", "partition", "client", "shard", "longest stage"],
-    rows.map((one) => [duration(one.duration_ns), one.api, one.partition, one.client, one.shard, longest(one.stages)]),
+    ["duration", "API", "partition", "client", "shard", "longest stage", "slowest follower"],
+    rows.map((one) => [duration(one.duration_ns), one.api, one.partition, one.client, one.shard, longest(one.stages), one.slowest_follower]),
   );
 
 async function clientsScreen() {

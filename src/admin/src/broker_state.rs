@@ -38,6 +38,8 @@ pub struct BrokerViews {
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists shadow topics, with `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
     pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker. Must not block.
+    pub cluster_gauges: Box<dyn Fn() -> Value + Send + Sync>,
     /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced. Must not block.
     pub is_fenced: Box<dyn Fn() -> bool + Send + Sync>,
 }
@@ -308,6 +310,7 @@ mod tests {
             connections: Box::new(Vec::new),
             partitions: Box::new(Vec::new),
             shadows: Box::new(Vec::new),
+            cluster_gauges: Box::new(Value::default),
             is_fenced: Box::new(move || flag.load(Ordering::Relaxed)),
         });
         assert_eq!(state.readiness(), Readiness::Fenced);

@@ -75,6 +75,42 @@ const FAMILIES: [CounterFamily; 6] = [
     },
 ];
 
+/// The name and help text of each gauge of a cluster node.
+const CLUSTER_GAUGES: [(&str, &str); 11] = [
+    ("replicas", "Partition replicas on this broker."),
+    ("leaders", "Partitions that this broker leads."),
+    (
+        "under_replicated_partitions",
+        "Partitions led by this broker whose ISR is smaller than their replication factor.",
+    ),
+    (
+        "under_min_isr_partitions",
+        "Partitions led by this broker whose ISR is smaller than min.insync.replicas.",
+    ),
+    (
+        "replica_lag_max_records",
+        "Most offsets by which a follower is behind in a partition that this broker leads.",
+    ),
+    (
+        "offline_partitions",
+        "Partitions of the whole cluster that have no leader.",
+    ),
+    (
+        "active_controller",
+        "1 if this node is the active controller, otherwise 0.",
+    ),
+    (
+        "raft_term",
+        "Latest term of the metadata quorum that this node knows of.",
+    ),
+    (
+        "metadata_version",
+        "Version of the cluster metadata that this node has applied.",
+    ),
+    ("active_brokers", "Registered brokers that are not fenced."),
+    ("fenced_brokers", "Registered brokers that are fenced."),
+];
+
 /// Renders all metrics.
 pub(crate) fn text(state: &Arc<BrokerState>) -> String {
     let mut registry = Registry::default();
@@ -102,6 +138,7 @@ impl Collector for BrokerState {
         acknowledgements(out, serving)?;
         counters(out, serving)?;
         shadows(out, self)?;
+        cluster(out, self)?;
         requests(out, serving)?;
         stages(out, serving)
     }
@@ -204,6 +241,19 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
                 let labels = ([(family.label, value)], [("shard", shard.0)]);
                 count(shard, counter).encode(encoder.encode_family(&labels)?)?;
             }
+        }
+    }
+    Ok(())
+}
+
+/// Encodes the gauges of a cluster node. A standalone broker has none.
+fn cluster(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
+    let gauges = state.views().map(|views| (views.cluster_gauges)());
+    let gauges = gauges.unwrap_or_default();
+    for (name, help) in CLUSTER_GAUGES {
+        if let Some(value) = gauges[name].as_i64() {
+            let name = format!("tailwater_{name}");
+            single(out, &name, help, &ConstGauge::new(value))?;
         }
     }
     Ok(())

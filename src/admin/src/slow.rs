@@ -40,5 +40,6 @@ fn row(shard: ShardId, slow: &SlowRequest) -> Value {
         "end_time_ms": slow.ended_ms,
         "duration_ns": slow.times.total(),
         "stages": stages,
+        "slowest_follower": slow.times.slowest_node(),
     })
 }

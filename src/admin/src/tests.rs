@@ -186,6 +186,7 @@ fn shadow_metrics_escape_topic_names_and_omit_unknown_values() {
     let topic =
         serde_json::json!({"topic": "a\"} 1\nb\t\\", "lag_records": 3, "lag_seconds": null});
     status.set_views(crate::BrokerViews {
+        cluster_gauges: Box::new(serde_json::Value::default),
         is_fenced: Box::new(|| false),
         connections: Box::new(Vec::new),
         partitions: Box::new(Vec::new),

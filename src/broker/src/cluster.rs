@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_metadata::{ControllerRequest, ControllerResponse, MetadataImage, MetadataRecord};
-use tailwater_partition::Partition;
+use tailwater_partition::{Partition, ReplicationStats};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
@@ -90,6 +90,12 @@ impl Broker {
     /// Returns this shard's replica of a partition.
     pub fn replica(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
         self.inner.partitions.borrow().find(tp).ok()
+    }
+
+    /// Returns the replication state of each replica on this shard.
+    pub fn replication_stats(&self) -> impl Iterator<Item = ReplicationStats> {
+        let all = self.inner.partitions.borrow().all().into_iter();
+        all.filter_map(|partition| partition.replication_stats())
     }
 
     /// Waits until this shard's replicas have changed, and returns those that were opened or closed, went offline or got a new

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 use tailwater_admin::BrokerViews;
-use tailwater_server::{ConnectionInfo, PartitionStats, RunningServer, ShardQueries};
+use tailwater_server::{
+    ClusterGauges, ConnectionInfo, PartitionStats, RunningServer, ShardQueries,
+};
 use tailwater_shadow::{TopicState, TopicStatus};
 
 /// Returns the callbacks through which the admin API queries the shards.
@@ -13,7 +15,11 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     } = running.shard_queries();
     let shadow = running.shadow();
     let node = running.node_status();
+    let measured = node.clone();
     BrokerViews {
+        cluster_gauges: Box::new(move || {
+            json!(measured.as_ref().map(|node| cluster_gauges(&node.gauges)))
+        }),
         is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
         shadows: Box::new(move || {
             let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
@@ -30,6 +36,23 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     }
 }
 
+fn cluster_gauges(gauges: &ClusterGauges) -> Value {
+    let (local, cluster) = (gauges.replicas(), gauges.controller());
+    json!({
+        "replicas": local.replicas,
+        "leaders": local.leaders,
+        "under_replicated_partitions": local.under_replicated,
+        "under_min_isr_partitions": local.under_min_isr,
+        "replica_lag_max_records": local.follower_lag_max,
+        "offline_partitions": cluster.offline_partitions,
+        "active_controller": u8::from(cluster.is_active_controller),
+        "raft_term": cluster.raft_term,
+        "metadata_version": cluster.metadata_version,
+        "active_brokers": cluster.active_brokers,
+        "fenced_brokers": cluster.fenced_brokers,
+    })
+}
+
 fn shadow_topic(of: &TopicStatus) -> Value {
     json!({
         "topic": of.topic,
@@ -40,14 +63,20 @@ fn shadow_topic(of: &TopicStatus) -> Value {
 }
 
 fn partition(shard: u16, of: &PartitionStats) -> Value {
-    json!({
+    let mut view = json!({
         "partition": of.name,
         "shard": shard,
         "records": of.end,
         "size_bytes": of.size,
         "bytes_in": of.appended,
         "bytes_out": of.read,
-    })
+    });
+    if let Some(replication) = of.replication {
+        view["leader"] = json!(replication.leader);
+        view["isr_size"] = json!(replication.isr_size);
+        view["follower_lag_max"] = json!(replication.follower_lag_max);
+    }
+    view
 }
 
 fn connection(of: &ConnectionInfo) -> Value {

@@ -169,6 +169,16 @@ impl Node {
         self.services.quorum.cluster_id.get()
     }
 
+    /// Returns whether this node is the active controller.
+    pub fn is_active_controller(&self) -> bool {
+        self.services.quorum.is_active_controller()
+    }
+
+    /// Returns the latest Raft term that this node knows of.
+    pub fn raft_term(&self) -> u64 {
+        self.services.quorum.raft.status().term
+    }
+
     /// Waits until every shard has current metadata, and the broker is unfenced.
     pub async fn ready(&self) {
         let publisher = &self.services.publisher;

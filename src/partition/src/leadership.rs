@@ -9,14 +9,14 @@ use crate::isr::Isr;
 use crate::{Partition, PartitionError};
 
 /// The replication state of a replica in a cluster, for the admin API.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicationStats {
     /// Whether this replica leads the partition.
     pub is_leader: bool,
     /// The broker ID of the leader, or -1 if there is none.
     pub leader: i32,
-    /// The brokers that hold a replica.
-    pub replicas: Vec<i32>,
+    /// The number of replicas, without those that a reassignment is adding.
+    pub replication_factor: usize,
     /// The size of the committed ISR.
     pub isr_size: usize,
     /// The effective `min.insync.replicas`.
@@ -209,7 +209,8 @@ impl Partition {
             .is_some_and(|replica| replica.isr.as_ref().is_some_and(Isr::is_below_min))
     }
 
-    pub(crate) fn replication_stats(&self) -> Option<ReplicationStats> {
+    /// Returns the role, ISR and follower lag, or `None` on a standalone broker.
+    pub fn replication_stats(&self) -> Option<ReplicationStats> {
         let replica = self.replica()?;
         let followers = replica.isr.iter().flat_map(Isr::followers);
         let ends = followers.map(|follower| follower.end_offset);
@@ -217,7 +218,11 @@ impl Partition {
         Some(ReplicationStats {
             is_leader: replica.isr.is_some(),
             leader: replica.state.leader,
-            replicas: replica.state.replicas.to_vec(),
+            replication_factor: replica
+                .state
+                .replicas
+                .len()
+                .saturating_sub(replica.state.adding_replicas.len()),
             isr_size: replica.state.isr.len(),
             min_isr: self.min_isr(&replica.state),
             follower_lag_max: slowest.map_or(0, |end| self.log_end() - end),

@@ -86,19 +86,17 @@ impl Partition {
         }
     }
 
-    /// Like [`Self::list_offset`], but for a follower, which sees the whole log.
+    /// Like [`Self::list_offset`], but in any role, and the latest offset is the log end offset.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, `current_leader_epoch` differs from its epoch, or a read
-    /// fails.
-    pub async fn list_offset_for_follower(
+    /// Fails if the partition is unavailable, `current_leader_epoch` differs from its epoch, or a read fails.
+    pub async fn list_replica_offset(
         &self,
         spec: OffsetSpec,
         current_leader_epoch: i32,
     ) -> Result<OffsetFound, PartitionError> {
         self.check_available()?;
         self.check_epoch(current_leader_epoch)?;
-        self.check_serves_as_leader()?;
         let end = match spec {
             OffsetSpec::Latest => self.log_end(),
             _ => self.high_watermark().0,

@@ -59,6 +59,7 @@ pub use lifecycle::server::{
 };
 pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
+pub use observability::cluster_gauges::{ClusterGauges, ControllerGauges, ReplicaGauges};
 pub use observability::request_stages::Stages;
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use tailwater_client::Address;

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import cases
 import groups
+import replicas
 import security
 import transactions
 from batches import parsed
@@ -12,7 +13,7 @@ from protocol import Closed, Connection, Malformed
 from waiting import wait_until
 
 HERE = Path(__file__).parent
-SECTIONS = {"general": cases, "groups": groups, "transactions": transactions, "security": security}
+SECTIONS = {"general": cases, "groups": groups, "transactions": transactions, "security": security, "replicas": replicas}
 
 
 class Broker:
@@ -105,7 +106,7 @@ def is_concurrent(response):
     return any(path.endswith("error_code") and code == 51 for path, code in flat(response))
 
 
-TIMES = ("last_timestamp", "transaction_start_time_ms")
+TIMES = ("last_timestamp", "transaction_start_time_ms", "last_fetch_timestamp", "last_caught_up_timestamp")
 
 
 def normalize(value, names, producers):

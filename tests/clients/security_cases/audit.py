@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import brokers
+import protocol
 from cli import Cli
 from waiting import wait_until
 
@@ -17,6 +18,7 @@ PASSWORD, BEARER = "password-hunter2", "aGVhZGVy.Y2xhaW1z.aHVudGVyMg"
 FLOOD = 10_001
 OFFSET_COMMIT, FIND_COORDINATOR, DELETE_RECORDS, ALTER_CONFIGS, CREATE_PARTITIONS = 8, 10, 21, 33, 37
 DELETE_GROUPS, INCREMENTAL_ALTER_CONFIGS, OFFSET_DELETE = 42, 44, 47
+ELECT_LEADERS, ALTER_PARTITION_REASSIGNMENTS, UPDATE_FEATURES, UNREGISTER_BROKER, ADD_VOTER, REMOVE_VOTER = 43, 45, 57, 64, 80, 81
 
 
 def start(work, log):
@@ -63,6 +65,25 @@ def change_topic_and_group(address):
         admin.call(DELETE_GROUPS, 1, array([string("readers")]))
 
 
+def change_replicas_and_quorum(address):
+    """Reassigns a partition of `orders` and sets a feature level. Also sends the requests that change nothing on a
+    standalone broker.
+    """
+    apis = protocol.definitions()
+    connection = protocol.Connection(address, apis)
+    common = {"timeout_ms": 60_000, "broker_id": 1, "voter_id": 1}
+    for key, request in {
+        ALTER_PARTITION_REASSIGNMENTS: {"topics": [{"name": "orders", "partitions": [{"partition_index": 0, "replicas": [1]}]}]},
+        UPDATE_FEATURES: {"feature_updates": [{"feature": "group.version", "max_version_level": 1}]},
+        ELECT_LEADERS: {"topic_partitions": [{"topic": "orders", "partitions": [0]}]},
+        UNREGISTER_BROKER: {},
+        ADD_VOTER: {},
+        REMOVE_VOTER: {},
+    }.items():
+        connection.call(key, 0, {**common, **request})
+    connection.close()
+
+
 def administer(cli, sasl):
     """Floods the log with denials, then makes changes. Returns a delegation token's id and password."""
     cli.run("users", "add", "bob", stdin=f"{PASSWORD}\n".encode())
@@ -76,6 +97,7 @@ def administer(cli, sasl):
         connection.scram(token, token_password, ",tokenauth=true")
     cli.run("topics", "create", "orders", "-c", "retention.ms=1234567")
     change_topic_and_group(cli.address)
+    change_replicas_and_quorum(cli.address)
     cli.run("topics", "delete", "orders", "-y")
     cli.run("acls", "allow", "bob", "read", "topic:sales")
     cli.run("acls", "remove", "bob", "-y")
@@ -104,6 +126,8 @@ def check_changes(report, lines, token):
         ("DeleteRecords", "Delete", "orders", {"partition": 0, "low_watermark": 0}),
         ("OffsetDelete", "Delete", "readers", {"topic": "orders", "partition": 1}),
         ("DeleteGroups", "Delete", "readers", {}),
+        ("AlterPartitionReassignments", "Update", "orders", {"partition": 0, "replicas": [1]}),
+        ("UpdateFeatures", "Update", "kafka-cluster", {"feature": "group.version", "level": 1}),
         ("DeleteTopics", "Delete", "orders", {}),
         ("CreateAcls", "Create", "sales", acl),
         ("DeleteAcls", "Delete", "sales", acl),
@@ -116,6 +140,9 @@ def check_changes(report, lines, token):
         found = [line["resources"][0] for line in changes if (line["api"]["operation"], line["activity_name"]) == (api, activity)]
         passed = any(of["name"] == name and data.items() <= of["data"].items() for of in found)
         report(f"audit: {api} records its change ({activity})", passed, str(found))
+    unchanged = {"ElectLeaders", "UnregisterBroker", "AddRaftVoter", "RemoveRaftVoter"}
+    found = [line for line in changes if line["api"]["operation"] in unchanged]
+    report("audit: a rejected election or membership change is not recorded as a change", not found, str(found))
 
 
 def check_events(report, lines, token):

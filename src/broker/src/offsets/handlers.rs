@@ -17,7 +17,7 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// Looks up the offsets sequentially. A follower has no `isolation`.
+/// Looks up the offsets sequentially. Without `isolation`, they are the local replica's, even if it follows.
 pub(super) async fn handle_list_offsets(
     partitions: &RefCell<PartitionTable>,
     isolation: Option<Isolation>,
@@ -38,7 +38,7 @@ pub(super) async fn handle_list_offsets(
             let epoch = query.current_leader_epoch;
             Ok(match isolation {
                 Some(isolation) => partition.list_offset(spec, isolation, epoch).await?,
-                None => Box::pin(partition.list_offset_for_follower(spec, epoch)).await?,
+                None => Box::pin(partition.list_replica_offset(spec, epoch)).await?,
             })
         };
         results.push(lookup.await);

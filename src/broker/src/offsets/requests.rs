@@ -33,9 +33,9 @@ impl Broker {
         self.list_offsets_for(Some(isolation), queries).await
     }
 
-    /// Like [`Self::list_offsets`], for a follower that the caller has authenticated. The latest offset is then the log
-    /// end offset.
-    pub async fn list_offsets_for_follower(
+    /// Like [`Self::list_offsets`], for this broker's replicas, whether they lead or follow. The latest offset is then
+    /// the log end offset.
+    pub async fn list_replica_offsets(
         &self,
         queries: Vec<OffsetQuery>,
     ) -> Vec<Result<OffsetFound, BrokerError>> {

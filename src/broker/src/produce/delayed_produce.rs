@@ -56,6 +56,10 @@ impl DelayedProduce {
         while let Some((index, wait)) = self.waits.last_mut() {
             if let Err(error) = ready!(wait.poll_unpin(cx)) {
                 parts[*index] = ProducePartition::Done(Err(error.into()));
+            } else if let Some(ack) = wait.slowest_follower()
+                && ack.at.as_nanos() > times.replicated_ns.max(times.appended_ns)
+            {
+                (times.replicated_ns, times.slowest_follower) = (ack.at.as_nanos(), ack.broker_id);
             }
             if !self.has_times
                 && let Some(wal_batch) = wait.wal_batch_times()

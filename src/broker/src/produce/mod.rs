@@ -54,6 +54,10 @@ pub struct ProduceTimes {
     pub appended_ns: u64,
     /// The timings of the WAL batch that the produce waited for; zeros if it did not wait.
     pub wal_batch: WalBatchTimes,
+    /// When the slowest follower acknowledged the batches; 0 if none was slower than the local WAL.
+    pub replicated_ns: u64,
+    /// That follower's broker ID.
+    pub slowest_follower: i32,
     /// When `acks` was satisfied on the owning shard.
     pub done_ns: u64,
 }

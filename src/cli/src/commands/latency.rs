@@ -1,5 +1,6 @@
 //! `latency`: shows request latency broken down by stage.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -51,7 +52,7 @@ const STAGES: [Column; 4] = [
     Column("chart", "waterfall chart"),
 ];
 
-const SLOW: [Column; 7] = [
+const SLOW: [Column; 8] = [
     Column("duration_us", "request latency, in microseconds"),
     Column("api", "Kafka API name"),
     Column("partition", "topic and partition of the request"),
@@ -59,6 +60,10 @@ const SLOW: [Column; 7] = [
     Column("shard", "shard that handled the request"),
     Column("stage", "longest stage"),
     Column("stage_us", "time in the longest stage, in microseconds"),
+    Column(
+        "follower",
+        "broker ID of the slowest follower, if the request waited for one",
+    ),
 ];
 
 const PROBE: [Column; 2] = [
@@ -166,7 +171,28 @@ impl Latency {
             edge("lower_bound_ns"),
             edge("upper_bound_ns")
         );
+        if at["stages"]["replication"]
+            .as_u64()
+            .is_some_and(|ns| ns > 0)
+        {
+            self.name_slowest_follower()?;
+        }
         print_waterfall(&self.output, &at["stages"])
+    }
+
+    /// Prints the follower for which most of the recent slow requests waited.
+    fn name_slowest_follower(&self) -> anyhow::Result<()> {
+        let response = self.admin_api.json("/v1/slow")?;
+        let slowest = response["slowest"].as_array().into_iter().flatten();
+        let mut counts: BTreeMap<i64, usize> = BTreeMap::new();
+        for follower in slowest.filter_map(|slow| slow["slowest_follower"].as_i64()) {
+            *counts.entry(follower).or_default() += 1;
+        }
+        if let Some((follower, count)) = counts.iter().max_by_key(|(_, count)| **count) {
+            let all = counted(counts.values().sum::<usize>(), "recent slow request");
+            notice!("the slowest follower was broker {follower} in {count} of {all}");
+        }
+        Ok(())
     }
 
     fn slow(&self, count: usize) -> anyhow::Result<()> {
@@ -188,6 +214,7 @@ impl Latency {
                 slow["shard"].clone(),
                 json!(stage),
                 us(nanos),
+                slow["slowest_follower"].clone(),
             ]
         });
         self.output.print(&SLOW, rows.collect())

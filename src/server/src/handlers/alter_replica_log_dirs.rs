@@ -2,6 +2,7 @@
 
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, LOG_DIR_NOT_FOUND, NONE, REPLICA_NOT_AVAILABLE,
+    UNKNOWN_TOPIC_OR_PARTITION,
 };
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
@@ -31,7 +32,8 @@ pub(crate) async fn handle(
                 _ if !is_allowed => CLUSTER_AUTHORIZATION_FAILED,
                 _ if !is_log_dir => LOG_DIR_NOT_FOUND,
                 Some(topic) if broker.is_assigned(topic, index) => NONE,
-                _ => REPLICA_NOT_AVAILABLE,
+                Some(topic) if (0..topic.partitions).contains(&index) => REPLICA_NOT_AVAILABLE,
+                _ => UNKNOWN_TOPIC_OR_PARTITION,
             };
             AlterReplicaLogDirPartitionResult::default()
                 .with_partition_index(index)

@@ -1,7 +1,7 @@
 //! ApiVersions: the supported API versions and features.
 
-use tailwater_metadata::MetadataImage;
 use tailwater_metadata::error_code::INVALID_REQUEST;
+use tailwater_metadata::{METADATA_FORMAT_FEATURE, MetadataImage, supported_features};
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
@@ -78,7 +78,14 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             .with_name(StrBytes::from_static_str(name))
             .with_max_version(level)
     });
-    response.with_supported_features(supported.to_vec())
+    let mut supported = supported.to_vec();
+    if image.cluster().is_some() {
+        let (min, max) = supported_features()[METADATA_FORMAT_FEATURE];
+        let name = StrBytes::from_static_str(METADATA_FORMAT_FEATURE);
+        let format = SupportedFeatureKey::default().with_name(name);
+        supported.push(format.with_min_version(min).with_max_version(max));
+    }
+    response.with_supported_features(supported)
 }
 
 /// Returns the response to an unsupported version of ApiVersions.

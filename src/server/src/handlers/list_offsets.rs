@@ -20,6 +20,8 @@ use crate::shard::Shard;
 
 /// The value of an absent offset or timestamp.
 const NONE: i64 = -1;
+/// The replica ID with which tools read the offsets of any replica, for example to compute its lag.
+const DEBUGGING_REPLICA_ID: i32 = -2;
 /// The first version whose clients know OFFSET_NOT_AVAILABLE (KIP-207).
 const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
 
@@ -62,8 +64,8 @@ pub(crate) async fn handle(
         });
     }
     let (broker, isolation) = (&shard.broker, isolation(request.isolation_level));
-    let responses = match shard.serves_peers && request.replica_id.0 >= 0 {
-        true => Box::pin(broker.list_offsets_for_follower(queries)).await,
+    let responses = match request.replica_id.0 == DEBUGGING_REPLICA_ID && broker.is_cluster_node() {
+        true => Box::pin(broker.list_replica_offsets(queries)).await,
         false => broker.list_offsets(isolation, queries).await,
     };
     let mut responses = responses.into_iter();

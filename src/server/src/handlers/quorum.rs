@@ -11,6 +11,7 @@ use tailwater_metadata::cluster_request::{
 };
 use tailwater_metadata::error_code::UNKNOWN_TOPIC_OR_PARTITION;
 use tailwater_security::Operation;
+use tailwater_shards::wall_clock_ms;
 use tailwater_wire::messages::describe_quorum_response::{
     Listener, Node, PartitionData, ReplicaState, TopicData,
 };
@@ -85,16 +86,16 @@ fn reply(quorum: &QuorumDescription) -> DescribeQuorumResponse {
     };
     let replica = |member: &QuorumMember| {
         let is_caught_up = member.log_end_offset >= quorum.high_watermark;
+        let last_contact_ms = match member.node_id == quorum.leader_id {
+            true => wall_clock_ms(),
+            false => member.last_contact_ms,
+        };
         ReplicaState::default()
             .with_replica_id(member.node_id.into())
             .with_replica_directory_id(member.directory)
             .with_log_end_offset(member.log_end_offset)
-            .with_last_fetch_timestamp(member.last_contact_ms)
-            .with_last_caught_up_timestamp(if is_caught_up {
-                member.last_contact_ms
-            } else {
-                -1
-            })
+            .with_last_fetch_timestamp(last_contact_ms)
+            .with_last_caught_up_timestamp(if is_caught_up { last_contact_ms } else { -1 })
     };
     let node = |member: &QuorumMember| {
         let listener = member.address.parse().map(|Address { host, port }| {

@@ -59,7 +59,10 @@ async fn update(
             // Version 0 has only `allow_downgrade`, and later versions only `upgrade_type`.
             UPGRADE => update.allow_downgrade,
             SAFE_DOWNGRADE | UNSAFE_DOWNGRADE => true,
-            other => return invalid(format!("Unknown upgrade type {other}.")),
+            other => {
+                let message = format!("Unknown upgrade type {other}.");
+                return Err(MetadataError::InvalidFeatureUpdate(message).into());
+            }
         };
         updates.insert(
             update.feature.to_string(),

@@ -20,7 +20,7 @@ use tailwater_cluster::{
     ClusterConfig, Node, NodeParams, connect_transaction_channel, run_replica_fetchers,
 };
 use tailwater_metadata::Endpoint;
-use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, sleep, spawn};
+use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
 
 use super::acceptor::bind;
 use super::server::{ClusterInfo, ListenerInfo, StartInfo};
@@ -32,6 +32,7 @@ use crate::constants::FENCED_CHECK_INTERVAL;
 use crate::error::StartError;
 use crate::memory::plan::ClusterMemory;
 use crate::net::preamble::accept_peers;
+use crate::observability::cluster_gauges::{self, ClusterGauges};
 use crate::security::{PeerSecurity, refresh};
 use crate::shard::Shard;
 
@@ -40,6 +41,8 @@ use crate::shard::Shard;
 pub struct NodeStatus {
     is_ready: AtomicBool,
     failure: OnceLock<String>,
+    /// The node's gauges for the metrics.
+    pub gauges: ClusterGauges,
 }
 
 impl NodeStatus {
@@ -76,6 +79,7 @@ impl ClusterContext {
 pub(super) struct ClusterShard {
     server: Rc<Shard>,
     fetchers: Task<()>,
+    gauges: Task<()>,
 }
 
 impl ClusterShard {
@@ -85,8 +89,11 @@ impl ClusterShard {
         connect_transaction_channel(broker, peers.clone());
         let server = Rc::new(clients.for_peers(Arc::clone(&context.security.listener), memory));
         let fetchers = run_replica_fetchers(broker.clone(), peers.clone(), memory.fetchers_bytes);
+        let gauges =
+            cluster_gauges::publish_replicas(Arc::clone(&context.status), broker.clone(), shard());
         Self {
             server,
+            gauges: spawn("replica gauges", gauges),
             fetchers: spawn("replica fetchers", fetchers),
         }
     }
@@ -101,7 +108,7 @@ impl ClusterShard {
 
     /// Stops the fetchers and closes the connections of other nodes.
     pub(super) async fn stop(self) {
-        drop(self.fetchers);
+        drop((self.fetchers, self.gauges));
         self.server.registry.close_all().await;
     }
 }
@@ -158,7 +165,10 @@ impl ShardMain {
             Ok(())
         };
         let serving = self.serve_clients(node, listeners, mesh);
+        let broker = self.booted().expect("the broker has started").broker;
+        let publishing = async { cluster_gauges::publish_controller(status, &broker, node).await };
         let steps = [
+            publishing.boxed_local(),
             failed.boxed_local(),
             stopped.boxed_local(),
             serving.boxed_local(),

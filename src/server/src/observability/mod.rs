@@ -3,6 +3,7 @@
 //!
 //! Counters and histograms are defined in `tailwater_shards`, and served by `tailwater_admin`.
 
+pub(crate) mod cluster_gauges;
 pub(crate) mod latency_target;
 pub(crate) mod request_stages;
 pub(crate) mod shard_query;

@@ -153,6 +153,10 @@ impl StageWalker {
         self.until(Stage::WalQueue, produce.wal_batch.built_ns);
         self.until(Stage::WalWrite, produce.wal_batch.written_ns);
         self.until(Stage::WalFsync, produce.wal_batch.durable_ns);
+        if produce.replicated_ns > 0 {
+            self.until(Stage::Replication, produce.replicated_ns);
+            self.times.set_slowest_node(produce.slowest_follower);
+        }
         self.until(Stage::Wakeup, produce.done_ns);
     }
 }
@@ -211,6 +215,17 @@ mod tests {
         ];
         assert_eq!(nonzero(&times), expected);
         assert_eq!(times.total(), 910);
+    }
+
+    #[test]
+    fn replication_stage_follows_the_fsync_and_names_the_follower() {
+        let mut replicated = produce(0);
+        assert_eq!(stages(replicated).times().slowest_node(), None);
+        (replicated.replicated_ns, replicated.slowest_follower) = (970, 3);
+        let times = stages(replicated).times();
+        assert_eq!(times.of(Stage::Replication), Some(70));
+        assert_eq!(times.of(Stage::Wakeup), Some(30));
+        assert_eq!((times.slowest_node(), times.total()), (Some(3), 910));
     }
 
     #[test]

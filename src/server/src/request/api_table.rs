@@ -25,7 +25,6 @@ pub(crate) struct Api {
 /// The APIs of the cluster listener, in key order. Client listeners serve all APIs except ClusterRpc.
 pub(crate) const PEER_APIS: &[ApiKey] = &[
     ApiKey::Fetch,
-    ApiKey::ListOffsets,
     ApiKey::SaslHandshake,
     ApiKey::ApiVersions,
     ApiKey::OffsetForLeaderEpoch,

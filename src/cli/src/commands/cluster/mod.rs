@@ -105,7 +105,7 @@ impl Rebalance {
     fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Moves> {
         let snapshot = Snapshot::read(client)?;
         let mut replicas = snapshot.partitions().flat_map(|(_, it)| &it.replicas);
-        if let Some(id) = replicas.find(|id| !snapshot.cluster.brokers.contains_key(id)) {
+        if let Some(id) = replicas.find(|id| !snapshot.cluster.brokers.contains_key(*id)) {
             anyhow::bail!(
                 "broker {id} has replicas but is not running: start it, or run `tailwater cluster decommission {id}`"
             );

@@ -286,7 +286,7 @@ fn wait_for(
             return Ok(());
         }
         let mut names = pending.iter().map(|step| &step.partition);
-        match names.find(|name| !ongoing.contains_key(name)) {
+        match names.find(|name| !ongoing.contains_key(*name)) {
             None => last_consistent = Instant::now(),
             Some((topic, index)) => anyhow::ensure!(
                 last_consistent.elapsed() < METADATA_DELAY_MAX,

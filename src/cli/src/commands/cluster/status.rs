@@ -209,7 +209,7 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     };
     let configs = block_on(client.broker_configs(id, &[MAINTENANCE, CORDONED]));
     let configs = or_warn(configs, &format!("broker {id} may be in maintenance"));
-    let has = |key, value| {
+    let has = |key: &str, value: &str| {
         configs
             .as_ref()
             .and_then(|it| it.get(key))
@@ -285,7 +285,7 @@ impl Report {
         let ongoing = self.snapshot.reassignments.get(name);
         let adding = ongoing.map_or(0, |ongoing| ongoing.adding.len());
         let factor = partition.replicas.len().saturating_sub(adding);
-        let min_isr = self.min_isr.get(&*name.0).and_then(|it| it.parse().ok());
+        let min_isr: Option<usize> = self.min_isr.get(&*name.0).and_then(|it| it.parse().ok());
         match partition.isr.len() {
             _ if partition.leader.is_none() => Some(Problem::Offline),
             in_sync if in_sync >= factor => None,

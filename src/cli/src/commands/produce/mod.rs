@@ -249,6 +249,9 @@ impl Produce {
             let explained = response["explained"].as_array().into_iter().flatten();
             let mut own = explained.filter(|of| of["client"] == client && of["api"] == "Produce");
             if let Some(own) = own.next() {
+                if let Some(follower) = own["slowest_follower"].as_i64() {
+                    notice!("the slowest follower was broker {follower}");
+                }
                 return print_waterfall(&self.output, &own["stages"]);
             }
             // The broker records the times just after sending the response, so retry briefly.

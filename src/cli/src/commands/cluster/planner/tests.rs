@@ -40,7 +40,7 @@ fn counts(assignment: &Assignment, broker_count: i32, depth: usize) -> Vec<usize
 }
 
 fn copies(before: &Assignment, after: &Assignment) -> usize {
-    let added = |(name, ids): (_, &Vec<i32>)| {
+    let added = |(name, ids): (&Position, &Vec<i32>)| {
         let old: &Vec<i32> = &before[name];
         ids.iter().filter(|id| !old.contains(id)).count()
     };
@@ -120,16 +120,12 @@ fn drain_fails_without_a_usable_replacement() {
 #[test]
 fn leadership_passes_through_a_third_broker() {
     // Broker 1 has two leaderships more than broker 3, but they share no partition.
-    let lists = [vec![1, 2], vec![1, 2], vec![2, 3]];
-    let before = (0..).map(|index| ("a".into(), index)).zip(lists).collect();
-    let after = applied(&brokers("aba"), &before, Goal::Drain(9));
-    assert_eq!(after, before);
-    let mut before = before;
-    before.insert(("b".into(), 0), vec![3]);
-    before.insert(("b".into(), 1), vec![2]);
-    before.insert(("b".into(), 2), vec![1]);
-    let after = applied(&brokers("aba"), &before, REBALANCE);
+    let lists: [&[i32]; 6] = [&[1, 2], &[1], &[1], &[2, 3], &[2, 3], &[3]];
+    let names = (0..).map(|index| ("a".into(), index));
+    let before: Assignment = names.zip(lists.map(<[i32]>::to_vec)).collect();
+    let after = applied(&brokers("---"), &before, REBALANCE);
     assert_eq!(counts(&after, 3, 1), [2; 3]);
+    assert_eq!(copies(&before, &after), 0);
 }
 
 #[test]
