@@ -5,6 +5,8 @@
     reason = "a command-line tool that prints, spawns threads and measures real time"
 )]
 
+mod cluster_runner;
+
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,12 +19,23 @@ use tailwater_sim::{CORRUPT_ONE_IN, Options, Stats, run, run_history, shrink};
 /// Run deterministic simulation tests of the broker.
 #[derive(Parser)]
 struct Arguments {
+    /// Simulate clusters of whole servers instead of one broker.
+    #[arg(long)]
+    cluster: bool,
+    /// Run cluster histories for this many seconds; they start from a fresh seed unless --from is given.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        requires = "cluster",
+        conflicts_with = "seeds"
+    )]
+    duration: Option<u64>,
     /// Number of histories to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
-    /// The first seed.
-    #[arg(long, default_value_t = 0)]
-    from: u64,
+    /// The first seed; defaults to 0.
+    #[arg(long)]
+    from: Option<u64>,
     /// Replay one history and print it.
     #[arg(long)]
     seed: Option<u64>,
@@ -38,9 +51,16 @@ struct Arguments {
     /// Stop after this many failures.
     #[arg(long, default_value_t = 1)]
     failures: usize,
-    /// Print every event of each shrunk history.
+    /// Print every event of each shrunk history, or the full report of each failed cluster history.
     #[arg(long)]
     show: bool,
+}
+
+impl Arguments {
+    fn threads(&self) -> usize {
+        self.threads
+            .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
+    }
 }
 
 #[derive(Default)]
@@ -60,6 +80,9 @@ fn main() -> ExitCode {
     let mutant = arguments.mutant.as_deref().map(|name| {
         Mutant::from_name(name).unwrap_or_else(|| panic!("unknown --mutant name: {name}"))
     });
+    if arguments.cluster {
+        return cluster_runner::main(&arguments, mutant);
+    }
     let options = Options {
         mutant,
         print: false,
@@ -115,14 +138,12 @@ fn main() -> ExitCode {
 
 fn run_all(arguments: &Arguments, options: &Options) -> Sums {
     let began = Instant::now();
-    let next = AtomicU64::new(arguments.from);
-    let end = arguments.from + arguments.seeds;
+    let first = arguments.from.unwrap_or(0);
+    let next = AtomicU64::new(first);
+    let end = first + arguments.seeds;
     let sums = Mutex::new(Sums::default());
-    let threads = arguments
-        .threads
-        .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     std::thread::scope(|scope| {
-        for _ in 0..threads {
+        for _ in 0..arguments.threads() {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);

@@ -22,12 +22,15 @@
 //! | Wait, with a limit in virtual time | [`SimCluster::wait_until`] and the other `wait` methods |
 //! | Inspect a broker | [`SimCluster::replica`], [`image`](SimCluster::image), [`for_each_broker`](SimCluster::for_each_broker) |
 //! | See the nodes' logs | the environment variable [`LOG_VARIABLE`] |
+//!
+//! [`run_history`] runs random clients and faults on the same fixture.
 
 mod admin;
 mod batch;
 mod client;
 mod faults;
 mod fixture;
+mod history;
 mod monitor;
 mod node;
 mod replicas;
@@ -38,6 +41,7 @@ pub use admin::Election;
 pub use batch::{Batch, Record, build_batch};
 pub use client::{CoordinatorKey, KafkaClient, Leader, RequestError, text};
 pub use fixture::{ClusterSpec, SimCluster, WAIT_MAX};
+pub use history::{HistoryStats, run_history};
 pub use node::{CLIENT_PORT, CLUSTER_PORT};
 pub use replicas::ReplicaView;
 pub use requests::{FetchFrom, Fetched, PartitionName, ProducerSession};

@@ -1,0 +1,198 @@
+//! Random cluster histories: a seed chooses the cluster, its clients' operations and a sequence of faults.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `topics` | the topics and their configurations |
+//! | `workload` | the clients, and the properties that they check at once |
+//! | `ledger` | what the clients were acknowledged and shown |
+//! | `nemesis` | the faults |
+//! | `verify` | the properties that are checked at the end |
+
+mod ledger;
+mod nemesis;
+mod topics;
+mod verify;
+mod workload;
+
+use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use self::ledger::Ledger;
+use super::fixture::panic_message;
+use super::{ClusterSpec, SimCluster, WAIT_MAX};
+use crate::choices::Rng;
+
+/// The number of operations that must succeed in each history.
+const OPERATIONS_MIN: u64 = 100;
+
+/// Statistics of one history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryStats {
+    /// The number of client operations that succeeded.
+    pub operations: u64,
+    /// The number of injected faults.
+    pub faults: u64,
+    /// The number of times that a partition's leader changed.
+    pub leader_changes: u64,
+    /// The virtual time taken.
+    pub elapsed: Duration,
+    /// A hash of the simulator's event trace.
+    pub trace: u64,
+}
+
+/// Runs the history of `seed`, optionally with a deliberate bug.
+///
+/// # Errors
+/// The report of the first violation: a line with the seed and the property, then the events and all replicas.
+pub fn run_history(seed: u64, mutant: Option<Mutant>) -> Result<HistoryStats, String> {
+    mutant::set(mutant);
+    let result = catch_unwind(AssertUnwindSafe(|| Run::new(seed).run()));
+    mutant::set(None);
+    result.map_err(|payload| panic_message(&*payload))
+}
+
+/// A history in progress.
+struct Run {
+    cluster: SimCluster,
+    rng: Rng,
+    ledger: Rc<RefCell<Ledger>>,
+    /// The node whose disk was corrupted or wiped.
+    damaged: Option<i32>,
+}
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let nodes = rng.pick(&[3, 3, 4, 4, 5]);
+        let spec = ClusterSpec {
+            shards: (0..nodes).map(|_| rng.pick(&[1, 1, 2, 3])).collect(),
+            voters: if nodes == 5 { rng.pick(&[3, 5]) } else { 3 },
+            racks: rng.pick(&[&[][..], &["a", "b", "c"]]).to_vec(),
+            ..ClusterSpec::new(nodes)
+        };
+        let spec = spec
+            .with("log.retention.check.interval.ms", "1000")
+            .with("replica.lag.time.max.ms", rng.pick(&["1000", "30000"]));
+        let mut cluster = SimCluster::new(seed, spec);
+        for node in cluster.node_ids() {
+            cluster.config_mut(node).staging_dir = rng.one_in(3).then(|| "staging".into());
+        }
+        Self {
+            cluster,
+            rng,
+            ledger: Rc::default(),
+            damaged: None,
+        }
+    }
+
+    fn run(mut self) -> HistoryStats {
+        self.cluster.start_all();
+        self.cluster.wait_until_ready();
+        topics::create(&mut self.cluster, &mut self.rng);
+        workload::spawn_all(&mut self.cluster, &mut self.rng, &self.ledger);
+        let ledger = Rc::clone(&self.ledger);
+        if !self.wait(WAIT_MAX, |_| ledger.borrow().operations >= OPERATIONS_MIN) {
+            self.cluster.fail(&format!(
+                "liveness: too few operations without faults: {:#?}",
+                ledger.borrow().running
+            ));
+        }
+        let faults = self.inject_faults();
+        self.cluster.note("the faults have ended");
+        self.wait_until_recovered();
+        ledger.borrow_mut().is_ending = true;
+        if !self.wait_restarting(|_| ledger.borrow().running.is_empty()) {
+            self.cluster.fail(&format!(
+                "liveness: clients still fail after the faults: {:#?}",
+                ledger.borrow().running
+            ));
+        }
+        self.scrub_damaged_node();
+        if let Err(violation) = verify::verify(&mut self.cluster, &ledger.borrow()) {
+            self.cluster.fail(&violation);
+        }
+        let stats = HistoryStats {
+            operations: ledger.borrow().operations,
+            faults,
+            leader_changes: self.cluster.monitor.leader_changes,
+            elapsed: self.cluster.elapsed(),
+            trace: self.cluster.sim.trace_hash(),
+        };
+        if stats.leader_changes == 0 {
+            self.cluster.fail("the history has no leader change");
+        }
+        stats
+    }
+
+    /// Runs until `is_done`, for at most `limit`. Fails as soon as a client finds a violation.
+    fn wait(&mut self, limit: Duration, mut is_done: impl FnMut(&SimCluster) -> bool) -> bool {
+        let ledger = &self.ledger;
+        let done = self.cluster.try_wait_until(limit, |cluster| {
+            ledger.borrow().violation.is_some() || is_done(cluster)
+        });
+        if let Some(violation) = &ledger.borrow().violation {
+            self.cluster.fail(violation);
+        }
+        done
+    }
+
+    /// Runs until `is_done` with all nodes running, for at most [`WAIT_MAX`]. Restarts nodes that exit, as an operator
+    /// would, and replaces a corrupt disk that keeps its node from running.
+    fn wait_restarting(&mut self, mut is_done: impl FnMut(&SimCluster) -> bool) -> bool {
+        let end = self.cluster.elapsed() + WAIT_MAX;
+        let stopped =
+            |cluster: &SimCluster| cluster.node_ids().find(|node| !cluster.is_running(*node));
+        let mut failures = 0;
+        while self.wait(end.saturating_sub(self.cluster.elapsed()), |cluster| {
+            stopped(cluster).is_some() || is_done(cluster)
+        }) {
+            let Some(node) = stopped(&self.cluster) else {
+                return true;
+            };
+            if let Some(failure) = self.cluster.failure(node) {
+                self.cluster.note(format!("node {node} failed: {failure}"));
+                failures += 1;
+                if failures > 5 {
+                    return false;
+                }
+                if failures > 1 && self.damaged == Some(node) {
+                    self.cluster.wipe(node);
+                }
+            }
+            self.cluster.start(node);
+        }
+        false
+    }
+
+    fn wait_until_recovered(&mut self) {
+        let is_stable = |cluster: &SimCluster| {
+            cluster
+                .node_ids()
+                .all(|node| !cluster.node(node).is_stopping)
+                && cluster.is_in_sync()
+        };
+        if !self.wait_restarting(is_stable) {
+            self.cluster
+                .fail("liveness: the ISRs are not full after the faults");
+        }
+    }
+
+    /// Reads all replicas of the damaged node, so that it finds corruption in records that nobody has read.
+    fn scrub_damaged_node(&mut self) {
+        let Some(node) = self.damaged else { return };
+        self.wait_until_recovered();
+        for replica in self.cluster.replicas(node) {
+            if let Err(error) = self
+                .cluster
+                .read_replica(node, &replica.topic, replica.partition)
+            {
+                self.cluster.note(format!("cannot read {replica}: {error}"));
+            }
+        }
+        self.wait_until_recovered();
+    }
+}

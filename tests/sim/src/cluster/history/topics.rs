@@ -1,0 +1,54 @@
+//! The topics of every history.
+
+use crate::choices::Rng;
+use crate::cluster::{PartitionName, SimCluster};
+
+pub(super) type Tp = PartitionName<'static>;
+
+pub(super) const PLAIN: Tp = ("plain", 0);
+/// The partition on which DeleteRecords is used.
+pub(super) const TRIMMED: Tp = ("plain", 1);
+pub(super) const TRANSACTIONAL: [Tp; 2] = [("transactional", 0), ("transactional", 1)];
+pub(super) const COMPACTED: Tp = ("compacted", 0);
+pub(super) const CACHED: Tp = ("cached", 0);
+pub(super) const ALL: [Tp; 6] = [
+    PLAIN,
+    TRIMMED,
+    TRANSACTIONAL[0],
+    TRANSACTIONAL[1],
+    COMPACTED,
+    CACHED,
+];
+
+/// Returns three different nodes in random order.
+pub(super) fn pick_replicas(rng: &mut Rng, nodes: &[i32]) -> [i32; 3] {
+    let mut left = nodes.to_vec();
+    std::array::from_fn(|_| {
+        let node = rng.pick(&left);
+        left.retain(|other| *other != node);
+        node
+    })
+}
+
+pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng) {
+    let nodes: Vec<i32> = cluster.node_ids().collect();
+    let rolling = ("segment.ms", "1000");
+    let compacting = [
+        rolling,
+        ("cleanup.policy", "compact"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+        ("max.compaction.lag.ms", "1000"),
+    ];
+    let topics: [(&str, &[(&str, &str)]); 4] = [
+        (PLAIN.0, &[rolling]),
+        (TRANSACTIONAL[0].0, &[]),
+        (COMPACTED.0, &compacting),
+        (CACHED.0, &[("write.caching", "true")]),
+    ];
+    for (topic, configs) in topics {
+        let partitions = ALL.iter().filter(|tp| tp.0 == topic);
+        let assignment: Vec<_> = partitions.map(|_| pick_replicas(rng, &nodes)).collect();
+        let assignment: Vec<&[i32]> = assignment.iter().map(|replicas| &replicas[..]).collect();
+        cluster.create_topic(topic, &assignment, configs);
+    }
+}

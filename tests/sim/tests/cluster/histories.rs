@@ -1,0 +1,15 @@
+//! A few random histories. `tailwater-sim --cluster` runs many more.
+
+use tailwater_sim::cluster::run_history;
+
+#[test]
+fn random_histories_violate_no_property() {
+    for seed in 1..4 {
+        run_history(seed, None).unwrap();
+    }
+}
+
+#[test]
+fn same_seed_gives_the_same_history() {
+    assert_eq!(run_history(0, None).unwrap(), run_history(0, None).unwrap());
+}
