@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::bare::RuntimeBenchmark;
 use crate::clients;
 use crate::clock::SECOND_NS;
+use crate::cluster::{self, ClusterArgs};
 use crate::compare::{self, ComparePlan};
 use crate::control::{ControlClient, NewTopic};
 use crate::driver::{self, RunPlan};
@@ -43,6 +44,8 @@ enum Command {
     /// Check the performance goals: measure the broker, hardware baselines and Kafka in interleaved rounds, and print
     /// ratios with confidence intervals.
     Compare(CompareArgs),
+    /// Measure failover times, latency and cost of a three-node cluster beside three Kafka nodes.
+    Cluster(ClusterArgs),
     /// Sweep each tuning knob (shards, polling, engine, batch size, memory and others) and chart the results.
     Tune(TuneArgs),
     /// Run component benchmarks that the suites do not cover: `flushes`, `idle`, `memory`, `start`, `restart`,
@@ -266,6 +269,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
         Command::Compare(args) => {
             peers::install_cleanup_handlers()?;
             compare::run(compare_plan(args)?)
+        }
+        Command::Cluster(args) => {
+            peers::install_cleanup_handlers()?;
+            cluster::run(args)
         }
         Command::Tune(args) => {
             peers::install_cleanup_handlers()?;

@@ -12,6 +12,7 @@ mod bare;
 mod cli;
 mod clients;
 mod clock;
+mod cluster;
 mod compare;
 mod connection;
 mod control;

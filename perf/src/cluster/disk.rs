@@ -1,0 +1,57 @@
+//! A file system whose writes can be made to hang.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use anyhow::{Context, bail};
+
+/// An ext4 file system on a loop device. A helper process owns the mount, so that it is thawed and unmounted however
+/// this process ends: a process that waits for a frozen file system cannot even be killed.
+pub(super) struct FreezableDisk {
+    helper: Child,
+    responses: BufReader<ChildStdout>,
+}
+
+impl FreezableDisk {
+    /// Mounts an empty file system on `dir`.
+    pub(super) fn mount(dir: &Path) -> anyhow::Result<Self> {
+        let mut helper = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/freezable-disk"))
+            .arg(dir)
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        let responses = BufReader::new(helper.stdout.take().context("stdout is piped")?);
+        let mut disk = Self { helper, responses };
+        disk.wait_for_response()
+            .context("cannot mount a loop device, which needs root")?;
+        Ok(disk)
+    }
+
+    /// Blocks all writes, or lets them continue.
+    pub(super) fn set_frozen(&mut self, frozen: bool) -> anyhow::Result<()> {
+        let commands = self.helper.stdin.as_mut().context("stdin is piped")?;
+        commands.write_all(if frozen { b"freeze\n" } else { b"unfreeze\n" })?;
+        self.wait_for_response().context("fsfreeze failed")
+    }
+
+    fn wait_for_response(&mut self) -> anyhow::Result<()> {
+        let mut text = String::new();
+        if self.responses.read_line(&mut text)? > 0 {
+            return Ok(());
+        }
+        let errors = self.helper.stderr.as_mut().context("stderr is piped")?;
+        errors.read_to_string(&mut text)?;
+        bail!("{}", text.trim())
+    }
+}
+
+impl Drop for FreezableDisk {
+    fn drop(&mut self) {
+        // This closes the helper's standard input first.
+        let _ = self.helper.wait();
+    }
+}
