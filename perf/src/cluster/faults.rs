@@ -34,17 +34,13 @@ pub(super) fn failover_ms(
 ) -> anyhow::Result<f64> {
     const TOPIC: &str = "failover";
     cluster.prepare_topic(TOPIC, &balanced_replicas(partitions), &[])?;
+    let prober = Prober::start(&cluster.brokers(), TOPIC, partitions)?;
+    std::thread::sleep(SETTLE);
     let controller = cluster.controller()?;
     let victim = match fault {
         NodeFault::KillController => controller,
         _ => next_node(controller),
     };
-    let prober = Prober::start(&cluster.brokers(), victim, TOPIC, partitions)?;
-    std::thread::sleep(SETTLE);
-    ensure!(
-        cluster.controller()? == controller,
-        "the controller changed without a fault"
-    );
     let interruption_ns = if fault == NodeFault::ControlledShutdown {
         prober.longest_stall_ns(|_| {
             cluster.node(victim).signal(Signal::TERM)?;
@@ -74,7 +70,7 @@ pub(super) fn disk_hang_ms(cluster: &mut LocalCluster) -> anyhow::Result<f64> {
     cluster.move_controller_from(FREEZABLE_NODE)?;
     cluster.prepare_topic(TOPIC, &replicas, &[])?;
     std::thread::sleep(SETTLE);
-    let prober = Prober::start(&cluster.brokers(), FREEZABLE_NODE, TOPIC, replicas.len())?;
+    let prober = Prober::start(&cluster.brokers(), TOPIC, replicas.len())?;
     let before = in_sync_partitions(cluster, TOPIC)?;
     ensure!(
         before == replicas.len(),

@@ -250,7 +250,7 @@ fn run_all(
     Ok((records as f64 * RECORD_BYTES as f64 / 1e6, errors))
 }
 
-/// Returns running totals of leader changes and, for Tailwater, of fencings and ISR shrinks.
+/// Returns running totals of leader changes and, for Tailwater, of fencings, controller activations and ISR shrinks.
 fn role_changes(
     cluster: &mut LocalCluster,
     topics: &[(String, Workload)],
@@ -262,15 +262,23 @@ fn role_changes(
     }
     let mut totals = vec![(Metric::LeaderChanges, f64::from(epochs))];
     if cluster.system == System::Tailwater {
-        let (mut fencings, mut shrinks) = (0, 0.0);
+        let (mut logs, mut metrics) = (String::new(), String::new());
         for node in &cluster.nodes {
-            fencings += node.fencings()?;
-            let metrics = node.metrics()?;
-            shrinks += counter_sum(&metrics, "tailwater_isr_shrinks_total")?;
-            shrinks += counter_sum(&metrics, "tailwater_isr_fast_shrinks_total")?;
+            logs += &node.log()?;
+            metrics += &node.metrics()?;
         }
+        let count = |message: &str| logs.matches(message).count() as f64;
+        let activations = count("this node is now the active controller");
+        // A changed message or log level must not look like a count of zero.
+        ensure!(
+            activations > 0.0 && logs.contains("this broker is unfenced"),
+            "the logs do not record elections and fencings; check TAILWATER_LOG"
+        );
+        let shrinks = counter_sum(&metrics, "tailwater_isr_shrinks_total")?
+            + counter_sum(&metrics, "tailwater_isr_fast_shrinks_total")?;
         totals.extend([
-            (Metric::Fencings, fencings as f64),
+            (Metric::Fencings, count("this broker is fenced")),
+            (Metric::ControllerActivations, activations),
             (Metric::IsrShrinks, shrinks),
         ]);
     }

@@ -128,7 +128,7 @@ impl LocalCluster {
             self.retry(id, LONG_TIMEOUT, |client| restore_leaders(client, topic))?;
         }
         // Kafka advertises leaders before they are ready to serve.
-        Prober::start(&self.brokers(), -1, topic, replicas.len())?;
+        Prober::start(&self.brokers(), topic, replicas.len())?;
         // A follower that was still creating its replicas may have left the ISR during those writes.
         self.retry(1, LONG_TIMEOUT, |client| restore_leaders(client, topic))
     }

@@ -161,16 +161,9 @@ impl Node {
         Ok(())
     }
 
-    /// Returns how often a Tailwater node has logged that it was fenced.
-    pub(super) fn fencings(&self) -> anyhow::Result<usize> {
-        let log = fs::read_to_string(&self.log)?;
-        // A changed message or log level must not look like a count of zero.
-        anyhow::ensure!(
-            log.contains("this broker is unfenced"),
-            "{} does not record fencing",
-            self.log.display()
-        );
-        Ok(log.matches("this broker is fenced").count())
+    /// Returns the output of all processes that had this node's ID in this run.
+    pub(super) fn log(&self) -> anyhow::Result<String> {
+        Ok(fs::read_to_string(&self.log)?)
     }
 
     /// Returns the text of a Tailwater node's `/metrics` page.

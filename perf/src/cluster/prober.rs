@@ -34,11 +34,9 @@ struct Shared {
 pub(super) struct Prober(Arc<Shared>);
 
 impl Prober {
-    /// Connects to `brokers`, and returns once every partition has acknowledged a record. Metadata is not requested
-    /// from `victim`.
+    /// Connects to `brokers`, and returns once every partition has acknowledged a record.
     pub(super) fn start(
         brokers: &[(i32, SocketAddr)],
-        victim: i32,
         topic: &str,
         partitions: usize,
     ) -> anyhow::Result<Self> {
@@ -53,10 +51,9 @@ impl Prober {
                 let shared = Arc::clone(&prober.0);
                 std::thread::spawn(move || shared.produce(id, addr));
             }
-            if id != victim {
-                let shared = Arc::clone(&prober.0);
-                std::thread::spawn(move || shared.refresh_metadata(addr));
-            }
+
+            let shared = Arc::clone(&prober.0);
+            std::thread::spawn(move || shared.refresh_metadata(addr));
         }
         prober.check()?;
         Ok(prober)
