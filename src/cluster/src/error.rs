@@ -42,6 +42,12 @@ pub enum ClusterError {
         /// This node's ID.
         node_id: i32,
     },
+    /// A restored node cannot rejoin, because no other voter has a leader.
+    #[error(
+        "--restored-from-backup needs the rest of the cluster to be running, but no other voter has a controller; \
+         omit the flag after the first start, and when you restore all nodes"
+    )]
+    RestoredWithoutQuorum,
     /// A standalone data directory cannot be converted; the message says why.
     #[error("cannot convert the data directory to a cluster: {0}")]
     Conversion(String),

@@ -20,6 +20,8 @@ use crate::{ClusterConfig, ClusterError};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A registration that is rejected as a duplicate is retried for this many sessions, in case the other process has died.
 const DUPLICATE_RETRY_SESSIONS: u32 = 5;
+/// A broker that does not receive metadata sends one heartbeat in this many sessions.
+const STUCK_HEARTBEAT_SESSIONS: u32 = 10;
 /// The heartbeat interval during a controlled shutdown.
 const SHUTDOWN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest that a controlled shutdown takes.
@@ -150,8 +152,11 @@ impl BrokerLifecycle {
                 wants_shutdown: phase != Phase::Running,
                 is_degraded: health.is_degraded,
             };
-            // A broker that does not receive metadata would not act on its elections, so it lets its session expire.
-            if !is_stuck || !self.publisher.is_unfenced() {
+            // A broker that does not receive metadata would not act on its elections, so it lets its session expire. It
+            // still asks occasionally, to learn whether it has been replaced.
+            let is_overdue =
+                now() - self.last_response.get() > self.session_timeout * STUCK_HEARTBEAT_SESSIONS;
+            if !is_stuck || !self.publisher.is_unfenced() || is_overdue {
                 self.send_heartbeat(request, &mut progress).await?;
             }
             if (is_stuck || !self.has_controller()) && now() >= next_warning {

@@ -261,6 +261,9 @@ async fn open_quorum(
             .form_alone(params.config.advertise.to_string(), &state)
             .await;
         formed.map_err(|error| ClusterError::Conversion(error.to_string()))?;
+        if failure.is_reported() {
+            return Err(failure.wait().await);
+        }
         quorum.cluster_id.join(params.directory).await?;
         let marked = params.storage.convert_to_cluster_node().await;
         marked.map_err(|error| ClusterError::Conversion(error.to_string()))?;

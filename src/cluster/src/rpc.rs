@@ -62,6 +62,8 @@ pub(crate) struct PeerIdentity {
     pub(crate) cluster_id: Option<Uuid>,
     /// Whether the node has never been part of a cluster.
     pub(crate) is_empty: bool,
+    /// Whether the node knows of a Raft leader.
+    pub(crate) has_leader: bool,
     /// The node IDs in its `--voters`, in ascending order.
     pub(crate) configured_voters: Vec<i32>,
 }

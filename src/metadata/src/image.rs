@@ -145,7 +145,7 @@ impl MetadataImage {
 
     pub(crate) fn secure(&mut self, change: &SecurityRecord) {
         Arc::make_mut(&mut self.security).apply(change);
-        self.access_version = self.version + 1;
+        self.raise_access_version();
     }
 
     /// Looks up a topic by name.
@@ -233,7 +233,7 @@ impl MetadataImage {
     /// Replaces the broker's settings and recomputes every topic's effective configuration.
     pub(crate) fn set_settings(&mut self, settings: Arc<BrokerSettings>) {
         self.settings = settings;
-        self.access_version = self.version + 1;
+        self.raise_access_version();
         let topics: Vec<Topic> = self.topics().map(|topic| Topic::clone(topic)).collect();
         for mut topic in topics {
             topic.config = TopicConfig::resolve(&self.settings, &topic.overrides);
@@ -246,6 +246,11 @@ impl MetadataImage {
         self.version = version;
         // An image from a snapshot can replace an older one, whose cached authorization decisions must not be reused.
         self.access_version = version;
+    }
+
+    /// In a cluster the result is the next metadata version, so that it also increases across a snapshot.
+    fn raise_access_version(&mut self) {
+        self.access_version = self.access_version.max(self.version) + 1;
     }
 
     pub(crate) fn raise_version(&mut self) {

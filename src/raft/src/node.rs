@@ -100,7 +100,8 @@ impl RaftNode {
             Ok(started) => started,
             Err(reason) => {
                 log.close().await;
-                return Err(RaftError::Corrupt(format!("{}: {reason}", dir.display())));
+                // The checksums are valid, so the files may be those of a newer version, and must be kept.
+                return Err(RaftError::Storage(format!("{}: {reason}", dir.display())));
             }
         };
         // The metrics describe the log only once openraft's task has run.

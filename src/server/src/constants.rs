@@ -248,3 +248,9 @@ pub(crate) const CLUSTER_AUTO_CREATE_WAIT_MAX: Duration = Duration::from_millis(
 /// The time for which a shard auto-creates no topics after [`CLUSTER_AUTO_CREATE_WAIT_MAX`] has expired. Such requests
 /// run one at a time, so without a quorum they would otherwise queue up.
 pub(crate) const CLUSTER_AUTO_CREATE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the file descriptors that a cluster node with `shards` shards must keep free of client connections: for as
+/// many unauthenticated connections as its cluster listener allows, and as many again to and from other nodes.
+pub const fn cluster_file_descriptors(shards: usize) -> usize {
+    PREAMBLES_PENDING_MAX + shards * 2 * PEER_UNAUTHENTICATED_MAX
+}

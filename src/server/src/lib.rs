@@ -52,6 +52,7 @@ pub use config::{
     Advertised, CONSOLE_USER, ConnectionLimits, FirstUser, ListenerConfig, Mechanism, OAuth,
     Protocol, Sasl, SecurityConfig, ServerConfig, ShardDirect,
 };
+pub use constants::cluster_file_descriptors;
 pub use error::{ServeError, StartError};
 pub use lifecycle::cluster_node::NodeStatus;
 pub use lifecycle::server::{

@@ -120,10 +120,11 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     }
     let wal_bytes = required(settings, "wal-size", |text| at_least(text, WAL_BYTES_MIN))?;
     let mut limits = limits(settings, &broker)?;
-    limits.connections_max = connections_max(settings, &limits, cpus.len(), wal_bytes)?;
+    let cluster = cluster_config(settings)?;
+    limits.connections_max =
+        connections_max(settings, &limits, cpus.len(), wal_bytes, cluster.is_some())?;
     let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
-    let cluster = cluster_config(settings)?;
     if let Some(cluster) = &cluster {
         cluster::check_client_addresses(settings, cluster, &listeners)?;
     } else {
@@ -399,9 +400,13 @@ fn connections_max(
     limits: &ConnectionLimits,
     shards: usize,
     wal_bytes: u64,
+    is_cluster_node: bool,
 ) -> Result<usize, SettingsError> {
     let requested = limits.connections_max;
-    let (capacity, files) = machine::connections_max(shards, wal_bytes);
+    let (mut capacity, files) = machine::connections_max(shards, wal_bytes);
+    if is_cluster_node {
+        capacity = capacity.saturating_sub(tailwater_server::cluster_file_descriptors(shards));
+    }
     if capacity == 0 {
         let reason = format!(
             "the open file limit of {files} is too low to allow any connections in addition to the log files: raise it with ulimit -n"

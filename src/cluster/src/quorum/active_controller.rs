@@ -42,6 +42,8 @@ pub(super) struct ActiveController {
     controller: RefCell<Controller>,
     /// Held during a decision, which may run on a worker thread.
     turn: Semaphore,
+    /// Acquired before `turn` by large requests, so that a heartbeat waits behind at most one of them.
+    large_turn: Semaphore,
     /// The decisions that have not been proposed yet. Each belongs to a request that is waiting, or fences a broker or
     /// moves leaders, so the queue is limited by the connections and the size of the metadata.
     queue: RefCell<VecDeque<Batch>>,
@@ -70,6 +72,7 @@ impl ActiveController {
         let this = Self {
             controller: RefCell::new(controller),
             turn: Semaphore::new(1),
+            large_turn: Semaphore::new(1),
             queue: RefCell::default(),
             queued: Notify::new(),
             committed_version,
@@ -108,10 +111,14 @@ impl ActiveController {
 
     /// Returns the response, and the metadata version that it depends on.
     async fn decide(&self, request: ControllerRequest) -> (ControllerResponse, u64) {
-        let _turn = self.turn.acquire(1).await;
-        self.controller.borrow_mut().set_time(since_origin(now()));
         let is_large =
             request.has_more_items_than(INLINE_ITEMS_MAX, self.controller.borrow().state().image());
+        let _large_turn = match is_large {
+            true => Some(self.large_turn.acquire(1).await),
+            false => None,
+        };
+        let _turn = self.turn.acquire(1).await;
+        self.controller.borrow_mut().set_time(since_origin(now()));
         let decision = if is_large {
             // If this future is dropped meanwhile, the copy is discarded and the request has no effect.
             let mut copy = self.controller.borrow().clone();

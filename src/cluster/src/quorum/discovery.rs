@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tailwater_raft::Member;
 use tailwater_shards::{ShardId, now, sleep};
+use uuid::Uuid;
 
 use super::Quorum;
 use crate::rpc::{self, PeerIdentity};
@@ -51,9 +52,26 @@ async fn probe(quorum: &Quorum, peers: &PeerConnector, voter: &Voter) -> Probe {
     if voter.node_id == quorum.raft.id().node_id {
         return Ok(quorum.identity());
     }
+    identify(peers, voter).await
+}
+
+async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
     let identify =
         async { rpc::identify(&mut peers.connect(&voter.address, ShardId(0)).await?).await };
     Box::pin(identify).await.map_err(|error| error.to_string())
+}
+
+/// Returns whether a voter other than `node_id` is part of a working quorum of cluster `cluster_id`.
+pub(super) async fn has_running_quorum(
+    peers: &PeerConnector,
+    voters: &[Voter],
+    node_id: i32,
+    cluster_id: Option<Uuid>,
+) -> bool {
+    let others = voters.iter().filter(|voter| voter.node_id != node_id);
+    let probes = join_all(others.map(|voter| identify(peers, voter))).await;
+    let mut peers = probes.iter().flatten();
+    peers.any(|peer| peer.has_leader && cluster_id.is_none_or(|id| peer.cluster_id == Some(id)))
 }
 
 /// Fails if a majority of the configured voters belongs to another cluster. A minority may itself be misconfigured.
@@ -120,7 +138,6 @@ fn warn_about(voters: &[Voter], probes: &[Probe]) {
 #[cfg(test)]
 mod tests {
     use tailwater_raft::MemberId;
-    use uuid::Uuid;
 
     use super::*;
 
@@ -138,6 +155,7 @@ mod tests {
             },
             cluster_id: None,
             is_empty: true,
+            has_leader: false,
             configured_voters: vec![1, 2],
         };
         let forms = |second: Probe| founding_members(&voters, &[Ok(empty(1)), second]).is_some();

@@ -16,7 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{FutureExt, join, select};
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{ControllerConfig, ControllerRequest, ControllerResponse, MetadataState};
+use tailwater_metadata::{
+    ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
+};
 use tailwater_raft::{Member, MemberId, RaftConfig, RaftError, RaftNode};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{random_uuid, sleep, timeout};
@@ -102,6 +104,17 @@ impl Quorum {
             Ok((Box::pin(opening).await?, metadata))
         };
         let has_other_voters = config.voters.iter().any(|voter| voter.node_id != node_id);
+        if config.restored_from_backup && has_other_voters {
+            // The restored log lacks votes and entries that this member has acknowledged, so it needs a new identity.
+            // If most voters did this at once, the metadata would be lost.
+            let cluster_id = transport.cluster_id.get();
+            if !discovery::has_running_quorum(&transport.peers, &config.voters, node_id, cluster_id)
+                .await
+            {
+                return Err(ClusterError::RestoredWithoutQuorum);
+            }
+            RaftNode::discard(&log_dir).await?;
+        }
         let (raft, metadata) = match open().await {
             Err(RaftError::Corrupt(reason)) if has_other_voters => {
                 tracing::error!(
@@ -146,6 +159,7 @@ impl Quorum {
             cluster_id: self.cluster_id.get(),
             // A new cluster would delete existing logs as unassigned.
             is_empty: self.raft.is_empty() && self.cluster_id.get().is_none() && !self.had_logs,
+            has_leader: self.raft.status().leader.is_some(),
             configured_voters: self
                 .configured_voters
                 .iter()
@@ -159,6 +173,11 @@ impl Quorum {
         let status = self.raft.status();
         let mut members = status.members.into_iter().map(|known| known.member);
         members.find(|member| Some(member.id) == status.leader)
+    }
+
+    fn is_voter(&self, node_id: i32) -> bool {
+        let voters = membership::voters(&self.raft.status());
+        voters.iter().any(|voter| voter.node_id == node_id)
     }
 
     /// Returns whether this node is the active controller.
@@ -215,7 +234,9 @@ impl Quorum {
         request: ControllerRequest,
     ) -> ControllerOutcome {
         let Some(active) = self.active.borrow().clone() else {
-            let leader_address = self.leader().map(|leader| leader.address);
+            // A leader that has lost its quorum must not keep attracting requests.
+            let leader = self.leader().filter(|leader| leader.id != self.raft.id());
+            let leader_address = leader.map(|leader| leader.address);
             return ControllerOutcome::NotController { leader_address };
         };
         let member = |node_id, directory| MemberId { node_id, directory };
@@ -232,6 +253,13 @@ impl Quorum {
                 let _turn = self.membership_turn.acquire(1).await;
                 let id = member(request.node_id, request.directory);
                 ControllerResponse::RemoveVoter(membership::remove_voter(&self.raft, id).await)
+            }
+            ControllerRequest::UnregisterBroker(request) if self.is_voter(request.broker_id) => {
+                // Its process would exit, and the quorum would have one vote less.
+                ControllerResponse::UnregisterBroker(Err(MetadataError::InvalidRequest(format!(
+                    "Node {0} is a voter. Remove its vote first: `tailwater cluster remove-voter {0}`.",
+                    request.broker_id
+                ))))
             }
             request => return active.handle(request).await,
         };

@@ -343,3 +343,21 @@ impl MetadataState {
         Ok(state)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_change_after_a_snapshot_invalidates_cached_authorizations() {
+        let snapshot = MetadataState::new(Arc::default()).snapshot();
+        let mut state = MetadataState::decode(Arc::default(), &snapshot).unwrap();
+        let before = state.image().access_version();
+        let change = MetadataRecord::SetBrokerValues {
+            scope: BrokerScope::AllBrokers,
+            values: Overrides::new(),
+        };
+        state.apply(&change).unwrap();
+        assert!(state.image().access_version() > before);
+    }
+}

@@ -52,9 +52,7 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     let failed = |error: StorageError| StartError::Storage(error.to_string());
     let is_standalone = match &context.config.cluster {
         None => true,
-        Some(cluster) => {
-            cluster.convert && is_standalone_directory(&config).await.map_err(failed)?
-        }
+        Some(cluster) => cluster.convert && needs_conversion(&config).await?,
     };
     let (node_id, shards) = (context.config.node_id, context.shards);
     let settings = context.settings.clone();
@@ -100,6 +98,24 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         summary,
         shard_states: shard_states.collect(),
     })
+}
+
+/// Returns whether the data directory is a standalone one, rather than one that has been converted already.
+async fn needs_conversion(config: &StorageConfig) -> Result<bool, StartError> {
+    let is_standalone = is_standalone_directory(config).await;
+    let is_standalone = is_standalone.map_err(|error| StartError::Storage(error.to_string()))?;
+    let cluster_dir = config.data_dir.join(tailwater_storage::CLUSTER_DIR_NAME);
+    if is_standalone
+        || tailwater_shards::dir::exists(&cluster_dir)
+            .await
+            .unwrap_or(false)
+    {
+        return Ok(is_standalone);
+    }
+    Err(StartError::Config(format!(
+        "--convert-to-cluster found no data in {}; correct --data-dir, or omit the flag",
+        config.data_dir.display()
+    )))
 }
 
 /// Derives the storage configuration from the server and broker settings.
