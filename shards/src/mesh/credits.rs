@@ -4,7 +4,7 @@
 //! ring for the reply. It is released when the reply arrives. So neither ring ever fills up, and replies never wait.
 //!
 //! When no credit is free, senders wait in a FIFO queue. Its length is the number of sending tasks, which callers must
-//! limit. The type is single-threaded and lives on the sending shard.
+//! limit. Some credits can be reserved for urgent requests, which also go to the front of the queue. The type is single-threaded and lives on the sending shard.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,10 +12,15 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+/// The first ticket of an ordinary waiter. Urgent waiters have lower ones.
+const ORDINARY_TICKETS: u64 = 1 << 63;
+
 /// The credits for requests to one peer shard.
 pub(super) struct Credits {
     limit: usize,
     free: Cell<usize>,
+    /// The free credits that only urgent requests may take.
+    reserved: Cell<usize>,
     closed: Cell<bool>,
     /// Waiting senders, in ascending ticket order.
     queue: RefCell<VecDeque<Waiter>>,
@@ -37,6 +42,7 @@ impl Credits {
         Credits {
             limit,
             free: Cell::new(limit),
+            reserved: Cell::new(0),
             closed: Cell::new(false),
             queue: RefCell::new(VecDeque::new()),
             next_ticket: Cell::new(0),
@@ -44,19 +50,26 @@ impl Credits {
         }
     }
 
+    pub(super) fn reserve(&self, credits: usize) {
+        assert!(credits < self.limit, "ordinary requests need a credit");
+        self.reserved.set(credits);
+    }
+
     /// Takes a credit if one is free and no other sender is waiting.
     pub(super) fn try_take(&self) -> bool {
-        if self.free.get() == 0 || !self.queue.borrow().is_empty() {
+        if self.free.get() <= self.reserved.get() || !self.queue.borrow().is_empty() {
             return false;
         }
         self.free.set(self.free.get() - 1);
         true
     }
 
-    /// Waits for a credit. Waiters are served in the order of their first poll.
-    pub(super) fn take(&self) -> Take<'_> {
+    /// Waits for a credit. Waiters are served in the order of their first poll, urgent ones first. Without reserved
+    /// credits, no request is urgent.
+    pub(super) fn take(&self, is_urgent: bool) -> Take<'_> {
         Take {
             credits: self,
+            is_urgent: is_urgent && self.reserved.get() > 0,
             ticket: None,
         }
     }
@@ -115,14 +128,17 @@ impl Credits {
         }
     }
 
-    fn enqueue(&self, waker: &Waker) -> u64 {
-        let ticket = self.next_ticket.get();
-        self.next_ticket.set(ticket + 1);
-        self.waits.set(self.waits.get() + 1);
-        self.queue.borrow_mut().push_back(Waiter {
-            ticket,
-            waker: waker.clone(),
-        });
+    fn enqueue(&self, waker: &Waker, is_urgent: bool) -> u64 {
+        let ticket = self.next_ticket.replace(self.next_ticket.get() + 1);
+        let ticket = if is_urgent {
+            ticket
+        } else {
+            ticket + ORDINARY_TICKETS
+        };
+        let mut queue = self.queue.borrow_mut();
+        let index = queue.partition_point(|waiter| waiter.ticket < ticket);
+        let waker = waker.clone();
+        queue.insert(index, Waiter { ticket, waker });
         ticket
     }
 
@@ -137,6 +153,7 @@ impl Credits {
 /// The future returned by [`Credits::take`]. Dropping it leaves the queue.
 pub(super) struct Take<'a> {
     credits: &'a Credits,
+    is_urgent: bool,
     ticket: Option<u64>,
 }
 
@@ -148,16 +165,25 @@ impl Future for Take<'_> {
         if credits.is_closed() {
             return Poll::Ready(Err(CreditsClosed));
         }
-        match self.ticket {
+        let ticket = match self.ticket {
             None if credits.try_take() => return Poll::Ready(Ok(())),
-            None => self.ticket = Some(credits.enqueue(cx.waker())),
-            Some(ticket) if credits.free.get() > 0 && credits.is_first(ticket) => {
-                credits.free.set(credits.free.get() - 1);
-                self.ticket = None;
-                credits.leave(ticket);
-                return Poll::Ready(Ok(()));
-            }
-            Some(ticket) => credits.renew(ticket, cx.waker()),
+            None => credits.enqueue(cx.waker(), self.is_urgent),
+            Some(ticket) => ticket,
+        };
+        let reserved = if self.is_urgent {
+            0
+        } else {
+            credits.reserved.get()
+        };
+        if credits.free.get() > reserved && credits.is_first(ticket) {
+            credits.free.set(credits.free.get() - 1);
+            self.ticket = None;
+            credits.leave(ticket);
+            return Poll::Ready(Ok(()));
+        }
+        match self.ticket.replace(ticket) {
+            None => credits.waits.set(credits.waits.get() + 1),
+            Some(_) => credits.renew(ticket, cx.waker()),
         }
         Poll::Pending
     }
@@ -168,5 +194,31 @@ impl Drop for Take<'_> {
         if let Some(ticket) = self.ticket.take() {
             self.credits.leave(ticket);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn urgent_request_gets_a_reserved_credit_while_others_wait() {
+        let credits = Credits::new(3);
+        credits.reserve(1);
+        assert!(credits.try_take() && credits.try_take() && !credits.try_take());
+        let mut ordinary = credits.take(false);
+        assert_eq!((&mut ordinary).now_or_never(), None);
+        assert_eq!(credits.take(true).now_or_never(), Some(Ok(())));
+
+        let mut urgent = credits.take(true);
+        assert_eq!((&mut urgent).now_or_never(), None);
+        credits.release();
+        assert_eq!((&mut ordinary).now_or_never(), None);
+        assert_eq!(urgent.now_or_never(), Some(Ok(())));
+        credits.release();
+        credits.release();
+        assert_eq!(ordinary.now_or_never(), Some(Ok(())));
     }
 }

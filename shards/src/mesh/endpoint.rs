@@ -103,6 +103,12 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         self.closed.get()
     }
 
+    pub(super) fn reserve_credits(&self, credits: usize) {
+        self.peers
+            .iter()
+            .for_each(|peer| peer.credits.reserve(credits));
+    }
+
     pub(super) fn stats(&self) -> MeshStats {
         MeshStats {
             messages_sent: self.messages_sent.get(),
@@ -129,10 +135,15 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
     }
 
     /// Waits for a credit, then sends `q` to the handler on shard `to`.
-    pub(super) async fn send(self: &Rc<Self>, to: ShardId, q: Q) -> PendingReply<A> {
+    pub(super) async fn send(
+        self: &Rc<Self>,
+        to: ShardId,
+        q: Q,
+        is_urgent: bool,
+    ) -> PendingReply<A> {
         match self.peer(to) {
             None => self.send_to_self(q),
-            Some(peer) => match peer.credits.take().await {
+            Some(peer) => match peer.credits.take(is_urgent).await {
                 Ok(()) => self.send_with_credit(peer, q),
                 Err(_closed) => self.replies.closed(),
             },

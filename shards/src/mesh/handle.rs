@@ -58,7 +58,26 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
     ///
     /// The reply is [`MeshClosed`] if the target has left the mesh. Panics if there is no such shard.
     pub async fn send(&self, to: ShardId, q: Q) -> PendingReply<A> {
-        self.handle.endpoint.send(to, q).await
+        self.handle.endpoint.send(to, q, false).await
+    }
+
+    /// Like [`send`](Self::send), but if `is_urgent`, the request may use the [reserved](Self::reserve_credits) credits,
+    /// and gets a credit before ordinary requests that are waiting.
+    pub fn send_with_urgency(
+        &self,
+        to: ShardId,
+        q: Q,
+        is_urgent: bool,
+    ) -> impl Future<Output = PendingReply<A>> {
+        self.handle.endpoint.send(to, q, is_urgent)
+    }
+
+    /// Keeps `credits` of the credits for each other shard free for urgent requests.
+    ///
+    /// # Panics
+    /// If no credit would remain for other requests.
+    pub fn reserve_credits(&self, credits: usize) {
+        self.handle.endpoint.reserve_credits(credits);
     }
 
     /// Like [`send`](Self::send), but returns `q` if no credit is free or other senders are waiting.
@@ -68,7 +87,7 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
 
     /// Sends `q` to `to` and awaits the reply.
     pub async fn call(&self, to: ShardId, q: Q) -> Result<A, MeshClosed> {
-        self.handle.endpoint.send(to, q).await.await
+        self.handle.endpoint.send(to, q, false).await.await
     }
 
     /// Installs `handler`, which receives each request and its source shard. The handler and the first poll of its

@@ -37,6 +37,9 @@ pub type BrokerMeshEnds = UnattachedMesh<ShardRequest, ShardReply>;
 /// Limit on requests in flight from one shard to another. Further requests wait, which applies backpressure to their
 /// connections.
 const MESH_CREDITS: usize = 256;
+/// The part of [`MESH_CREDITS`] that a cluster node keeps for control calls. It exceeds the number of controller requests
+/// that a shard can have in flight.
+const CONTROL_CREDITS: usize = 32;
 /// Limit on metadata changes that a shard has in flight to the controller. Changes run serially, and each holds a mesh
 /// credit (a slot for one cross-shard request) until it is durable. Further changes wait locally, so that they do not
 /// take credits from produce requests.
@@ -158,6 +161,9 @@ impl Broker {
         config: &BrokerConfig,
     ) -> Result<Self, BrokerError> {
         let (shard, shards) = (mesh.shard(), mesh.shards());
+        if config.is_cluster_node {
+            mesh.reserve_credits(CONTROL_CREDITS);
+        }
         let image = Arc::new(seed.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let controller = (shard == ShardId(0) && !config.is_cluster_node).then(|| {

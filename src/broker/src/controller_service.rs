@@ -49,7 +49,7 @@ impl BrokerShard {
         let request: ControllerRequest = request.into();
         let run =
             async move |broker: &Rc<BrokerShard>| handle_controller_request(broker, request).await;
-        let reply = self.invoke_limited(limit, ShardId(0), CallKind::Internal, run);
+        let reply = self.invoke_limited(limit, ShardId(0), CallKind::Control, run);
         Ok(C::extract_response(reply.await??).expect("controller response matches its request"))
     }
 }

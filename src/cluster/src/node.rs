@@ -221,10 +221,14 @@ impl Node {
         }
     }
 
-    /// Stops the control plane. Call it after the brokers have stopped.
-    pub async fn stop(self) {
+    /// Stops the control plane. Call it after the brokers have stopped. `is_synced` says whether every shard has made
+    /// all its records durable since then.
+    pub async fn stop(self, is_synced: bool) {
         drop(self.tasks);
         self.services.quorum.deactivate();
+        if is_synced {
+            self.services.publisher.clear_mark_after_sync().await;
+        }
         self.services.quorum.raft.shutdown().await;
     }
 }

@@ -78,6 +78,16 @@ impl MetadataPublisher {
         self.storage.has_loss_mark()
     }
 
+    /// Clears the loss mark after a shutdown that has synced all write-cached records, unless the mark is older than this
+    /// process's registration.
+    pub(crate) async fn clear_mark_after_sync(&self) {
+        if self.version() > 0
+            && let Err(error) = self.set_loss_mark(false).await
+        {
+            tracing::warn!(%error, "failed to record a clean shutdown");
+        }
+    }
+
     /// Publishes each image that contains the registration with `broker_epoch`. Older images are never published: they
     /// could assign roles that an earlier incarnation has already played, or lack replicas that it has stored (safety
     /// rule 5). Returns only with an error.

@@ -218,6 +218,9 @@ impl Partition {
         let bytes = batch.len();
         let appended = self.log().append(batch, header, durability, now_ms)?;
         self.record_append(appended.end_offset(), bytes);
+        if header.attributes.is_transactional() {
+            self.transactional_end.set(appended.end_offset());
+        }
         Ok(AppendedBatch {
             base_offset: appended.base_offset,
             end_offset: appended.end_offset(),

@@ -58,12 +58,15 @@ impl Partition {
             self.guards_valid_from_ns.set(now_ns + 1);
         }
         let summary = BatchSummary::of(header, &batch);
-        // Like the leader, sync transaction markers at once.
-        let durability = match self.write_caching() && !header.attributes.is_control() {
+        let is_transactional = header.attributes.is_transactional();
+        let durability = match self.write_caching() && !is_transactional {
             true => Durability::Cached,
             false => Durability::Durable,
         };
         self.log().append_as_follower(batch, header, durability)?;
+        if is_transactional {
+            self.transactional_end.set(header.next_offset());
+        }
         let aborted = summary.and_then(|batch| {
             self.producers()
                 .copy(&batch, wall_clock_ms(), producer_expiration_ms)

@@ -81,6 +81,9 @@ pub struct Partition {
     producers: RefCell<ProducerStates>,
     /// The monotonic time from which verification guards are valid: just after the last marker that was copied.
     pub(crate) guards_valid_from_ns: Cell<u64>,
+    /// The end offset of the last transactional batch or marker. A follower acknowledges those only once they are
+    /// durable, even with `write.caching`.
+    pub(crate) transactional_end: Cell<i64>,
     watchers: RefCell<Watchers>,
     tail: TailPublisher,
     appended_bytes: Cell<u64>,
@@ -134,6 +137,7 @@ impl Partition {
             uncommitted: RefCell::default(),
             producers: RefCell::new(producers),
             guards_valid_from_ns: Cell::new(0),
+            transactional_end: Cell::new(0),
             watchers: RefCell::default(),
             tail: TailPublisher::default(),
             appended_bytes: Cell::new(0),

@@ -99,12 +99,18 @@ impl Partition {
 /// The follower's side.
 impl Partition {
     /// Returns the offset below which this replica may acknowledge records to its leader: its durable end, or its
-    /// written end with `write.caching`.
+    /// written end with `write.caching` unless a transactional batch is unsynced.
     pub fn stored_end(&self) -> i64 {
         match mutant::is(Mutant::FollowerAcksBeforeSync) {
             true => self.log_end(),
-            false => DurabilityLevel::of_acks_all(self.write_caching()).end_offset(self.log()),
+            false => self.stored_level().end_offset(self.log()),
         }
+    }
+
+    fn stored_level(&self) -> DurabilityLevel {
+        let must_sync =
+            self.log().durable_offset().0 < self.transactional_end.get().min(self.log_end());
+        DurabilityLevel::of_acks_all(self.write_caching() && !must_sync)
     }
 
     /// Waits until [`Self::stored_end`] has reached the current log end offset, and the current log start offset is
@@ -114,7 +120,7 @@ impl Partition {
     /// The wait fails if the shard shuts down.
     pub fn wait_stored(&self) -> impl Future<Output = Result<(), PartitionError>> + use<> {
         let (log, end) = (self.log(), self.log_end());
-        let level = DurabilityLevel::of_acks_all(self.write_caching());
+        let level = self.stored_level();
         let records = (self.stored_end() < end).then(|| level.wait(log, end));
         let log_start = log.wait_log_start_durable(self.log_start());
         async move {

@@ -400,6 +400,14 @@ impl Storage {
         self.shared.is_full()
     }
 
+    /// Waits until everything appended so far is durable, including write-cached records.
+    ///
+    /// # Errors
+    /// Fails if the shard shuts down.
+    pub async fn sync(&self) -> Result<(), StorageError> {
+        self.shared.wal.drain().await
+    }
+
     /// Takes a checkpoint now. Returns `false` without one if appends are waiting for a WAL file to be freed, which has
     /// priority.
     ///

@@ -71,13 +71,16 @@ pub enum ShardReply {
     Stopped,
 }
 
-/// The purpose of a call, which decides whether it counts as a cross-shard request in the metrics.
+/// The purpose of a call, which decides its priority and whether it counts as a cross-shard request in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     /// Forwards a client request for another shard's records, offsets, sizes or coordinators. Counted.
     Client,
-    /// A follow-up to a client request, or a metadata message. Not counted.
+    /// A follow-up to a client request. Not counted.
     Internal,
+    /// Metadata, a health check or a controller request. Not counted. In a cluster it may use reserved mesh credits,
+    /// because produce requests that wait for a failed follower hold all others until new metadata releases them.
+    Control,
 }
 
 /// A call whose closure and result types are erased, so that the mesh can carry it.
@@ -166,7 +169,7 @@ impl BrokerShard {
         call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Clone + Send + 'static,
     ) -> Vec<Result<T, ShardStopped>> {
         let calls = (0..self.shards).map(|shard| {
-            self.submit_to(ShardId(shard), CallKind::Internal, call.clone())
+            self.submit_to(ShardId(shard), CallKind::Control, call.clone())
                 .flatten()
         });
         join_all(calls).await
@@ -201,10 +204,13 @@ impl BrokerShard {
         to: ShardId,
         request: ShardRequest,
     ) -> PendingReply<ShardReply> {
-        if to != self.shard && request.kind() == CallKind::Client {
+        let kind = request.kind();
+        if to != self.shard && kind == CallKind::Client {
             count(Counter::CrossShardRequests);
         }
-        self.mesh.send(to, request).await
+        self.mesh
+            .send_with_urgency(to, request, kind == CallKind::Control)
+            .await
     }
 }
 

@@ -212,6 +212,11 @@ fn append_batch(
     let appended = match partition.append_as_leader(batch, &validated.header, params) {
         Ok(appended) => appended,
         Err(error @ PartitionError::Producer(_)) => return Err(with_log_start(error.into())),
+        Err(error @ PartitionError::WrongRole) => {
+            // This replica may be elected before the producer's next batch arrives.
+            partition.expect_retry(&validated.header);
+            return Err(error.into());
+        }
         Err(error) => return Err(error.into()),
     };
     let produced = Produced {

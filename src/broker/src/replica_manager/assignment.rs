@@ -182,6 +182,12 @@ impl BrokerShard {
         for tp in tps {
             let assignment = self.assignment(&image, tp);
             if let Some((topic, state)) = assignment.filter(|_| !self.is_replaceable(tp)) {
+                if let Some(lost) = manager.lost.borrow_mut().get_mut(&tp)
+                    && lost.is_elected_again(state, self.broker_id())
+                {
+                    *lost = LostReplica::new(state.leader_epoch);
+                    manager.context.offline.push(tp);
+                }
                 if let Some(partition) = self.open_replica(topic, tp, &mut configs) {
                     update_replica(&partition, topic, state, &mut configs);
                     manager.changed.push(tp);

@@ -1,14 +1,19 @@
 //! Reports corrupt replicas to the controller, and decides when they may be replaced by empty ones.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use tailwater_metadata::cluster_request::ReportLostReplicasRequest;
 use tailwater_metadata::{NO_LEADER, PartitionState};
+use tailwater_shards::sleep;
 use tailwater_shards::sync::Semaphore;
 use tailwater_storage::TopicPartition;
 
 use super::{Backoff, REQUEST_PARTITIONS_MAX};
 use crate::broker::BrokerShard;
+
+/// Limits the rate of elections when unclean ones alternate between two corrupt replicas.
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// A replica that is offline, or could not be opened.
 pub(super) struct LostReplica {
@@ -23,6 +28,14 @@ impl LostReplica {
             last_leader_epoch,
             is_reported: false,
         }
+    }
+
+    /// Returns whether an unclean election has made this replica the leader since its report, which must then be repeated.
+    pub(super) fn is_elected_again(&self, state: &PartitionState, broker_id: i32) -> bool {
+        self.is_reported
+            && state.leader == broker_id
+            && state.leader_epoch > self.last_leader_epoch
+            && state.replicas.len() > 1
     }
 
     /// Returns whether nothing relies on the records of the replica on broker `broker_id`, and another broker can
@@ -68,6 +81,7 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
             broker.reconcile_all(tps);
         }
         backoff.after_request(result.is_err()).await;
+        sleep(REPORT_INTERVAL_MIN).await;
     }
 }
 

@@ -42,6 +42,8 @@ impl ProducerStates {
         expiration_ms: i64,
     ) -> Option<AbortedTransaction> {
         self.make_room(batch.producer_id, now_ms, expiration_ms);
+        self.rejected
+            .retain(|rejected| rejected.id != batch.producer_id);
         self.replay(batch, now_ms)
     }
 
@@ -76,10 +78,15 @@ impl ProducerStates {
     }
 
     /// Completes a producer state that was replayed from the middle of the log up to the truncation offset `end`.
-    /// Copies from `before` (the state before truncation) the producers whose last write precedes the replayed range.
+    /// Copies from `before` (the state before truncation) the producers whose last remaining write precedes the replayed range.
     pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
-        for (id, producer) in before.producers {
-            if producer.last_offset() < end && !self.producers.contains_key(&id) {
+        for (id, mut producer) in before.producers {
+            let is_untouched = producer.last_offset() < end;
+            producer.batches.retain(|batch| batch.last_offset < end);
+            producer.open_from = producer.open_from.filter(|first| *first < end);
+            let has_survived =
+                is_untouched || (producer.last_offset() < end && !producer.batches.is_empty());
+            if has_survived && !self.producers.contains_key(&id) {
                 self.make_room(id, now_ms, i64::MAX);
                 self.transactions
                     .open

@@ -22,6 +22,11 @@ impl Barrier {
         }
     }
 
+    /// Returns whether all shards have arrived.
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.is_triggered()
+    }
+
     /// Waits until all shards have arrived, or for at most `within`. Each shard must call this once.
     pub(crate) async fn pass(&self, within: Duration) {
         if self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {

@@ -121,9 +121,9 @@ pub(super) struct RunningNode {
 
 impl RunningNode {
     /// Closes the cluster listener and stops the control plane.
-    pub(super) async fn stop(self) {
+    pub(super) async fn stop(self, is_synced: bool) {
         drop(self.tasks);
-        self.node.stop().await;
+        self.node.stop(is_synced).await;
     }
 }
 

@@ -38,6 +38,8 @@ pub struct ServerContext {
     pub(super) shard_queries: ShardQueries,
     pub(super) drained: Barrier,
     pub(super) quiet: Barrier,
+    /// Opens if every shard of a cluster node has made its records durable at shutdown.
+    pub(super) synced: Barrier,
     pub(super) mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
     pub(super) broker_mesh: PerShard<BrokerMeshEnds>,
     /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
@@ -114,6 +116,7 @@ impl ServerContext {
             opened: Shutdown::new(),
             drained: Barrier::new(shards),
             quiet: Barrier::new(shards),
+            synced: Barrier::new(shards),
             mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
             broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
             shard_queries: ShardQueries::new(shards),

@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
+use std::time::Duration;
 
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select};
 use tailwater_broker::{Broker, BrokerMesh};
@@ -425,10 +426,16 @@ impl ShardMain {
                 cluster.stop().await;
             }
             running.booted.broker.shutdown().await;
+            if running.booted.broker.is_cluster_node() {
+                let synced = timeout(DRAIN_MAX, running.booted.storage.sync()).await;
+                if matches!(synced, Ok(Ok(()))) {
+                    self.context.synced.pass(Duration::ZERO).await;
+                }
+            }
         }
         self.context.quiet.pass(DRAIN_BARRIER_MAX).await;
         if let Some(node) = node {
-            node.stop().boxed_local().await;
+            node.stop(self.context.synced.is_open()).boxed_local().await;
         }
         let Some(RunningShard { booted, .. }) = running else {
             return;

@@ -220,7 +220,12 @@ impl<'a> PartitionChange<'a> {
         let state = &self.target;
         let intact = without(&state.replicas, &state.lost_replicas);
         let best = self.brokers.best(intact.into_iter());
-        best.or_else(|| self.brokers.best(state.replicas.iter().copied()))
+        let others = state
+            .replicas
+            .iter()
+            .copied()
+            .filter(|id| Some(*id) != self.incomplete);
+        best.or_else(|| self.brokers.best(others))
     }
 
     /// Makes a leader from outside the ISR its only member.
