@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -258,7 +258,8 @@ impl Node {
 
     /// Queries `/readyz`.
     fn is_ready(&self) -> io::Result<bool> {
-        let mut stream = TcpStream::connect_timeout(&self.admin, RETRY_INTERVAL)?;
+        #[expect(clippy::disallowed_types, reason = "the supervisor runs no shards")]
+        let mut stream = std::net::TcpStream::connect_timeout(&self.admin, RETRY_INTERVAL)?;
         stream.set_read_timeout(Some(RETRY_INTERVAL))?;
         write!(
             stream,
