@@ -79,8 +79,10 @@ pub fn broker_entries(
             .iter()
             .any(|scope| settings.dynamic(*scope).contains_key(name))
     };
+    // Tools ask for this key by name to find out whether the broker supports it.
+    let is_probed = |name| name == super::MAINTENANCE_CONFIG && listing.names.is_some();
     let mut keys: Vec<_> = broker_keys()
-        .filter(|key| key.listed || is_set(key.key.name))
+        .filter(|key| key.listed || is_set(key.key.name) || is_probed(key.key.name))
         .filter(|key| listing.wants(key.key.name))
         .collect();
     if scope == BrokerScope::AllBrokers {
