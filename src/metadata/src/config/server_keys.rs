@@ -284,7 +284,7 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         STRING,
         "PLAINTEXT",
         Check::OneOf(&["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]),
-        "Has no effect: Tailwater runs as a single node.",
+        "Has no effect: nodes use the cluster listener, whose security follows the client listeners'.",
     )),
     of(Key::works(
         "socket.request.max.bytes",
