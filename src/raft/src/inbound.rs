@@ -132,6 +132,9 @@ impl Inbound {
                 request.leadership_transfer = is_transfer;
                 self.raft.vote(request).await.map(ballot).map_err(stopped)
             }
+            Body::PreVote { .. } if self.log.is_election_in_progress() => {
+                Err(invalid("an election is in progress"))
+            }
             Body::PreVote { last } => {
                 let response = self.raft.pre_vote(VoteRequest::new(vote, last)).await;
                 response.map(ballot).map_err(stopped)

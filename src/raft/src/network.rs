@@ -24,6 +24,7 @@ use tailwater_shards::{Instant, now};
 
 use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
 use crate::runtime::ShardRuntime;
+use crate::storage::LogStore;
 use crate::types::{LogId, Metrics, Snapshot, Types, Vote};
 use crate::{Link, Member, MemberId, RaftConfig, Transport};
 
@@ -62,6 +63,7 @@ impl Connection {
 struct Shared {
     transport: Rc<dyn Transport>,
     config: RaftConfig,
+    log: LogStore,
     metrics: OnceCell<WatchReceiverOf<Types, Metrics>>,
     /// At most one idle connection per member for elections, for which openraft creates a new [`Peer`] each time.
     idle: RefCell<BTreeMap<MemberId, Connection>>,
@@ -72,10 +74,11 @@ struct Shared {
 pub(crate) struct Network(Rc<Shared>);
 
 impl Network {
-    pub(crate) fn new(transport: Rc<dyn Transport>, config: RaftConfig) -> Self {
+    pub(crate) fn new(transport: Rc<dyn Transport>, config: RaftConfig, log: LogStore) -> Self {
         Network(Rc::new(Shared {
             transport,
             config,
+            log,
             metrics: OnceCell::new(),
             idle: RefCell::default(),
         }))
@@ -326,6 +329,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        // An election takes two syncs in a row. On slow disks, each would otherwise time out and be replaced by the next.
+        if self.network.log.is_election_in_progress() {
+            return Err(Failure::from_string("an election is in progress").into());
+        }
         let last = request.last_log_id;
         let term = request.vote.leader_id.term - 1;
         self.call_election(request.vote, term, Body::PreVote { last })

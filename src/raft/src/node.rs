@@ -83,7 +83,7 @@ impl RaftNode {
     ) -> Result<Self, RaftError> {
         let opened = Box::pin(storage::open(dir, node_id)).await;
         let (log, snapshots) = opened.map_err(|error| storage::to_raft_error(dir, &error))?;
-        let network = Network::new(transport, config);
+        let network = Network::new(transport, config, log.clone());
         let started = Box::pin(async {
             let machine = Machine::open(state_machine, snapshots).await?;
             let settings = Arc::new(openraft_config(config));

@@ -26,6 +26,9 @@ use crate::types::{Entry, LogId, Types, Vote, term_of};
 /// The size at which a batch of entries ends, in a request or in a rewritten file.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// The longest that an election waits for one sync of a vote.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(3);
+
 /// The record of an appended entry.
 const APPEND: u8 = 0;
 /// The record that removes the entries from an index on.
@@ -128,6 +131,8 @@ struct Pending {
 struct Shared {
     id: MemberId,
     log: RefCell<Log>,
+    /// The end of [`LogStore::is_election_in_progress`].
+    election_until: Cell<Instant>,
     pending: RefCell<Pending>,
     /// Signals pending changes or `closing`.
     work: Notify,
@@ -172,6 +177,7 @@ impl LogStore {
             pending: RefCell::default(),
             work: Notify::new(),
             closing: Cell::new(false),
+            election_until: Cell::new(now()),
             writing_since: Cell::new(None),
             writer: Cell::new(None),
         }));
@@ -203,6 +209,12 @@ impl LogStore {
     pub(crate) fn write_delay(&self) -> Duration {
         let since = self.0.writing_since.get();
         since.map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    /// Returns whether the last election may still be waiting for a disk: this member is syncing its vote, or did so
+    /// within twice the time that the sync took. The other voters' disks are probably as slow.
+    pub(crate) fn is_election_in_progress(&self) -> bool {
+        now() < self.0.election_until.get()
     }
 
     /// Writes the pending changes and closes the file.
@@ -322,7 +334,12 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.0.log.borrow_mut().vote = Some(*vote);
-        self.flushed().await
+        let began = now();
+        let earlier = self.0.election_until.replace(began + ELECTION_WAIT_MAX);
+        let flushed = self.flushed().await;
+        let wait = (2 * began.elapsed()).min(ELECTION_WAIT_MAX);
+        self.0.election_until.set(earlier.max(now() + wait));
+        flushed
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
