@@ -1,5 +1,14 @@
 //! Tests of a replicated cluster in the simulator. `tailwater_sim::cluster` describes the fixture.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod availability;
+mod coordinators;
+mod failures;
 mod fixture;
 mod histories;
+mod isr;
+mod log_divergence;
+mod nodes;
+mod scenario;
+mod scenario_mutants;
+mod steady_producer;

@@ -1,0 +1,157 @@
+//! Shows that the named scenarios detect a violation of each safety rule of `docs/decisions/replication.md`.
+
+use std::panic::catch_unwind;
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use crate::{coordinators, isr, log_divergence, nodes};
+
+/// Requires that a scenario, which passes as a test of its own, fails with `message` when `bug` is injected.
+fn assert_caught(bug: Mutant, scenario: fn(), message: &str) {
+    mutant::set(Some(bug));
+    let result = catch_unwind(scenario);
+    mutant::set(None);
+    let payload = result.expect_err(&format!("{bug:?} is not caught"));
+    let failure = payload.downcast_ref::<String>().unwrap();
+    let reason = failure.lines().next().unwrap();
+    assert!(reason.contains(message), "{bug:?} fails with: {reason}");
+}
+
+const LACKS_COMMITTED: &str = "ISR and ELR hold all committed records";
+
+#[test]
+fn rule_1_high_watermark() {
+    assert_caught(
+        Mutant::ProposedIsrMemberIgnored,
+        isr::high_watermark_waits_for_a_member_whose_addition_was_committed_unnoticed,
+        LACKS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::HighWatermarkAdvancesBelowMinIsr,
+        isr::nothing_is_committed_below_min_isr,
+        LACKS_COMMITTED,
+    );
+}
+
+#[test]
+fn rule_2_fetch_offset() {
+    assert_caught(
+        Mutant::FollowerAcksBeforeSync,
+        isr::follower_acknowledges_only_durable_records,
+        "A waits for B's disk",
+    );
+    assert_caught(
+        Mutant::DivergingFetchAcknowledged,
+        log_divergence::truncation_repeats_until_leaders_that_missed_each_others_epochs_agree,
+        "a diverging fetch commits nothing",
+    );
+}
+
+#[test]
+fn rule_3_isr_changes() {
+    assert_caught(
+        Mutant::IsrJoinedBeforeEpochStart,
+        isr::follower_at_a_new_leaders_stale_high_watermark_stays_out_of_the_isr,
+        LACKS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::StaleBrokerEpochJoinsIsr,
+        isr::delayed_alter_partition_does_not_add_a_broker_that_has_lost_its_records,
+        "C stays out of the ISR",
+    );
+    assert_caught(
+        Mutant::IsrRemovalCountedEarly,
+        isr::high_watermark_waits_for_a_member_until_its_removal_is_committed,
+        LACKS_COMMITTED,
+    );
+}
+
+#[test]
+fn rule_4_truncation() {
+    assert_caught(
+        Mutant::FollowerTruncatesToHighWatermark,
+        log_divergence::follower_that_restarts_with_a_stale_high_watermark_keeps_committed_records,
+        LACKS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::FollowerDoesNotTruncate,
+        log_divergence::no_offset_has_two_values_after_a_power_cut_of_all_nodes,
+        "replicas agree",
+    );
+}
+
+#[test]
+fn rule_5_incarnations() {
+    assert_caught(
+        Mutant::NewIncarnationKeepsLeaderEpoch,
+        log_divergence::leader_that_loses_a_tail_which_its_followers_have_returns_in_a_new_epoch,
+        "one leader per epoch",
+    );
+}
+
+#[test]
+fn rule_6_waits() {
+    assert_caught(
+        Mutant::WaitOutlivesLeaderEpoch,
+        log_divergence::waiter_is_not_satisfied_by_a_reused_offset,
+        "the wait ends with its leader epoch",
+    );
+}
+
+#[test]
+fn rule_7_new_leaders() {
+    assert_caught(
+        Mutant::StaleHighWatermarkListed,
+        log_divergence::latest_offset_does_not_go_backwards_after_an_election,
+        "a stale high watermark is not listed",
+    );
+    assert_caught(
+        Mutant::CoordinatorServesUncommittedTail,
+        coordinators::new_coordinator_waits_until_the_inherited_tail_is_committed,
+        "the coordinator is still loading",
+    );
+}
+
+#[test]
+fn rule_8_retention() {
+    assert_caught(
+        Mutant::RetentionPassesHighWatermark,
+        log_divergence::retention_does_not_pass_the_high_watermark,
+        "an uncommitted record is retained",
+    );
+}
+
+#[test]
+fn rule_9_loss_mark() {
+    for bug in [
+        Mutant::WriteCachingNotMarked,
+        Mutant::ElrKeptAfterUncleanRegistration,
+    ] {
+        let scenario = isr::last_isr_member_that_loses_its_unsynced_tail_is_not_elected;
+        assert_caught(bug, scenario, "only B is in the ELR");
+    }
+    assert_caught(
+        Mutant::LossMarkNotSet,
+        isr::second_crash_after_damage_does_not_claim_a_clean_shutdown,
+        "only B is in the ELR",
+    );
+}
+
+#[test]
+fn elections_and_commits_of_decisions() {
+    assert_caught(
+        Mutant::ElectedOutsideIsrAndElr,
+        log_divergence::stale_epoch_is_fenced_and_consumer_detects_an_unclean_election,
+        LACKS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::ControllerRespondsBeforeCommit,
+        nodes::controller_responds_only_when_its_decision_is_committed,
+        "the request waits",
+    );
+    assert_caught(
+        Mutant::MarkersBeforeDecision,
+        coordinators::marker_never_outlives_its_decision,
+        "no marker is written",
+    );
+}
