@@ -1,6 +1,6 @@
 //! Requests to other members, and the validation of their responses.
 //!
-//! openraft abandons a heartbeat after one interval and a vote request after one election timeout. Connecting and
+//! openraft abandons a heartbeat after one interval and a pre-vote request after one election timeout. Connecting and
 //! authenticating can take longer, and dropping a call closes its connection, so such calls outlive openraft's wait.
 
 use std::cell::{OnceCell, RefCell};
@@ -23,7 +23,7 @@ use openraft::{AsyncRuntime, LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use tailwater_shards::{Instant, now};
 
 use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
-use crate::runtime::ShardRuntime;
+use crate::runtime::{ShardRuntime, without_timeout};
 use crate::storage::LogStore;
 use crate::types::{LogId, Metrics, Snapshot, Types, Vote};
 use crate::{Link, Member, MemberId, RaftConfig, Transport};
@@ -321,7 +321,8 @@ impl RaftNetworkV2<Types> for Peer {
             is_transfer: request.leadership_transfer,
         };
         let term = request.vote.leader_id.term;
-        self.call_election(request.vote, term, body).await
+        // The response waits for the voter's disk. openraft would discard it after one election timeout.
+        without_timeout(self.call_election(request.vote, term, body)).await
     }
 
     async fn pre_vote(

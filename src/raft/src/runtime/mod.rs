@@ -2,10 +2,11 @@
 
 mod channel;
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -181,6 +182,22 @@ impl<T> Drop for JoinHandle<T> {
     }
 }
 
+thread_local! {
+    /// Tells the [`Timeout`] that is being polled that its future is waiting in [`without_timeout`].
+    static IGNORES_DEADLINE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `future`, which must limit its own duration, without the timeout that openraft has put around the caller.
+pub(crate) async fn without_timeout<F: Future>(future: F) -> F::Output {
+    let mut future = pin!(future);
+    std::future::poll_fn(|cx| {
+        let polled = future.as_mut().poll(cx);
+        IGNORES_DEADLINE.set(polled.is_pending());
+        polled
+    })
+    .await
+}
+
 /// A future with a deadline.
 pub(crate) struct Timeout<F> {
     future: Pin<Box<F>>,
@@ -191,8 +208,12 @@ impl<F: Future> Future for Timeout<F> {
     type Output = Result<F::Output, Elapsed>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match self.future.poll_unpin(cx) {
+        IGNORES_DEADLINE.set(false);
+        let polled = self.future.poll_unpin(cx);
+        let ignores_deadline = IGNORES_DEADLINE.take();
+        match polled {
             Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending if ignores_deadline => Poll::Pending,
             Poll::Pending => self.deadline.poll_unpin(cx).map(|()| Err(Elapsed)),
         }
     }
