@@ -1,6 +1,8 @@
 //! Mutation test of the properties. Each deliberate broker bug must be detected by an expected property within a
 //! limited number of random histories, and the same history must pass without the bug.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Mutex;
 
 use tailwater_shards::mutant::Mutant;
@@ -129,4 +131,35 @@ fn every_mutant_is_caught() {
         missed.is_empty(),
         "not caught in {SEEDS_MAX} seeds: {missed:?}"
     );
+}
+
+/// Appends the test code under `dir` to `code`: whole test files, and the test modules of other files.
+#[expect(clippy::disallowed_methods, reason = "reads the source tree")]
+fn read_test_code(dir: &Path, is_test_dir: bool, code: &mut String) {
+    for entry in std::fs::read_dir(dir).expect("the directory is readable") {
+        let path = entry.expect("the entry is readable").path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_test = is_test_dir || name.contains("tests");
+        if path.is_dir() && name != "target" {
+            read_test_code(&path, is_test, code);
+        } else if name.ends_with(".rs") {
+            let text = std::fs::read_to_string(&path).expect("the file is readable");
+            let module = text.split_once("\nmod tests {").unwrap_or_default().1;
+            code.push_str(if is_test { &text } else { module });
+        }
+    }
+}
+
+#[test]
+fn every_mutant_has_a_test_and_is_counted_in_the_documentation() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut code = String::new();
+    read_test_code(&root.join("src"), false, &mut code);
+    read_test_code(&root.join("tests/sim/tests"), true, &mut code);
+    let words: BTreeSet<&str> = code.split(|of: char| !of.is_alphanumeric()).collect();
+    let untested = Mutant::ALL.into_iter().map(Mutant::name);
+    let untested: Vec<_> = untested.filter(|name| !words.contains(&**name)).collect();
+    assert!(untested.is_empty(), "no test names {untested:?}");
+    let count = format!("lists {} deliberate bugs", Mutant::ALL.len());
+    assert!(include_str!("../../../docs/guarantees.md").contains(&count));
 }

@@ -243,6 +243,13 @@ mod tests {
     }
 
     #[test]
+    #[should_panic(expected = "left: (Some(2), Some(2))")]
+    fn mutant_that_applies_a_stale_decision_is_caught() {
+        mutant::set(Some(Mutant::StaleDecisionApplied));
+        entry_decided_on_older_metadata_is_skipped();
+    }
+
+    #[test]
     fn entry_with_an_unreadable_record_changes_nothing_and_stops_the_node() {
         let metadata = formed();
         let records = [set_feature(1), Bytes::from_static(&[1, 200])];

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tailwater_metadata::error_code::{NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_LEADER_EPOCH};
 use tailwater_record::BatchHeader;
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::now;
 use tailwater_shards::sim::Matching;
 use tailwater_wire::fetch::{DivergingEpoch, FetchPartitionResponse};
@@ -126,6 +127,13 @@ fn ignores_a_response_that_was_requested_in_an_older_epoch() {
         );
         assert_eq!(node.partition(0).high_watermark().0, 0);
     });
+}
+
+#[test]
+#[should_panic(expected = "left == right")]
+fn mutant_that_applies_a_stale_response_is_caught() {
+    mutant::set(Some(Mutant::StaleFetchResponseApplied));
+    ignores_a_response_that_was_requested_in_an_older_epoch();
 }
 
 #[test]
