@@ -66,7 +66,9 @@ impl ActiveController {
         let committed_version = Cell::new(state.image().version());
         let mut controller = Controller::activate(state, config, since_origin(now()));
         if let Some((node_id, last_contact)) = previous {
-            controller.backdate_session(node_id, since_origin(last_contact));
+            // After a long election, the previous controller may be alive. It needs time to send a heartbeat.
+            let earliest = since_origin(now()).saturating_sub(config.session_timeout * 3 / 4);
+            controller.backdate_session(node_id, since_origin(last_contact).max(earliest));
         }
         let defaults = controller.set_voter_count(voters);
         let this = Self {
