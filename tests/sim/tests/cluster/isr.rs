@@ -162,6 +162,8 @@ fn delay_alter_partition_across(loss: fn(&mut SimCluster, i32), configs: &[(&str
     wait_for_proposal(&mut cluster);
     cluster.partition(A, C);
     loss(&mut cluster, C);
+    // A new data directory can register only after the controller has noticed that the old process is gone.
+    cluster.run_for(ms(200));
     register_again(&mut cluster, C);
     cluster.wait_until("C to be ready", WAIT_MAX, |cluster| cluster.is_ready(C));
     assert!(cluster.has_isr_proposal(A) && cluster.leader(TOPIC, 0) == Some(A));

@@ -238,6 +238,8 @@ fn second_process_with_a_node_id_exits_and_disturbs_nothing() {
     let mut cluster = SimCluster::started(seed(), ClusterSpec::new(3));
     cluster.create_topic(TOPIC, &[&[1, 2, 3]], &[]);
     let duplicate = cluster.add_node(1);
+    // Lets the metadata changes that follow the startup finish.
+    cluster.run_for(ms(1000));
     let before = cluster.newest_image().unwrap().version();
     for node_id in [1, 2] {
         cluster.wipe(duplicate);

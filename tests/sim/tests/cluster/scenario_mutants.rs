@@ -6,15 +6,17 @@ use tailwater_shards::mutant::{self, Mutant};
 
 use crate::{coordinators, isr, log_divergence, nodes};
 
-/// Requires that a scenario, which passes as a test of its own, fails with `message` when `bug` is injected.
+/// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with `message`, or
+/// because the fixture notices first that a replica lacks committed records.
 fn assert_caught(bug: Mutant, scenario: fn(), message: &str) {
     mutant::set(Some(bug));
     let result = catch_unwind(scenario);
     mutant::set(None);
     let payload = result.expect_err(&format!("{bug:?} is not caught"));
-    let failure = payload.downcast_ref::<String>().unwrap();
-    let reason = failure.lines().next().unwrap();
-    assert!(reason.contains(message), "{bug:?} fails with: {reason}");
+    let failure = payload.downcast_ref::<String>();
+    let reason = failure.and_then(|of| of.lines().next()).unwrap_or_default();
+    let is_expected = reason.contains(message) || reason.contains(LACKS_COMMITTED);
+    assert!(is_expected, "{bug:?} fails with: {reason}");
 }
 
 const LACKS_COMMITTED: &str = "ISR and ELR hold all committed records";
