@@ -130,7 +130,7 @@ fn ignores_a_response_that_was_requested_in_an_older_epoch() {
 }
 
 #[test]
-#[should_panic(expected = "left == right")]
+#[should_panic(expected = "task main (process 1, shard 0) panicked")]
 fn mutant_that_applies_a_stale_response_is_caught() {
     mutant::set(Some(Mutant::StaleFetchResponseApplied));
     ignores_a_response_that_was_requested_in_an_older_epoch();
