@@ -36,7 +36,8 @@ pub enum ClusterError {
     },
     /// This node's registration was removed or replaced.
     #[error(
-        "node {node_id} was unregistered, or another process registered with its ID; give every node its own --node-id"
+        "node {node_id} is no longer registered; if it was decommissioned, disable its service, and otherwise \
+         check whether another process has the same --node-id"
     )]
     RegistrationLost {
         /// This node's ID.

@@ -179,6 +179,9 @@ impl BrokerLifecycle {
             .await
         {
             Ok((Ok(response), committed_version)) => {
+                if !self.has_controller() {
+                    tracing::info!("the controller is responding again");
+                }
                 self.last_response.set(now());
                 progress.observe_committed(committed_version);
                 if response.should_shut_down && self.phase.get() == Phase::ShuttingDown {

@@ -1,7 +1,8 @@
 //! The messages between control planes, which travel as the payload of ClusterRpc requests.
 //!
 //! A payload is a format version, a CBOR header, and for Raft messages the bytes that follow it. CBOR names its fields,
-//! so a later version can add optional ones without a new format version.
+//! so a later version can add some without a new format version. They must have `#[serde(default)]`, or a rolling
+//! upgrade fails.
 
 use std::time::Duration;
 
@@ -112,8 +113,10 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     }
     let header = payload.split_to(header_bytes);
     // The decoder's message could quote the input, which may contain passwords.
-    let parse =
-        move || ciborium::from_reader(&header[..]).map_err(|_| "malformed message".to_owned());
+    let parse = move || {
+        ciborium::from_reader(&header[..])
+            .map_err(|_| "malformed message; the nodes may run incompatible versions".to_owned())
+    };
     let header = match header_bytes > INLINE_HEADER_BYTES_MAX {
         true => spawn_blocking(parse).await?,
         false => parse()?,
@@ -204,6 +207,21 @@ mod tests {
         let (request, attachment) = parse(&sample()).unwrap();
         assert_eq!(request.cluster_id, Some(Uuid::from_u128(7)));
         assert_eq!(attachment, "rest");
+    }
+
+    /// Nodes of different versions must be able to connect to each other.
+    #[test]
+    fn identity_with_only_the_original_fields_and_an_unknown_one_is_decoded() {
+        let identity = ciborium::cbor!({"Identity" => {
+            "member" => {"node_id" => 1, "directory" => Uuid::nil()},
+            "cluster_id" => null,
+            "is_empty" => true,
+            "has_leader" => false,
+            "configured_voters" => [1],
+            "added_later" => 7,
+        }});
+        let decoded = decode::<PeerResponse>(encode(&identity.unwrap(), &[])).now_or_never();
+        assert!(matches!(decoded, Some(Ok((PeerResponse::Identity(_), _)))));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! A follower's operations: appending the leader's batches unchanged, truncating on divergence, and taking over.
-//! Only shadow partitions use them so far; their leader is in the source cluster.
+//! Cluster followers use them, and so do shadow partitions, whose leader is in the source cluster.
 
 use bytes::Bytes;
 use tailwater_metadata::{Handover, PRODUCER_IDS_PER_GENERATION};

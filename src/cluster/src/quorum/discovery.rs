@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tailwater_client::Error as ClientError;
 use tailwater_raft::Member;
 use tailwater_shards::{ShardId, now, sleep};
 use uuid::Uuid;
 
 use super::Quorum;
 use crate::rpc::{self, PeerIdentity};
-use crate::{ClusterError, PeerConnector, Voter};
+use crate::{ClusterError, PeerConnector, PeerError, Voter};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between warnings about the voters that this node is waiting for.
@@ -58,7 +59,13 @@ async fn probe(quorum: &Quorum, peers: &PeerConnector, voter: &Voter) -> Probe {
 async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
     let identify =
         async { rpc::identify(&mut peers.connect(&voter.address, ShardId(0)).await?).await };
-    Box::pin(identify).await.map_err(|error| error.to_string())
+    Box::pin(identify).await.map_err(|error| match error {
+        PeerError::Connection(ClientError::NotKafka { .. }) => {
+            "not a cluster listener; --voters needs the cluster port, not the client port, and all nodes must agree on TLS"
+                .to_owned()
+        }
+        error => error.to_string(),
+    })
 }
 
 /// Returns whether a voter other than `node_id` is part of a working quorum of cluster `cluster_id`.

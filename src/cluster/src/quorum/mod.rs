@@ -6,7 +6,7 @@ mod membership;
 mod metadata_log;
 mod transport;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
@@ -52,6 +52,7 @@ pub(crate) struct Quorum {
     pub(crate) configured_voters: Rc<[Voter]>,
     /// Whether the data directory had partition logs at startup.
     had_logs: bool,
+    has_seen_other_cluster: Cell<bool>,
     controller_config: ControllerConfig,
     active: RefCell<Option<Rc<ActiveController>>>,
     refused: Rc<RefusedConnections>,
@@ -132,6 +133,7 @@ impl Quorum {
             cluster_id: transport.cluster_id,
             configured_voters: transport.configured_voters,
             had_logs: params.had_logs,
+            has_seen_other_cluster: Cell::new(false),
             controller_config: ControllerConfig {
                 session_timeout: config.session_timeout,
             },
@@ -201,6 +203,13 @@ impl Quorum {
         if let (Some(theirs), Some(ours)) = (request.cluster_id, self.known_cluster_id())
             && theirs != ours
         {
+            if !self.has_seen_other_cluster.replace(true) {
+                let cluster = kafka_format(theirs);
+                tracing::warn!(
+                    cluster,
+                    "a node of another cluster expects a member at this address; check --voters"
+                );
+            }
             return Err(format!(
                 "the node belongs to another cluster, {}",
                 kafka_format(ours)

@@ -113,7 +113,8 @@ async fn needs_conversion(config: &StorageConfig) -> Result<bool, StartError> {
         return Ok(is_standalone);
     }
     Err(StartError::Config(format!(
-        "--convert-to-cluster found no data in {}; correct --data-dir, or omit the flag",
+        "--convert-to-cluster found no data in {}; correct --data-dir, or to replace a node, omit the flag and \
+         list all voters in --voters",
         config.data_dir.display()
     )))
 }

@@ -79,7 +79,7 @@ async fn check_dir_meta(
         let what = match dir_meta.mode {
             Mode::Standalone => {
                 "the data directory belongs to a standalone broker; convert it with `tailwater serve \
-                 --convert-to-cluster --voters ID@HOST:PORT`, or use an empty directory"
+                 --convert-to-cluster --voters ID@HOST:PORT` (which cannot be undone), or use an empty directory"
             }
             Mode::ClusterNode { .. } => {
                 "the data directory belongs to a cluster node; pass --voters to start it"

@@ -229,7 +229,7 @@ pub(crate) struct VoterChange {
     cluster_args: ClusterArgs,
 }
 
-const UPDATE_VOTERS: &str = "update --voters on every node before its next start";
+const UPDATE_VOTERS: &str = "update --voters on every node before its next startup";
 
 fn voter(quorum: &Quorum, id: i32) -> Option<&QuorumMember> {
     quorum.member(id).filter(|member| member.is_voter)
@@ -242,7 +242,7 @@ fn voter_step(quorum: &Quorum, id: i32, is_added: bool) -> String {
         false => ("remove", quorum.voter_count().saturating_sub(1)),
     };
     format!(
-        "{change} voter {id}, which leaves {} of which {} may fail",
+        "{change} voter {id}; the quorum will have {}, of which {} may fail",
         counted(voters, "voter"),
         voters.saturating_sub(1) / 2
     )

@@ -29,9 +29,9 @@ pub(crate) enum Cluster {
     Decommission(brokers::Decommission),
     /// Move all leaderships off a broker, or back with --end
     Maintenance(brokers::Maintenance),
-    /// Give a node a vote in controller elections
+    /// Add a node to the voters of the metadata quorum
     AddVoter(brokers::VoterChange),
-    /// Take away a node's vote; it remains a broker
+    /// Remove a node from the voters; it remains a broker
     RemoveVoter(brokers::VoterChange),
 }
 

@@ -269,7 +269,7 @@ impl Report {
         });
         let problem = match &quorum {
             Err(error) if error.is_retriable() => {
-                "no active controller; a majority of the voters must be running"
+                "no active controller, so leaders and ISRs may be stale and acks=all may block; start a majority of the voters"
             }
             _ => "the controller is unknown",
         };
