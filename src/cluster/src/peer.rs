@@ -1,7 +1,5 @@
 //! Connections to the cluster listeners of other nodes.
 
-#![allow(unused_variables)]
-
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -11,6 +9,7 @@ use tailwater_client::{
     Address, Config, Connection, Error, OnShard, Runtime, SaslCredentials, Stream as _,
 };
 use tailwater_metadata::BrokerRegistration;
+use tailwater_metadata::error_code::SASL_AUTHENTICATION_FAILED;
 use tailwater_shards::{ShardId, Stream, timeout};
 use tailwater_wire::cluster_rpc;
 use uuid::Uuid;
@@ -76,7 +75,14 @@ impl PeerConnector {
         let runtime = ToShard(shard);
         let opening = Box::pin(Connection::open(&runtime, to, &config));
         let opened = timeout(OPEN_TIMEOUT, opening).await;
-        Ok(opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))??)
+        match opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))? {
+            Err(error) if error.code() == Some(SASL_AUTHENTICATION_FAILED) => {
+                Err(PeerError::Rejected(format!(
+                    "{to} has a different cluster secret; copy --cluster-secret-file or DATA/secure from one node to all others"
+                )))
+            }
+            opened => Ok(opened?),
+        }
     }
 
     /// Connects to a registered broker, and checks that the peer is that node of this cluster.
@@ -98,7 +104,6 @@ impl PeerConnector {
 /// Sends a ClusterRpc request, whose payload the peer passes to its control plane, and returns the response's payload.
 /// Either payload may have up to 32 MiB. After an error, or if the future is dropped, the connection must not be used
 /// again.
-#[allow(dead_code)]
 pub(crate) async fn call_control_plane(
     connection: &mut PeerConnection,
     payload: Bytes,

@@ -137,7 +137,7 @@ fn warn_about(voters: &[Voter], probes: &[Probe]) {
     }
     if !has_warned {
         tracing::warn!(
-            "waiting for a controller; a majority of the voters must have their metadata log"
+            "waiting to register; a majority of the voters must have their metadata log, and no other process this node ID"
         );
     }
 }
