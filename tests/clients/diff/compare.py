@@ -19,6 +19,8 @@ SECTIONS = {"general": cases, "groups": groups, "transactions": transactions, "s
 class Broker:
     """A connection to one of the two brokers, with the per-broker state that the cases need."""
 
+    DIFFERENCES = ["differences.txt"]  # the files with its intended differences from Kafka
+
     def __init__(self, name, address, apis):
         self.name, self.address, self.apis = name, address, apis
         self.connection = None
@@ -170,11 +172,12 @@ def bare(path):
 
 
 class Comparator:
-    def __init__(self):
+    def __init__(self, differences=Broker.DIFFERENCES):
         self.masks = [(api, re.compile(path)) for api, path, _reason in rules("masks.txt")]
         for api, path in self.masks:
             assert not path.search("error_code"), f"{api}: error codes are never masked"
-        self.intended = [(api, re.compile(case), re.compile(path), reason) for api, case, path, reason in rules("differences.txt")]
+        rows = [row for name in differences for row in rules(name)]
+        self.intended = [(api, re.compile(case), re.compile(path), reason) for api, case, path, reason in rows]
         self.used = set()
 
     def masked(self, api, path):
@@ -209,7 +212,7 @@ class Comparator:
 
 def run(kafka, ours, apis, verbose, wanted=None):
     """Runs every case (or one section) at every version, prints the matrix and returns the outcome counts."""
-    comparator = Comparator()
+    comparator = Comparator(ours.DIFFERENCES)
     advertised = ours.advertised()
     theirs_advertised = kafka.advertised()
     total = {"same": 0, "explained": 0, "different": 0}

@@ -1,5 +1,6 @@
 // Tests franz-go: admin requests, every codec and acks level, and consuming by manual assignment.
-// With the argument `member`, runs one group member; with `transactions`, runs the transaction test.
+// With the argument `member`, runs one group member; with `sequence`, a producer of numbered records; with
+// `transactions`, the transaction test.
 package main
 
 import (
@@ -130,7 +131,7 @@ func cell(bootstrap, topic, codec, acks string) error {
 		return err
 	}
 	defer client.Close()
-	if _, err := kadm.NewClient(client).CreateTopic(context.Background(), 1, 1, nil, topic); err != nil {
+	if _, err := kadm.NewClient(client).CreateTopic(context.Background(), 1, -1, nil, topic); err != nil {
 		return err
 	}
 	if err := produce(bootstrap, topic, codec, acks); err != nil {
@@ -149,13 +150,20 @@ func cell(bootstrap, topic, codec, acks string) error {
 	return nil
 }
 
+func exitOnError(err error) {
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+}
+
 func main() {
-	if os.Args[1] == "member" {
-		a := os.Args[2:]
-		if err := member(a[0], a[1], a[2], a[3], a[4], a[5], a[6:]...); err != nil {
-			fmt.Fprintln(os.Stderr, err)
-			os.Exit(1)
-		}
+	switch a := os.Args[2:]; os.Args[1] {
+	case "member":
+		exitOnError(member(a[0], a[1], a[2], a[3], a[4], a[5], a[6:]...))
+		return
+	case "sequence":
+		exitOnError(sequence(a[0], a[1], a[2], a[3]))
 		return
 	}
 	run := os.Getenv("RUN")

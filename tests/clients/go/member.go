@@ -39,7 +39,7 @@ func member(bootstrap, topic, group, protocol, name, session string, instance ..
 		ctx = context.WithValue(ctx, "opt_in_kafka_next_gen_balancer_beta", true)
 	}
 	options := []kgo.Opt{
-		kgo.WithContext(ctx), kgo.SeedBrokers(bootstrap), kgo.ClientID(name),
+		kgo.WithContext(ctx), kgo.SeedBrokers(strings.Split(bootstrap, ",")...), kgo.ClientID(name),
 		kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic), kgo.Balancers(balancer),
 		kgo.SessionTimeout(time.Duration(timeout) * time.Millisecond), kgo.HeartbeatInterval(500 * time.Millisecond),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()), kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(),

@@ -144,7 +144,7 @@ func transactions(bootstrap, run string) error {
 	}
 	defer plain.Close()
 	admin := kadm.NewClient(plain)
-	if _, err := admin.CreateTopics(ctx, partitions, 1, nil, topic, from); err != nil {
+	if _, err := admin.CreateTopics(ctx, partitions, -1, nil, topic, from); err != nil {
 		return err
 	}
 	for _, value := range values("input") {

@@ -88,7 +88,7 @@ public final class Matrix {
 
     private static void create(String topic, int partitions) throws Exception {
         try (Admin admin = Admin.create(config())) {
-            admin.createTopics(List.of(new NewTopic(topic, partitions, (short) 1))).all().get(20, TimeUnit.SECONDS);
+            admin.createTopics(List.of(new NewTopic(topic, partitions, (short) -1))).all().get(20, TimeUnit.SECONDS);
         }
     }
 

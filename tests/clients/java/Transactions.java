@@ -38,7 +38,7 @@ public final class Transactions {
 
     private static void run() throws Exception {
         try (Admin admin = Admin.create(config()); var first = producer(); var second = producer()) {
-            admin.createTopics(List.of(new NewTopic(TOPIC, PARTITIONS, (short) 1))).all().get(20, TimeUnit.SECONDS);
+            admin.createTopics(List.of(new NewTopic(TOPIC, PARTITIONS, (short) -1))).all().get(20, TimeUnit.SECONDS);
             first.initTransactions();
             write(first, "kept", 5);
             first.commitTransaction();

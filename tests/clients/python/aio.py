@@ -33,7 +33,9 @@ async def create(topic):
     admin = AIOKafkaAdminClient(**SECURED, bootstrap_servers=BOOTSTRAP)
     await admin.start()
     try:
-        await admin.create_topics([NewTopic(topic, 1, 1)])
+        # aiokafka cannot request the default replication factor.
+        brokers = (await admin.describe_cluster())["brokers"]
+        await admin.create_topics([NewTopic(topic, 1, len(brokers))])
     finally:
         await admin.close()
 

@@ -13,7 +13,7 @@ admin.poll(1 if secured().get("oauth_cb") else 0)  # triggers the OAuth token ca
 
 
 def create(topic, partitions=1, **config):
-    created = admin.create_topics([NewTopic(topic, partitions, 1, config=config)])
+    created = admin.create_topics([NewTopic(topic, partitions, -1, config=config)])
     created[topic].result(20)
 
 

@@ -23,7 +23,7 @@ admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
 
 
 def create(topic):
-    admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(20)
+    admin.create_topics([NewTopic(topic, PARTITIONS, -1)])[topic].result(20)
 
 
 def values(word):
