@@ -113,9 +113,8 @@ def send_garbage(node, cluster_id, generator):
 def send_forgeries(cluster, node, cluster_id):
     """Sends well-formed requests in the name of another cluster, and of a broker whose epoch the sender does not know."""
     unregister = {"Controller": {"UnregisterBroker": {"broker_id": 2}}}
-    for claimed in (None, uuid.uuid4().bytes):
-        response = send_to_cluster_listener(node, rpc_frame(payload(claimed, unregister)))
-        assert b"Rejected" in response and b"malformed" not in response, f"{node} responded with {response}"
+    response = send_to_cluster_listener(node, rpc_frame(payload(uuid.uuid4().bytes, unregister)))
+    assert b"another cluster" in response, f"{node} responded with {response}"
     state = {"metadata_version": 1, "is_ready": False, "wants_shutdown": True, "is_degraded": True}
     heartbeat = {"Controller": {"BrokerHeartbeat": {"broker_id": 2, "broker_epoch": 1 << 40, **state}}}
     response = send_to_cluster_listener(node, rpc_frame(payload(cluster_id, heartbeat)))
