@@ -67,9 +67,11 @@ def grow(cluster, first, consumed):
     first.start("--convert-to-cluster")
     cluster.wait_until_replicated()
     cluster.say("node 1 is converted")
+    # The producers' bootstrap list must have the new nodes, because nothing makes them refresh their metadata in time.
+    added = [cluster.add(node_id, *joined, "--cluster-advertise", f"h{node_id}:9093") for node_id in (2, 3)]
     workload = Workload(cluster, producers_only=True)
-    for node_id in (2, 3):
-        cluster.add(node_id, *joined, "--cluster-advertise", f"h{node_id}:9093").start()
+    for node in added:
+        node.start()
     cluster.wait_until_replicated()
     for node_id in (2, 3):
         cluster.command("cluster", "add-voter", node_id)
