@@ -56,6 +56,10 @@ def partitioned(cluster, node):
     return network.partition(node.host, [other.host for other in cluster.others(node)])
 
 
+def cut_off(_cluster, node):
+    return network.cut_off(node.host)
+
+
 def unable_to_connect(cluster, node):
     return network.block_connections([node.host], [other.host for other in cluster.others(node)])
 
@@ -128,7 +132,7 @@ def ci(cluster):
     cluster.form()
     workload = Workload(cluster)
     inject(cluster, workload, killed, "the controller", cluster.controller())
-    inject(cluster, workload, partitioned, "a leader", a_leader(cluster))
+    inject(cluster, workload, cut_off, "a leader", a_leader(cluster))
     inject(cluster, workload, stopped, "a leader", a_leader(cluster))
     replicas.finish(cluster, workload)
 
@@ -137,7 +141,7 @@ def faults(cluster):
     cluster.form()
     workload = Workload(cluster)
     describe_quorum(cluster)
-    for fault in (killed, paused, partitioned, unable_to_connect, unreachable):
+    for fault in (killed, paused, cut_off, partitioned, unable_to_connect, unreachable):
         inject(cluster, workload, fault, "a leader", a_leader(cluster))
         inject(cluster, workload, fault, "the controller", cluster.controller())
         elect_preferred_leaders(cluster)

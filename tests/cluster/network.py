@@ -6,6 +6,7 @@ import contextlib
 import subprocess
 
 HOSTS = range(1, 7)
+BRIDGE = 254  # the host number of the test and its clients
 CLIENT_PORT, CLUSTER_PORT = 9092, 9093
 # Packets routed by this table go to a gateway that does not exist. Unlike with a blackhole route, the sender gets no error.
 DROP_TABLE = 100
@@ -30,7 +31,7 @@ def create(work):
     (work / "hosts").write_text("".join(["127.0.0.1 localhost\n", *names]))
     subprocess.run(["mount", "--bind", work / "hosts", "/etc/hosts"], check=True)
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
-    ip(None, "link set lo up", "link add name br0 up type bridge", f"address add {address(254)}/24 dev br0")
+    ip(None, "link set lo up", "link add name br0 up type bridge", f"address add {address(BRIDGE)}/24 dev br0")
     for host in HOSTS:
         ip(None, f"netns add h{host}", f"link add name port{host} master br0 up type veth peer name eth0 netns h{host}")
         ip(
@@ -57,6 +58,12 @@ def dropping(links, selector=""):
 def partition(host, others):
     """Separates a host from the others in both directions. Clients still reach all of them."""
     return dropping([link for other in others for link in ((host, other), (other, host))])
+
+
+def cut_off(host):
+    """Makes a host silent to all others and to the clients."""
+    others = [other for other in HOSTS if other != host]
+    return dropping([(host, BRIDGE), *((host, other) for other in others), *((other, host) for other in others)])
 
 
 def block_connections(sources, destinations):
