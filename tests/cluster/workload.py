@@ -64,6 +64,7 @@ class TopicReader:
         timeouts = {"reconnect.backoff.max.ms": 500, "socket.timeout.ms": 5000}
         self.consumer = Consumer({**config, **timeouts, "isolation.level": "read_committed", "auto.offset.reset": "error"})
         self.consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
+        self.positions = [0] * PARTITIONS
         self.is_reading = True
         self.thread = start_thread(self._read)
 
@@ -74,6 +75,9 @@ class TopicReader:
                     self.error = message.error()
                 else:
                     self.records[message.partition()].append((message.offset(), (message.key() or b"").decode(), message.value().decode()))
+            # Only this thread may use the consumer.
+            positions = self.consumer.position([TopicPartition(self.topic, partition) for partition in range(PARTITIONS)])
+            self.positions = [max(position.offset, 0) for position in positions]
 
     def check(self):
         assert not self.error, f"reading {self.topic} failed: {self.error}"
@@ -85,11 +89,9 @@ class TopicReader:
             wanted = {"partition_index": partition, "current_leader_epoch": -1, "timestamp": -1}
             request = {"replica_id": -1, "topics": [{"name": self.topic, "partitions": [wanted]}]}
             end = cluster.leader(self.topic, partition).call(2, 5, request)["topics"][0]["partitions"][0]
-            position = self.consumer.position([TopicPartition(self.topic, partition)])[0].offset
-            return end["error_code"] == 0 and max(position, 0) >= end["offset"]
+            return end["error_code"] == 0 and self.positions[partition] >= end["offset"]
 
         cluster.wait(f"{self.topic} is read to its end", lambda: all(map(is_at_end, range(PARTITIONS))))
-        # The position advances before `consume` returns its records.
         self.is_reading = False
         self.thread.join()
         self.check()
