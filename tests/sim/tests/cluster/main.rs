@@ -9,6 +9,7 @@ mod histories;
 mod isr;
 mod log_divergence;
 mod nodes;
+mod scale;
 mod scenario;
 mod scenario_mutants;
 mod steady_producer;
