@@ -202,7 +202,7 @@ impl ReplicaContext {
 
     /// Returns whether `isr` has other members, but neither they nor the controller are in contact. One of them has
     /// then probably been elected.
-    pub(crate) fn is_isolated_from(&self, isr: &[i32]) -> bool {
+    pub fn is_isolated_from(&self, isr: &[i32]) -> bool {
         let peers = self.reachable_peers.borrow();
         let reaches_none = |peers: &BrokerIds| !isr.iter().any(|id| peers.contains(id));
         isr.len() > 1 && peers.as_ref().is_some_and(reaches_none)

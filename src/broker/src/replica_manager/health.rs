@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_metadata::BrokerIds;
+use tailwater_metadata::{BrokerIds, PartitionState};
 use tailwater_shards::{now, poll_began, sleep};
 
 use crate::broker::BrokerShard;
@@ -43,6 +43,18 @@ impl Broker {
         BrokerHealth {
             is_degraded: results.contains(&Ok(true)),
         }
+    }
+
+    /// Returns whether `state` names this broker as the leader, although it hears from neither the controller nor an
+    /// in-sync follower. Another broker has then probably been elected.
+    pub fn is_isolated_leader(&self, state: &PartitionState) -> bool {
+        self.is_cluster_node()
+            && state.leader == self.inner.broker_id()
+            && self
+                .inner
+                .replica_manager()
+                .context
+                .is_isolated_from(&state.isr)
     }
 
     /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can move, and waits briefly

@@ -53,6 +53,7 @@ pub(crate) async fn handle(
         Err(error_code) => return Response::Metadata(rejected(request, error_code)),
     };
     let describer = TopicDescriber {
+        context,
         shard,
         version,
         authorizer: context.authorizer(shard),
@@ -151,6 +152,7 @@ fn rejected(request: MetadataRequest, error_code: i16) -> MetadataResponse {
 /// Builds the topic entries of one response.
 struct TopicDescriber<'a> {
     shard: &'a Shard,
+    context: &'a RequestContext,
     version: i16,
     authorizer: Authorizer<'a>,
     /// Whether to include authorized operations.
@@ -256,6 +258,12 @@ impl TopicDescriber<'_> {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
             let (leader, error_code) = match self.shard.advertised_leader(image, &state) {
+                // This broker's metadata is probably stale. Some clients ask the same broker for as long as they stay
+                // connected to it.
+                Ok(_) if self.shard.broker.is_isolated_leader(&state) => {
+                    self.context.closes_connection.set(true);
+                    (NO_LEADER, LEADER_NOT_AVAILABLE)
+                }
                 Ok(leader) => (leader, NONE),
                 Err(_) if self.version < LISTENER_NOT_FOUND_FROM => {
                     (NO_LEADER, LEADER_NOT_AVAILABLE)

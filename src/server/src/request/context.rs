@@ -23,6 +23,8 @@ pub(crate) struct RequestContext {
     /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
     /// large response.
     pub(crate) lags: Cell<bool>,
+    /// Set by a handler to close the connection after its response.
+    pub(crate) closes_connection: Cell<bool>,
 }
 
 impl RequestContext {
@@ -36,7 +38,7 @@ impl RequestContext {
         let mut admission = self.admission.take();
         admission.responded(held);
         Reply {
-            then_close: response.is_none(),
+            then_close: response.is_none() || self.closes_connection.get(),
             response: response.unwrap_or_default(),
             admission,
             slow_request: None,

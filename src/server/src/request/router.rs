@@ -89,6 +89,7 @@ impl Service for Router {
             frame_bytes,
             admission: RefCell::new(Admission::new(frame.charge)),
             lags: Cell::new(false),
+            closes_connection: Cell::new(false),
         };
         let request = Incoming {
             context,

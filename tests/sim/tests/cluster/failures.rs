@@ -1,7 +1,8 @@
 //! Failures of processes, machines, networks, disks and clocks under a steady producer.
 
 use tailwater_shards::sim::{IoKind, Matching};
-use tailwater_sim::cluster::{ClusterSpec, FetchFrom, Isolation, SimCluster, WAIT_MAX};
+use tailwater_sim::cluster::messages::MetadataRequest;
+use tailwater_sim::cluster::{ClusterSpec, FetchFrom, Isolation, SimCluster, WAIT_MAX, text};
 
 use crate::nodes::wait_for_voters;
 use crate::scenario::*;
@@ -256,4 +257,26 @@ fn cluster_forms_and_fails_over_although_fsync_outlasts_the_election_timeout() {
         cluster.start(controller);
         producer.finish(&mut cluster);
     }
+}
+
+#[test]
+fn isolated_leader_sends_its_clients_to_other_brokers() {
+    let mut cluster = start();
+    cluster.isolate(A);
+    cluster.wait_for_leader(TOPIC, 0, &[A]);
+    cluster.run_for(ms(3000));
+    let (first, second) = cluster.run(async |client| {
+        let request = MetadataRequest::default().with_topics(None);
+        (
+            client.call(A, 12, &request).await,
+            client.call(A, 12, &request).await,
+        )
+    });
+    let response = first.unwrap();
+    let topic = response
+        .topics
+        .iter()
+        .find(|topic| topic.name == Some(text(TOPIC)));
+    assert_eq!(topic.unwrap().partitions[0].leader_id.0, -1);
+    assert!(second.is_err(), "the connection is closed");
 }
