@@ -135,7 +135,13 @@ class Cluster:
     def __init__(self, work, settings):
         self.work, self.nodes, self.began = work, {}, time.monotonic()
         self.overrides = dict(each.split("=", 1) for each in settings)
-        self.settings = {"group.consumer.heartbeat.interval.ms": 3000, "group.initial.rebalance.delay.ms": 0, **self.overrides}
+        self.settings = {
+            "group.consumer.heartbeat.interval.ms": 3000,
+            "group.initial.rebalance.delay.ms": 0,
+            # Each replica compacts on its own schedule, after which their batches could not be compared.
+            "log.cleaner.min.compaction.lag.ms": 86_400_000,
+            **self.overrides,
+        }
         self.secure = None  # the `secure` directory, if clients must authenticate
         self.monitors = []  # functions that raise if something has failed; called during every wait
 
