@@ -184,6 +184,7 @@ pub(crate) fn cluster_address(broker: &BrokerRegistration) -> Address {
 
 #[cfg(test)]
 mod tests {
+    use ciborium::cbor;
     use futures_util::FutureExt;
     use tailwater_metadata::cluster_request::UnregisterBrokerRequest;
 
@@ -212,7 +213,7 @@ mod tests {
     /// Nodes of different versions must be able to connect to each other.
     #[test]
     fn identity_with_only_the_original_fields_and_an_unknown_one_is_decoded() {
-        let identity = ciborium::cbor!({"Identity" => {
+        let identity = cbor!({"Identity" => {
             "member" => {"node_id" => 1, "directory" => Uuid::nil()},
             "cluster_id" => null,
             "is_empty" => true,

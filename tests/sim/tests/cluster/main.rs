@@ -1,5 +1,9 @@
 //! Tests of a replicated cluster in the simulator. `tailwater_sim::cluster` describes the fixture.
-#![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "tests, some of which report measurements"
+)]
 
 mod availability;
 mod coordinators;
