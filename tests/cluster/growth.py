@@ -74,7 +74,7 @@ def grow(cluster, first, consumed):
         node.start()
     cluster.wait_until_replicated()
     for node_id in (2, 3):
-        cluster.command("cluster", "add-voter", node_id)
+        cluster.command("cluster", "add-voter", node_id, "--yes")
     cluster.command("cluster", "rebalance", "--replication-factor", 3, "--yes")
     cluster.say("the cluster has three voters and three replicas")
     for node in cluster.running():
@@ -136,7 +136,7 @@ def resize(cluster):
     faults.wait_for_failover(cluster, workload, cluster.nodes[2])
     cluster.command("cluster", "maintenance", 2, "--end", "--yes")
     cluster.say("node 2 was in maintenance")
-    cluster.command("cluster", "add-voter", 4)
+    cluster.command("cluster", "add-voter", 4, "--yes")
     cluster.command("cluster", "decommission", 1, "--yes")
     del cluster.nodes[1]
     first.expect_error("unregistered")
