@@ -1,7 +1,6 @@
 """Scenarios in which nodes, links and disks fail, and operators move replicas, while clients run."""
 import contextlib
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -158,12 +157,11 @@ def faults(cluster):
 
 @contextlib.contextmanager
 def out_of_space(_cluster, node):
-    ballast, space = node.data / "ballast", os.statvfs(node.data)
+    ballast = node.data / "ballast"
     with ballast.open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        os.posix_fallocate(file.fileno(), 0, space.f_bavail * space.f_frsize - (1 << 20))
+        # The last write is short, and takes whatever is left.
         while True:
-            file.seek(0, os.SEEK_END)
-            file.write(bytes(4096))
+            file.write(bytes(1 << 20))
     yield
     ballast.unlink()
 
