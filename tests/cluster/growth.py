@@ -139,7 +139,7 @@ def resize(cluster):
     cluster.command("cluster", "add-voter", 4, "--yes")
     cluster.command("cluster", "decommission", 1, "--yes")
     del cluster.nodes[1]
-    first.expect_error("unregistered")
+    first.expect_error("no longer registered")
     for node in cluster.running():
         node.flags = ["--rack", node.flags[1], "--voters", "2@h2:9093,3@h3:9093,4@h4:9093"]
     faults.recover(cluster, workload)

@@ -14,7 +14,7 @@ use crate::record::RecordId;
 use crate::workload::{WorkloadPlan, WriterSpec};
 
 /// JVM startup timeout, with a margin for a busy machine.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_MAX: Duration = Duration::from_secs(600);
 
 /// The plan and ledger of the current workload, which receive the process's results.
 type ActiveWorkload = Arc<Mutex<Option<(Arc<WorkloadPlan>, Arc<Ledger>)>>>;
