@@ -54,8 +54,7 @@ macro_rules! controller_calls {
         }
 
         impl ControllerResponse {
-            /// Returns whether this is the kind of response that `request` calls for.
-            pub fn is_response_to(&self, request: &ControllerRequest) -> bool {
+            fn is_same_kind(&self, request: &ControllerRequest) -> bool {
                 matches!((self, request), $((Self::$name(_), ControllerRequest::$name(_)))|*)
             }
         }
@@ -119,6 +118,38 @@ controller_calls! {
     DescribeQuorum(DescribeQuorumRequest) -> QuorumDescription;
     AddVoter(AddVoterRequest) -> Result<(), MetadataError>;
     RemoveVoter(RemoveVoterRequest) -> Result<(), MetadataError>;
+}
+
+impl ControllerResponse {
+    /// Returns whether this is the kind of response that `request` calls for, and has the results that callers rely on.
+    /// A response from another node must pass this check before it is used.
+    pub fn is_response_to(&self, request: &ControllerRequest) -> bool {
+        use ControllerRequest as Request;
+        match (self, request) {
+            (Self::CreateTopics(results), Request::CreateTopics(request)) => {
+                results.is_empty() == request.topics.is_empty()
+            }
+            (Self::AlterConfigs(results), Request::AlterConfigs(request)) => {
+                results.is_empty() == request.changes.is_empty()
+            }
+            (Self::DeleteAcls(Ok(results)), Request::DeleteAcls(request)) => {
+                results.len() == request.filters.len()
+            }
+            (Self::AlterQuotas(results), Request::AlterQuotas(request)) => {
+                results.len() == request.alterations.len()
+            }
+            (Self::AlterPartition(Ok(results)), Request::AlterPartition(request)) => {
+                results.len() == request.changes.len()
+            }
+            (Self::AlterReassignments(Ok(results)), Request::AlterReassignments(request)) => {
+                results.len() == request.reassignments.len()
+            }
+            (Self::AllocateProducerIds(Ok(first)), Request::AllocateProducerIds(_)) => {
+                (0..=i64::MAX - crate::PRODUCER_ID_BLOCK).contains(first)
+            }
+            _ => self.is_same_kind(request),
+        }
+    }
 }
 
 impl ControllerRequest {
@@ -324,6 +355,25 @@ pub struct EndPromotionRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn response_that_lacks_a_result_does_not_match_its_request() {
+        let request = ControllerRequest::from(AlterQuotasRequest {
+            alterations: vec![Default::default(); 2],
+            validate_only: false,
+        });
+        let response = |results| ControllerResponse::AlterQuotas(vec![Ok(()); results]);
+        assert!(response(2).is_response_to(&request));
+        assert!(!response(1).is_response_to(&request));
+    }
+
+    #[test]
+    fn producer_id_block_that_overflows_does_not_match_its_request() {
+        let request = ControllerRequest::from(AllocateProducerIdsRequest);
+        let response = |first| ControllerResponse::AllocateProducerIds(Ok(first));
+        assert!(response(0).is_response_to(&request));
+        assert!(!response(i64::MAX).is_response_to(&request));
+    }
 
     #[test]
     fn item_count_includes_nested_entries() {

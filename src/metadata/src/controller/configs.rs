@@ -10,7 +10,10 @@ use crate::nodes::Nodes;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::check_topic_name;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+const DUPLICATE_RESOURCE: &str = "Each resource must appear at most once.";
 
 impl Controller {
     /// Changes the overrides of each resource. A resource that is repeated in the request gets one result.
@@ -20,10 +23,20 @@ impl Controller {
         validate_only: bool,
     ) -> Decision<ItemResults<ConfigResource, ()>> {
         let (unique, duplicates) = split_duplicates(changes, |change| &change.resource);
-        let mut outcomes = reject_duplicates(duplicates, "Each resource must appear at most once.");
+        let mut outcomes = reject_duplicates(duplicates, DUPLICATE_RESOURCE);
+        let mut broker_ids = BTreeSet::new();
         let mut records = Vec::new();
         let before = self.is_clustered().then(|| self.state.image().clone());
         for change in unique {
+            // "1", "01" and "+1" are the same broker, and each would add a record with its whole configuration.
+            if change.resource.kind == ResourceKind::Broker
+                && let Ok(id) = change.resource.name.parse::<i32>()
+                && !broker_ids.insert(id)
+            {
+                let error = MetadataError::InvalidRequest(DUPLICATE_RESOURCE.to_owned());
+                outcomes.push((change.resource.clone(), Err(error)));
+                continue;
+            }
             let outcome = self.check_alteration(change).map(|record| {
                 if let Some(record) = record.filter(|_| !validate_only) {
                     self.apply(&record);

@@ -71,6 +71,7 @@ impl Controller {
             let record = MetadataRecord::DeleteTopic { id: topic.id };
             self.apply(&record);
             records.push(record);
+            self.cancel_elections(&topic);
             Ok(())
         };
         DeletedTopic {

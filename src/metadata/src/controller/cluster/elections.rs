@@ -23,7 +23,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct PreferredLeaderSchedule {
     /// `auto.leader.rebalance.enable`.
     is_enabled: bool,
-    /// The time of each partition's election, by topic ID and index. Entries of deleted topics stay until then.
+    /// The time of each partition's election, by topic ID and index.
     due: RedBlackTreeMapSync<(Uuid, i32), Duration>,
     /// Nothing is due before this time.
     next_round: Duration,
@@ -76,6 +76,14 @@ impl PreferredLeaderSchedule {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Removes the partitions of `topic`. Rounds are too small to keep up with topics that are created and deleted in a
+    /// loop.
+    pub(super) fn remove(&mut self, topic: &Topic) {
+        for index in 0..topic.partitions {
+            self.due.remove_mut(&(topic.id, index));
         }
     }
 

@@ -26,7 +26,7 @@ use self::brokers::ActiveBrokers;
 use self::elections::PreferredLeaderSchedule;
 use self::partition_change::PartitionChange;
 use self::sessions::Sessions;
-use super::{Controller, Decision};
+use super::{Controller, Decision, REQUEST_PARTITIONS_MAX};
 use crate::{
     BrokerRegistration, MetadataError, MetadataRecord, MetadataState, Nodes, PartitionState, Topic,
 };
@@ -37,6 +37,9 @@ pub(super) use configs::check_per_broker_keys;
 const BROKERS_MAX: usize = 256;
 /// The most replicas of one partition. A reassignment may temporarily have twice as many.
 const REPLICAS_MAX: usize = 32;
+/// The most partition states in one record. A record must fit in one Raft entry, and a state takes up to about 1 KiB.
+/// The states of new partitions must be in a single record.
+const RECORD_STATES_MAX: usize = REQUEST_PARTITIONS_MAX;
 /// The number of voters from which topics are replicated by default.
 const REPLICATING_VOTERS_MIN: usize = 3;
 
@@ -58,7 +61,7 @@ pub(super) struct ClusterControl {
 /// The records of a decision, which have already been applied.
 type Records = Vec<MetadataRecord>;
 
-/// The new partition states of one request, which become one record per topic.
+/// The new partition states of one request, which are recorded topic by topic.
 #[derive(Default)]
 struct PendingStates(BTreeMap<Uuid, BTreeMap<i32, PartitionState>>);
 
@@ -257,8 +260,17 @@ impl Controller {
         control
             .schedule
             .update(topic, &states, control.sessions.now());
-        let id = topic.id;
-        self.write(MetadataRecord::SetPartitionStates { id, states }, records);
+        for states in states.chunks(RECORD_STATES_MAX) {
+            let (id, states) = (topic.id, states.to_vec());
+            self.write(MetadataRecord::SetPartitionStates { id, states }, records);
+        }
+    }
+
+    /// Cancels the scheduled elections of a deleted topic. Does nothing on a standalone broker.
+    pub(super) fn cancel_elections(&mut self, topic: &Topic) {
+        if let Some(control) = &mut self.control {
+            control.schedule.remove(topic);
+        }
     }
 
     fn active_brokers(&self) -> ActiveBrokers {

@@ -2,6 +2,7 @@
 
 mod admin;
 mod brokers;
+mod limits;
 mod partitions;
 mod random;
 
