@@ -2,8 +2,8 @@
 
 The test talks to node 1. The others are in maintenance, so node 1 leads every partition and is every coordinator, and
 one of them is the controller, so node 1 forwards admin requests. Where a request asks for one replica on broker 1,
-Tailwater is asked for three. Where a response then names all three nodes, they are reduced to node 1 again; a partition
-with fewer replicas or a smaller ISR therefore shows up as a difference.
+Tailwater is asked for three. Where a response then names all three nodes, they are reduced to node 1 again; a missing
+replica, ISR member, broker or voter therefore shows up as a difference.
 """
 import os
 import subprocess
@@ -14,7 +14,7 @@ import compare
 from cli import BINARY
 from local_cluster import NODES, LocalCluster
 
-CREATE_TOPICS, CREATE_PARTITIONS, DESCRIBE_QUORUM = 19, 37, 55
+CREATE_TOPICS, CREATE_PARTITIONS, ALTER_PARTITION_REASSIGNMENTS, DESCRIBE_QUORUM = 19, 37, 45, 55
 QUORUM = {"topics": [{"topic_name": "__cluster_metadata", "partitions": [{"partition_index": 0}]}]}
 
 
@@ -46,7 +46,7 @@ def rewrite(value, replace):
 def on_three_nodes(name, value):
     if name == "replication_factor" and value > 0:
         return value + 2
-    return list(NODES) if name == "broker_ids" and value == [1] else value
+    return list(NODES) if name in ("broker_ids", "replicas") and value == [1] else value
 
 
 def on_one_node(name, value):
@@ -54,15 +54,16 @@ def on_one_node(name, value):
         return value - 2
     if name in ("replica_nodes", "isr_nodes") and value:
         return [1] if sorted(value) == list(NODES) else [f"only {value}"]
-    if name == "brokers" and len(value) == len(NODES):
-        return [broker for broker in value if broker.get("node_id", broker.get("broker_id")) == 1]
+    if name in ("brokers", "nodes", "current_voters") and value:
+        ids = [node.get("node_id", node.get("broker_id", node.get("replica_id"))) for node in value]
+        return [value[ids.index(1)]] if sorted(ids) == list(NODES) else [{"only": ids}]
     return value
 
 
 class ClusterBroker(compare.Broker):
-    DIFFERENCES = [*compare.Broker.DIFFERENCES, "cluster-differences.txt"]
+    DIFFERENCES = ["cluster-differences.txt", *compare.Broker.DIFFERENCES]
 
     def call(self, key, version, value, corrupt=None, timeout_s=20):
-        if key in (CREATE_TOPICS, CREATE_PARTITIONS):
+        if key in (CREATE_TOPICS, CREATE_PARTITIONS, ALTER_PARTITION_REASSIGNMENTS):
             value = rewrite(value, on_three_nodes)
         return rewrite(super().call(key, version, value, corrupt, timeout_s), on_one_node)

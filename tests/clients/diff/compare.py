@@ -236,7 +236,7 @@ def run(kafka, ours, apis, verbose, wanted=None):
                     total[outcome] += count
     for i, (api, case, path, _) in enumerate(comparator.intended):
         if i not in comparator.used and not wanted:
-            print(f"note: unused rule in differences.txt: {api} | {case} | {path}")
+            print(f"note: unused rule: {api} | {case.pattern} | {path.pattern}")
     return total
 
 

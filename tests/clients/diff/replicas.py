@@ -120,7 +120,7 @@ def voter(node, cluster_id=None):
     return lambda v, ctx: {"cluster_id": cluster_id, "voter_id": node, "voter_directory_id": cases.UNKNOWN_TOPIC_ID, "listeners": listeners, **TIMEOUT}
 
 
-# Neither broker can change its voters: Kafka's are configured statically, and Tailwater is standalone.
+# These change no voters: Kafka's are configured statically, and Tailwater is standalone or has no node 7.
 VOTERS = [
     good("a fixed quorum", voter(7)),
     Case("another cluster", voter(7, "AAAAAAAAAAAAAAAAAAAAAQ")),

@@ -125,6 +125,19 @@ func read(bootstrap, topic string, from kgo.Offset, first int) error {
 	return nil
 }
 
+// awaitLeader waits until the leader knows a new topic. Before that it rejects records, which acks=0 does not notice.
+func awaitLeader(client *kgo.Client, topic string) error {
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
+		ends, err := kadm.NewClient(client).ListEndOffsets(context.Background(), topic)
+		if end, found := ends.Lookup(topic, 0); err == nil && found && end.Err == nil {
+			return nil
+		}
+		if time.Now().After(deadline) {
+			return fmt.Errorf("the leader does not serve %s: %v, %v", topic, ends, err)
+		}
+	}
+}
+
 func cell(bootstrap, topic, codec, acks string) error {
 	client, err := kgo.NewClient(secured(bootstrap)...)
 	if err != nil {
@@ -133,6 +146,11 @@ func cell(bootstrap, topic, codec, acks string) error {
 	defer client.Close()
 	if _, err := kadm.NewClient(client).CreateTopic(context.Background(), 1, -1, nil, topic); err != nil {
 		return err
+	}
+	if os.Getenv("NODE_COUNT") != "" {
+		if err := awaitLeader(client, topic); err != nil {
+			return err
+		}
 	}
 	if err := produce(bootstrap, topic, codec, acks); err != nil {
 		return err

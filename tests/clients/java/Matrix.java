@@ -7,12 +7,14 @@ import java.util.Base64;
 import java.util.List;
 import java.util.Map;
 import java.util.Properties;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.AlterConfigOp;
 import org.apache.kafka.clients.admin.ConfigEntry;
 import org.apache.kafka.clients.admin.NewPartitions;
 import org.apache.kafka.clients.admin.NewTopic;
+import org.apache.kafka.clients.admin.OffsetSpec;
 import org.apache.kafka.clients.admin.RecordsToDelete;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
@@ -31,6 +33,7 @@ public final class Matrix {
     private static final int TIMED = 23;
     private static String bootstrap;
     private static final String RUN = System.getenv().getOrDefault("RUN", "run");
+    private static final int NODE_COUNT = Integer.parseInt(System.getenv().getOrDefault("NODE_COUNT", "1"));
     private static List<Vector> vectors;
 
     private record Vector(byte[] key, byte[] value, List<Header> headers, long timestamp) {}
@@ -89,6 +92,10 @@ public final class Matrix {
     private static void create(String topic, int partitions) throws Exception {
         try (Admin admin = Admin.create(config())) {
             admin.createTopics(List.of(new NewTopic(topic, partitions, (short) -1))).all().get(20, TimeUnit.SECONDS);
+            // A leader that does not know the topic yet rejects the first batches: acks=0 loses them, and acks=1 reorders them.
+            if (NODE_COUNT > 1) {
+                awaitMetadata(() -> admin.listOffsets(Map.of(new TopicPartition(topic, 0), OffsetSpec.latest())).all().get(20, TimeUnit.SECONDS));
+            }
         }
     }
 
@@ -149,22 +156,48 @@ public final class Matrix {
         produce(topic, "none", "all");
         try (Admin admin = Admin.create(config())) {
             admin.createPartitions(Map.of(topic, NewPartitions.increaseTo(3))).all().get(20, TimeUnit.SECONDS);
-            var described = admin.describeTopics(List.of(topic)).allTopicNames().get(20, TimeUnit.SECONDS).get(topic);
-            check(described.partitions().size() == 3, "partitions: " + described);
+            awaitMetadata(() -> {
+                var described = admin.describeTopics(List.of(topic)).allTopicNames().get(20, TimeUnit.SECONDS).get(topic);
+                check(described.partitions().size() == 3, "partitions: " + described);
+                check(described.partitions().stream().allMatch(p -> p.isr().size() == NODE_COUNT), "in-sync replicas: " + described);
+            });
             var resource = new ConfigResource(ConfigResource.Type.TOPIC, topic);
             var set = new AlterConfigOp(new ConfigEntry("retention.ms", "7200000"), AlterConfigOp.OpType.SET);
             admin.incrementalAlterConfigs(Map.of(resource, List.of(set))).all().get(20, TimeUnit.SECONDS);
-            var entry = admin.describeConfigs(List.of(resource)).all().get(20, TimeUnit.SECONDS).get(resource).get("retention.ms");
-            check(entry.value().equals("7200000"), "retention.ms: " + entry);
+            awaitMetadata(() -> {
+                var entry = admin.describeConfigs(List.of(resource)).all().get(20, TimeUnit.SECONDS).get(resource).get("retention.ms");
+                check(entry.value().equals("7200000"), "retention.ms: " + entry);
+            });
             var where = new TopicPartition(topic, 0);
             var low = admin.deleteRecords(Map.of(where, RecordsToDelete.beforeOffset(5))).lowWatermarks().get(where).get(20, TimeUnit.SECONDS).lowWatermark();
             check(low == 5, "low watermark " + low);
-            check(admin.describeCluster().nodes().get(20, TimeUnit.SECONDS).size() == 1, "one node");
-            var dirs = admin.describeLogDirs(List.of(admin.describeCluster().controller().get().id())).allDescriptions().get(20, TimeUnit.SECONDS);
-            long bytes = dirs.values().iterator().next().values().iterator().next().replicaInfos().get(where).size();
-            check(bytes > 100_000, "log size " + bytes);
+            var nodes = admin.describeCluster().nodes().get(20, TimeUnit.SECONDS);
+            check(nodes.size() == NODE_COUNT, "nodes: " + nodes);
+            var controller = admin.describeCluster().controller().get(20, TimeUnit.SECONDS);
+            check(nodes.contains(controller), "controller: " + controller);
+            for (var node : nodes) {
+                var dirs = admin.describeLogDirs(List.of(node.id())).allDescriptions().get(20, TimeUnit.SECONDS).get(node.id());
+                long bytes = dirs.values().iterator().next().replicaInfos().get(where).size();
+                check(bytes > 100_000, "log size " + bytes + " on node " + node.id());
+            }
             admin.deleteTopics(List.of(topic)).all().get(20, TimeUnit.SECONDS);
-            check(!admin.listTopics().names().get(20, TimeUnit.SECONDS).contains(topic), "still listed");
+            awaitMetadata(() -> check(!admin.listTopics().names().get(20, TimeUnit.SECONDS).contains(topic), "still listed"));
+        }
+    }
+
+    /** Retries a check of a metadata change, which other nodes apply later. A standalone broker must pass it at once. */
+    private static void awaitMetadata(Test test) throws Exception {
+        long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(60);
+        while (true) {
+            try {
+                test.run();
+                return;
+            } catch (AssertionError | ExecutionException error) {
+                if (NODE_COUNT == 1 || System.nanoTime() - deadline > 0) {
+                    throw error;
+                }
+                Thread.sleep(20);
+            }
         }
     }
 

@@ -77,6 +77,18 @@ async function readInGroup(kafka, admin, messages) {
 
 const same = (a, b) => (a === null || b === null ? a === b : Buffer.compare(a, b) === 0);
 
+// Waits until the leader knows a new topic. Before that it rejects records, which acks=0 does not notice.
+async function awaitLeader(admin, topic) {
+  for (const deadline = Date.now() + 60000; ; ) {
+    try {
+      return await admin.fetchTopicOffsets(topic);
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+      await new Promise((resolve) => setTimeout(resolve, 20));
+    }
+  }
+}
+
 async function main() {
   await zstd.init();
   const lines = fs.readFileSync(process.env.VECTORS, "utf8").trim().split("\n").map((l) => JSON.parse(l));
@@ -96,6 +108,7 @@ async function main() {
       const topic = `${run}-kafkajs-${name}-${label}`;
       try {
         await admin.createTopics({ topics: [{ topic, numPartitions: 1 }] });
+        if (Number(process.env.NODE_COUNT) > 1) await awaitLeader(admin, topic);
         const producer = kafka.producer({ idempotent: acks === -1 && name === "none" });
         await producer.connect();
         await producer.send({ topic, acks, compression: types[name], messages });

@@ -9,7 +9,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.abc import AbstractTokenProvider
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
-from common import ACKS, CODECS, MECHANISM, OFFSET, RUN, TIMED, VECTORS, compare, report
+from common import ACKS, CODECS, MECHANISM, OFFSET, RUN, TIMED, VECTORS, await_leader, compare, report
 
 BOOTSTRAP = sys.argv[1]
 
@@ -38,6 +38,13 @@ async def create(topic):
         await admin.create_topics([NewTopic(topic, 1, len(brokers))])
     finally:
         await admin.close()
+
+
+async def end_offset(topic):
+    where = TopicPartition(topic, 0)
+    async with AIOKafkaConsumer(**SECURED, bootstrap_servers=BOOTSTRAP) as consumer:
+        consumer.assign([where])
+        return (await consumer.end_offsets([where]))[where]
 
 
 async def produce(topic, codec, acks):
@@ -95,6 +102,7 @@ async def cell(codec, acks):
     topic = f"{RUN}-aiokafka-{codec}-{acks}"
     n = len(VECTORS)
     await create(topic)
+    await asyncio.to_thread(await_leader, topic, lambda: asyncio.run(end_offset(topic)))
     await produce(topic, codec, acks)
     compare(await read(topic, n), 0)
     compare(await read(topic, n - OFFSET, offset=OFFSET), OFFSET)

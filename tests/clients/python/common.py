@@ -6,10 +6,13 @@ import sys
 import time
 import traceback
 
+from waiting import wait_until
+
 CODECS = os.environ.get("CODECS", "none gzip snappy lz4 zstd").split()
 ACKS = os.environ.get("ACKS", "0 1 all").split()
 MECHANISM = os.environ.get("SASL_MECHANISM")  # SASL mechanism, used over TLS; unset for no authentication
 RUN = os.environ.get("RUN", "run")
+NODE_COUNT = int(os.environ.get("NODE_COUNT", "1"))
 OFFSET = 17
 TIMED = 23
 
@@ -22,6 +25,29 @@ def secured():
     if MECHANISM == "OAUTHBEARER":
         return {**config, "oauth_cb": lambda _: (os.environ["SASL_TOKEN"], time.time() + 3600)}
     return {**config, "sasl.username": os.environ["SASL_USER"], "sasl.password": os.environ["SASL_PASSWORD"]}
+
+
+def await_leader(topic, list_offsets):
+    """In a cluster, retries `list_offsets` for a new topic until it succeeds.
+
+    The leader may learn of the topic after the client does. It rejects the first batches in that case, so that acks=0
+    loses them and a producer without idempotence reorders them.
+    """
+    errors = []
+
+    def succeeds():
+        try:
+            list_offsets()
+            return True
+        except Exception as error:  # noqa: BLE001 - each client has its own exceptions
+            errors.append(error)
+            return False
+
+    if NODE_COUNT > 1:
+        try:
+            wait_until(f"the leader serves {topic}", succeeds)
+        except TimeoutError as timeout:
+            raise TimeoutError(f"{timeout}: {errors[-1]}") from None
 
 
 def unbase(text):

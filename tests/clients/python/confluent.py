@@ -3,18 +3,27 @@
 import sys
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
+from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic, OffsetSpec
 
-from common import ACKS, CODECS, OFFSET, RUN, TIMED, VECTORS, compare, report, secured
+from common import ACKS, CODECS, NODE_COUNT, OFFSET, RUN, TIMED, VECTORS, await_leader, compare, report, secured
+from waiting import wait_until
 
 BOOTSTRAP = sys.argv[1]
 admin = AdminClient({**secured(), "bootstrap.servers": BOOTSTRAP})
 admin.poll(1 if secured().get("oauth_cb") else 0)  # triggers the OAuth token callback
 
 
+def end_offset(topic, partition):
+    # A new client each time, because librdkafka caches that a topic is unknown.
+    client = AdminClient({**secured(), "bootstrap.servers": BOOTSTRAP})
+    (listed,) = client.list_offsets({TopicPartition(topic, partition): OffsetSpec.latest()}).values()
+    return listed.result(20).offset
+
+
 def create(topic, partitions=1, **config):
     created = admin.create_topics([NewTopic(topic, partitions, -1, config=config)])
     created[topic].result(20)
+    await_leader(topic, lambda: end_offset(topic, 0))
 
 
 def produce(topic, codec, acks, **more):
@@ -102,13 +111,22 @@ def idempotent():
     all_reads(topic)
 
 
+def await_metadata(what, condition):
+    """Waits for a metadata change, which other nodes apply later. A standalone broker must show it at once."""
+    wait_until(what, condition, 60 if NODE_COUNT > 1 else 0)
+
+
 def administration():
     topic = f"{RUN}-confluent-admin"
     create(topic, 2, **{"retention.ms": "3600000"})
     admin.create_partitions([NewPartitions(topic, 4)])[topic].result(20)
-    topics = admin.list_topics(timeout=20).topics
-    if len(topics[topic].partitions) != 4:
-        raise AssertionError("partitions were not added")
+
+    def partition_count():
+        listed = admin.list_topics(timeout=20).topics.get(topic)
+        return len(listed.partitions) if listed else 0
+
+    await_metadata("the partitions are added", lambda: partition_count() == 4)
+    await_leader(topic, lambda: end_offset(topic, 3))
     resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
     config = admin.describe_configs([resource])[resource].result(20)
     if config["retention.ms"].value != "3600000":
@@ -119,10 +137,7 @@ def administration():
     if (low, high) != (0, 0):
         raise AssertionError(f"watermarks {(low, high)}")
     admin.delete_topics([topic])[topic].result(20)
-    if topic in admin.list_topics(timeout=20).topics:
-        raise AssertionError("the topic is still listed")
-
-
+    await_metadata("the topic is no longer listed", lambda: topic not in admin.list_topics(timeout=20).topics)
 
 
 if __name__ == "__main__":

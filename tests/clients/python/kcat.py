@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 
-from common import ACKS, CODECS, OFFSET, RUN, TIMED, report, secured
+from common import ACKS, CODECS, OFFSET, RUN, TIMED, await_leader, report, secured
 from waiting import wait_until
 
 BOOTSTRAP = sys.argv[1]
@@ -26,6 +26,11 @@ def read(topic, start):
     return [json.loads(line) for line in out.splitlines()]
 
 
+def auto_create(topic):
+    """In a cluster, auto-creates a topic before the producer starts. With a standalone broker, the producer does."""
+    await_leader(topic, lambda: (kcat("-L", "-t", topic), kcat("-Q", "-t", f"{topic}:0:-1")))
+
+
 def compare(got, first):
     want = [line.split("\t") for line in LINES[first:]]
     if [[g["key"], g["payload"]] for g in got] != want:
@@ -41,6 +46,7 @@ def cell(codec, acks):
         topic = f"{RUN}-kcat-{codec}-{acks}"
         produce = ["-P", "-t", topic, "-p", "0", "-K", "\t", "-H", "trace=a", "-H", "trace=b"]
         options = ["-X", f"compression.codec={codec}", "-X", f"acks={acks}", "-X", "batch.num.messages=8"]
+        auto_create(topic)
         kcat(*produce, *options, input="\n".join(LINES) + "\n")
         if acks != "all":
             # Consumers see a record once it is durable, and only acks=all waits for that.
@@ -58,6 +64,7 @@ def cell(codec, acks):
 def group():
     """Checks that a group consumes part of a topic and resumes where it stopped."""
     topic = f"{RUN}-kcat-group"
+    auto_create(topic)
     kcat("-P", "-t", topic, "-p", "0", input="\n".join(f"line {i}" for i in range(40)) + "\n")
     got = []
     for count in (15, 25):
