@@ -13,12 +13,12 @@ use crate::acks::{Acks, DurabilityLevel};
 use crate::role::WaiterId;
 use crate::{Partition, PartitionError};
 
-/// A follower's fetch that advanced the high watermark, which makes that follower the slowest replica.
+/// A follower's fetch, or its removal from the ISR, that advanced the high watermark. That follower was the slowest replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowerAck {
     /// The follower's broker ID.
     pub broker_id: i32,
-    /// When the leader handled the fetch.
+    /// When the leader handled the fetch or the removal.
     pub at: Instant,
 }
 

@@ -48,7 +48,16 @@ impl Partition {
                 count_many(Counter::IsrFastShrinks, changes.removed_fast);
             }
             drop(replica);
-            return self.update_min_isr();
+            let high_watermark = self.high_watermark();
+            self.update_min_isr();
+            // If a removal advanced the high watermark, the pending requests were waiting for the removed follower.
+            if self.high_watermark() > high_watermark
+                && let Some(removed) = before.isr.iter().find(|id| !state.isr.contains(id))
+                && let Some(mut replica) = self.replica()
+            {
+                replica.record_ack(*removed);
+            }
+            return;
         }
         replica.isr = None;
         replica.leader_high_watermark = 0;

@@ -63,7 +63,7 @@ pub(crate) struct Replica {
     pub(crate) isr: Option<Isr>,
     /// On a follower, the highest high watermark that the current leader has reported.
     pub(crate) leader_high_watermark: i64,
-    /// The fetch that last advanced the high watermark, or `None` if the local log did.
+    /// The fetch or ISR removal that last advanced the high watermark, or `None` if the local log did.
     pub(crate) last_ack: Option<FollowerAck>,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
@@ -130,7 +130,7 @@ impl Replica {
         self.context.move_isr_check(partition.tp(), before, at);
     }
 
-    /// Records that a fetch of broker `broker_id` has just advanced the high watermark.
+    /// Records that a fetch of broker `broker_id`, or its removal from the ISR, has just advanced the high watermark.
     pub(crate) fn record_ack(&mut self, broker_id: i32) {
         let at = poll_began();
         self.last_ack = Some(FollowerAck { broker_id, at });
