@@ -130,6 +130,8 @@ impl ActiveController {
         } else {
             self.controller.borrow_mut().handle(request)
         };
+        let is_registration = matches!(decision.response, ControllerResponse::RegisterBroker(_));
+        log_broker_changes(&decision.records, is_registration);
         self.enqueue(&decision.records);
         (
             decision.response,
@@ -142,7 +144,9 @@ impl ActiveController {
         let _turn = self.turn.acquire(1).await;
         let mut controller = self.controller.borrow_mut();
         controller.set_time(since_origin(now()));
-        self.enqueue(&change(&mut controller));
+        let records = change(&mut controller);
+        log_broker_changes(&records, false);
+        self.enqueue(&records);
     }
 
     pub(super) async fn set_voter_count(&self, voters: usize) {
@@ -152,7 +156,6 @@ impl ActiveController {
 
     fn enqueue(&self, records: &[MetadataRecord]) {
         if !records.is_empty() {
-            records.iter().for_each(log_broker_change);
             self.queue
                 .borrow_mut()
                 .extend(into_batches(records, ENTRY_BYTES_MAX));
@@ -233,23 +236,27 @@ fn since_origin(instant: Instant) -> Duration {
     instant - Instant::from_nanos(0)
 }
 
-fn log_broker_change(record: &MetadataRecord) {
-    match record {
-        MetadataRecord::SetBroker(broker) => {
-            let state = match (broker.is_fenced, broker.is_shutting_down) {
-                (true, _) => "fenced",
-                (false, true) => "shutting down",
-                (false, false) => "active",
-            };
-            tracing::info!(
-                broker = broker.identity.id,
-                epoch = broker.epoch,
-                state,
-                "broker state changed"
-            );
+/// Logs the changes to brokers. A registration starts fenced, which is not logged as a state, because it is no failure.
+fn log_broker_changes(records: &[MetadataRecord], is_registration: bool) {
+    for record in records {
+        match record {
+            MetadataRecord::SetBroker(broker) => {
+                let (id, epoch) = (broker.identity.id, broker.epoch);
+                let state = match (broker.is_fenced, broker.is_shutting_down) {
+                    (true, _) => "fenced",
+                    (false, true) => "shutting down",
+                    (false, false) => "active",
+                };
+                match is_registration {
+                    true => tracing::info!(broker = id, epoch, "broker registered"),
+                    false => tracing::info!(broker = id, epoch, state, "broker state changed"),
+                }
+            }
+            MetadataRecord::RemoveBroker { id } => {
+                tracing::info!(broker = id, "broker unregistered");
+            }
+            _ => {}
         }
-        MetadataRecord::RemoveBroker { id } => tracing::info!(broker = id, "broker unregistered"),
-        _ => {}
     }
 }
 
