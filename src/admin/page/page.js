@@ -125,8 +125,10 @@ async function latencyScreen(chosen) {
   const parts = [form, make("p", {}, summary), waterfall(at.stages)];
   if (at.stages.replication) {
     const replicated = (await getJson("v1/slow")).slowest.filter((one) => one.slowest_follower !== null);
-    const counts = [...Map.groupBy(replicated, (one) => one.slowest_follower)].map(([broker, its]) => [broker, its.length]);
-    parts.push(table(["slowest follower", "recent slow requests"], counts.sort((a, b) => b[1] - a[1])));
+    const waited = (its) => its.reduce((sum, one) => sum + (one.stages.replication ?? 0), 0);
+    const followers = [...Map.groupBy(replicated, (one) => one.slowest_follower)].sort((a, b) => waited(b[1]) - waited(a[1]));
+    const rows = followers.map(([broker, its]) => [broker, its.length, duration(waited(its))]);
+    parts.push(table(["slowest follower", "recent slow requests", "total wait"], rows));
   }
   return parts;
 }

@@ -104,8 +104,8 @@ const CLUSTER_GAUGES: [(&str, &str); 11] = [
         "Latest term of the metadata quorum that this node knows of.",
     ),
     (
-        "metadata_version",
-        "Version of the cluster metadata that this node has applied.",
+        "metadata_changes_applied",
+        "Number of changes to the cluster metadata that this node has applied.",
     ),
     ("active_brokers", "Registered brokers that are not fenced."),
     ("fenced_brokers", "Registered brokers that are fenced."),

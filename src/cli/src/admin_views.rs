@@ -47,7 +47,7 @@ fn cluster_gauges(gauges: &ClusterGauges) -> Value {
         "offline_partitions": cluster.offline_partitions,
         "active_controller": u8::from(cluster.is_active_controller),
         "raft_term": cluster.raft_term,
-        "metadata_version": cluster.metadata_version,
+        "metadata_changes_applied": cluster.metadata_version,
         "active_brokers": cluster.active_brokers,
         "fenced_brokers": cluster.fenced_brokers,
     })

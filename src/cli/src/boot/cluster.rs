@@ -8,7 +8,8 @@ use tailwater_server::{Address, ClusterConfig, ListenerConfig, Voter};
 use super::listeners::items;
 use super::required;
 use crate::settings::{
-    Settings, SettingsError, Source, advertised, number, parse_listen_address, words,
+    Settings, SettingsError, Source, cluster_advertised, number, parse_cluster_listen_address,
+    parse_listen_address, words,
 };
 
 const HEARTBEAT_INTERVAL: &str = "broker.heartbeat.interval.ms";
@@ -70,7 +71,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
         return Err(settings.reject("voters", reason));
     }
     let advertise = own_address(settings, node_id, &voters)?;
-    let listen = match settings.parse("cluster-listen", parse_listen_address)? {
+    let listen = match settings.parse("cluster-listen", parse_cluster_listen_address)? {
         Some(listen) if listen.port() == 0 => {
             return Err(
                 settings.reject("cluster-listen", "other nodes need a fixed port".to_owned())
@@ -115,7 +116,7 @@ fn voters(text: &str) -> Result<Vec<Voter>, String> {
 }
 
 fn address(text: &str) -> Result<Address, String> {
-    match advertised(text)? {
+    match cluster_advertised(text)? {
         (_, 0) => Err("other nodes need a fixed port".to_owned()),
         (host, port) => Ok(Address { host, port }),
     }
@@ -336,6 +337,8 @@ mod tests {
         for (pairs, expected_message) in [
             ("voters=h1:9093", "expected ID@HOST:PORT"),
             ("voters=1@h1:0", "fixed port"),
+            ("voters=1@h1", "such as `h1:9093`"),
+            ("VOTERS cluster-listen=h1", "such as `h1:9093`"),
             ("voters=1@h1:9093,1@h2:9093", "node ID 1 appears twice"),
             ("voters=1@h1:9093,2@h1:9093", "h1:9093 appears twice"),
             (

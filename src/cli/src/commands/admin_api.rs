@@ -39,7 +39,7 @@ impl AdminApiClient {
             .collect();
         let no_response = |error: String| {
             NoResponse(format!(
-                "cannot reach the admin API at {address} ({error}); enable it with `tailwater serve --admin {address}`"
+                "cannot reach the admin API at {address} ({error}); enable it with `tailwater serve --admin {address}`, or select another broker with --admin HOST:PORT"
             ))
         };
         let token = std::env::var(TOKEN)

@@ -127,6 +127,19 @@ pub(super) fn print_waterfall(output: &Output, stages: &Value) -> anyhow::Result
     output.print(&STAGES, waterfall(stages))
 }
 
+/// Returns the follower with the largest total of `replication` time in a `/v1/slow` response, and that total in
+/// nanoseconds. Counting requests would mislead, because one of the followers is last even when all are fast.
+fn slowest_follower(response: &Value) -> Option<(i64, u64)> {
+    let mut totals_ns: BTreeMap<i64, u64> = BTreeMap::new();
+    for slow in response["slowest"].as_array()? {
+        if let Some(follower) = slow["slowest_follower"].as_i64() {
+            let total = totals_ns.entry(follower).or_default();
+            *total = total.saturating_add(slow["stages"]["replication"].as_u64().unwrap_or(0));
+        }
+    }
+    totals_ns.into_iter().max_by_key(|(_, ns)| *ns)
+}
+
 impl Latency {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
@@ -180,17 +193,13 @@ impl Latency {
         print_waterfall(&self.output, &at["stages"])
     }
 
-    /// Prints the follower for which most of the recent slow requests waited.
+    /// Prints the follower for which the recent slow requests waited longest.
     fn name_slowest_follower(&self) -> anyhow::Result<()> {
-        let response = self.admin_api.json("/v1/slow")?;
-        let slowest = response["slowest"].as_array().into_iter().flatten();
-        let mut counts: BTreeMap<i64, usize> = BTreeMap::new();
-        for follower in slowest.filter_map(|slow| slow["slowest_follower"].as_i64()) {
-            *counts.entry(follower).or_default() += 1;
-        }
-        if let Some((follower, count)) = counts.iter().max_by_key(|(_, count)| **count) {
-            let all = counted(counts.values().sum::<usize>(), "recent slow request");
-            notice!("the slowest follower was broker {follower} in {count} of {all}");
+        if let Some((follower, ns)) = slowest_follower(&self.admin_api.json("/v1/slow")?) {
+            let total = duration(ns);
+            notice!(
+                "the slowest follower was broker {follower}: recent slow requests waited {total} for it in total"
+            );
         }
         Ok(())
     }
@@ -281,5 +290,12 @@ mod tests {
             [5, 12_345, 99_000_000].map(duration),
             ["5 ns", "12 us", "99 ms"]
         );
+    }
+
+    #[test]
+    fn slowest_follower_is_chosen_by_time_and_not_by_count() {
+        let slow = |id, ns| json!({"slowest_follower": id, "stages": {"replication": ns}});
+        let response = json!({"slowest": [slow(2, 900), slow(3, 5), slow(3, 7)]});
+        assert_eq!(slowest_follower(&response), Some((2, 900)));
     }
 }

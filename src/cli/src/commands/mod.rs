@@ -207,8 +207,14 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const TOPIC_EXISTS: i16 = 36;
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
-    let error = error.downcast_ref::<Error>()?;
+    const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it has joined the cluster, \
+         which needs a majority of the voters, or all of them for a new cluster";
+    // A broker that is running says more about the cause than one that is down.
+    let attempts = error.downcast_ref::<Error>()?.attempts();
+    let error = attempts.min_by_key(|error| matches!(error, Error::Unreachable { .. }))?;
     let step = match error {
+        Error::TimedOut { .. } => NOT_JOINED,
+        Error::TlsHandshake { reason, .. } if reason.kind() == ErrorKind::TimedOut => NOT_JOINED,
         Error::Unreachable { .. } => {
             "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
         }

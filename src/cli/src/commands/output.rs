@@ -69,6 +69,23 @@ impl ClusterArgs {
         Ok(Some(client))
     }
 
+    /// Like [`ClusterArgs::query`], for the partitions that a plan affects. An empty table is omitted.
+    pub(super) fn query_plan(
+        &self,
+        columns: &[Column],
+        rows: impl FnOnce(&mut BlockingClient) -> anyhow::Result<Vec<Row>>,
+    ) -> anyhow::Result<Option<BlockingClient>> {
+        if self.output.is_non_default() {
+            return self.query(columns, rows);
+        }
+        let mut client = self.target.connect()?;
+        let rows = rows(&mut client)?;
+        if !rows.is_empty() {
+            self.output.print(columns, rows)?;
+        }
+        Ok(Some(client))
+    }
+
     /// Like [`ClusterArgs::query`], for commands without follow-up requests.
     pub(super) fn show(
         &self,

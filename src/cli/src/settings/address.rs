@@ -6,9 +6,21 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
+/// The usual ports, which error messages suggest.
+const CLIENT_PORT: u16 = 9092;
+const CLUSTER_PORT: u16 = 9093;
+
 /// Parses a listen address. A host name is resolved and its first address is used.
 pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
-    let (host, port) = host_and_port(text)?;
+    resolve(host_and_port(text, CLIENT_PORT)?)
+}
+
+/// Like [`parse_listen_address`], for the cluster listener.
+pub(crate) fn parse_cluster_listen_address(text: &str) -> Result<SocketAddr, String> {
+    resolve(host_and_port(text, CLUSTER_PORT)?)
+}
+
+fn resolve((host, port): (&str, u16)) -> Result<SocketAddr, String> {
     (host, port)
         .to_socket_addrs()
         .ok()
@@ -19,7 +31,15 @@ pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
 /// Parses an advertised address into host (IPv6 without brackets) and port. The host is not resolved, because it may be
 /// resolvable only by clients.
 pub(crate) fn advertised(text: &str) -> Result<(String, u16), String> {
-    let (host, port) = host_and_port(text)?;
+    check_connectable(host_and_port(text, CLIENT_PORT)?)
+}
+
+/// Like [`advertised`], for the cluster listener.
+pub(crate) fn cluster_advertised(text: &str) -> Result<(String, u16), String> {
+    check_connectable(host_and_port(text, CLUSTER_PORT)?)
+}
+
+fn check_connectable((host, port): (&str, u16)) -> Result<(String, u16), String> {
     let address = host.parse::<IpAddr>().map(|address| address.to_canonical());
     let reason = match address {
         Ok(address) if address.is_unspecified() => "which is a wildcard address",
@@ -33,8 +53,8 @@ pub(crate) fn advertised(text: &str) -> Result<(String, u16), String> {
     ))
 }
 
-/// Splits and validates HOST:PORT without a DNS lookup.
-fn host_and_port(text: &str) -> Result<(&str, u16), String> {
+/// Splits and validates HOST:PORT without a DNS lookup. Errors suggest `usual_port`.
+fn host_and_port(text: &str, usual_port: u16) -> Result<(&str, u16), String> {
     let text = text.trim();
     if let Some((_, address)) = text.split_once("://") {
         return Err(format!(
@@ -42,19 +62,23 @@ fn host_and_port(text: &str) -> Result<(&str, u16), String> {
         ));
     }
     if text.parse::<Ipv6Addr>().is_ok() {
-        return Err("expected HOST:PORT, an IPv6 address in brackets, such as `[::1]:9092`".into());
+        return Err(brackets_expected(usual_port));
     }
     let Some((host, port)) = text.rsplit_once(':').filter(|_| !text.ends_with(']')) else {
-        return Err(format!("expected HOST:PORT, such as `{text}:9092`"));
+        return Err(format!("expected HOST:PORT, such as `{text}:{usual_port}`"));
     };
     let port = port
         .parse()
         .map_err(|_| format!("expected HOST:PORT with a port from 0 to 65535, not `{port}`"))?;
-    Ok((checked_host(host)?, port))
+    Ok((checked_host(host, usual_port)?, port))
+}
+
+fn brackets_expected(usual_port: u16) -> String {
+    format!("expected HOST:PORT, an IPv6 address in brackets, such as `[::1]:{usual_port}`")
 }
 
 /// Validates a host and strips IPv6 brackets. Names may contain the characters that Kafka accepts, including `_`.
-fn checked_host(host: &str) -> Result<&str, String> {
+fn checked_host(host: &str, usual_port: u16) -> Result<&str, String> {
     let bracketed = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
@@ -69,7 +93,7 @@ fn checked_host(host: &str) -> Result<&str, String> {
         return Err("expected a host before the port; use 0.0.0.0 for all interfaces".into());
     }
     if host.contains(':') {
-        return Err("expected HOST:PORT, an IPv6 address in brackets, such as `[::1]:9092`".into());
+        return Err(brackets_expected(usual_port));
     }
     let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     if let Some(letter) = host.chars().find(|letter| !is_letter(*letter)) {

@@ -368,7 +368,9 @@ impl Settings {
     }
 }
 
-pub(crate) use address::{advertised, parse_listen_address};
+pub(crate) use address::{
+    advertised, cluster_advertised, parse_cluster_listen_address, parse_listen_address,
+};
 pub(crate) use parse::{cpu_list, duration, number, size, words};
 
 /// The set of valid key names, and their spelling as environment variables.

@@ -53,10 +53,7 @@ impl Decommission {
             "too few brokers: {id} is the only one that is running"
         );
         let quorum = block_on(client.quorum())?;
-        ensure!(
-            voter(&quorum, id).is_none() || quorum.voter_count() > 1,
-            "node {id} is the only voter: run `tailwater cluster add-voter` for another node first"
-        );
+        check_other_voter_remains(&quorum, id)?;
         let moves = Moves::plan(client, &snapshot, Goal::Drain(id))
             .with_context(|| format!("cannot decommission broker {id}"))?;
         Ok(Removal {
@@ -70,7 +67,7 @@ impl Decommission {
         let mut planned = None;
         let rows =
             |client: &mut BlockingClient| Ok(planned.insert(self.plan(client)?).moves.rows());
-        self.cluster_args.show(&mover::COLUMNS, rows)?;
+        self.cluster_args.query_plan(&mover::COLUMNS, rows)?;
         let Some(removal) = planned else {
             return Ok(());
         };
@@ -174,21 +171,25 @@ impl Maintenance {
             names.extend(affected.iter().map(|(name, _)| name.clone()));
             Ok(affected.iter().map(row).collect())
         };
-        let Some(mut client) = self.cluster_args.query(&LEADERSHIPS, rows)? else {
+        let Some(mut client) = self.cluster_args.query_plan(&LEADERSHIPS, rows)? else {
             return Ok(());
         };
         let (id, leaderships) = (self.broker, counted(names.len(), "leadership"));
-        let (step, change) = match self.end {
+        let (first, second, change) = match self.end {
             true => (
-                format!("end the maintenance of broker {id}, and give it {leaderships} back"),
+                format!("end the maintenance of broker {id}"),
+                format!("give it {leaderships} back"),
                 ConfigChange::Reset(MAINTENANCE.to_owned()),
             ),
             false => (
-                format!("put broker {id} into maintenance, and move its {leaderships} away"),
+                format!("put broker {id} into maintenance"),
+                format!("move its {leaderships} to other brokers"),
                 ConfigChange::Set(MAINTENANCE.to_owned(), "true".to_owned()),
             ),
         };
-        if !self.confirmation.confirm(&[step])? {
+        let mut steps = vec![first];
+        steps.extend((!names.is_empty()).then_some(second));
+        if !self.confirmation.confirm(&steps)? {
             return Ok(());
         }
         block_on(client.alter_broker_configs(Some(id), &[change]))?;
@@ -229,10 +230,30 @@ pub(crate) struct VoterChange {
     cluster_args: ClusterArgs,
 }
 
-const UPDATE_VOTERS: &str = "update --voters on every node before its next startup";
+const UPDATE_VOTERS: &str =
+    "the voters have changed: update --voters on every node before its next startup";
 
 fn voter(quorum: &Quorum, id: i32) -> Option<&QuorumMember> {
     quorum.member(id).filter(|member| member.is_voter)
+}
+
+fn check_other_voter_remains(quorum: &Quorum, id: i32) -> anyhow::Result<()> {
+    ensure!(
+        voter(quorum, id).is_none() || quorum.voter_count() > 1,
+        "node {id} is the only voter: run `tailwater cluster add-voter` for another node first"
+    );
+    Ok(())
+}
+
+/// Rejects a quorum whose voters have no directory IDs, which changing them requires (KIP-853).
+fn check_voters_can_change(quorum: &Quorum) -> anyhow::Result<()> {
+    ensure!(
+        quorum.members.iter().any(|it| !it.directory.is_nil()),
+        "the voters cannot be changed: this is a standalone broker, or Kafka with a static quorum; \
+         to convert a standalone broker, restart it with `--convert-to-cluster --voters {}@HOST:9093`",
+        quorum.leader
+    );
+    Ok(())
 }
 
 /// Describes a change of voters, and how many failures the new quorum survives.
@@ -254,6 +275,10 @@ impl VoterChange {
         self.cluster_args.change(&id.to_string(), |target| {
             let mut client = target.connect()?;
             let quorum = block_on(client.quorum())?;
+            check_voters_can_change(&quorum)?;
+            if !is_added {
+                check_other_voter_remains(&quorum, id)?;
+            }
             let member = quorum.member(id).with_context(|| {
                 format!("node {id} is not a member of the cluster: start it with --voters first")
             })?;
@@ -265,7 +290,7 @@ impl VoterChange {
                 true => block_on(client.add_voter(member))?,
                 false => block_on(client.remove_voter(member))?,
             }
-            notice!("the voters have changed: {UPDATE_VOTERS}");
+            notice!("{UPDATE_VOTERS}");
             Ok(true)
         })
     }

@@ -76,7 +76,7 @@ impl Confirmation {
             notice!("dry run, nothing was changed: use --yes (-y) to apply");
             return Ok(false);
         }
-        notice!("Apply this plan? [y/N]");
+        eprint!("Apply this plan? [y/N] ");
         let mut line = String::new();
         std::io::stdin().read_line(&mut line)?;
         let is_confirmed = matches!(&*line.trim().to_lowercase(), "y" | "yes");
@@ -117,7 +117,7 @@ impl Rebalance {
     fn run(&self) -> anyhow::Result<()> {
         let mut planned = None;
         let rows = |client: &mut BlockingClient| Ok(planned.insert(self.plan(client)?).rows());
-        let client = self.cluster_args.query(&mover::COLUMNS, rows)?;
+        let client = self.cluster_args.query_plan(&mover::COLUMNS, rows)?;
         if let Some((mut client, moves)) = client.zip(planned)
             && self.confirmation.confirm(&moves.steps(self.options))?
         {

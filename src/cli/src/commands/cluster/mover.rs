@@ -332,7 +332,8 @@ struct Progress {
 
 impl Progress {
     fn new(total: usize, total_bytes: u64) -> anyhow::Result<Self> {
-        let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}, {msg}, {eta}")?;
+        let style =
+            ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}, {msg}, ETA {eta}")?;
         Ok(Self {
             bar: ProgressBar::new(total_bytes).with_style(style),
             total,

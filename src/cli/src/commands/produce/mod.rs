@@ -236,13 +236,13 @@ impl Produce {
         summary.add(block_on(producer.flush())?);
         summary.print(&topic);
         match self.explain {
-            true => self.explained(&name),
+            true => self.explained(&name, summary.last.as_ref()),
             false => Ok(()),
         }
     }
 
-    /// Prints the stage times of the last produce request from `client`.
-    fn explained(&self, client: &str) -> anyhow::Result<()> {
+    /// Prints the stage times of the last produce request from `client`, which delivered `last`.
+    fn explained(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
             let response = self.admin_api.json("/v1/slow")?;
@@ -257,10 +257,19 @@ impl Produce {
             // The broker records the times just after sending the response, so retry briefly.
             anyhow::ensure!(
                 began.elapsed() < EXPLAINED_WITHIN,
-                "the admin API has no stage times for this request; check that --admin refers to the same broker"
+                "the admin API has no stage times for this request; set --admin to the admin address of the partition's leader{}",
+                last.and_then(|last| self.leader(last.partition))
+                    .map_or(String::new(), |id| format!(", broker {id}"))
             );
             std::thread::sleep(Duration::from_millis(5));
         }
+    }
+
+    /// Returns the leader of a partition of the topic, if it can be found out.
+    fn leader(&self, partition: i32) -> Option<i32> {
+        let topic = block_on(self.target.connect().ok()?.topic(&self.topic)).ok()?;
+        let mut partitions = topic.partitions.iter();
+        partitions.find(|it| it.index == partition)?.leader
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) type Assignment = BTreeMap<Position, Vec<i32>>;
 
 /// The error for a partition that needs more replicas than there are brokers for.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too few brokers: {}-{} needs {needed} replicas, and only {available} can be placed", partition.0, partition.1)]
+#[error("too few brokers: {}-{} needs {needed} replicas, and only {available} can be placed; add a broker first", partition.0, partition.1)]
 pub(super) struct TooFewBrokers {
     partition: Position,
     needed: usize,
