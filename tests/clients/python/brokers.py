@@ -29,10 +29,13 @@ JVM += ["-XX:TieredStopAtLevel=1"] if os.environ.get("CI") else []
 PORTS = iter(random.sample(range(10_000, 32_768), 2_000))
 
 
-def free_port():
+def free_port(count=1):
+    """Returns the first of `count` consecutive free ports."""
     for port in PORTS:
-        with socket.socket() as s, contextlib.suppress(OSError):
-            s.bind(("127.0.0.1", port))
+        with contextlib.suppress(OSError):
+            for offset in range(count):
+                with socket.socket() as s:
+                    s.bind(("127.0.0.1", port + offset))
             return port
     raise SystemExit("no port is free")
 
