@@ -80,7 +80,7 @@ impl<R: Runtime> Client<R> {
     /// Connects to the first reachable bootstrap broker.
     ///
     /// # Errors
-    /// Returns the last connection error if no broker is reachable.
+    /// Fails if no broker is reachable, with the error of each address.
     pub async fn connect(runtime: R, config: Config) -> Result<Self, Error> {
         let mut client = Self {
             runtime,
@@ -98,15 +98,11 @@ impl<R: Runtime> Client<R> {
     /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from metadata.
     pub(crate) async fn any(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
         if self.bootstrap.is_none() {
-            let mut last = Error::Usage("no bootstrap servers are configured".to_owned());
+            let mut errors = Vec::new();
             let learned = self.cluster.brokers.values().map(|broker| &broker.addr);
-            let mut addrs: Vec<Address> = self
-                .config
-                .bootstrap
-                .iter()
-                .chain(learned)
-                .cloned()
-                .collect();
+            let learned = learned.filter(|addr| !self.config.bootstrap.contains(addr));
+            let addrs = self.config.bootstrap.iter().chain(learned);
+            let mut addrs: Vec<Address> = addrs.cloned().collect();
             addrs.sort_by_key(|addr| self.silent.as_ref() == Some(addr));
             for addr in addrs {
                 match Connection::open(&self.runtime, &addr, &self.config).await {
@@ -116,12 +112,13 @@ impl<R: Runtime> Client<R> {
                     }
                     Err(error) => {
                         self.remember_timeout(&error);
-                        last = error;
+                        errors.push(error);
                     }
                 }
             }
             if self.bootstrap.is_none() {
-                return Err(last);
+                let none = || Error::Usage("no bootstrap servers are configured".to_owned());
+                return Err(Error::of_attempts(errors).unwrap_or_else(none));
             }
         }
         let now = self.runtime.now();
@@ -211,7 +208,8 @@ impl<R: Runtime> Client<R> {
             };
             self.invalidate(&error);
             // The cluster was reachable before, so an unreachable broker may come back.
-            let is_transient = error.is_retriable() || matches!(error, Error::Unreachable { .. });
+            let is_unreachable = matches!(error.attempts().next(), Some(Error::Unreachable { .. }));
+            let is_transient = error.is_retriable() || is_unreachable;
             if !is_transient || self.runtime.now() + pause >= due {
                 return Err(error);
             }

@@ -28,6 +28,14 @@ pub enum Error {
         /// The underlying TLS or I/O error.
         reason: io::Error,
     },
+    /// Several addresses were tried, and each failed. The methods of this type classify it like `last`.
+    #[error("{}{last}", earlier.iter().map(|error| error.to_string() + "; ").collect::<String>())]
+    AllBrokersFailed {
+        /// The errors of the other addresses, in the order of the attempts.
+        earlier: Vec<Error>,
+        /// The error of the last address.
+        last: Box<Error>,
+    },
     /// The bootstrap broker is reachable, but a broker's advertised address is not.
     #[error("{bootstrap} advertises broker {node} at {addr}, which is unreachable: {reason}")]
     AdvertisedUnreachable {
@@ -171,10 +179,34 @@ impl Error {
         }
     }
 
+    /// Combines the errors of consecutive connection attempts. Returns `None` if there were none.
+    pub(crate) fn of_attempts(mut errors: Vec<Error>) -> Option<Error> {
+        // A rejected authentication is the same error on every broker.
+        errors.dedup_by_key(|error| error.to_string());
+        let last = errors.pop()?;
+        Some(match errors.is_empty() {
+            true => last,
+            false => Error::AllBrokersFailed {
+                earlier: errors,
+                last: Box::new(last),
+            },
+        })
+    }
+
+    /// Returns the errors that [`Error::AllBrokersFailed`] combines, last first, or else this error.
+    pub fn attempts(&self) -> impl Iterator<Item = &Error> {
+        let (last, earlier) = match self {
+            Error::AllBrokersFailed { earlier, last } => (&**last, earlier.as_slice()),
+            _ => (self, &[][..]),
+        };
+        std::iter::once(last).chain(earlier.iter().rev())
+    }
+
     /// Returns the Kafka error code, if a broker returned one.
     #[must_use]
     pub fn code(&self) -> Option<i16> {
         match self {
+            Error::AllBrokersFailed { last, .. } => last.code(),
             Error::Broker(error_response) => Some(error_response.code),
             _ => None,
         }
@@ -184,6 +216,7 @@ impl Error {
     #[must_use]
     pub fn is_retriable(&self) -> bool {
         match self {
+            Error::AllBrokersFailed { last, .. } => last.is_retriable(),
             Error::Broker(error_response) => ResponseError::try_from_code(error_response.code)
                 .is_some_and(|error| error.is_retriable()),
             Error::Broken { .. }
@@ -204,13 +237,15 @@ impl Error {
     /// Returns whether the error is a connection failure or a timeout.
     #[must_use]
     pub fn is_connection_failure(&self) -> bool {
-        matches!(
-            self,
+        match self {
+            Error::AllBrokersFailed { last, .. } => last.is_connection_failure(),
             Error::Unreachable { .. }
-                | Error::AdvertisedUnreachable { .. }
-                | Error::Broken { .. }
-                | Error::TimedOut { .. }
-        )
+            | Error::AdvertisedUnreachable { .. }
+            | Error::Broken { .. }
+            | Error::TimedOut { .. } => true,
+            Error::TlsHandshake { reason, .. } => reason.kind() == io::ErrorKind::TimedOut,
+            _ => false,
+        }
     }
 }
 
