@@ -157,17 +157,25 @@ impl Simulation {
     /// Stops running the tasks of a process, as SIGSTOP does. Its timers expire, its disk operations complete, and its
     /// sockets accept connections and buffer data. Does nothing if the process has exited.
     pub fn pause(&mut self, process: Process) {
-        if self.is_running(process) {
-            self.shared.ready().pause(process.id());
+        for key in self.shards_of(process.id()) {
+            self.shared.ready().pause(key);
         }
     }
 
-    /// Resumes a paused process.
+    /// Like [`Self::pause`], but for one shard, as if its thread were blocked.
+    pub fn pause_shard(&mut self, process: Process, shard: crate::ShardId) {
+        let mut keys = self.shards_of(process.id()).into_iter();
+        if let Some(key) = keys.find(|key| key.shard == shard.0) {
+            self.shared.ready().pause(key);
+        }
+    }
+
+    /// Resumes all paused shards of a process.
     pub fn resume(&mut self, process: Process) {
         self.shared.ready().resume(process.id());
     }
 
-    /// Returns whether the process is paused.
+    /// Returns whether any shard of the process is paused.
     pub fn is_paused(&self, process: Process) -> bool {
         self.shared.ready().is_paused(process.id())
     }
@@ -208,6 +216,7 @@ impl Simulation {
         // Mark all processes as dead before dropping any of their futures.
         self.shared.world(|world| {
             world.machine(machine).has_power = !stays_off;
+            world.machine(machine).has_lost_power = true;
             processes.retain(|process| world.machine_of(*process) == machine);
             for process in &processes {
                 world.process_ends(*process, ProcessExit::PowerCut);

@@ -53,7 +53,7 @@ pub(crate) struct Ready {
     queues: BTreeMap<ShardKey, ShardQueue>,
     /// The shards that have a ready task and are not paused, sorted. A step therefore never visits idle shards.
     runnable: Vec<ShardKey>,
-    paused: BTreeSet<ProcessId>,
+    paused: BTreeSet<ShardKey>,
     rng: Rng,
     next_task: u64,
     next_position: u64,
@@ -84,30 +84,36 @@ impl Ready {
             .or_default()
             .ready
             .insert((position + later, position), runnable);
-        if !self.paused.contains(&key.process)
+        if !self.paused.contains(&key)
             && let Err(at) = self.runnable.binary_search(&key)
         {
             self.runnable.insert(at, key);
         }
     }
 
-    /// Stops scheduling the tasks of a process. They can still be woken.
-    pub(crate) fn pause(&mut self, process: ProcessId) {
-        self.paused.insert(process);
-        self.runnable.retain(|key| key.process != process);
+    /// Stops scheduling the tasks of a shard. They can still be woken.
+    pub(crate) fn pause(&mut self, key: ShardKey) {
+        self.paused.insert(key);
+        self.runnable.retain(|other| *other != key);
     }
 
+    /// Resumes the paused shards of a process.
     pub(crate) fn resume(&mut self, process: ProcessId) {
-        if self.paused.remove(&process) {
-            let queues = self.queues.range(ShardKey::all_of(process));
-            let ready = queues.filter(|(_, queue)| !queue.ready.is_empty());
-            self.runnable.extend(ready.map(|(key, _)| *key));
-            self.runnable.sort_unstable();
+        while let Some(&key) = self.paused.range(ShardKey::all_of(process)).next() {
+            self.paused.remove(&key);
+            let queue = self.queues.get(&key);
+            if queue.is_some_and(|queue| !queue.ready.is_empty()) {
+                self.runnable.push(key);
+            }
         }
+        self.runnable.sort_unstable();
     }
 
     pub(crate) fn is_paused(&self, process: ProcessId) -> bool {
-        self.paused.contains(&process)
+        self.paused
+            .range(ShardKey::all_of(process))
+            .next()
+            .is_some()
     }
 
     /// Picks the next task to run.

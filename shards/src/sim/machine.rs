@@ -57,6 +57,7 @@ pub(crate) struct MachineState {
     pub(crate) staging: BTreeMap<PathBuf, Memory>,
     pub(crate) wall_offset_ms: i64,
     pub(crate) has_power: bool,
+    pub(crate) has_lost_power: bool,
     pub(crate) traffic: Traffic,
 }
 
@@ -69,10 +70,15 @@ impl MachineState {
             staging: BTreeMap::new(),
             wall_offset_ms: 0,
             has_power: true,
+            has_lost_power: false,
             traffic: Traffic::default(),
         }
     }
 }
+
+/// A copy of a machine's disk; see [`Machine::back_up_disk`].
+#[derive(Debug)]
+pub struct DiskBackup(Disk);
 
 /// A handle to a simulated machine; see `Simulation::add_machine`.
 #[derive(Clone)]
@@ -117,6 +123,11 @@ impl Machine {
     /// Returns whether the machine has power.
     pub fn has_power(&self) -> bool {
         self.state(|state| state.has_power)
+    }
+
+    /// Returns whether the machine has ever lost power, however briefly.
+    pub fn has_lost_power(&self) -> bool {
+        self.state(|state| state.has_lost_power)
     }
 
     /// Returns the wall clock's time, in Unix milliseconds.
@@ -167,9 +178,27 @@ impl Machine {
             // Removes the operations that killed processes left in flight.
             world.io_power_cut(self.id);
             let state = world.machine(self.id);
-            state.disk.wipe();
+            state.disk.replace_with(Disk::new());
             state.staging.clear();
         });
+    }
+
+    /// Returns a copy of the disk.
+    ///
+    /// # Panics
+    /// If the machine has power, because operations could then be in flight.
+    pub fn back_up_disk(&self) -> DiskBackup {
+        assert!(!self.has_power(), "{} has power", self.id);
+        DiskBackup(self.state(|state| state.disk.clone()))
+    }
+
+    /// Replaces the disk's contents with those of a backup.
+    ///
+    /// # Panics
+    /// If a process is running on the machine.
+    pub fn restore_disk(&self, backup: &DiskBackup) {
+        self.wipe_disk();
+        self.state(|state| state.disk.replace_with(backup.0.clone()));
     }
 
     /// Returns the disk operation counts of the machine's processes so far.

@@ -55,7 +55,7 @@ pub use self::disk::IoKind;
 pub use self::durable_view::DurableView;
 pub use self::faults::{EIO, ENOENT, ENOSPC, Faults, Matching};
 pub use self::io::{CutKind, CutMoment, IoCounts};
-pub use self::machine::{Machine, MachineId};
+pub use self::machine::{DiskBackup, Machine, MachineId};
 pub use self::net::{Network, Party, Traffic};
 pub use self::simulation::{Process, Simulation, Step, StepKind};
 pub use self::world::ProcessExit;

@@ -388,15 +388,16 @@ impl Simulation {
         }
         self.shared.world(|world| world.process_ends(process, exit));
         self.shared.ready().resume(process);
-        let keys: Vec<ShardKey> = self
-            .contexts
-            .range(ShardKey::all_of(process))
-            .map(|(key, _)| *key)
-            .collect();
-        for key in keys {
+        for key in self.shards_of(process) {
             self.drop_tasks(key);
             self.contexts.remove(&key);
         }
+    }
+
+    /// Returns the shards of a process, or none if it has exited.
+    pub(super) fn shards_of(&self, process: ProcessId) -> Vec<ShardKey> {
+        let contexts = self.contexts.range(ShardKey::all_of(process));
+        contexts.map(|(key, _)| *key).collect()
     }
 
     pub(super) fn live_processes(&self) -> Vec<ProcessId> {

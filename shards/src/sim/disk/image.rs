@@ -51,7 +51,7 @@ impl Block {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Change {
     Write {
         first: u64,
@@ -63,7 +63,7 @@ enum Change {
     },
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Unsynced {
     seq: u64,
     /// Whether a sync that covered this change failed. The kernel has then dropped the pages, and no later sync covers
@@ -79,7 +79,7 @@ struct Durable {
 }
 
 /// The visible and the durable contents of one file.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FileImage {
     view: BTreeMap<u64, Block>,
     view_bytes: u64,

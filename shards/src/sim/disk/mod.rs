@@ -29,7 +29,7 @@ const GARBAGE_MAX: usize = 64;
 /// The pseudo process that performs the operations left in flight by a dead process.
 const ORPHANED: ProcessId = ProcessId::MAX;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Descriptor {
     ino: Ino,
     owner: ProcessId,
@@ -41,7 +41,7 @@ struct Descriptor {
 }
 
 /// A file and the references that keep it alive.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct File {
     image: FileImage,
     named: bool,
@@ -60,7 +60,7 @@ impl File {
 }
 
 /// A disk and the file system on it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Disk {
     names: Namespace,
     files: BTreeMap<Ino, File>,
@@ -106,12 +106,13 @@ impl Disk {
         self.capacity_bytes = bytes;
     }
 
-    /// Removes all files. Descriptor numbers are not reused, so closing an old one later has no effect.
-    pub(crate) fn wipe(&mut self) {
+    /// Replaces all files with those of `other`. Descriptor numbers are not reused, so closing an old one later has no
+    /// effect.
+    pub(crate) fn replace_with(&mut self, other: Disk) {
         *self = Disk {
             next_fd: self.next_fd,
             capacity_bytes: self.capacity_bytes,
-            ..Disk::new()
+            ..other
         };
     }
 

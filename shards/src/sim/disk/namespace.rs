@@ -19,7 +19,7 @@ pub(crate) type Ino = u64;
 /// The root directory, which always exists.
 pub(crate) const ROOT: Ino = 1;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Directory {
     view: BTreeMap<String, Ino>,
     durable: BTreeMap<String, Ino>,
@@ -58,7 +58,7 @@ impl Change {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Unsynced {
     change: Change,
     /// The directories that must still be synced to make the change durable.
@@ -66,7 +66,7 @@ struct Unsynced {
 }
 
 /// All directories of a disk.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Namespace {
     dirs: BTreeMap<Ino, Directory>,
     unsynced: BTreeMap<u64, Unsynced>,
