@@ -58,6 +58,8 @@ mutant! {
     RaftVoteNotSynced,
     /// Injected bug (replication): a Raft member accepts requests that are addressed to an earlier copy of its log.
     RaftTargetNotChecked,
+    /// Injected bug (replication): a node that is restored from a backup keeps its Raft identity, and thus its vote.
+    RestoredNodeKeepsRaftIdentity,
     /// Injected bug (recovery): the staging buffer, the shared memory in which a killed process left its unwritten WAL
     /// entries, is ignored.
     StagingNotReplayed,
@@ -157,6 +159,8 @@ mutant! {
     FetchNotWoken,
     /// Injected bug (replication): a follower's fetch offset is its log end offset instead of its durable end.
     FollowerAcksBeforeSync,
+    /// Injected bug (replication): a follower of a `write.caching` topic acknowledges transactional batches unsynced.
+    FollowerCachesTransactions,
     /// Injected bug (replication): the fetch offset of a follower whose log diverges counts as an acknowledgement.
     DivergingFetchAcknowledged,
     /// Injected bug (replication): a follower whose log diverges does not truncate it, and continues at its end.

@@ -58,7 +58,8 @@ impl Partition {
             self.guards_valid_from_ns.set(now_ns + 1);
         }
         let summary = BatchSummary::of(header, &batch);
-        let is_transactional = header.attributes.is_transactional();
+        let is_transactional =
+            header.attributes.is_transactional() && !mutant::is(Mutant::FollowerCachesTransactions);
         let durability = match self.write_caching() && !is_transactional {
             true => Durability::Cached,
             false => Durability::Durable,

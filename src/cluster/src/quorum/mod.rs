@@ -20,6 +20,7 @@ use tailwater_metadata::{
     ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
 };
 use tailwater_raft::{Member, MemberId, RaftConfig, RaftError, RaftNode};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{random_uuid, sleep, timeout};
 use uuid::Uuid;
@@ -114,7 +115,9 @@ impl Quorum {
             {
                 return Err(ClusterError::RestoredWithoutQuorum);
             }
-            RaftNode::discard(&log_dir).await?;
+            if !mutant::is(Mutant::RestoredNodeKeepsRaftIdentity) {
+                RaftNode::discard(&log_dir).await?;
+            }
         }
         let (raft, metadata) = match open().await {
             Err(RaftError::Corrupt(reason)) if has_other_voters => {

@@ -285,6 +285,28 @@ fn batch_lost_from_log_is_not_a_duplicate() {
     assert_eq!(log.produce(2, 0, 0, 1), Ok(SequenceCheck::New));
 }
 
+#[test]
+fn replayed_truncation_keeps_producers_whose_remaining_batches_precede_the_replay() {
+    let mut log = Log::default();
+    for (id, sequence) in [(1, 0), (2, 0), (2, 1), (3, 0)] {
+        assert_eq!(log.produce(id, 0, sequence, 1), Ok(SequenceCheck::New));
+    }
+    // The replay starts at the truncation offset, and so finds no producer.
+    log.end = 2;
+    let before = std::mem::take(&mut log.states);
+    log.states.take_idle(before, log.end, 0);
+    log.states.check_invariants(log.end);
+    for (id, offset) in [(1, 0), (2, 1)] {
+        let duplicate = SequenceCheck::Duplicate {
+            base_offset: offset,
+            last_offset: offset,
+        };
+        assert_eq!(log.produce(id, 0, 0, 1), Ok(duplicate));
+    }
+    assert_eq!(log.produce(2, 0, 1, 1), Ok(SequenceCheck::New));
+    assert_eq!(log.produce(3, 0, 0, 1), Ok(SequenceCheck::New));
+}
+
 fn guard(taken_ns: u64, coordinator_epoch: i32) -> VerificationGuard {
     VerificationGuard {
         taken_ns,

@@ -37,7 +37,7 @@ impl Monitor {
     pub(super) fn check(&mut self, sim: &Simulation, nodes: &[Node]) -> Result<(), String> {
         let mut replicas = Vec::new();
         for node in nodes {
-            self.has_lost_power |= !node.machine.has_power();
+            self.has_lost_power |= node.machine.has_lost_power();
             let Some(process) = node.process() else {
                 continue;
             };

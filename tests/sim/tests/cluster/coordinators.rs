@@ -14,11 +14,16 @@ const GROUP: &str = "group";
 const TRANSACTIONAL_ID: &str = "producer";
 const GROUP_KEY: CoordinatorKey<'static> = CoordinatorKey::Group(GROUP);
 const TRANSACTION_KEY: CoordinatorKey<'static> = CoordinatorKey::Transaction(TRANSACTIONAL_ID);
-const OTHER: PartitionName<'static> = ("other", 0);
+pub(crate) const OTHER: PartitionName<'static> = ("other", 0);
 
 /// Starts a cluster in which A is both coordinators, with B and C as its followers.
 fn start_with_coordinators() -> SimCluster {
     let mut cluster = start();
+    move_coordinators_to_a(&mut cluster);
+    cluster
+}
+
+pub(crate) fn move_coordinators_to_a(cluster: &mut SimCluster) {
     for (topic, key) in [(OFFSETS, GROUP_KEY), (TRANSACTIONS, TRANSACTION_KEY)] {
         cluster.retry("find a coordinator", async move |client| {
             client.find_coordinator(key).await
@@ -27,18 +32,17 @@ fn start_with_coordinators() -> SimCluster {
         cluster.wait_for_isr(topic, 0, &[A, B, C]);
         cluster.move_leader(topic, 0, A);
     }
-    cluster
 }
 
 /// A transactional producer whose methods retry until they succeed.
-struct Producer {
+pub(crate) struct Producer {
     session: ProducerSession,
     /// The next sequence number on [`PARTITION`]. Any other partition gets one record.
     sequence: i32,
 }
 
 impl Producer {
-    fn init(cluster: &mut SimCluster, uses_v2: bool) -> Self {
+    pub(crate) fn init(cluster: &mut SimCluster, uses_v2: bool) -> Self {
         let session = cluster.retry("init the producer", async move |client| {
             let node = client.find_coordinator(TRANSACTION_KEY).await?;
             let id = Some(TRANSACTIONAL_ID);
@@ -50,7 +54,12 @@ impl Producer {
         }
     }
 
-    fn send(&mut self, cluster: &mut SimCluster, to: PartitionName<'static>, value: &'static str) {
+    pub(crate) fn send(
+        &mut self,
+        cluster: &mut SimCluster,
+        to: PartitionName<'static>,
+        value: &'static str,
+    ) {
         let session = self.session.clone();
         let sequence = if to == PARTITION { self.sequence } else { 0 };
         self.sequence += i32::from(to == PARTITION);
@@ -81,7 +90,7 @@ impl Producer {
         task
     }
 
-    fn end(&mut self, cluster: &mut SimCluster, commits: bool) {
+    pub(crate) fn end(&mut self, cluster: &mut SimCluster, commits: bool) {
         let session = self.session.clone();
         self.session = cluster.retry("end the transaction", async move |client| {
             let node = client.find_coordinator(TRANSACTION_KEY).await?;
@@ -93,7 +102,7 @@ impl Producer {
     }
 }
 
-fn wait_for_markers(cluster: &mut SimCluster, (topic, partition): PartitionName<'_>) {
+pub(crate) fn wait_for_markers(cluster: &mut SimCluster, (topic, partition): PartitionName<'_>) {
     cluster.wait_until("the markers", WAIT_MAX, |cluster| {
         let leader = cluster.leader(topic, partition);
         let replica = leader.and_then(|node| cluster.replica(node, topic, partition));

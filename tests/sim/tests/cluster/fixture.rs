@@ -78,3 +78,17 @@ fn follower_with_a_stalled_or_full_disk_leaves_the_isr_and_returns() {
     cluster.repair_disk(2);
     check_has_both_records(&mut cluster);
 }
+
+/// The checks of the invariants must allow the loss, although none of them has seen a machine without power.
+#[test]
+fn cached_records_may_be_lost_if_power_returns_at_once() {
+    let mut cluster = SimCluster::started(1, ClusterSpec::new(3));
+    cluster.create_topic(TOPIC, &[&[1, 2, 3]], crate::isr::WRITE_CACHING);
+    for _ in 0..20 {
+        cluster.produce(TOPIC, 0, "cached");
+    }
+    cluster.power_off_all();
+    cluster.start_all();
+    cluster.check_replicas_agree();
+    assert!(cluster.consume(TOPIC, 0, Isolation::ReadCommitted).len() < 20);
+}

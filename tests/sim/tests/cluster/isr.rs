@@ -5,7 +5,8 @@ use tailwater_sim::cluster::{Election, ResponseError, SimCluster, WAIT_MAX};
 
 use crate::scenario::*;
 
-const WRITE_CACHING: &[(&str, &str)] = &[("write.caching", "true"), ("flush.ms", "600000")];
+pub(crate) const WRITE_CACHING: &[(&str, &str)] =
+    &[("write.caching", "true"), ("flush.ms", "600000")];
 
 fn wait_for_proposal(cluster: &mut SimCluster) {
     cluster.wait_until("an ISR proposal", WAIT_MAX, |cluster| {
@@ -14,7 +15,7 @@ fn wait_for_proposal(cluster: &mut SimCluster) {
 }
 
 /// Leaves A alone in the ISR, with B in the ELR.
-fn isolate_followers(cluster: &mut SimCluster) {
+pub(crate) fn isolate_followers(cluster: &mut SimCluster) {
     cluster.isolate(C);
     cluster.wait_for_isr(TOPIC, 0, &[A, B]);
     cluster.isolate(B);
@@ -22,7 +23,7 @@ fn isolate_followers(cluster: &mut SimCluster) {
 }
 
 /// Starts a node, and waits until its new registration is committed.
-fn register_again(cluster: &mut SimCluster, node: i32) {
+pub(crate) fn register_again(cluster: &mut SimCluster, node: i32) {
     let before = cluster.broker_epoch(node);
     cluster.start(node);
     cluster.wait_until("a new registration", WAIT_MAX, |cluster| {
@@ -30,7 +31,7 @@ fn register_again(cluster: &mut SimCluster, node: i32) {
     });
 }
 
-fn require_a_is_not_eligible(cluster: &mut SimCluster) {
+pub(crate) fn require_a_is_not_eligible(cluster: &mut SimCluster) {
     let state = cluster.partition_state(TOPIC, 0).unwrap();
     cluster.require(state.elr[..] == [B], "only B is in the ELR");
     cluster.require_for(ms(1000), "A is not elected", |cluster| {

@@ -7,7 +7,9 @@
 
 mod availability;
 mod coordinators;
+mod damaged_nodes;
 mod failures;
+mod first_batch;
 mod fixture;
 mod histories;
 mod isr;
@@ -16,4 +18,6 @@ mod nodes;
 mod scale;
 mod scenario;
 mod scenario_mutants;
+mod shards;
 mod steady_producer;
+mod write_caching;

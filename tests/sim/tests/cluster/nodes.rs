@@ -14,7 +14,7 @@ use crate::scenario::*;
 use crate::steady_producer::{ProducerOptions, SteadyProducer};
 
 /// Returns the ID of a node's metadata log, according to its registration.
-fn directory_id(cluster: &SimCluster, node: i32) -> Uuid {
+pub(crate) fn directory_id(cluster: &SimCluster, node: i32) -> Uuid {
     let image = cluster.newest_image().unwrap();
     let broker = image.cluster().unwrap().broker(node).unwrap();
     broker.identity.metadata_directory
@@ -75,7 +75,7 @@ fn remove_voter(cluster: &mut SimCluster, node: i32) {
 }
 
 /// Starts a node that must exit, and returns its error.
-fn start_and_fail(cluster: &mut SimCluster, node: i32) -> String {
+pub(crate) fn start_and_fail(cluster: &mut SimCluster, node: i32) -> String {
     cluster.allow_exit(node, true);
     cluster.start(node);
     cluster.wait_until("an exit", WAIT_MAX, |cluster| !cluster.is_running(node));

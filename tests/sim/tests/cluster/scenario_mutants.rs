@@ -4,7 +4,7 @@ use std::panic::catch_unwind;
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{coordinators, isr, log_divergence, nodes};
+use crate::{coordinators, damaged_nodes, isr, log_divergence, nodes, write_caching};
 
 /// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with `message`, or
 /// because the fixture notices first that a replica lacks committed records.
@@ -46,6 +46,11 @@ fn rule_2_fetch_offset() {
         Mutant::DivergingFetchAcknowledged,
         log_divergence::truncation_repeats_until_leaders_that_missed_each_others_epochs_agree,
         "a diverging fetch commits nothing",
+    );
+    assert_caught(
+        Mutant::FollowerCachesTransactions,
+        write_caching::transaction_commits_completely_after_its_followers_lose_power,
+        "the whole transaction is committed",
     );
 }
 
@@ -155,5 +160,14 @@ fn elections_and_commits_of_decisions() {
         Mutant::MarkersBeforeDecision,
         coordinators::marker_never_outlives_its_decision,
         "no marker is written",
+    );
+}
+
+#[test]
+fn restored_node() {
+    assert_caught(
+        Mutant::RestoredNodeKeepsRaftIdentity,
+        damaged_nodes::node_restored_from_a_backup_votes_only_with_a_new_identity,
+        "the restored node forms no quorum",
     );
 }

@@ -1,0 +1,118 @@
+//! Nodes with several shards, whose heartbeats and metadata depend on messages between the shards.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use tailwater_broker::produce::ProduceParams;
+use tailwater_metadata::{MetadataImage, TopicTarget};
+use tailwater_record::BatchBuilder;
+use tailwater_shards::{ShardId, shard, spawn};
+use tailwater_sim::cluster::{SimCluster, WAIT_MAX, build_batch};
+use tailwater_storage::TopicPartition;
+
+use crate::scenario::*;
+
+/// The shard that runs the control plane.
+const FIRST_SHARD: ShardId = ShardId(0);
+const SECOND_SHARD: ShardId = ShardId(1);
+
+/// Starts a cluster in which A has two shards. Returns it with a partition that A leads on its second shard.
+fn start_with_two_shards() -> (SimCluster, i32) {
+    let mut spec = spec();
+    spec.shards = vec![1, 2, 1, 1];
+    let mut cluster = SimCluster::started(seed(), spec);
+    cluster.create_topic(TOPIC, &[&[A, B, C], &[A, B, C]], &[]);
+    cluster.wait_until_in_sync();
+    let mut found = None;
+    cluster.for_each_broker(A, |broker| {
+        let id = broker.image().topic(TOPIC).unwrap().id;
+        if shard() == SECOND_SHARD {
+            found = (0..2).find(|index| broker.replica(TopicPartition::new(id, *index)).is_some());
+        }
+    });
+    (cluster, found.unwrap())
+}
+
+fn is_a_fenced(image: &MetadataImage) -> bool {
+    image.cluster().unwrap().broker(A).unwrap().is_fenced
+}
+
+/// Submits `count` produces with acks=all on A's first shard. Returns a list to which each adds whether it succeeded.
+fn produce_from_first_shard(
+    cluster: &SimCluster,
+    partition: i32,
+    count: usize,
+) -> Rc<RefCell<Vec<bool>>> {
+    let results = Rc::new(RefCell::new(Vec::new()));
+    cluster.for_each_broker(A, |broker| {
+        if shard() != FIRST_SHARD {
+            return;
+        }
+        let topic = TopicTarget::Known(broker.image().topic(TOPIC).unwrap().id);
+        for _ in 0..count {
+            let (broker, results) = (broker.clone(), Rc::clone(&results));
+            spawn("produce", async move {
+                let params = ProduceParams::new(-1, ms(20_000));
+                let batch = build_batch(BatchBuilder::new(), [("key", "value")]);
+                let produce = broker.submit_produce(params, [(topic, partition, batch)]);
+                let outcomes = produce.await.wait_for_results().await;
+                results.borrow_mut().push(outcomes[0].is_ok());
+            })
+            .detach();
+        }
+    });
+    results
+}
+
+/// Each produce holds a mesh credit until new metadata removes the follower, so that metadata must not need one.
+#[test]
+fn produces_that_wait_for_a_dead_follower_block_neither_heartbeats_nor_metadata() {
+    const PRODUCES: usize = 300;
+    let (mut cluster, partition) = start_with_two_shards();
+    let view = |cluster: &SimCluster| cluster.replica(A, TOPIC, partition).unwrap();
+    let epoch = view(&cluster).state.leader_epoch;
+    cluster.power_off(C);
+    let results = produce_from_first_shard(&cluster, partition, PRODUCES);
+    cluster.run_for(ms(300));
+    let appended = usize::try_from(view(&cluster).log_end).unwrap();
+    let has_no_credits = (1..PRODUCES).contains(&appended) && results.borrow().is_empty();
+    cluster.require(has_no_credits, "waiting produces hold all ordinary credits");
+
+    cluster.wait_until("the produces", WAIT_MAX, |cluster| {
+        let image = cluster.newest_image().unwrap();
+        cluster.require(!is_a_fenced(&image), "A keeps its session");
+        results.borrow().len() == PRODUCES
+    });
+    assert_eq!(*results.borrow(), [true; PRODUCES]);
+    let state = view(&cluster).state;
+    assert_eq!((&state.isr[..], state.leader_epoch), (&[A, B][..], epoch));
+}
+
+#[test]
+fn node_with_a_stuck_shard_is_fenced_until_the_shard_continues() {
+    let (mut cluster, partition) = start_with_two_shards();
+    cluster.produce(TOPIC, partition, "first");
+    // A node that fails to apply new metadata also stops its heartbeats, so there must be none.
+    cluster.run_for(ms(1000));
+    let version = cluster.newest_image().unwrap().version();
+    let (epoch, process) = (cluster.broker_epoch(A), cluster.process(A).unwrap());
+    cluster.sim.pause_shard(process, SECOND_SHARD);
+    cluster.wait_until("new metadata", WAIT_MAX, |cluster| {
+        cluster.newest_image().unwrap().version() > version
+    });
+    let image = cluster.newest_image().unwrap();
+    cluster.require(is_a_fenced(&image), "the first change fences A");
+    cluster.wait_until("A's first shard to keep running", WAIT_MAX, |cluster| {
+        is_a_fenced(&cluster.image(A).unwrap())
+    });
+    assert_eq!(cluster.wait_for_leader(TOPIC, partition, &[A]), B);
+    cluster.require_for(ms(2000), "A stays fenced", |cluster| {
+        is_a_fenced(&cluster.newest_image().unwrap())
+    });
+
+    cluster.resume(A);
+    cluster.produce(TOPIC, partition, "second");
+    cluster.check_replicas_agree();
+    assert_eq!(cluster.broker_epoch(A), epoch);
+    assert_eq!(cluster.values((TOPIC, partition)), ["first", "second"]);
+}
