@@ -16,6 +16,9 @@ mod cluster_id;
 mod config;
 mod controller_client;
 mod error;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod lifecycle;
 mod node;
 mod peer;

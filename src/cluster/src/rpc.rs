@@ -20,10 +20,10 @@ use crate::peer::call_control_plane;
 use crate::{PeerConnection, PeerError};
 
 const FORMAT_VERSION: u8 = 1;
-/// The size limit of a CBOR header. Decoding can expand it several times.
+/// The size limit of a CBOR header. Decoding can expand a list of empty items some tens of times.
 const HEADER_BYTES_MAX: usize = 16 << 20;
 /// Larger headers are decoded on a worker thread, because they could delay shard 0's other work.
-const INLINE_HEADER_BYTES_MAX: usize = 64 << 10;
+pub(crate) const INLINE_HEADER_BYTES_MAX: usize = 64 << 10;
 /// The timeout of an [`identify`] call.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -114,6 +114,7 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     let header = payload.split_to(header_bytes);
     // The decoder's message could quote the input, which may contain passwords.
     let parse = move || {
+        check_lengths(&header).ok_or("message declares a length that exceeds its size")?;
         ciborium::from_reader(&header[..])
             .map_err(|_| "malformed message; the nodes may run incompatible versions".to_owned())
     };
@@ -122,6 +123,30 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
         false => parse()?,
     };
     Ok((header, payload))
+}
+
+/// Checks that no string, array or map in `cbor` declares more bytes or items than can follow it (RFC 8949, section 3).
+/// Some types, such as `SmallVec`, allocate the declared length before they read an item.
+fn check_lengths(mut cbor: &[u8]) -> Option<()> {
+    const BYTE_STRING: u8 = 2;
+    const TEXT_STRING: u8 = 3;
+    const ARRAY: u8 = 4;
+    const MAP: u8 = 5;
+    while let Ok(initial) = cbor.try_get_u8() {
+        let argument = match initial & 0x1f {
+            value @ ..24 => u64::from(value),
+            size @ 24..28 => cbor.try_get_uint(1 << (size - 24)).ok()?,
+            // An indefinite length, or a reserved value that the decoder rejects.
+            _ => 0,
+        };
+        let length = usize::try_from(argument).ok();
+        match initial >> 5 {
+            BYTE_STRING | TEXT_STRING => cbor = cbor.get(length?..)?,
+            ARRAY | MAP if length? > cbor.len() => return None,
+            _ => {}
+        }
+    }
+    Some(())
 }
 
 /// Sends an encoded [`PeerRequest`], and returns the response and its attachment.
@@ -186,7 +211,7 @@ pub(crate) fn cluster_address(broker: &BrokerRegistration) -> Address {
 mod tests {
     use ciborium::cbor;
     use futures_util::FutureExt;
-    use tailwater_metadata::cluster_request::UnregisterBrokerRequest;
+    use tailwater_metadata::cluster_request::{AlterReassignmentsRequest, UnregisterBrokerRequest};
 
     use super::*;
 
@@ -233,6 +258,27 @@ mod tests {
         }
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
         assert_eq!(parse(&newer).unwrap_err(), "unsupported message format 2");
+    }
+
+    #[test]
+    fn replica_list_is_not_allocated_for_a_length_that_exceeds_the_message() {
+        let request = AlterReassignmentsRequest {
+            reassignments: vec![("t".to_owned(), 0, Some(vec![1, 2, 3, 4].into()))],
+            allow_replication_factor_change: true,
+        };
+        let request = PeerRequest {
+            cluster_id: None,
+            body: RequestBody::Controller(request.into()),
+        };
+        let mut payload = encode(&request, &[]).to_vec();
+        parse(&payload).unwrap();
+        let list = payload.windows(5).position(|it| it == [0x84, 1, 2, 3, 4]);
+        // The items become a 32-bit length.
+        payload[list.unwrap()] = 0x9a;
+        assert_eq!(
+            parse(&payload).unwrap_err(),
+            "message declares a length that exceeds its size"
+        );
     }
 
     #[test]
