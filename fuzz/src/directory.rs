@@ -25,7 +25,7 @@ use uuid::Uuid;
 use crate::image::{self, Image};
 use crate::memory::bounded;
 
-const DATA: &str = "/data";
+pub(crate) const DATA: &str = "/data";
 const SHARDS: u16 = 2;
 const NODE: i32 = 7;
 const PARTITIONS: i32 = 2;
@@ -88,7 +88,7 @@ fn own_topics() -> [Uuid; 2] {
     ]
 }
 
-type Files = BTreeMap<PathBuf, Bytes>;
+pub(crate) type Files = BTreeMap<PathBuf, Bytes>;
 
 /// The base data directory, before an input's files are added.
 pub struct Template {
@@ -275,7 +275,8 @@ async fn list(root: PathBuf) -> Vec<PathBuf> {
     found
 }
 
-async fn write(files: Files) {
+/// Writes `files` below [`DATA`].
+pub(crate) async fn write(files: Files) {
     for (name, bytes) in files {
         let path = Path::new(DATA).join(name);
         let folder = path.parent().expect("it has a name");
@@ -342,16 +343,9 @@ impl Template {
         names
     }
 
-    /// Writes the base directory's files as seed inputs into the directory named by `SEEDS_INTO`. The seeds are
-    /// generated at run time because stored copies would go stale when the file format changes.
+    /// Offers the base directory's files as seed inputs.
     pub fn offer(&self, kind: Kind) {
-        let Some(folder) = std::env::var_os("SEEDS_INTO") else {
-            return;
-        };
-        for (index, seed) in self.seeds(kind).iter().enumerate() {
-            let path = Path::new(&folder).join(format!("own-{index:02}"));
-            std::fs::write(path, seed).expect("the caller made the directory");
-        }
+        crate::seeds::offer(|| self.seeds(kind));
     }
 
     /// Encodes the base directory's files of one type as fuzz inputs, with and without the flags that repair checksums.

@@ -4,9 +4,14 @@
 //! documented memory limit.
 
 pub mod batch;
+pub mod cbor;
+pub mod controller;
+pub mod controller_samples;
 pub mod directory;
 pub mod image;
 pub mod memory;
+pub mod parts;
+pub mod raft;
 pub mod request;
 pub mod response;
 pub mod seeds;

@@ -1,4 +1,4 @@
-//! Builds seed corpora from the output of `fuzz/record`.
+//! Builds seed corpora from the output of `fuzz/record`, and stores the seeds that targets generate.
 #![allow(
     clippy::disallowed_methods,
     reason = "a tool for the developer, on real files"
@@ -13,6 +13,18 @@ use tailwater_record::{BatchHeader, HEADER_BYTES, batches};
 use tailwater_wire::{Request, RequestFrame};
 
 use crate::image;
+
+/// Writes seed inputs into the directory named by `SEEDS_INTO`, if it is set. They are generated at run time because
+/// stored copies would go stale when a format changes.
+pub fn offer(generate: impl FnOnce() -> Vec<Vec<u8>>) {
+    let Some(folder) = std::env::var_os("SEEDS_INTO") else {
+        return;
+    };
+    for (index, seed) in generate().iter().enumerate() {
+        let path = Path::new(&folder).join(format!("own-{index:02}"));
+        fs::write(path, seed).expect("the caller made the directory");
+    }
+}
 
 struct Corpora(PathBuf);
 
