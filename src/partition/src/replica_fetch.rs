@@ -19,6 +19,7 @@ impl Partition {
     /// its offset is outside the log, or if the acknowledgement is rejected.
     pub fn validate_replica_fetch(
         &self,
+        follower_id: i32,
         position: FetchPosition,
         acknowledgement: Option<FollowerFetch>,
     ) -> Result<FetchStart, PartitionError> {
@@ -31,7 +32,9 @@ impl Partition {
         if !self.is_leader() {
             return Err(PartitionError::WrongRole);
         }
-        let divergence = self.follower_divergence(position)?;
+        let is_trusted = position.last_fetched_epoch < 0
+            && self.trusts_empty_log(follower_id, position.offset, acknowledgement);
+        let divergence = self.follower_divergence(position, is_trusted)?;
         let is_prefix = divergence.is_none() || mutant::is(Mutant::DivergingFetchAcknowledged);
         if let Some(acknowledgement) = acknowledgement.filter(|_| is_prefix) {
             self.record_follower_fetch(acknowledgement)?;
@@ -43,10 +46,35 @@ impl Partition {
         Ok(self.fetch_start(position.offset, upto, Isolation::ReadUncommitted))
     }
 
-    /// Returns where a follower's log diverges from this one, or `None` if it is a prefix.
+    /// Returns whether a follower's log is empty at `offset`, and the records below it are known to have been deleted
+    /// from this partition's history. An ISR or ELR member got its log start offset from a former leader, with no
+    /// unclean election since. It must not restart at a lower one, because it could then be elected and reuse offsets.
+    fn trusts_empty_log(
+        &self,
+        follower_id: i32,
+        offset: i64,
+        acknowledgement: Option<FollowerFetch>,
+    ) -> bool {
+        let is_eligible = self.replica().is_some_and(|replica| {
+            replica.state.isr.contains(&follower_id) || replica.state.elr.contains(&follower_id)
+        });
+        // A follower that has left the ISR can be proposed again because of this offset, so it must keep it.
+        let was_accepted = self.followers().iter().any(|follower| {
+            (follower.broker_id, follower.log_start, follower.end_offset)
+                == (follower_id, offset, offset)
+        });
+        match acknowledgement {
+            Some(fetch) => fetch.log_start == offset && (is_eligible || was_accepted),
+            None => was_accepted,
+        }
+    }
+
+    /// Returns where a follower's log diverges from this one, or `None` if it is a prefix. `is_trusted` is the result
+    /// of [`Self::trusts_empty_log`].
     fn follower_divergence(
         &self,
         position: FetchPosition,
+        is_trusted: bool,
     ) -> Result<Option<EpochEnd>, PartitionError> {
         let (offset, last_epoch) = (position.offset, position.last_fetched_epoch);
         let (log, log_start, end) = (self.log(), self.log_start(), self.log_end());
@@ -60,9 +88,9 @@ impl Partition {
         }
         if last_epoch < 0 {
             // Without an epoch, nothing shows that the follower has the records below its offset, so there must be
-            // none. The exception is records that were mirrored from a cluster without leader epochs.
-            let has_no_epoch = offset <= end && log.epoch_at(offset - 1) == Some(-1);
-            return match offset == log_start || has_no_epoch {
+            // none that it needs. The exception is records that were mirrored from a cluster without leader epochs.
+            let needs_no_epoch = is_trusted || log.epoch_at(offset - 1) == Some(-1);
+            return match offset == log_start || (offset <= end && needs_no_epoch) {
                 true => Ok(None),
                 false => Err(out_of_range),
             };

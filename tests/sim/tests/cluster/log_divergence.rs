@@ -313,3 +313,25 @@ pub(crate) fn retention_does_not_pass_the_high_watermark() {
     cluster.heal();
     cluster.wait_for_view(A, "retention", |of| of.log_start == 2);
 }
+
+#[test]
+fn in_sync_replica_with_an_empty_log_and_no_epoch_keeps_its_end_offset() {
+    let mut cluster = start();
+    cluster.cut_off(A);
+    // This waits for the followers, which never learn of the new log start offset.
+    let _deletion = cluster.spawn(async |client| client.delete_records(A, PARTITION, 1).await);
+    cluster.wait_for_view(A, "an empty log", |of| of.log_start == 1);
+    // A's only epoch is then one that B does not know, so A truncates it.
+    for leader in [C, A, B] {
+        cluster.move_leader(TOPIC, 0, leader);
+    }
+    assert_eq!(cluster.view(B).log_start, 0);
+    cluster.heal();
+    cluster.require_for(ms(2000), "A does not restart at offset 0", |cluster| {
+        let view = cluster.view(A);
+        (view.log_start, view.log_end) == (1, 1)
+    });
+    assert_eq!(cluster.produce(TOPIC, 0, "second"), 1);
+    cluster.wait_for_view(A, "the next record", |of| of.stored_end == 2);
+    assert_eq!(cluster.isr(), [A, B, C]);
+}

@@ -339,8 +339,10 @@ fn validate(
 ) -> Result<FetchStart, PartitionError> {
     match &part.reader {
         Reader::Follower {
-            acknowledgement, ..
-        } => partition.validate_replica_fetch(part.position, *acknowledgement),
+            broker_id,
+            acknowledgement,
+            ..
+        } => partition.validate_replica_fetch(*broker_id, part.position, *acknowledgement),
         Reader::LeaderConsumer if !partition.is_leader() => Err(PartitionError::WrongRole),
         Reader::RackConsumer { .. } if !partition.is_leader() => {
             partition.validate_fetch_on_follower(part.position, isolation)

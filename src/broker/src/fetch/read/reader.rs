@@ -21,6 +21,7 @@ pub(crate) enum Reader {
     },
     /// A follower.
     Follower {
+        broker_id: i32,
         /// Present in the first read after the follower has sent its offset.
         acknowledgement: Option<FollowerFetch>,
         /// Whether the replication throttle allows no records now.
@@ -56,6 +57,7 @@ impl Reader {
         }
         Ok(match (&params.replica, &params.rack) {
             (Some(replica), _) => Self::Follower {
+                broker_id: replica.id.broker_id,
                 acknowledgement: slot.has_acknowledgement.then_some(FollowerFetch {
                     broker_id: replica.id.broker_id,
                     broker_epoch: replica.id.broker_epoch,
