@@ -44,6 +44,8 @@ pub(crate) struct BrokerLifecycle {
     identity: BrokerIdentity,
     heartbeat_interval: Duration,
     session_timeout: Duration,
+    /// The longest that the Raft leader may be silent while the controller responds.
+    leader_silence_max: Duration,
     broker: Broker,
     client: Rc<ControllerClient>,
     publisher: Rc<MetadataPublisher>,
@@ -65,6 +67,7 @@ impl BrokerLifecycle {
             identity,
             heartbeat_interval: config.heartbeat_interval,
             session_timeout: config.session_timeout,
+            leader_silence_max: config.session_timeout.max(2 * config.election_timeout),
             broker,
             client,
             publisher,
@@ -143,7 +146,9 @@ impl BrokerLifecycle {
             // This returns only while every shard makes progress, so a stuck shard gets the broker fenced.
             let health = self.broker.check_health(self.has_controller()).await;
             let metadata_version = self.publisher.version();
-            let is_stuck = progress.stuck_for(metadata_version, now()) > self.session_timeout;
+            let is_stuck = progress.stuck_for(metadata_version, now()) > self.session_timeout
+                || progress.leader_silence(self.client.last_leader_contact())
+                    > self.leader_silence_max;
             let request = BrokerHeartbeatRequest {
                 broker_id: self.identity.id,
                 broker_epoch,
@@ -183,7 +188,7 @@ impl BrokerLifecycle {
                     tracing::info!("the controller is responding again");
                 }
                 self.last_response.set(now());
-                progress.observe_committed(committed_version);
+                progress.observe_response(committed_version, now());
                 if response.should_shut_down && self.phase.get() == Phase::ShuttingDown {
                     self.set_phase(Phase::MayStop(committed_version));
                 }
@@ -258,12 +263,17 @@ fn warn_disconnected(is_stuck: bool, identity: &BrokerIdentity) {
     }
 }
 
-/// Detects that the broker's metadata is behind the controller's and no longer advances.
+/// Detects that the broker's metadata is behind the controller's and no longer advances, or that the controller cannot
+/// connect to this node to send any.
 struct MetadataProgress {
     applied_version: u64,
     committed_version: u64,
     /// When the broker last was up to date or applied something.
     since: Instant,
+    /// When the Raft leader last contacted this node.
+    leader_contact: Option<Instant>,
+    /// The times of the controller's first and last responses since then.
+    responses: Option<(Instant, Instant)>,
 }
 
 impl MetadataProgress {
@@ -272,11 +282,23 @@ impl MetadataProgress {
             applied_version: 0,
             committed_version: 0,
             since: now,
+            leader_contact: None,
+            responses: None,
         }
     }
 
-    fn observe_committed(&mut self, version: u64) {
-        self.committed_version = version;
+    fn observe_response(&mut self, committed_version: u64, now: Instant) {
+        self.committed_version = committed_version;
+        self.responses = Some((self.responses.map_or(now, |(first, _)| first), now));
+    }
+
+    /// Returns for how long the controller has responded to heartbeats without contacting this node through Raft.
+    fn leader_silence(&mut self, leader_contact: Option<Instant>) -> Duration {
+        if leader_contact.is_none() || leader_contact != self.leader_contact {
+            (self.leader_contact, self.responses) = (leader_contact, None);
+        }
+        self.responses
+            .map_or(Duration::ZERO, |(first, last)| last - first)
     }
 
     /// Returns how long the broker has been behind without applying anything.
@@ -296,10 +318,10 @@ mod tests {
     fn broker_is_stuck_only_while_behind_and_not_advancing() {
         let at = |seconds: u64| Instant::from_nanos(seconds * 1_000_000_000);
         let mut progress = MetadataProgress::new(at(0));
-        progress.observe_committed(5);
+        progress.observe_response(5, at(0));
         assert_eq!(progress.stuck_for(5, at(1)), Duration::ZERO);
         assert_eq!(progress.stuck_for(5, at(9)), Duration::ZERO);
-        progress.observe_committed(8);
+        progress.observe_response(8, at(9));
         assert_eq!(progress.stuck_for(5, at(11)), Duration::from_secs(2));
         assert_eq!(progress.stuck_for(6, at(12)), Duration::ZERO);
         assert_eq!(progress.stuck_for(6, at(13)), Duration::from_secs(1));

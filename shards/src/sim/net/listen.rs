@@ -183,7 +183,7 @@ impl World {
         let machine = state.ends[1].machine.expect("the destination is a machine");
         let host = [Party::Machine(machine); 2];
         let is_split = self.net.is_split(from, host) || self.net.is_split(host, from);
-        if is_split || !self.machine(machine).has_power {
+        if is_split || self.net.is_firewalled(from, host) || !self.machine(machine).has_power {
             self.net.unreachable_openings.insert(conn);
             return;
         }

@@ -89,6 +89,8 @@ pub(crate) struct Net {
     next_port: u16,
     /// The directions that a network partition currently blocks. Nothing is delivered in them.
     splits: BTreeSet<(Party, Party)>,
+    /// The (client, server) pairs whose connections are blocked in both directions.
+    firewall: BTreeSet<(Party, Party)>,
     /// Connection attempts that are waiting for a network partition to heal.
     held_openings: Vec<ConnId>,
     /// Connection attempts to a machine that has no power or is behind a network partition.
@@ -108,6 +110,7 @@ impl Default for Net {
             next_listener: 0,
             next_port: 49152,
             splits: BTreeSet::new(),
+            firewall: BTreeSet::new(),
             held_openings: Vec::new(),
             unreachable_openings: BTreeSet::new(),
             delay_us: 10..150,
@@ -117,11 +120,20 @@ impl Default for Net {
     }
 }
 
+fn contains_any(pairs: &BTreeSet<(Party, Party)>, from: [Party; 2], to: [Party; 2]) -> bool {
+    let contains = |from: &Party| to.iter().any(|to| pairs.contains(&(*from, *to)));
+    !pairs.is_empty() && from.iter().any(contains)
+}
+
 impl Net {
     /// Returns whether a network partition blocks the direction from any party in `from` to any in `to`.
     fn is_split(&self, from: [Party; 2], to: [Party; 2]) -> bool {
-        let blocks = |from: &Party| to.iter().any(|to| self.splits.contains(&(*from, *to)));
-        !self.splits.is_empty() && from.iter().any(blocks)
+        contains_any(&self.splits, from, to)
+    }
+
+    /// Returns whether the connections that `client` opens to `server` are blocked.
+    fn is_firewalled(&self, client: [Party; 2], server: [Party; 2]) -> bool {
+        contains_any(&self.firewall, client, server)
     }
 
     /// Returns a random delay for a segment from one side of a connection.
@@ -204,9 +216,9 @@ impl World {
         let Some(state) = self.net.conns.get(&conn) else {
             return;
         };
-        let is_split = self
-            .net
-            .is_split(state.ends[from].parties(), state.ends[to].parties());
+        let parties = [0, 1].map(|side| state.ends[side].parties());
+        let is_split = self.net.is_split(parties[from], parties[to])
+            || self.net.is_firewalled(parties[0], parties[1]);
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
         };

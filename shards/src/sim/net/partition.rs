@@ -39,6 +39,13 @@ impl Network {
             .world(|world| world.net.splits.insert((from, to)));
     }
 
+    /// Blocks the connections that `client` has opened or opens to `server` until healed, like a firewall rule that drops
+    /// packets to the server's ports. Connections in the opposite direction keep working.
+    pub fn block_connections(&self, client: Party, server: MachineId) {
+        let pair = (client, Party::Machine(server));
+        self.shared.world(|world| world.net.firewall.insert(pair));
+    }
+
     /// Blocks both directions.
     pub fn partition(&self, a: Party, b: Party) {
         self.split(a, b);
@@ -48,8 +55,10 @@ impl Network {
     /// Removes all partitions between `a` and `b`, and delivers the held data.
     pub fn heal(&self, a: Party, b: Party) {
         self.shared.world(|world| {
-            world.net.splits.remove(&(a, b));
-            world.net.splits.remove(&(b, a));
+            for pair in [(a, b), (b, a)] {
+                world.net.splits.remove(&pair);
+                world.net.firewall.remove(&pair);
+            }
             world.net_healed();
         });
     }
@@ -58,6 +67,7 @@ impl Network {
     pub fn heal_all(&self) {
         self.shared.world(|world| {
             world.net.splits.clear();
+            world.net.firewall.clear();
             world.net_healed();
         });
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt, join, select};
+use futures_util::future::{FutureExt, join3, select};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
@@ -22,7 +22,7 @@ use tailwater_metadata::{
 use tailwater_raft::{Member, MemberId, RaftConfig, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{random_uuid, sleep, timeout};
+use tailwater_shards::{Instant, random_uuid, sleep, timeout};
 use uuid::Uuid;
 
 use crate::cluster_id::{StoredClusterId, kafka_format};
@@ -43,6 +43,9 @@ const ENTRIES_PER_SNAPSHOT: u64 = 2000;
 const REACTIVATION_PAUSE: Duration = Duration::from_millis(20);
 /// The interval at which the membership is compared with the registrations when the metadata does not change.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
+/// The time without requests after which a controller resigns, in tenths of a session. It is longer than a heartbeat's
+/// timeout, and ends before the sessions expire.
+const SILENT_CHECKS_MAX: u32 = 7;
 
 /// This node's part in the metadata quorum.
 pub(crate) struct Quorum {
@@ -54,6 +57,8 @@ pub(crate) struct Quorum {
     /// Whether the data directory had partition logs at startup.
     had_logs: bool,
     has_seen_other_cluster: Cell<bool>,
+    /// Set by every controller request from another node; see [`Self::resign_if_unreachable`].
+    has_peer_request: Cell<bool>,
     controller_config: ControllerConfig,
     active: RefCell<Option<Rc<ActiveController>>>,
     refused: Rc<RefusedConnections>,
@@ -137,6 +142,7 @@ impl Quorum {
             configured_voters: transport.configured_voters,
             had_logs: params.had_logs,
             has_seen_other_cluster: Cell::new(false),
+            has_peer_request: Cell::new(false),
             controller_config: ControllerConfig {
                 session_timeout: config.session_timeout,
             },
@@ -178,6 +184,16 @@ impl Quorum {
         let status = self.raft.status();
         let mut members = status.members.into_iter().map(|known| known.member);
         members.find(|member| Some(member.id) == status.leader)
+    }
+
+    /// Returns when a Raft leader last contacted this node, or `None` if none has or if this node leads.
+    pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
+        let status = self.raft.status();
+        let leads = status.leader == Some(self.raft.id());
+        status
+            .last_leader_contact
+            .filter(|_| !leads)
+            .map(|(_, at)| at)
     }
 
     fn is_voter(&self, node_id: i32) -> bool {
@@ -228,6 +244,7 @@ impl Quorum {
                 )
             }
             RequestBody::Controller(request) => {
+                self.has_peer_request.set(true);
                 let outcome = Box::pin(self.handle_controller_request(request)).await;
                 (PeerResponse::Controller(outcome), Bytes::new())
             }
@@ -335,11 +352,35 @@ impl Quorum {
             let error = active.commit_decisions(&self.raft, &self.metadata).await;
             tracing::debug!(%error, "metadata commit failed");
         };
-        let background = join(
+        let background = join3(
             active.watch_brokers(&self.refused),
+            self.resign_if_unreachable(),
             self.maintain_membership(&active, voters),
         );
         select(pin!(commits), pin!(background)).await;
+    }
+
+    /// Hands over the quorum's leadership if no other node sends requests although a majority responds to Raft. Their
+    /// connections to this node must be blocked, and it would otherwise fence all of them. Never returns.
+    async fn resign_if_unreachable(&self) {
+        // Checks are counted instead of time, so that a pause of this process is not taken for silence.
+        let mut silent_checks = 0;
+        loop {
+            sleep(self.controller_config.session_timeout / 10).await;
+            silent_checks = match self.has_peer_request.take() {
+                true => 0,
+                false => silent_checks + 1,
+            };
+            if silent_checks == SILENT_CHECKS_MAX {
+                silent_checks = 0;
+                if membership::voters(&self.raft.status()).len() > 1 {
+                    tracing::warn!(
+                        "no other node reaches this controller, so it resigns; check that they can connect to its cluster address"
+                    );
+                    self.raft.resign().await;
+                }
+            }
+        }
     }
 
     async fn create_initial_state(&self) {

@@ -123,6 +123,15 @@ impl SimCluster {
         self.sim.network().split(self.party(from), self.party(to));
     }
 
+    /// Holds back the traffic of the connections that one node opens to another, but not of the opposite ones.
+    pub fn block_connections(&mut self, from: i32, to: i32) {
+        self.note(format!("block the connections of {from} to {to}"));
+        let server = self.machine(to).id();
+        self.sim
+            .network()
+            .block_connections(self.party(from), server);
+    }
+
     /// Holds back all traffic between two nodes.
     pub fn partition(&mut self, a: i32, b: i32) {
         self.note(format!("block {a} <-> {b}"));

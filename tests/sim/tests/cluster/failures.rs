@@ -98,6 +98,29 @@ fn producing_continues_when_the_controller_only_sends_or_only_receives() {
     }
 }
 
+#[test]
+fn node_that_accepts_no_connections_loses_its_roles() {
+    for is_controller in [false, true] {
+        let (mut cluster, producer) = start_three();
+        let controller = cluster.controller();
+        let node = if is_controller {
+            controller
+        } else {
+            controller % 3 + 1
+        };
+        cluster.move_leader(TOPIC, 0, node);
+        for other in cluster.node_ids().filter(|other| *other != node) {
+            cluster.block_connections(other, node);
+        }
+        cluster.run_for(ms(5000));
+        let has_moved = cluster.leader(TOPIC, 0).is_some_and(|new| new != node);
+        cluster.require(has_moved, "another broker leads");
+        producer.wait_for_progress(&mut cluster);
+        cluster.heal();
+        producer.finish(&mut cluster);
+    }
+}
+
 /// Runs for two minutes, or for `NO_QUORUM_MINUTES`.
 #[test]
 fn leaders_keep_serving_without_a_controller_quorum() {

@@ -24,6 +24,8 @@ enum Fault {
     Partition,
     BlockOutgoing,
     BlockIncoming,
+    /// A firewall blocks the connections to or from a node.
+    Firewall,
     PartitionFromClients,
     SlowLink,
     Reset,
@@ -35,7 +37,7 @@ enum Fault {
     ClockOffset,
 }
 
-const FAULTS: [Fault; 20] = {
+const FAULTS: [Fault; 21] = {
     use Fault::*;
     [
         Kill,
@@ -49,6 +51,7 @@ const FAULTS: [Fault; 20] = {
         Partition,
         BlockOutgoing,
         BlockIncoming,
+        Firewall,
         PartitionFromClients,
         SlowLink,
         Reset,
@@ -131,6 +134,11 @@ impl Run {
             Fault::BlockOutgoing if self.rng.one_in(2) => cluster.block(node, other),
             Fault::BlockOutgoing => others.iter().for_each(|to| cluster.block(node, *to)),
             Fault::BlockIncoming => others.iter().for_each(|from| cluster.block(*from, node)),
+            Fault::Firewall => match self.rng.below(3) {
+                0 => cluster.block_connections(other, node),
+                1 => (others.iter()).for_each(|from| cluster.block_connections(*from, node)),
+                _ => (others.iter()).for_each(|to| cluster.block_connections(node, *to)),
+            },
             Fault::PartitionFromClients => cluster.partition_from_clients(node),
             Fault::SlowLink => {
                 let most = Duration::from_millis(self.rng.pick(&[5, 50, 300]));
