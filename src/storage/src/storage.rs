@@ -454,6 +454,8 @@ impl Storage {
             if now() >= until {
                 break;
             }
+            // A truncation may still be running.
+            let _writer = self.shared.writer().await;
             log.close_active();
             if let Err(error) = crate::segment::writer::flush_segments(&self.shared, &log).await {
                 tracing::warn!(%error, "segment flush at shutdown failed; the data remains in the WAL");

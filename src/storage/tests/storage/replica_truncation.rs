@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::sim::Simulation;
 use tailwater_shards::sleep;
@@ -117,6 +117,30 @@ fn shortened_segment_keeps_its_index_and_aborted_transactions() {
         assert_eq!(log.read(20, 55, usize::MAX, true).await.unwrap().next, 55);
     });
     assert_verifies(&mut sim);
+}
+
+#[test]
+fn truncation_during_shutdown_leaves_a_log_that_recovers() {
+    for delay_us in (0..6_000).step_by(100) {
+        let mut sim = Simulation::new(delay_us);
+        node(&mut sim, &large_wal(), move |started| async move {
+            let log = started.log(0);
+            fill(&started, &log, 20, 1_000).await;
+            let truncate = async {
+                sleep(Duration::from_micros(delay_us)).await;
+                // This fails if the shutdown is too far along.
+                let _ = log.truncate_to(10, drop).await;
+            };
+            join(started.storage.shutdown(), truncate).await;
+        });
+        node(&mut sim, &large_wal(), move |started| async move {
+            let log = open(&started, 0);
+            let end = log.log_end_offset().0;
+            assert!([10, 20].contains(&end), "{end}");
+            assert_eq!(log.read(0, end, usize::MAX, true).await.unwrap().next, end);
+        });
+        assert_verifies(&mut sim);
+    }
 }
 
 /// Appends one record of the leader's epoch, waiting as a follower of a `write.caching` topic does.
