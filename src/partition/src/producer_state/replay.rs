@@ -3,7 +3,7 @@
 use tailwater_record::{EndTxnMarker, TxnMarker};
 use tailwater_storage::{AbortedTransaction, BatchSummary};
 
-use super::{Appended, ProducerStates};
+use super::{Appended, BATCHES_MAX, Producer, ProducerStates};
 use crate::PartitionError;
 
 impl ProducerStates {
@@ -78,15 +78,21 @@ impl ProducerStates {
     }
 
     /// Completes a producer state that was replayed from the middle of the log up to the truncation offset `end`.
-    /// Copies from `before` (the state before truncation) the producers whose last remaining write precedes the replayed range.
+    /// Copies from `before` (the state before truncation) the producers and batches that precede the replayed range.
     pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
         for (id, mut producer) in before.producers {
+            if let Some(replayed) = self.producers.get_mut(&id) {
+                if !replayed.take_earlier_batches(&producer, end) {
+                    self.forget(id);
+                }
+                continue;
+            }
             let is_untouched = producer.last_offset() < end;
             producer.batches.retain(|batch| batch.last_offset < end);
             producer.open_from = producer.open_from.filter(|first| *first < end);
             let has_survived =
                 is_untouched || (producer.last_offset() < end && !producer.batches.is_empty());
-            if has_survived && !self.producers.contains_key(&id) {
+            if has_survived {
                 self.make_room(id, now_ms, i64::MAX);
                 self.transactions
                     .open
@@ -116,5 +122,23 @@ impl ProducerStates {
             "open transactions must be aborted first"
         );
         self.producers.retain(|id, _| *id < first);
+    }
+}
+
+impl Producer {
+    /// Adds the batches of `before` that precede both this replayed producer's batches and offset `end`. Returns `false`
+    /// if the producer has batches below `end` but neither state has one, so that its sequence is unknown.
+    fn take_earlier_batches(&mut self, before: &Self, end: i64) -> bool {
+        if before.epoch != self.epoch {
+            return true;
+        }
+        let replayed_from = self.batches.first().map_or(end, |batch| batch.base_offset);
+        let earlier = before.batches.iter();
+        let earlier = earlier.filter(|batch| batch.last_offset < replayed_from);
+        self.batches.splice(0..0, earlier.copied());
+        let excess = self.batches.len().saturating_sub(BATCHES_MAX);
+        self.batches.drain(..excess);
+        let first = before.batches.first();
+        !self.batches.is_empty() || first.is_none_or(|batch| batch.base_sequence == 0)
     }
 }

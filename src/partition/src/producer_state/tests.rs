@@ -307,6 +307,31 @@ fn replayed_truncation_keeps_producers_whose_remaining_batches_precede_the_repla
     assert_eq!(log.produce(3, 0, 0, 1), Ok(SequenceCheck::New));
 }
 
+#[test]
+fn replayed_truncation_keeps_the_sequence_of_a_producer_of_which_it_saw_only_a_marker() {
+    // With five truncated batches, the sequence before them is no longer known.
+    for truncated in [0, 1, 5] {
+        let mut log = Log::default();
+        log.produce(1, 0, 0, 3).unwrap();
+        let marker = commit_marker(1, 0, 0);
+        log.states.end(&marker, 3, 0);
+        log.end = 4;
+        for sequence in 3..3 + truncated {
+            log.produce(1, 0, sequence, 1).unwrap();
+        }
+        let before = std::mem::take(&mut log.states);
+        log.states.end(&marker, 3, 0);
+        log.end = 4;
+        log.states.take_idle(before, log.end, 0);
+        let is_duplicate = matches!(
+            log.check(&header(1, 0, 0, 3)),
+            Ok(SequenceCheck::Duplicate { .. })
+        );
+        assert_eq!(is_duplicate, truncated < 5);
+        assert_eq!(log.produce(1, 0, 3, 1), Ok(SequenceCheck::New));
+    }
+}
+
 fn guard(taken_ns: u64, coordinator_epoch: i32) -> VerificationGuard {
     VerificationGuard {
         taken_ns,
