@@ -178,7 +178,8 @@ impl BrokerShard {
     /// Makes the given replicas match the current image. The caller then updates the coordinators.
     pub(super) fn reconcile_all(self: &Rc<Self>, tps: impl IntoIterator<Item = TopicPartition>) {
         let (image, manager) = (self.image(), self.replica_manager());
-        let (mut configs, mut dropped) = (LogConfigs::default(), Vec::new());
+        let (mut configs, mut dropped, mut closed) =
+            (LogConfigs::default(), Vec::new(), Vec::new());
         for tp in tps {
             let assignment = self.assignment(&image, tp);
             if let Some((topic, state)) = assignment.filter(|_| !self.is_replaceable(tp)) {
@@ -192,14 +193,16 @@ impl BrokerShard {
                     update_replica(&partition, topic, state, &mut configs);
                     manager.changed.push(tp);
                 }
-            } else if self.close_replica(&image, tp) {
-                manager.dropping.borrow_mut().insert(tp);
+                continue;
+            }
+            closed.extend(self.close_replica(&image, tp));
+            if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
                 manager.changed.push(tp);
                 dropped.push(tp);
             }
         }
         if !dropped.is_empty() {
-            spawn("drop replicas", Rc::clone(self).drop_logs(dropped)).detach();
+            spawn("drop replicas", Rc::clone(self).drop_logs(dropped, closed)).detach();
         }
     }
 
@@ -237,25 +240,29 @@ impl BrokerShard {
         }
     }
 
-    /// Closes a replica if it is open. Returns whether it has a log to drop.
-    fn close_replica(&self, image: &MetadataImage, tp: TopicPartition) -> bool {
-        let manager = self.replica_manager();
-        let was_lost = manager.lost.borrow_mut().remove(&tp).is_some();
-        let partition = self.partitions.borrow_mut().remove(tp);
-        match (partition, image.topic_by_id(tp.topic)) {
-            (Some(partition), Some(_)) => {
-                tracing::info!(partition = %partition.name(), is_corrupt = was_lost, "deleting replica");
-                partition.remove();
-            }
-            (Some(partition), None) => partition.delete(),
-            (None, _) => {}
+    /// Closes a replica if it is open, and returns it.
+    fn close_replica(&self, image: &MetadataImage, tp: TopicPartition) -> Option<Rc<Partition>> {
+        let was_lost = self
+            .replica_manager()
+            .lost
+            .borrow_mut()
+            .remove(&tp)
+            .is_some();
+        let partition = self.partitions.borrow_mut().remove(tp)?;
+        if image.topic_by_id(tp.topic).is_some() {
+            tracing::info!(partition = %partition.name(), is_corrupt = was_lost, "deleting replica");
+            partition.remove();
+        } else {
+            partition.delete();
         }
-        self.storage.has_log(tp) && !manager.dropping.borrow().contains(&tp)
+        Some(partition)
     }
 
-    /// Drops logs, and then opens empty ones for those that are assigned here again.
-    async fn drop_logs(self: Rc<Self>, mut tps: Vec<TopicPartition>) {
+    /// Drops logs, and then opens empty ones for those that are assigned here again. Their `closed` partitions must live
+    /// until then, or a checkpoint could store a log without its producer state.
+    async fn drop_logs(self: Rc<Self>, mut tps: Vec<TopicPartition>, closed: Vec<Rc<Partition>>) {
         join_all(tps.iter().map(|tp| self.storage.drop_log(*tp))).await;
+        drop(closed);
         let image = self.image();
         tps.retain(|tp| {
             self.replica_manager().dropping.borrow_mut().remove(tp);
