@@ -227,7 +227,7 @@ impl TopicDescriber<'_> {
             let is_cluster_node = self.shard.broker.is_cluster_node();
             rejections.extend(created.into_iter().filter_map(|(name, result)| {
                 match code_of(&result) {
-                    // Unless the topic is in the image by now, the client must retry.
+                    // The client's retry gives the leaders time to learn of the topic, as in Kafka.
                     NONE | REQUEST_TIMED_OUT | NOT_CONTROLLER if is_cluster_node => {
                         Some((name, LEADER_NOT_AVAILABLE))
                     }
@@ -240,7 +240,8 @@ impl TopicDescriber<'_> {
         let reply = |name: &StrBytes| {
             let rejection = rejections.get(&**name).copied();
             let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
-            match image.topic(name).filter(|_| !is_denied) {
+            let is_listed = !is_denied && rejection != Some(LEADER_NOT_AVAILABLE);
+            match image.topic(name).filter(|_| is_listed) {
                 Some(topic) => self.known(&image, topic),
                 None => MetadataResponseTopic::default()
                     .with_error_code(rejection.unwrap_or_else(|| unknown_code(name)))

@@ -325,6 +325,9 @@ fn three_nodes_advertise_live_brokers_and_need_a_quorum_to_create_topics() {
     let mut simulation = Simulation::new(4);
     let [first, second, third] = start_three(&mut simulation, |config| config);
     run(&mut simulation, async {
+        let created = Client::connect().await.call(12, &auto_create("t")).await;
+        assert_eq!(created.topics[0].error_code, LEADER_NOT_AVAILABLE);
+        sleep(SECOND).await;
         let mut cluster_ids = Vec::new();
         for id in 1..=3 {
             let client = Client::connect_to(client_port(id)).await;
@@ -384,6 +387,8 @@ fn only_the_cluster_secret_authenticates_a_peer_and_it_authenticates_no_client()
             let mut connection = Connection::open(&OnShard, &at(client_port(id)), &config).await?;
             connection.call(12, &auto_create("t")).await
         };
+        as_client(1, scram("admin", PASSWORD)).await.unwrap();
+        sleep(SECOND).await;
         for id in 1..=3 {
             let metadata = as_client(id, scram("admin", PASSWORD)).await.unwrap();
             assert_eq!(
