@@ -20,8 +20,10 @@ use crate::peer::call_control_plane;
 use crate::{PeerConnection, PeerError};
 
 const FORMAT_VERSION: u8 = 1;
-/// The size limit of a CBOR header. Decoding can expand a list of empty items some tens of times.
+/// The size limit of a CBOR header.
 const HEADER_BYTES_MAX: usize = 16 << 20;
+/// The most data items in a header. An item of one byte can take some tens of bytes when decoded.
+const HEADER_ITEMS_MAX: usize = 1 << 21;
 /// Larger headers are decoded on a worker thread, because they could delay shard 0's other work.
 pub(crate) const INLINE_HEADER_BYTES_MAX: usize = 64 << 10;
 /// The timeout of an [`identify`] call.
@@ -114,7 +116,13 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     let header = payload.split_to(header_bytes);
     // The decoder's message could quote the input, which may contain passwords.
     let parse = move || {
-        check_lengths(&header).ok_or("message declares a length that exceeds its size")?;
+        let items =
+            count_items(&header).ok_or("message declares a length that exceeds its size")?;
+        if items > HEADER_ITEMS_MAX {
+            return Err(format!(
+                "message has {items} items; the limit is {HEADER_ITEMS_MAX}"
+            ));
+        }
         ciborium::from_reader(&header[..])
             .map_err(|_| "malformed message; the nodes may run incompatible versions".to_owned())
     };
@@ -125,14 +133,16 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     Ok((header, payload))
 }
 
-/// Checks that no string, array or map in `cbor` declares more bytes or items than can follow it (RFC 8949, section 3).
-/// Some types, such as `SmallVec`, allocate the declared length before they read an item.
-fn check_lengths(mut cbor: &[u8]) -> Option<()> {
+/// Counts the data items in `cbor` (RFC 8949, section 3). Returns `None` if a string, array or map declares more bytes or
+/// items than can follow it: some types, such as `SmallVec`, allocate the declared length before they read an item.
+fn count_items(mut cbor: &[u8]) -> Option<usize> {
     const BYTE_STRING: u8 = 2;
     const TEXT_STRING: u8 = 3;
     const ARRAY: u8 = 4;
     const MAP: u8 = 5;
+    let mut items = 0;
     while let Ok(initial) = cbor.try_get_u8() {
+        items += 1;
         let argument = match initial & 0x1f {
             value @ ..24 => u64::from(value),
             size @ 24..28 => cbor.try_get_uint(1 << (size - 24)).ok()?,
@@ -146,7 +156,7 @@ fn check_lengths(mut cbor: &[u8]) -> Option<()> {
             _ => {}
         }
     }
-    Some(())
+    Some(items)
 }
 
 /// Sends an encoded [`PeerRequest`], and returns the response and its attachment.
@@ -258,6 +268,14 @@ mod tests {
         }
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
         assert_eq!(parse(&newer).unwrap_err(), "unsupported message format 2");
+    }
+
+    #[test]
+    fn header_with_too_many_items_is_rejected() {
+        let payload = encode(&vec![0u8; HEADER_ITEMS_MAX], &[]);
+        let mut simulation = tailwater_shards::sim::Simulation::new(0);
+        let error = simulation.run(decode::<Vec<u8>>(payload)).unwrap_err();
+        assert!(error.contains("the limit is"), "{error}");
     }
 
     #[test]
