@@ -1,0 +1,42 @@
+//! The console's configuration.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tailwater_client::Address;
+
+/// The cluster that the console shows, and how it is served.
+#[derive(Debug, Clone)]
+pub struct ConsoleConfig {
+    /// The bootstrap servers and TLS settings. Credentials are ignored: each user signs in with their own.
+    pub kafka: tailwater_client::Config,
+    /// The SASL mechanisms to offer at sign-in. Empty if the broker requires no authentication.
+    pub sasl_mechanisms: Vec<String>,
+    /// The brokers' admin APIs, which provide latency and metrics. May be empty.
+    pub admin: Vec<AdminEndpoint>,
+    /// The certificate for HTTPS, or `None` for plain HTTP.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// Whether users can read and produce records.
+    pub shows_messages: bool,
+    /// The version shown on every page.
+    pub version: &'static str,
+}
+
+/// The admin API of one broker.
+#[derive(Clone)]
+pub struct AdminEndpoint {
+    /// The API's address.
+    pub address: Address,
+    /// The TLS configuration, or `None` for plain HTTP.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// The bearer token, if the API requires one.
+    pub token: Option<String>,
+}
+
+impl fmt::Debug for AdminEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut endpoint = f.debug_struct("AdminEndpoint");
+        endpoint.field("address", &self.address);
+        endpoint.finish_non_exhaustive()
+    }
+}
