@@ -20,6 +20,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 
 use crate::client::{text, topic_name};
+use crate::retry::retry;
 use crate::{Client, Error, Runtime};
 
 const TOPIC: i8 = 2;
@@ -246,7 +247,7 @@ impl<R: Runtime> Client<R> {
         let request = |_| {
             DescribeConfigsRequest::default().with_resources(names.iter().map(resource).collect())
         };
-        let response = self.retry(async |client| client.request_any(4, request).await);
+        let response = retry!(self, |client| client.request_any(4, request).await);
         let mut all = Configs::new();
         for found in response.await?.results {
             let name = found.resource_name.to_string();
@@ -293,7 +294,7 @@ impl<R: Runtime> Client<R> {
         let name = broker.map(|id| id.to_string()).unwrap_or_default();
         let what = broker.map_or("all brokers".to_owned(), |id| format!("broker {id}"));
         let request = |_| alter_request(BROKER, &name, changes);
-        self.retry(async |client| {
+        retry!(self, |client| {
             // Kafka lets only the broker itself validate its configuration.
             let running = client.brokers().await?;
             let response = match broker.filter(|id| running.contains(id)) {
@@ -319,7 +320,7 @@ impl<R: Runtime> Client<R> {
             .with_resource_name(text(&broker.to_string()))
             .with_configuration_keys(Some(keys.iter().map(|key| text(key)).collect()));
         let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
-        let response = self.retry(async |client| client.request_node(broker, 4, request).await);
+        let response = retry!(self, |client| client.request_node(broker, 4, request).await);
         let mut values = BTreeMap::new();
         for found in response.await?.results {
             Error::check(found.error_code, found.error_message.as_deref(), || {
@@ -370,7 +371,7 @@ impl<R: Runtime> Client<R> {
                 .with_topics(vec![requested.clone()])
                 .with_timeout_ms(timeout_ms)
         };
-        self.retry(async |client| {
+        retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
             let response = client.request_node(leader, 2, request).await?;
             let done = response.topics.iter().flat_map(|topic| &topic.partitions);
@@ -396,7 +397,7 @@ impl<R: Runtime> Client<R> {
         let mut fullest = None;
         for node in brokers {
             let nothing = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
-            let response = self.retry(async |client| client.request_node(node, 4, nothing).await);
+            let response = retry!(self, |client| client.request_node(node, 4, nothing).await);
             for dir in response.await?.results {
                 let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
                 if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {
@@ -412,7 +413,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn sizes(&mut self) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
-        self.retry(async |client| {
+        retry!(self, |client| {
             let mut sizes = BTreeMap::new();
             for broker in client.brokers().await? {
                 for (partition, size) in client.replica_sizes(broker, None).await? {

@@ -5,6 +5,7 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 
 use crate::client::topic_name;
+use crate::retry::retry;
 use crate::{Client, Error, Runtime};
 
 /// The fetch size limit. A single larger batch is still returned.
@@ -31,7 +32,7 @@ impl<R: Runtime> Client<R> {
             .with_partitions(vec![requested]);
         let request = |_| FetchRequest::default().with_topics(vec![requested.clone()]);
         let what = || format!("reading {topic}-{partition} at {offset}");
-        self.retry(async |client| {
+        retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
             let response = client.request_node(leader, 12, request).await?;
             Error::check(response.error_code, None, what)?;

@@ -15,10 +15,8 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Request, StrBytes};
 
 use crate::cluster::{Cluster, Topic};
+use crate::retry::retry;
 use crate::{Address, Config, Connection, Error, Runtime};
-
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
@@ -194,28 +192,13 @@ impl<R: Runtime> Client<R> {
         self.coordinators.clear();
     }
 
-    /// Retries `attempt` until it succeeds, fails with a non-retriable error, or [`Config::timeout`] elapses.
+    /// Like `retry!`, but the future is not `Send`. Use the macro.
+    #[allow(dead_code)]
     pub(crate) async fn retry<T>(
         &mut self,
         mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let due = self.runtime.now() + self.config.timeout;
-        let mut pause = BACKOFF_MIN;
-        loop {
-            let error = match attempt(self).await {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            self.invalidate(&error);
-            // The cluster was reachable before, so an unreachable broker may come back.
-            let is_unreachable = matches!(error.attempts().next(), Some(Error::Unreachable { .. }));
-            let is_transient = error.is_retriable() || is_unreachable;
-            if !is_transient || self.runtime.now() + pause >= due {
-                return Err(error);
-            }
-            self.runtime.sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
-        }
+        retry!(self, |client| attempt(client).await).await
     }
 
     /// Sends a request to any broker, using the highest supported version up to `highest`.
@@ -327,8 +310,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn describe(&mut self, topics: Option<&[&str]>) -> Result<Cluster, Error> {
-        self.retry(async |client| client.metadata(topics, false).await)
-            .await
+        retry!(self, |client| client.metadata(topics, false).await).await
     }
 
     /// Fetches topic metadata from one specific broker, whose view may be stale. Does not retry.
@@ -380,7 +362,7 @@ impl<R: Runtime> Client<R> {
         if let Some(topic) = self.cluster.topics.get(name) {
             return Ok(Arc::clone(topic));
         }
-        self.retry(async |client| {
+        retry!(self, |client| {
             client.metadata(Some(&[name]), true).await?;
             client.topic(name).await
         })
@@ -411,9 +393,7 @@ impl<R: Runtime> Client<R> {
         &mut self,
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<Option<i64>>, Error> {
-        let found = self
-            .retry(async |client| client.offsets_once(requested).await)
-            .await?;
+        let found = retry!(self, |client| client.offsets_once(requested).await).await?;
         let of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
             let offset = found.get(&(Arc::clone(topic), *partition)).copied();
             offset.filter(|offset| *offset >= 0)

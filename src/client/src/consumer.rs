@@ -14,6 +14,7 @@ use tailwater_record::{
 
 use crate::client::topic_name;
 use crate::records::{Header, Record};
+use crate::retry::retry;
 use crate::{Client, Error, OffsetQuery, Runtime};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
@@ -111,9 +112,10 @@ impl<R: Runtime> Consumer<R> {
             return Ok(Vec::new());
         }
         let (positions, rotation) = (&self.positions, self.rotation);
-        let requested = self
-            .client
-            .retry(async |client| fetch(client, positions, rotation, wait).await);
+        let requested = retry!(&mut self.client, |client| fetch(
+            client, positions, rotation, wait
+        )
+        .await);
         let (partition_responses, unserved) = requested.await?;
         self.rotation = self.rotation.wrapping_add(1);
         self.unserved_since = match unserved {

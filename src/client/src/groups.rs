@@ -14,6 +14,7 @@ use kafka_protocol::messages::{
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
 
 use crate::client::{text, topic_name};
+use crate::retry::retry;
 use crate::{Client, Error, OffsetQuery, Runtime};
 
 /// The error code for a group that does not exist or uses the other group protocol.
@@ -107,8 +108,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn list_groups(&mut self) -> Result<Vec<Listed>, Error> {
-        self.retry(async |client| client.list_groups_once().await)
-            .await
+        retry!(self, |client| client.list_groups_once().await).await
     }
 
     async fn list_groups_once(&mut self) -> Result<Vec<Listed>, Error> {
@@ -138,7 +138,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group does not exist.
     pub async fn describe_group(&mut self, group: &str) -> Result<Group, Error> {
-        self.retry(async |client| match client.describe_newer(group).await {
+        retry!(self, |client| match client.describe_newer(group).await {
             Err(error) if error.code() == Some(GROUP_ID_NOT_FOUND) => {
                 client.describe_classic(group).await
             }
@@ -218,7 +218,7 @@ impl<R: Runtime> Client<R> {
         &mut self,
         group: &str,
     ) -> Result<BTreeMap<(Arc<str>, i32), Commit>, Error> {
-        self.retry(async |client| {
+        retry!(self, |client| {
             let request = |_| {
                 OffsetFetchRequest::default()
                     .with_group_id(GroupId(text(group)))
@@ -270,8 +270,10 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group has members or the user is not authorized.
     pub async fn commit(&mut self, group: &str, offsets: &Committed) -> Result<(), Error> {
-        self.retry(async |client| client.commit_as(group, "", -1, offsets).await)
-            .await
+        retry!(self, |client| client
+            .commit_as(group, "", -1, offsets)
+            .await)
+        .await
     }
 
     /// Commits offsets as `member`, or as a non-member if `member` is empty and `generation` is -1.
@@ -314,7 +316,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group has members or does not exist.
     pub async fn delete_group(&mut self, group: &str) -> Result<(), Error> {
-        self.retry(async |client| {
+        retry!(self, |client| {
             let names = vec![GroupId(text(group))];
             let request = |_| DeleteGroupsRequest::default().with_groups_names(names.clone());
             let response = client.request_coordinator(group, 2, request).await?;

@@ -11,6 +11,8 @@
 
 #[cfg(feature = "shards")]
 mod on_shard;
+#[cfg(feature = "tokio")]
+mod on_tokio;
 
 mod access;
 mod address;
@@ -30,6 +32,7 @@ mod quorum;
 mod raw;
 mod records;
 mod replicas;
+mod retry;
 mod runtime;
 mod sasl;
 mod thread;
@@ -50,6 +53,8 @@ pub use kafka_protocol;
 pub use member::Member;
 #[cfg(feature = "shards")]
 pub use on_shard::OnShard;
+#[cfg(feature = "tokio")]
+pub use on_tokio::Tokio;
 pub use partitioner::partition_of_key;
 pub use producer::{Acks, Delivered, Producer, ProducerConfig};
 pub use quorum::{Quorum, QuorumMember};

@@ -22,6 +22,7 @@ use tailwater_codec::consumer_protocol::{
 use crate::client::text;
 use crate::consumer::{Consumer, Fetched, Start};
 use crate::groups::{Committed, assigned};
+use crate::retry::retry;
 use crate::{Client, Error, Runtime};
 
 /// The session timeout.
@@ -129,8 +130,9 @@ impl<R: Runtime> Member<R> {
         }
         let (group, id, generation) = (&self.group, &self.id, self.generation);
         let client = self.consumer.client();
-        let committed =
-            client.retry(async |client| client.commit_as(group, id, generation, &offsets).await);
+        let committed = retry!(client, |client| client
+            .commit_as(group, id, generation, &offsets)
+            .await);
         match committed.await {
             Err(error) if requires_rejoin(&error) => Ok(()),
             Err(error) => Err(error),
@@ -187,7 +189,7 @@ impl<R: Runtime> Member<R> {
                 .with_member_id(id.clone())
         };
         let client = self.consumer.client();
-        let last_heartbeat = client.retry(async |client| {
+        let last_heartbeat = retry!(client, |client| {
             let response = client.request_coordinator(&group, 3, request).await?;
             Error::check(response.error_code, None, || {
                 format!("sending a heartbeat to group {group}")
@@ -290,7 +292,7 @@ impl<R: Runtime> Member<R> {
                 }
             };
             let client = self.consumer.client();
-            let joined = client.retry(async |client| {
+            let joined = retry!(client, |client| {
                 let requested = client.request_coordinator_with_wait(&group, 5, REBALANCE, request);
                 let joined = requested.await?;
                 match joined.error_code {

@@ -16,6 +16,7 @@ use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord, Workspace};
 
 use crate::client::topic_name;
 use crate::records::Record;
+use crate::retry::retry;
 use crate::{Client, Error, Runtime, partition_of_key};
 
 /// The error code for a batch that has already been written.
@@ -206,9 +207,13 @@ impl<R: Runtime> Producer<R> {
         }
         let mut delivered = Vec::with_capacity(batches.len());
         let config = &self.config;
-        let written = self
-            .client
-            .retry(async |client| write(client, config, &mut batches, &mut delivered).await);
+        let written = retry!(&mut self.client, |client| write(
+            client,
+            config,
+            &mut batches,
+            &mut delivered
+        )
+        .await);
         if let Err(error) = written.await {
             // Get a new producer ID next time, because later sequence numbers would have a gap.
             self.identity = None;
@@ -241,15 +246,14 @@ impl<R: Runtime> Producer<R> {
                 .with_transactional_id(None)
                 .with_transaction_timeout_ms(i32::MAX)
         };
-        self.client
-            .retry(async |client| {
-                let granted = client.request_any(4, request).await?;
-                Error::check(granted.error_code, None, || {
-                    "initializing the producer ID".to_owned()
-                })?;
-                Ok((granted.producer_id.0, granted.producer_epoch))
-            })
-            .await
+        retry!(&mut self.client, |client| {
+            let granted = client.request_any(4, request).await?;
+            Error::check(granted.error_code, None, || {
+                "initializing the producer ID".to_owned()
+            })?;
+            Ok((granted.producer_id.0, granted.producer_epoch))
+        })
+        .await
     }
 }
 

@@ -11,6 +11,7 @@ use kafka_protocol::messages::{
 use uuid::Uuid;
 
 use crate::client::topic_name;
+use crate::retry::retry;
 use crate::{Address, Broker, Client, Error, Runtime};
 
 const BROKER_ID_NOT_REGISTERED: i16 = 102;
@@ -72,7 +73,7 @@ impl<R: Runtime> Client<R> {
     pub async fn fenced_brokers(&mut self) -> Result<BTreeMap<i32, Broker>, Error> {
         let request =
             |version| DescribeClusterRequest::default().with_include_fenced_brokers(version >= 2);
-        let response = self.retry(async |client| client.request_any(2, request).await);
+        let response = retry!(self, |client| client.request_any(2, request).await);
         let response = match response.await {
             Err(Error::Unsupported { .. }) => return Ok(BTreeMap::new()),
             response => response?,
@@ -134,7 +135,7 @@ impl<R: Runtime> Client<R> {
             .with_timeout_ms(self.timeout_ms())
             .with_voter_id(member.id)
             .with_voter_directory_id(member.directory);
-        self.retry(async |client| {
+        retry!(self, |client| {
             let response = client.request_any(0, |_| request.clone()).await?;
             let outcome = (response.error_code, response.error_message.as_deref());
             check_change(outcome, DUPLICATE_VOTER, || {
@@ -153,7 +154,7 @@ impl<R: Runtime> Client<R> {
             .with_cluster_id(None)
             .with_voter_id(member.id)
             .with_voter_directory_id(member.directory);
-        self.retry(async |client| {
+        retry!(self, |client| {
             let response = client.request_any(0, |_| request.clone()).await?;
             let outcome = (response.error_code, response.error_message.as_deref());
             check_change(outcome, VOTER_NOT_FOUND, || {
@@ -169,7 +170,7 @@ impl<R: Runtime> Client<R> {
     /// Fails if there is no active controller, or the user is not authorized.
     pub async fn unregister_broker(&mut self, id: i32) -> Result<(), Error> {
         let request = |_| UnregisterBrokerRequest::default().with_broker_id(id.into());
-        self.retry(async |client| {
+        retry!(self, |client| {
             let response = client.request_any(0, request).await?;
             let outcome = (response.error_code, response.error_message.as_deref());
             check_change(outcome, BROKER_ID_NOT_REGISTERED, || {

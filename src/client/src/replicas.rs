@@ -15,6 +15,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::client::topic_name;
+use crate::retry::retry;
 use crate::{Client, Error, Position, Runtime};
 
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
@@ -63,7 +64,7 @@ impl<R: Runtime> Client<R> {
         let request = ListPartitionReassignmentsRequest::default()
             .with_timeout_ms(self.timeout_ms())
             .with_topics(None);
-        let topics = self.retry(async |client| {
+        let topics = retry!(self, |client| {
             let response = client.request_any(0, |_| request.clone()).await?;
             let message = response.error_message.as_deref();
             Error::check(response.error_code, message, || {
@@ -106,8 +107,7 @@ impl<R: Runtime> Client<R> {
             let request = AlterPartitionReassignmentsRequest::default()
                 .with_timeout_ms(self.timeout_ms())
                 .with_topics(topics.collect());
-            self.retry(async |client| client.reassign_once(&request).await)
-                .await?;
+            retry!(self, |client| client.reassign_once(&request).await).await?;
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl<R: Runtime> Client<R> {
             let request = ElectLeadersRequest::default()
                 .with_timeout_ms(self.timeout_ms())
                 .with_topic_partitions(Some(topics.collect()));
-            let elected = self.retry(async |client| client.elect_once(&request).await);
+            let elected = retry!(self, |client| client.elect_once(&request).await);
             ineligible += elected.await?;
         }
         Ok(ineligible)

@@ -1,0 +1,140 @@
+//! A client runtime for tokio.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this runtime uses the system clock outside of shards"
+)]
+
+use std::io;
+use std::panic::resume_unwind;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use crate::{Address, Runtime, Stream};
+
+/// The current tokio runtime, which must have I/O and time enabled. The client's futures are `Send` on this runtime, so
+/// they can be passed to `tokio::spawn`.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Tokio;
+
+impl Runtime for Tokio {
+    type Stream = TcpStream;
+
+    async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<TcpStream> {
+        let connecting = TcpStream::connect((to.host.as_str(), to.port));
+        let stream = timeout(at_most, connecting).await??;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    async fn sleep(&self, pause: Duration) {
+        sleep(pause).await;
+    }
+
+    fn now(&self) -> Duration {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        ORIGIN.elapsed()
+    }
+}
+
+impl Stream for TcpStream {
+    async fn send(&mut self, bytes: &[u8], at_most: Duration) -> io::Result<()> {
+        timeout(at_most, self.write_all(bytes)).await?
+    }
+
+    async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
+        timeout(at_most, self.read(into)).await?
+    }
+
+    async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+        match spawn_blocking(work).await.map_err(|e| e.try_into_panic()) {
+            Ok(output) => output,
+            Err(Ok(panic)) => resume_unwind(panic),
+            // The runtime is shutting down and is about to drop this task.
+            Err(Err(_cancelled)) => std::future::pending().await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Client, Config, Consumer, Member, OffsetQuery, Producer, ProducerConfig};
+
+    /// Returns a placeholder argument for a call that is only type-checked.
+    fn any<T>() -> T {
+        unreachable!("the future is never polled")
+    }
+
+    /// Fails to compile if a call's future is not `Send`.
+    #[test]
+    fn futures_are_send() {
+        fn assert_send(_: impl Future<Output = Result<(), crate::Error>> + Send) {}
+        assert_send(async {
+            let mut client = Client::connect(Tokio, Config::new(Vec::new())).await?;
+            client.supports_api(any(), any()).await?;
+            client.describe(any()).await?;
+            client.describe_at(any(), any()).await?;
+            client.topic(any()).await?;
+            client.topic_to_write(any()).await?;
+            client.offsets(any()).await?;
+            client.offsets_or_end(any()).await?;
+            client.bounds(any()).await?;
+            client.create_topic(any(), any()).await?;
+            client.delete_topic(any()).await?;
+            client.add_partitions(any(), any(), any()).await?;
+            client.configs(any()).await?;
+            client.configs_of(any()).await?;
+            client.cluster_configs(any()).await?;
+            client.alter_configs(any(), any(), any()).await?;
+            client.alter_broker_configs(any(), any()).await?;
+            client.broker_configs(any(), any()).await?;
+            client.topic_config_values(any(), any()).await?;
+            client.trim(any(), any(), any()).await?;
+            client.fullest_disk().await?;
+            client.sizes().await?;
+            client.acls().await?;
+            client.add_acls(any()).await?;
+            client.remove_acls(any()).await?;
+            client.quotas().await?;
+            client.set_quotas(any(), any()).await?;
+            client.batches(any(), any(), any()).await?;
+            client.list_groups().await?;
+            client.describe_group(any()).await?;
+            client.committed(any()).await?;
+            client.commits(any()).await?;
+            client.lag(any()).await?;
+            client.commit(any(), any()).await?;
+            client.delete_group(any()).await?;
+            client.fenced_brokers().await?;
+            client.quorum().await?;
+            client.add_voter(any()).await?;
+            client.remove_voter(any()).await?;
+            client.unregister_broker(any()).await?;
+            client.reassignments().await?;
+            client.reassign(any()).await?;
+            client.elect_preferred_leaders(any()).await?;
+            client.replica_sizes(any(), any()).await?;
+            client.replica_end_offsets(any(), any()).await?;
+            client.credentials().await?;
+            client.set_password(any(), any(), any(), any()).await?;
+            client.delete_credentials(any(), any()).await?;
+            client.create_token(any(), any()).await?;
+            client.tokens().await?;
+            client.expire_token(any()).await?;
+            let mut producer = Producer::new(client, ProducerConfig::default());
+            producer.send(any(), None, any()).await?;
+            producer.flush().await?;
+            let mut consumer = Consumer::<Tokio>::new(any());
+            consumer.poll(any()).await?;
+            consumer.timestamps_at(any(), any()).await?;
+            let mut member = Member::<Tokio>::join(any(), "", &[], OffsetQuery::Latest).await?;
+            member.poll(any()).await?;
+            member.leave().await
+        });
+    }
+}

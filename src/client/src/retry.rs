@@ -1,0 +1,65 @@
+//! Retries with exponential backoff.
+
+use std::time::Duration;
+
+use crate::{Client, Error, Runtime};
+
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Returns a future that repeats an attempt until it succeeds, fails with a non-retriable error, or
+/// [`Config::timeout`](crate::Config::timeout) elapses.
+///
+/// This is a macro because the compiler cannot prove a future `Send` if it calls an async closure that borrows
+/// (rust-lang/rust#110338).
+macro_rules! retry {
+    ($on:expr, |$client:ident| $attempt:expr) => {
+        async {
+            let $client: &mut $crate::Client<_> = $on;
+            let mut backoff = $crate::retry::Backoff::new($client);
+            loop {
+                let attempt = async { $attempt };
+                let error: $crate::Error = match attempt.await {
+                    Ok(done) => break Ok::<_, $crate::Error>(done),
+                    Err(error) => error,
+                };
+                backoff.wait($client, error).await?;
+            }
+        }
+    };
+}
+pub(crate) use retry;
+
+/// The deadline and the next pause of a call that is being retried.
+#[derive(Debug)]
+pub(crate) struct Backoff {
+    due: Duration,
+    pause: Duration,
+}
+
+impl Backoff {
+    pub(crate) fn new<R: Runtime>(client: &Client<R>) -> Self {
+        Self {
+            due: client.runtime.now() + client.config.timeout,
+            pause: BACKOFF_MIN,
+        }
+    }
+
+    /// Invalidates the client's cache and pauses before the next attempt. Returns `error` if there is none.
+    pub(crate) async fn wait<R: Runtime>(
+        &mut self,
+        client: &mut Client<R>,
+        error: Error,
+    ) -> Result<(), Error> {
+        client.invalidate(&error);
+        // The cluster was reachable before, so an unreachable broker may come back.
+        let is_unreachable = matches!(error.attempts().next(), Some(Error::Unreachable { .. }));
+        let is_transient = error.is_retriable() || is_unreachable;
+        if !is_transient || client.runtime.now() + self.pause >= self.due {
+            return Err(error);
+        }
+        client.runtime.sleep(self.pause).await;
+        self.pause = (self.pause * 2).min(BACKOFF_MAX);
+        Ok(())
+    }
+}
