@@ -1,0 +1,159 @@
+# Prometheus alert rules for Tailwater. They select the scrape jobs whose name contains "tailwater", and treat each job
+# as one cluster. The Helm chart replaces that selector with its own job. tests/deploy/alerts.yaml tests every rule.
+groups:
+  - name: tailwater-availability
+    rules:
+      - alert: TailwaterBrokerDown
+        expr: up{job=~".*tailwater.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus cannot scrape broker {{ $labels.instance }}.
+          description: Check that the process is running, and that Prometheus has its admin token.
+      - alert: TailwaterMetricsAbsent
+        expr: absent(up{job=~".*tailwater.*"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus has no Tailwater targets.
+          description: Check that the brokers exist, and that the name of their scrape job matches these rules.
+      - alert: TailwaterBrokerNotReady
+        expr: tailwater_ready{job=~".*tailwater.*"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Broker {{ $labels.instance }} is running but does not serve clients.
+          description: Its /readyz gives the reason. A cluster node needs a majority of the voters to start.
+      - alert: TailwaterBrokerRestarting
+        expr: changes(process_start_time_seconds{job=~".*tailwater.*"}[30m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} restarted {{ $value }} times in 30 minutes.
+          description: Read the end of its previous log, and check whether it was killed for lack of memory.
+  - name: tailwater-replication
+    rules:
+      - alert: TailwaterNoActiveController
+        expr: sum by (job) (tailwater_active_controller{job=~".*tailwater.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.job }} has no active controller.
+          description: Leaders cannot fail over, and topics cannot change. Bring back a majority of the voters.
+      - alert: TailwaterOfflinePartitions
+        expr: max by (job) (tailwater_offline_partitions{job=~".*tailwater.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions of {{ $labels.job }} have no leader."
+          description: They cannot be read or written. `tailwater cluster status` lists them; bring back one of their replicas.
+      - alert: TailwaterUnderMinIsrPartitions
+        expr: sum by (job) (tailwater_under_min_isr_partitions{job=~".*tailwater.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions of {{ $labels.job }} reject acks=all."
+          description: They have fewer in-sync replicas than min.insync.replicas. `tailwater cluster status` lists them.
+      - alert: TailwaterUnderReplicatedPartitions
+        expr: sum by (job) (tailwater_under_replicated_partitions{job=~".*tailwater.*"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} partitions of {{ $labels.job }} are under-replicated."
+          description: Do not restart another broker. `tailwater cluster status` shows which replicas are behind.
+      - alert: TailwaterBrokerFenced
+        expr: max by (job) (tailwater_fenced_brokers{job=~".*tailwater.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} brokers of {{ $labels.job }} are fenced."
+          description: They are down or cannot reach the controller. Restart or replace them, or run `tailwater cluster decommission`.
+      - alert: TailwaterFrequentControllerElections
+        expr: max by (job) (changes(tailwater_raft_term{job=~".*tailwater.*"}[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} keeps electing controllers.
+          description: Check the voters' disks and network, or raise controller.quorum.election.timeout.ms.
+  - name: tailwater-storage
+    rules:
+      - alert: TailwaterDiskFull
+        expr: tailwater_disk_free_bytes{job=~".*tailwater.*"} <= tailwater_disk_reserve_bytes{job=~".*tailwater.*"}
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of broker {{ $labels.instance }} is full.
+          description: The broker accepts no records. Grow the volume, lower retention or delete topics; it then resumes by itself.
+      - alert: TailwaterDiskSpaceLow
+        expr: |-
+          (tailwater_disk_free_bytes{job=~".*tailwater.*"} - tailwater_disk_reserve_bytes{job=~".*tailwater.*"})
+            / tailwater_disk_size_bytes{job=~".*tailwater.*"} < 0.15
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} can use only {{ $value | humanizePercentage }} more of its disk.
+          description: Grow the volume, lower retention or run `tailwater cluster rebalance`.
+      - alert: TailwaterDiskFillingUp
+        expr: |-
+          predict_linear(tailwater_disk_free_bytes{job=~".*tailwater.*"}[1h], 4 * 3600)
+            < tailwater_disk_reserve_bytes{job=~".*tailwater.*"}
+          and tailwater_disk_free_bytes{job=~".*tailwater.*"} / tailwater_disk_size_bytes{job=~".*tailwater.*"} < 0.5
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of broker {{ $labels.instance }} will be full within four hours.
+          description: Find the growing topics on the dashboard, and lower their retention or grow the volume.
+      - alert: TailwaterCorruptPartitions
+        expr: sum by (job, instance) (tailwater_corrupt_partitions_total{job=~".*tailwater.*"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} has found corrupt partitions since it started.
+          description: Its log names them. Check the disk. A cluster node copies them from the other replicas.
+  - name: tailwater-clients
+    rules:
+      - alert: TailwaterProduceLatencyHigh
+        expr: |-
+          histogram_quantile(0.99, sum by (job, instance, le) (
+            rate(tailwater_request_seconds_bucket{job=~".*tailwater.*", api="Produce"}[5m])
+          )) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The p99 produce latency of broker {{ $labels.instance }} is {{ $value | humanizeDuration }}.
+          description: "`tailwater latency` shows which stage takes the time."
+      - alert: TailwaterLatencyBudgetSpent
+        expr: tailwater_latency_error_budget_remaining_ratio{job=~".*tailwater.*"} < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} has missed its latency target over the last hour.
+          description: More than 1 in 1,000 durable acknowledgements were late. `tailwater latency` shows which stage takes the time.
+      - alert: TailwaterConsumerLagHigh
+        expr: max by (job, group, topic) (tailwater_consumer_lag_seconds{job=~".*tailwater.*"}) > 600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.
+          description: "`tailwater groups describe` shows its members and lag. Delete the group if it is no longer used."
+      - alert: TailwaterConnectionsRejected
+        expr: sum by (job, instance, reason) (rate(tailwater_connections_rejected_total{job=~".*tailwater.*"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} rejects connections at the limit {{ $labels.reason }}.
+          description: "`tailwater connections` shows who holds them. Fix the client or raise the limit."
+  - name: tailwater-resources
+    rules:
+      - alert: TailwaterShardSaturated
+        expr: max by (job, instance) (rate(tailwater_shard_busy_seconds_total{job=~".*tailwater.*"}[5m])) > 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A shard of broker {{ $labels.instance }} is {{ $value | humanizePercentage }} busy.
+          description: Add CPUs or brokers. If only one shard is busy, spread the load over more partitions and connections.
+      - alert: TailwaterFileDescriptorsLow
+        expr: process_open_fds{job=~".*tailwater.*"} / process_max_fds{job=~".*tailwater.*"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors.
+          description: Raise the hard limit on open files, or reduce the number of connections.

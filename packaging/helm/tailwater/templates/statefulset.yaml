@@ -1,0 +1,167 @@
+{{- include "tailwater.validate" . }}
+{{- $isCluster := include "tailwater.isCluster" . }}
+{{- $host := printf "$(POD_NAME).%s" (include "tailwater.domain" .) }}
+{{- $scheme := .Values.tls.admin | ternary "HTTPS" "HTTP" -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "tailwater.name" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "tailwater.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ include "tailwater.name" . }}-pods
+  replicas: {{ .Values.replicas }}
+  # No voter is ready alone, so they must start together. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  selector:
+    matchLabels:
+      {{- include "tailwater.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "tailwater.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations:
+        checksum/config: {{ include "tailwater.configData" . | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      # The TAILWATER_* variables that Kubernetes injects for services would look like broker settings.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {{ toJson .Values.seccompProfile }}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      {{- $pods := dict "matchLabels" (include "tailwater.selector" . | fromYaml) | toJson }}
+      affinity:
+        {{- with .Values.nodeAffinity }}
+        nodeAffinity: {{ toJson . }}
+        {{- end }}
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {{ $pods }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ . }}
+                labelSelector: {{ $pods }}
+            {{- end }}
+      containers:
+        - name: tailwater
+          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: [serve, --config, /etc/tailwater/config/tailwater.toml]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: TAILWATER_NODE_ID
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: TAILWATER_LISTEN
+              value: INTERNAL://0.0.0.0:9092{{ if .Values.external.enabled }},EXTERNAL://0.0.0.0:9094{{ end }}
+            # Kubernetes expands $(...). The broker expands ${...}, to a file of the ConfigMap.
+            - name: TAILWATER_ADVERTISE
+              value: INTERNAL://{{ $host }}:9092
+                {{- if .Values.external.enabled }},EXTERNAL://${chart:/etc/tailwater/config:external-$(TAILWATER_NODE_ID)}{{ end }}
+            {{- if $isCluster }}
+            - name: TAILWATER_CLUSTER_ADVERTISE
+              value: {{ $host }}:9093
+            - name: TAILWATER_VOTERS
+              value: {{ include "tailwater.voters" . | quote }}
+            - name: TAILWATER_CLUSTER_SECRET_FILE
+              value: /etc/tailwater/secrets/cluster-secret
+            {{- if .Values.tls.secretName }}
+            - name: TAILWATER_CLUSTER_CA
+              value: /etc/tailwater/tls/ca.crt
+            {{- end }}
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: kafka, containerPort: 9092}
+            - {name: admin, containerPort: 9644}
+            {{- if $isCluster }}
+            - {name: cluster, containerPort: 9093}
+            {{- end }}
+            {{- if .Values.external.enabled }}
+            - {name: external, containerPort: 9094}
+            {{- end }}
+            {{- if .Values.console.enabled }}
+            - {name: console, containerPort: 8080}
+            {{- end }}
+          # Rolling updates and the disruption budget wait for this, so no second broker stops before the first is back
+          # in all its ISRs.
+          readinessProbe:
+            httpGet: {path: /readyz/in-sync, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # This succeeds during recovery and without a quorum, so no startup probe is needed.
+          livenessProbe:
+            httpGet: {path: /healthz, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: config, mountPath: /etc/tailwater/config, readOnly: true}
+            - {name: secrets, mountPath: /etc/tailwater/secrets, readOnly: true}
+            {{- if .Values.tls.secretName }}
+            - {name: tls, mountPath: /etc/tailwater/tls, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - name: config
+          configMap: {name: {{ include "tailwater.name" . }}}
+        - name: secrets
+          secret: {secretName: {{ include "tailwater.secretName" . }}, defaultMode: 0440}
+        {{- with .Values.tls.secretName }}
+        - name: tls
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        # Claim templates are immutable, so Kubernetes rejects an upgrade that would start the volumes with other voters.
+        labels:
+          tailwater/voters: {{ if $isCluster }}{{ quote .Values.voters }}{{ else }}standalone{{ end }}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}

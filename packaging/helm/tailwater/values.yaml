@@ -1,0 +1,102 @@
+# docs/deploy.md explains the choices. values.schema.json rejects unknown keys.
+
+# The number of brokers: 1 for a standalone broker, or at least `voters` for a cluster. A pod's ordinal is its node ID.
+# A release cannot change between standalone and cluster. Decommission brokers before you lower this.
+replicas: 3
+# How many of a cluster's first pods elect the controller: 3, or 5 to survive two failures. Fixed at installation.
+voters: 3
+
+image:
+  repository: tailwater
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Replaces the name of all resources. Default: the release name, with "-tailwater" unless it contains that.
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+# Any of the broker's settings or Kafka's broker keys, such as {num.partitions: 6, latency-target: 5ms}.
+config: {}
+
+# The broker runs one shard per whole CPU and uses half of the memory for buffers. With requests equal to limits, the
+# kubelet's static CPU manager policy gives the pod exclusive cores.
+resources:
+  requests: {cpu: 1, memory: 2Gi}
+  limits: {cpu: 1, memory: 2Gi}
+
+# Each pod's volume. Its file system must support O_DIRECT.
+storage:
+  size: 20Gi
+  # Default: the cluster's default storage class.
+  className: ""
+
+# A Secret with the keys admin-token, cluster-secret (for a cluster; at least 32 characters) and admin-password (for
+# SASL). Default: the chart generates one. Set this if you render the chart with `helm template` or Argo CD, which would
+# generate new values every time.
+existingSecret: ""
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt. Enables TLS for clients and between nodes.
+  secretName: ""
+  # Also serve the admin API over TLS. It loads the certificate only at startup.
+  admin: false
+
+sasl:
+  # Require SCRAM authentication, and deny what no ACL allows. The user "admin" is a super user.
+  enabled: false
+
+# A second listener for clients outside Kubernetes, with one Service per pod.
+external:
+  enabled: false
+  # LoadBalancer or NodePort.
+  type: LoadBalancer
+  # The HOST:PORT at which clients reach each pod, in order. PORT becomes the port or node port of the pod's Service.
+  addresses: []
+  # Annotations for each of these Services. {host} is replaced with the host of its address.
+  annotations: {}
+  loadBalancerSourceRanges: []
+  # Allow external access without SASL, which gives full access to anyone who can connect.
+  allowUnauthenticated: false
+
+console:
+  # Run the web console in every pod, for `kubectl port-forward`.
+  enabled: false
+  # Also serve it over HTTPS through the Service NAME-console. Needs SASL and TLS.
+  service: false
+
+# The first two need the Prometheus Operator, and labels that match its selectors.
+monitoring:
+  serviceMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  prometheusRule:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's dashboard sidecar. One release is enough: the dashboard shows all clusters.
+  dashboard:
+    enabled: false
+    labels: {grafana_dashboard: "1"}
+
+# "required" keeps a cluster's pods on different Kubernetes nodes. "preferred" also works with fewer nodes.
+antiAffinity: required
+nodeAffinity: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# The pause between two pods of a rolling update, in which leaders return to the restarted broker.
+minReadySeconds: 30
+
+# The default profile of containerd 2 blocks io_uring, so the broker falls back to epoll. To allow io_uring, install
+# packaging/seccomp.json on the nodes as /var/lib/kubelet/seccomp/tailwater.json and set
+# {type: Localhost, localhostProfile: tailwater.json}.
+seccompProfile: {type: RuntimeDefault}
+
+podAnnotations: {}
+podLabels: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

@@ -1,0 +1,214 @@
+# Unit tests of the alert rules, for `promtool test rules`. Series have one sample a minute. Each step lists all alerts
+# that fire at that time, so it also shows that no others do.
+rule_files: [../../packaging/monitoring/alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: a broker is down for a restart and then for long
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1 0 1 1 1 0x10}
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TailwaterBrokerDown"}', value: 1}
+
+  - name: only another job exists
+    interval: 1m
+    input_series:
+      - {series: 'up{job="node", instance="a"}', values: 0x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="TailwaterMetricsAbsent"}', value: 1}
+
+  - name: a broker keeps restarting and never becomes ready
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_ready{job="tailwater", instance="a"}', values: 0x10}
+      - {series: 'process_start_time_seconds{job="tailwater", instance="a"}', values: 0+60x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="TailwaterBrokerNotReady"}', value: 1}
+          - {labels: '{alertname="TailwaterBrokerRestarting"}', value: 1}
+
+  - name: one of three brokers is lost
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_active_controller{job="tailwater", instance="a"}', values: 1x20}
+      - {series: 'tailwater_active_controller{job="tailwater", instance="b"}', values: 0x20}
+      - {series: 'tailwater_fenced_brokers{job="tailwater", instance="a"}', values: 1x20}
+      - {series: 'tailwater_fenced_brokers{job="tailwater", instance="b"}', values: 1x20}
+      - {series: 'tailwater_under_replicated_partitions{job="tailwater", instance="a"}', values: 4x20}
+      - {series: 'tailwater_under_replicated_partitions{job="tailwater", instance="b"}', values: 3x20}
+      - {series: 'tailwater_under_min_isr_partitions{job="tailwater", instance="a"}', values: 0x20}
+      - {series: 'tailwater_offline_partitions{job="tailwater", instance="a"}', values: 0x20}
+      - {series: 'tailwater_raft_term{job="tailwater", instance="a"}', values: 1 2x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="TailwaterBrokerFenced"}', value: 1}
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TailwaterBrokerFenced"}', value: 1}
+          - {labels: '{alertname="TailwaterUnderReplicatedPartitions"}', value: 1}
+
+  - name: the quorum is lost
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_active_controller{job="tailwater", instance="a"}', values: 0x20}
+      - {series: 'tailwater_under_min_isr_partitions{job="tailwater", instance="a"}', values: 2x20}
+      - {series: 'tailwater_offline_partitions{job="tailwater", instance="a"}', values: 1x20}
+      - {series: 'tailwater_raft_term{job="tailwater", instance="a"}', values: 1+1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="TailwaterNoActiveController"}', value: 1}
+          - {labels: '{alertname="TailwaterOfflinePartitions"}', value: 1}
+          - {labels: '{alertname="TailwaterUnderMinIsrPartitions"}', value: 1}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="TailwaterNoActiveController"}', value: 1}
+          - {labels: '{alertname="TailwaterOfflinePartitions"}', value: 1}
+          - {labels: '{alertname="TailwaterUnderMinIsrPartitions"}', value: 1}
+          - {labels: '{alertname="TailwaterFrequentControllerElections"}', value: 1}
+
+  - name: a disk fills in 95 minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_disk_size_bytes{job="tailwater", instance="a"}', values: 100x120}
+      - {series: 'tailwater_disk_reserve_bytes{job="tailwater", instance="a"}', values: 5x120}
+      - {series: 'tailwater_disk_free_bytes{job="tailwater", instance="a"}', values: 100-1x95 5x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 80m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 81m
+        exp_samples:
+          - {labels: '{alertname="TailwaterDiskFillingUp"}', value: 1}
+      - expr: *firing
+        eval_time: 86m
+        exp_samples:
+          - {labels: '{alertname="TailwaterDiskFillingUp"}', value: 1}
+          - {labels: '{alertname="TailwaterDiskSpaceLow"}', value: 1}
+      - expr: *firing
+        eval_time: 96m
+        exp_samples:
+          - {labels: '{alertname="TailwaterDiskFillingUp"}', value: 1}
+          - {labels: '{alertname="TailwaterDiskSpaceLow"}', value: 1}
+          - {labels: '{alertname="TailwaterDiskFull"}', value: 1}
+
+  - name: retention holds a disk at 70%
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_disk_size_bytes{job="tailwater", instance="a"}', values: 100x120}
+      - {series: 'tailwater_disk_reserve_bytes{job="tailwater", instance="a"}', values: 5x120}
+      - {series: 'tailwater_disk_free_bytes{job="tailwater", instance="a"}', values: 30x120}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 100m
+        exp_samples: []
+
+  - name: a partition is corrupt
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_corrupt_partitions_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="TailwaterCorruptPartitions"}', value: 1}
+
+  - name: one of two brokers is overloaded
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_request_seconds_bucket{job="tailwater", instance="a", api="Produce", le="0.1"}', values: 0+90x20}
+      - {series: 'tailwater_request_seconds_bucket{job="tailwater", instance="a", api="Produce", le="1"}', values: 0+100x20}
+      - {series: 'tailwater_request_seconds_bucket{job="tailwater", instance="a", api="Produce", le="+Inf"}', values: 0+100x20}
+      - {series: 'tailwater_request_seconds_bucket{job="tailwater", instance="b", api="Produce", le="0.1"}', values: 0+100x20}
+      - {series: 'tailwater_request_seconds_bucket{job="tailwater", instance="b", api="Produce", le="1"}', values: 0+100x20}
+      - {series: 'tailwater_request_seconds_bucket{job="tailwater", instance="b", api="Produce", le="+Inf"}', values: 0+100x20}
+      - {series: 'tailwater_latency_error_budget_remaining_ratio{job="tailwater", instance="a"}', values: -1x20}
+      - {series: 'tailwater_latency_error_budget_remaining_ratio{job="tailwater", instance="b"}', values: 0.5x20}
+      - {series: 'tailwater_shard_busy_seconds_total{job="tailwater", instance="a", shard="0"}', values: 0+57x20}
+      - {series: 'tailwater_shard_busy_seconds_total{job="tailwater", instance="a", shard="1"}', values: 0+6x20}
+      - {series: 'tailwater_shard_busy_seconds_total{job="tailwater", instance="b", shard="0"}', values: 0+30x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TailwaterProduceLatencyHigh"}', value: 1}
+          - {labels: '{alertname="TailwaterLatencyBudgetSpent"}', value: 1}
+          - {labels: '{alertname="TailwaterShardSaturated"}', value: 1}
+
+  - name: a client leaks connections
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_connections_rejected_total{job="tailwater", instance="a", reason="max_connections"}', values: 0+5x20}
+      - {series: 'tailwater_connections_rejected_total{job="tailwater", instance="a", reason="max_connections_per_ip"}', values: 7x20}
+      - {series: 'process_open_fds{job="tailwater", instance="a"}', values: 900x20}
+      - {series: 'process_max_fds{job="tailwater", instance="a"}', values: 1000x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="TailwaterConnectionsRejected"}', value: 1}
+          - {labels: '{alertname="TailwaterFileDescriptorsLow"}', value: 1}
+
+  - name: one of two groups stops consuming
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_consumer_lag_seconds{job="tailwater", instance="a", group="g", topic="t"}', values: 0+60x30}
+      - {series: 'tailwater_consumer_lag_seconds{job="tailwater", instance="a", group="h", topic="t"}', values: 5x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 26m
+        exp_samples:
+          - {labels: '{alertname="TailwaterConsumerLagHigh"}', value: 1}

@@ -1,0 +1,122 @@
+"""Tests the dashboard and the alert rules with a real Prometheus, which scrapes a cluster from the chart."""
+import contextlib
+import json
+import re
+import subprocess
+import urllib.parse
+
+import yaml
+from chart import ALERTS, DASHBOARD, rules_of
+from clients import Clients, Producer
+from deployments import PATIENT, install
+from release import DOMAIN, http_get
+from tools import BROKER, run, tool
+from waiting import wait_until
+
+ADDRESS = "127.0.0.1:9090"
+VARIABLES = {"$job": "tailwater", "$instance": ".*", "$topic": ".*", "$group": ".*", "$__rate_interval": "1m"}
+
+
+def start_prometheus(work, release):
+    rules = yaml.safe_load(ALERTS.read_text())
+    # The unit tests cover the delays.
+    for rule in rules_of(rules):
+        rule.pop("for", None)
+    (work / "rules.yaml").write_text(yaml.safe_dump(rules))
+    job = {
+        "job_name": "tailwater",
+        "authorization": {"credentials": release.secrets["tailwater"]["admin-token"].decode()},
+        "static_configs": [{"targets": [f"{pod.name}.tailwater-pods.{DOMAIN}:9644"], "labels": {"instance": pod.name}} for pod in release.pods],
+    }
+    config = {"global": {"scrape_interval": "2s", "evaluation_interval": "2s"}, "rule_files": ["rules.yaml"], "scrape_configs": [job]}
+    (work / "prometheus.yaml").write_text(yaml.safe_dump(config))
+    command = [tool("prometheus"), "--config.file=prometheus.yaml", "--storage.tsdb.path=tsdb", f"--web.listen-address={ADDRESS}"]
+    subprocess.Popen(command, cwd=work, stderr=(work / "prometheus.log").open("w"))
+    wait_until("Prometheus is ready", lambda: http_get(f"http://{ADDRESS}/-/ready")[0] == 200)
+
+
+def query(expression):
+    """Returns the labels of the series that have a number as their value."""
+    for name, value in VARIABLES.items():
+        expression = expression.replace(name, value)
+    status, body = http_get(f"http://{ADDRESS}/api/v1/query?{urllib.parse.urlencode({'query': expression})}")
+    assert status == 200, f"{expression}: {body}"
+    return [each["metric"] for each in json.loads(body)["data"]["result"] if each["value"][1] != "NaN"]
+
+
+def required_data():
+    """Returns each query that must return data, with the labels that it must have."""
+    dashboard = json.loads(DASHBOARD.read_text())
+    targets = [target for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    queries = [(each["expr"], re.findall(r"{{(\w+)}}", each["legendFormat"])) for each in targets]
+    queries += [(each["expr"], []) for each in dashboard["annotations"]["list"]]
+    for variable in dashboard["templating"]["list"]:
+        if variable["type"] == "query":
+            selector, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
+            queries.append((selector, [label]))
+    # A rule returns nothing while all is well, and `or` can hide an empty operand, so each selector is queried too.
+    expressions = [each["expr"] for each in targets + rules_of(yaml.safe_load(ALERTS.read_text()))]
+    return queries + [(selector, []) for each in expressions for selector in re.findall(r"\w+{[^}]*}", each)]
+
+
+def check_queries():
+    pending = required_data()
+
+    def have_data():
+        pending[:] = [(text, labels) for text, labels in pending if not any(set(labels) <= set(each) for each in query(text))]
+        return not pending
+
+    with contextlib.suppress(TimeoutError):
+        wait_until("all queries return data", have_data, 90)
+    assert not pending, "no data for:\n" + "\n".join(f"{text} {labels}" for text, labels in pending)
+
+
+def wait_for_alerts(*expected, instance=None):
+    """Waits until exactly these alerts fire. Those that depend on the machine's speed or on history are ignored."""
+    ignored = "Tailwater(ProduceLatencyHigh|LatencyBudgetSpent|ShardSaturated|DiskFillingUp|FrequentControllerElections)"
+    firing = []
+
+    def is_expected():
+        firing[:] = query(f'ALERTS{{alertstate="firing", alertname!~"{ignored}"}}')
+        is_elsewhere = any(each.get("instance", instance) != instance for each in firing)
+        return not is_elsewhere and {each["alertname"] for each in firing} == {f"Tailwater{name}" for name in expected}
+
+    try:
+        wait_until(f"the alerts are {expected}", is_expected, 120)
+    except TimeoutError as error:
+        raise AssertionError(f"firing: {firing}") from error
+
+
+def prometheus(work):
+    release = install(work, {"config": {**PATIENT, "latency-target": "1s"}})
+    start_prometheus(work, release)
+    clients = Clients(",".join(f"{pod.name}.tailwater-pods.{DOMAIN}:9092" for pod in release.pods))
+    clients.create_topic("orders")
+    Producer(clients, "orders", work / "producer.log")
+    subprocess.Popen([BROKER, "consume", "orders", "--group", "billing", "--follow", *clients.options], stdout=subprocess.DEVNULL)
+    # A client that keeps causing errors, by asking for a topic that does not exist.
+    missing = "while :; do kcat -L -t missing -X allow.auto.create.topics=false \"$@\"; sleep 1; done"
+    subprocess.Popen(["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    check_queries()
+    wait_for_alerts()
+
+    first, second, third = release.pods
+    third.container.process.kill()
+    wait_for_alerts("BrokerDown", "BrokerFenced", "UnderReplicatedPartitions", instance=third.name)
+    third.start()
+    wait_for_alerts()
+
+    # Leave half of the reserve.
+    filler = first.container.disk / "filler"
+    free = int(run("df", "--output=avail", "-B1", first.container.disk).split()[1])
+    run("fallocate", "--length", free - (16 << 20), filler)
+    wait_for_alerts("DiskFull", "DiskSpaceLow", "UnderReplicatedPartitions", instance=first.name)
+    filler.unlink()
+    wait_for_alerts()
+
+    for pod in (second, third):
+        pod.container.process.kill()
+    wait_until("the lost quorum alerts", lambda: query('ALERTS{alertname="TailwaterNoActiveController"}'), 120)
+
+
+CASES = [prometheus]

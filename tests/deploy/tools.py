@@ -1,0 +1,55 @@
+"""Installs the programs that these tests need into the user's cache, and runs commands."""
+import functools
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater"
+BROKER = Path(os.environ.get("BROKER_BIN") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "release/tailwater").resolve()
+CONDA_PACKAGES = {"helm": ("kubernetes-helm", "4.2.0"), "docker-compose": ("docker-compose", "5.5.1")}
+
+
+def run(*command, **options):
+    """Runs a command and returns its output. Raises an error with the output if it fails."""
+    done = subprocess.run([str(each) for each in command], capture_output=True, text=True, timeout=600, check=False, **options)
+    if done.returncode != 0:
+        raise RuntimeError(f"{' '.join(map(str, command))} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+@functools.cache
+def tool(name):
+    """Returns the path of helm, docker-compose, prometheus or promtool, installing it if it is not on the PATH."""
+    return shutil.which(name) or (from_conda_forge(name) if name in CONDA_PACKAGES else from_debian(name))
+
+
+def from_conda_forge(name):
+    package, version = CONDA_PACKAGES[name]
+    prefix = CACHE / f"{package}-{version}"
+    if not (prefix / "bin" / name).exists():
+        if not shutil.which("micromamba"):
+            sys.exit(f"missing: {name}; install it, or micromamba, with which this script can")
+        run("micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", f"{package}={version}")
+    return prefix / "bin" / name
+
+
+def from_debian(name):
+    """Unpacks Debian's package, because installing it would start a service."""
+    path = CACHE / "prometheus/usr/bin" / name
+    # promtool has its own package since Debian 13.
+    for package in ("prometheus", name):
+        if path.exists():
+            break
+        if not shutil.which("apt-get"):
+            sys.exit(f"missing: {name}; install Prometheus")
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory() as work:
+            if os.geteuid() == 0:
+                run("apt-get", "update", "-qq")
+            run("apt-get", "download", package, cwd=work)
+            run("dpkg-deb", "--extract", *Path(work).glob("*.deb"), CACHE / "prometheus")
+    return path
