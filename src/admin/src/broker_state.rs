@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use serde_json::Value;
+use tokio::sync::Semaphore;
 
 use tailwater_shards::{ShardId, ShardMetrics};
 
@@ -14,7 +15,7 @@ use crate::budget::ErrorBudget;
 use crate::cluster::Cluster;
 use crate::history::History;
 use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
-use crate::metrics;
+use crate::{MetricFamily, metrics};
 
 /// State shared between the admin thread and the broker's startup and shutdown code.
 #[derive(Debug)]
@@ -25,8 +26,10 @@ pub(crate) struct BrokerState {
     cluster: OnceLock<Cluster>,
     views: OnceLock<BrokerViews>,
     is_stopping: AtomicBool,
-    /// The cached metrics text and the time it was rendered.
-    cached_metrics: Mutex<Option<(Instant, Bytes)>>,
+    /// Held by the thread that renders `/metrics`.
+    pub(crate) scrape_permit: Arc<Semaphore>,
+    /// The cached metrics text, with the time at which it expires and the readiness that it shows.
+    cached_metrics: Mutex<Option<(Instant, Readiness, Bytes)>>,
 }
 
 /// Callbacks that list the broker's connections, partitions and shadow topics as JSON objects. They are called on a
@@ -40,6 +43,8 @@ pub struct BrokerViews {
     pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker. Must not block.
     pub cluster_gauges: Box<dyn Fn() -> Value + Send + Sync>,
+    /// Returns the metrics of topics, partitions, groups, errors, memory and disk. Blocks for a few seconds at most.
+    pub metrics: Box<dyn Fn() -> Vec<MetricFamily> + Send + Sync>,
     /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced. Must not block.
     pub is_fenced: Box<dyn Fn() -> bool + Send + Sync>,
 }
@@ -85,26 +90,30 @@ impl BrokerState {
             cluster: OnceLock::new(),
             views: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
+            scrape_permit: Arc::new(Semaphore::new(1)),
             cached_metrics: Mutex::default(),
         }
     }
 
     /// Returns the metrics text, from the cache if it is fresh. All callers share one buffer, so slow readers do not
-    /// multiply its memory.
+    /// multiply its memory. Blocks for a few seconds at most.
     pub(crate) fn metrics(self: &Arc<Self>, now: Instant) -> Bytes {
         // A poisoned lock still holds a valid cached text.
         let mut cached_metrics = self
             .cached_metrics
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+        let readiness = self.readiness();
         let fresh = cached_metrics
             .as_ref()
-            .filter(|(at, _)| now < *at + METRICS_AGE_MAX);
-        if let Some((_, text)) = fresh {
+            .filter(|(expiry, shown, _)| now < *expiry && *shown == readiness);
+        if let Some((.., text)) = fresh {
             return text.clone();
         }
         let text = Bytes::from(metrics::text(self));
-        *cached_metrics = Some((now, text.clone()));
+        // Requests that arrived during a slow rendering share its result.
+        let expiry = (now + METRICS_AGE_MAX).max(Instant::now());
+        *cached_metrics = Some((expiry, readiness, text.clone()));
         text
     }
 
@@ -134,15 +143,6 @@ impl BrokerState {
         let _first = self.views.set(views);
     }
 
-    /// Discards the cached metrics text.
-    fn invalidate_metrics(&self) {
-        let mut cached_metrics = self
-            .cached_metrics
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        *cached_metrics = None;
-    }
-
     /// Returns a shard that has been stalled long enough for the broker to be unhealthy.
     pub(crate) fn stalled_shard(&self) -> Option<ShardId> {
         self.stalled_for(STALLED_SAMPLES_UNHEALTHY)
@@ -167,12 +167,10 @@ impl BrokerState {
             stalled_samples: (0..shards).map(|_| AtomicU32::new(0)).collect(),
             budget: AtomicU64::new(1.0_f64.to_bits()),
         });
-        self.invalidate_metrics();
     }
 
     pub(crate) fn set_stopping(&self) {
         self.is_stopping.store(true, Ordering::Release);
-        self.invalidate_metrics();
     }
 
     pub(crate) fn readiness(&self) -> Readiness {
@@ -291,7 +289,8 @@ mod tests {
     #[test]
     fn metrics_are_cached_until_stale_or_state_changes() {
         let state = state();
-        let now = Instant::now();
+        // A time in the future, so that the duration of the rendering does not matter.
+        let now = Instant::now() + Duration::from_hours(1);
         let first = state.metrics(now);
         let again = state.metrics(now + METRICS_AGE_MAX / 2);
         assert_eq!(first.as_ptr(), again.as_ptr());
@@ -310,6 +309,7 @@ mod tests {
             connections: Box::new(Vec::new),
             partitions: Box::new(Vec::new),
             shadows: Box::new(Vec::new),
+            metrics: Box::new(Vec::new),
             cluster_gauges: Box::new(Value::default),
             is_fenced: Box::new(move || flag.load(Ordering::Relaxed)),
         });

@@ -260,9 +260,18 @@ async fn shards_json(State(state): State<Arc<BrokerState>>) -> Response {
     }
 }
 
+/// Renders the metrics on another thread, one request at a time, so that health checks never wait for the shards.
 async fn metrics_text(State(state): State<Arc<BrokerState>>) -> Response {
-    let text = state.metrics(Instant::now());
-    ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
+    let arrived = Instant::now();
+    let permit = Arc::clone(&state.scrape_permit).acquire_owned().await;
+    let rendering = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        state.metrics(arrived)
+    });
+    match rendering.await {
+        Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
 }
 
 async fn healthz(State(state): State<Arc<BrokerState>>) -> Response {

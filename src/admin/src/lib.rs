@@ -23,8 +23,10 @@ mod history;
 mod http;
 mod latency;
 mod limits;
+mod metric_family;
 mod metrics;
 mod page;
+mod process;
 mod rates;
 mod slow;
 #[cfg(test)]
@@ -41,6 +43,7 @@ use tokio::sync::Notify;
 pub use auth::AdminAuth;
 use broker_state::BrokerState;
 pub use broker_state::BrokerViews;
+pub use metric_family::{MetricFamily, SampleValue};
 
 /// A running admin HTTP server.
 #[derive(Debug)]

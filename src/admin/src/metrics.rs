@@ -1,7 +1,7 @@
 //! `/metrics` in the OpenMetrics text format.
 //!
-//! The output size is bounded: one line per counter and shard, one histogram per used API, stage and shard, and three
-//! lines per shadow topic. Clients cannot add names or labels.
+//! The output size is bounded: one line per counter and shard, one histogram per used API and per stage of Produce and
+//! Fetch, and the series of topics, partitions and groups, which the broker limits. `docs/metrics.md` lists them all.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,15 +18,20 @@ use tailwater_wire::ApiKey;
 
 use crate::broker_state::{BrokerState, Readiness, ServingState};
 use crate::latency::name_of;
+use crate::process;
 
 /// The content type of the output of [`text`].
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Exponent of the lowest histogram bucket (`le`): 2^10 ns, about 1 us. Bucket limits are powers of two.
-const LE_FIRST: u32 = 10;
+/// The bucket limits (`le`) of request latencies, as exponents of 2 ns: doubling from 66 us to 67 ms, then quadrupling
+/// to 17 s. `/v1/latency` has a far higher resolution.
+const REQUEST_BUCKETS: &[u32] = &[16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30, 32, 34];
 
-/// Exponent of the highest bucket: 2^34 ns, about 17 s. `/v1/latency` has eight times this resolution.
-const LE_LAST: u32 = 34;
+/// Like [`REQUEST_BUCKETS`], for stages: quadrupling from 16 us to 1.1 s.
+const STAGE_BUCKETS: &[u32] = &[14, 16, 18, 20, 22, 24, 26, 28, 30];
+
+/// The APIs that have a histogram per stage. The others spend nearly all their time in one stage.
+const STAGED_APIS: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch];
 
 /// A group of counters that is exported as one metric: the counter `NAME_VALUE` becomes `NAME_total{LABEL="VALUE"}`.
 struct CounterFamily {
@@ -121,8 +126,8 @@ pub(crate) fn text(state: &Arc<BrokerState>) -> String {
     text
 }
 
-/// Reads the values that the shards already publish, so a scrape adds no work to a shard. The encoder appends `_total`
-/// to the name of a counter and `_info` to that of an info metric.
+/// Blocks while the shards are queried. The encoder appends `_total` to the name of a counter and `_info` to that of an
+/// info metric.
 impl Collector for BrokerState {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut encoder;
@@ -131,6 +136,9 @@ impl Collector for BrokerState {
         let help = "1 if the broker is ready to serve clients, otherwise 0.";
         let ready = u32::from(self.readiness() == Readiness::Ready);
         single(out, "tailwater_ready", help, &ConstGauge::new(ready))?;
+        for family in process::metrics() {
+            family.encode(out)?;
+        }
         let Some(serving) = self.serving() else {
             return Ok(());
         };
@@ -139,6 +147,7 @@ impl Collector for BrokerState {
         counters(out, serving)?;
         shadows(out, self)?;
         cluster(out, self)?;
+        queried(out, self)?;
         requests(out, serving)?;
         stages(out, serving)
     }
@@ -246,6 +255,15 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
     Ok(())
 }
 
+/// Encodes the metrics for which the shards must be queried. Shards that are stopping no longer respond.
+fn queried(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
+    let is_running = state.readiness() != Readiness::Stopping;
+    let Some(views) = state.views().filter(|_| is_running) else {
+        return Ok(());
+    };
+    (views.metrics)().iter().try_for_each(|it| it.encode(out))
+}
+
 /// Encodes the gauges of a cluster node. A standalone broker has none.
 fn cluster(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     let gauges = state.views().map(|views| (views.cluster_gauges)());
@@ -297,14 +315,18 @@ fn shadows(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result 
     Ok(())
 }
 
-/// Returns the latency histograms of each API and shard.
-fn latency_snapshots(serving: &ServingState) -> impl Iterator<Item = (ApiKey, ShardId, Snapshot)> {
-    ApiKey::ALL.iter().flat_map(move |api| {
-        serving.shards().filter_map(move |shard| {
-            let kind = usize::try_from(*api as i16).ok()?;
-            let snapshot = serving.metrics.latencies.snapshot(shard, kind)?;
-            Some((*api, shard, snapshot))
-        })
+/// Returns the latency histograms of those `apis` that have been used, merged over all shards.
+fn latency_snapshots(
+    serving: &ServingState,
+    apis: &[ApiKey],
+) -> impl Iterator<Item = (ApiKey, Snapshot)> {
+    apis.iter().filter_map(move |api| {
+        let kind = usize::try_from(api.key()).ok()?;
+        let of_shard = |shard| serving.metrics.latencies.snapshot(shard, kind);
+        let mut snapshots = serving.shards().filter_map(of_shard);
+        let mut merged = snapshots.next()?;
+        snapshots.for_each(|snapshot| merged.merge(&snapshot));
+        Some((*api, merged))
     })
 }
 
@@ -312,37 +334,37 @@ fn requests(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
     let name = "tailwater_request_seconds";
     let help = "Request latency in seconds, from the first byte received until the response is written to the socket.";
     let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
-    for (api, shard, snapshot) in latency_snapshots(serving) {
-        let labels = ([("api", name_of(api))], [("shard", shard.0)]);
-        histogram(family.encode_family(&labels)?, &snapshot.total())?;
+    for (api, snapshot) in latency_snapshots(serving, ApiKey::ALL) {
+        let labels = [("api", name_of(api))];
+        histogram(
+            family.encode_family(&labels)?,
+            &snapshot.total(),
+            REQUEST_BUCKETS,
+        )?;
     }
     Ok(())
 }
 
 fn stages(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_request_stage_seconds";
-    let help = "Time that requests spent in each processing stage, in seconds.";
+    let help = "Time that Produce and Fetch requests spent in each processing stage, in seconds.";
     let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
-    for (api, shard, snapshot) in latency_snapshots(serving) {
-        let api = name_of(api);
+    for (api, snapshot) in latency_snapshots(serving, STAGED_APIS) {
         for &stage in Stage::ALL {
             let times = snapshot.stage(stage);
             if times.count() > 0 {
-                let labels = [("api", api.as_str()), ("stage", stage.name())];
-                histogram(
-                    family.encode_family(&(labels, [("shard", shard.0)]))?,
-                    times,
-                )?;
+                let labels = [("api", api.name()), ("stage", stage.name())];
+                histogram(family.encode_family(&labels)?, times, STAGE_BUCKETS)?;
             }
         }
     }
     Ok(())
 }
 
-fn histogram(mut out: MetricEncoder<'_>, times: &Histogram) -> fmt::Result {
+fn histogram(mut out: MetricEncoder<'_>, times: &Histogram, exponents: &[u32]) -> fmt::Result {
     // The encoder takes each bucket's own count, and accumulates them.
     let (mut buckets, mut counted) = (Vec::new(), 0);
-    for exponent in LE_FIRST..=LE_LAST {
+    for exponent in exponents {
         let limit_ns = 1_u64 << exponent;
         let below = times.count_below(limit_ns);
         buckets.push((limit_ns as f64 / 1e9, below - counted));

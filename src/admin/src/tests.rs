@@ -145,7 +145,7 @@ fn readyz_follows_lifecycle_and_healthz_stays_ok() {
 }
 
 #[test]
-fn metrics_include_per_shard_counters_and_histograms() {
+fn metrics_include_per_shard_counters_and_merged_histograms() {
     let (admin, _status) = serving();
     let (code, text) = get(&admin, "/metrics");
     assert_eq!(code, 200);
@@ -159,13 +159,12 @@ fn metrics_include_per_shard_counters_and_histograms() {
         "tailwater_authentications_total{result=\"failure\",shard=\"0\"} 0",
         "tailwater_backpressure_waits_total{resource=\"wal_space\",shard=\"0\"} 0",
         "# TYPE tailwater_request_seconds histogram",
-        "tailwater_request_seconds_bucket{le=\"0.000065536\",api=\"Produce\",shard=\"0\"} 0",
-        "tailwater_request_seconds_bucket{le=\"0.000131072\",api=\"Produce\",shard=\"0\"} 100",
-        "tailwater_request_seconds_bucket{le=\"0.000001024\",api=\"Produce\",shard=\"0\"} 0",
-        "tailwater_request_seconds_bucket{le=\"+Inf\",api=\"Produce\",shard=\"0\"} 100",
-        "tailwater_request_seconds_count{api=\"Produce\",shard=\"1\"} 1",
-        "tailwater_request_seconds_sum{api=\"Produce\",shard=\"1\"} 0.05",
-        "tailwater_request_stage_seconds_count{api=\"Produce\",stage=\"validate\",shard=\"0\"} 100",
+        "tailwater_request_seconds_bucket{le=\"0.000065536\",api=\"Produce\"} 0",
+        "tailwater_request_seconds_bucket{le=\"0.000131072\",api=\"Produce\"} 100",
+        "tailwater_request_seconds_bucket{le=\"+Inf\",api=\"Produce\"} 101",
+        "tailwater_request_seconds_count{api=\"Produce\"} 101",
+        "tailwater_request_seconds_sum{api=\"Produce\"} 0.0602",
+        "tailwater_request_stage_seconds_count{api=\"Produce\",stage=\"validate\"} 100",
         "tailwater_shard_utilization_ratio{shard=\"1\"} 0.0",
         "tailwater_shard_busy_seconds_total{shard=\"0\"} 0.0",
     ] {
@@ -186,6 +185,7 @@ fn shadow_metrics_escape_topic_names_and_omit_unknown_values() {
     let topic =
         serde_json::json!({"topic": "a\"} 1\nb\t\\", "lag_records": 3, "lag_seconds": null});
     status.set_views(crate::BrokerViews {
+        metrics: Box::new(Vec::new),
         cluster_gauges: Box::new(serde_json::Value::default),
         is_fenced: Box::new(|| false),
         connections: Box::new(Vec::new),
@@ -200,6 +200,33 @@ fn shadow_metrics_escape_topic_names_and_omit_unknown_values() {
         samples.collect::<Vec<_>>(),
         [r#"tailwater_shadow_lag_records{topic="a\"} 1?b?\\"} 3.0"#]
     );
+}
+
+#[test]
+fn health_checks_do_not_wait_for_a_scrape() {
+    let (admin, status) = serving();
+    let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
+    let in_scrape = std::sync::Arc::clone(&barrier);
+    status.set_views(crate::BrokerViews {
+        metrics: Box::new(move || {
+            in_scrape.wait();
+            in_scrape.wait();
+            vec![crate::MetricFamily::gauge("slow", "Slow.").value(Some(7_u64))]
+        }),
+        cluster_gauges: Box::new(serde_json::Value::default),
+        is_fenced: Box::new(|| false),
+        connections: Box::new(Vec::new),
+        partitions: Box::new(Vec::new),
+        shadows: Box::new(Vec::new),
+    });
+    std::thread::scope(|scope| {
+        let scrape = scope.spawn(|| get(&admin, "/metrics").1);
+        barrier.wait();
+        assert_eq!(get(&admin, "/healthz").0, 200);
+        status.set_stopping();
+        barrier.wait();
+        assert!(scrape.join().expect("a response").contains("\nslow 7\n"));
+    });
 }
 
 /// Asserts that every sample has a type, that no series is duplicated and that histogram buckets are cumulative.

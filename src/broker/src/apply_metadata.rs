@@ -38,6 +38,7 @@ impl BrokerShard {
                     }
                 }
                 MetadataRecord::DeleteTopic { id } => {
+                    self.traffic.remove(*id);
                     dropped.extend(
                         before
                             .topic_by_id(*id)

@@ -4,6 +4,7 @@ use crate::controller_service::ControllerService;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
+use crate::metrics::TopicTraffic;
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::replica_manager::ReplicaManager;
@@ -118,6 +119,7 @@ pub(crate) struct BrokerShard {
     pub(crate) storage: Storage,
     pub(crate) partitions: RefCell<PartitionTable>,
     pub(crate) fetches: Fetches,
+    pub(crate) traffic: TopicTraffic,
     /// The group coordinators for the `__consumer_offsets` partitions that this shard owns.
     pub(crate) groups: Coordinators<GroupCoordinatorShard>,
     /// The transaction coordinators for the `__transaction_state` partitions that this shard owns.
@@ -183,6 +185,7 @@ impl Broker {
             mesh,
             partitions: RefCell::new(PartitionTable::new(context.clone())),
             fetches,
+            traffic: TopicTraffic::default(),
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
             transaction_channel: OnceCell::new(),

@@ -19,6 +19,7 @@ mod cross_shard;
 mod error;
 pub mod fetch;
 mod group;
+pub mod metrics;
 pub mod offsets;
 pub mod produce;
 mod producer_ids;

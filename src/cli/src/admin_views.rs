@@ -1,11 +1,16 @@
 //! JSON views of connections, partitions and shadow topics for the admin API.
 
+use std::cmp::Reverse;
+use std::sync::{Mutex, PoisonError};
+
 use serde_json::{Value, json};
 use tailwater_admin::BrokerViews;
 use tailwater_server::{
     ClusterGauges, ConnectionInfo, PartitionStats, RunningServer, ShardQueries,
 };
 use tailwater_shadow::{TopicState, TopicStatus};
+
+use crate::broker_metrics;
 
 /// Returns the callbacks through which the admin API queries the shards.
 pub(crate) fn views(running: &RunningServer) -> BrokerViews {
@@ -16,17 +21,25 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     let shadow = running.shadow();
     let node = running.node_status();
     let measured = node.clone();
+    let collector = running.metrics_collector();
+    let topics_max = collector.limits().topics_max;
+    let collector = Mutex::new(collector);
     BrokerViews {
+        metrics: Box::new(move || {
+            let mut collector = collector.lock().unwrap_or_else(PoisonError::into_inner);
+            broker_metrics::families(&collector.collect())
+        }),
         cluster_gauges: Box::new(move || {
             json!(measured.as_ref().map(|node| cluster_gauges(&node.gauges)))
         }),
         is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
         shadows: Box::new(move || {
             let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
-            topics
+            let mut topics: Vec<_> = topics
                 .filter(|of| of.state != TopicState::Promoted)
-                .map(|of| shadow_topic(&of))
-                .collect()
+                .collect();
+            topics.sort_by_key(|of| Reverse((of.problem.is_some(), of.lag_records)));
+            topics.iter().take(topics_max).map(shadow_topic).collect()
         }),
         connections: Box::new(move || connections.take().iter().map(connection).collect()),
         partitions: Box::new(move || {

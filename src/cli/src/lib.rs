@@ -7,6 +7,7 @@ mod admin_views;
 mod arguments;
 mod banner;
 mod boot;
+mod broker_metrics;
 #[cfg(feature = "tools")]
 mod commands;
 #[cfg(feature = "tools")]

@@ -9,6 +9,7 @@
 //!
 //! The *data plane* runs on every shard: [`run_replica_fetchers`] copies the partitions that the shard follows, and
 //! [`connect_transaction_channel`] carries transaction markers and verifications to other brokers.
+//! [`LagClient`] asks partition leaders for the consumer lag metrics.
 //!
 //! Both reach other nodes through their cluster listeners ([`PeerConnector`]). The control plane's messages are in `rpc`.
 
@@ -19,6 +20,7 @@ mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod lag_client;
 mod lifecycle;
 mod node;
 mod peer;
@@ -30,6 +32,7 @@ mod transaction_channel;
 
 pub use config::{ClusterConfig, Voter};
 pub use error::ClusterError;
+pub use lag_client::LagClient;
 pub use node::{Node, NodeParams};
 pub use peer::{PeerConnection, PeerConnector, PeerError};
 pub use replica_fetcher::run_replica_fetchers;

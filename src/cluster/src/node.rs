@@ -75,6 +75,7 @@ pub struct Node {
 
 /// The parts of the control plane that serve the broker's calls.
 struct Services {
+    broker: Broker,
     quorum: Rc<Quorum>,
     client: Rc<ControllerClient>,
     publisher: Rc<MetadataPublisher>,
@@ -121,6 +122,7 @@ impl Node {
             Rc::clone(&publisher),
         );
         let services = Rc::new(Services {
+            broker: broker.clone(),
             quorum,
             client,
             publisher,
@@ -361,7 +363,10 @@ impl ControlPlane for BrokerLink {
     fn handle_peer_request(&self, request: Bytes) -> LocalBoxFuture<'_, Bytes> {
         async move {
             match self.0.upgrade() {
-                Some(services) => services.quorum.handle_peer_request(request).await,
+                Some(services) => {
+                    let quorum = &services.quorum;
+                    quorum.handle_peer_request(&services.broker, request).await
+                }
                 None => rpc::encode(
                     &PeerResponse::Rejected("the node is stopping".to_owned()),
                     &[],

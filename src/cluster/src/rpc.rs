@@ -16,6 +16,7 @@ use tailwater_shards::spawn_blocking;
 use uuid::Uuid;
 
 use crate::cluster_id::kafka_format;
+use crate::lag_client::{EncodedLag, LagRequest};
 use crate::peer::call_control_plane;
 use crate::{PeerConnection, PeerError};
 
@@ -45,6 +46,8 @@ pub(crate) enum RequestBody {
     Raft,
     /// A request for the active controller.
     Controller(ControllerRequest),
+    /// Asks for the lag of consumers in partitions that the node leads.
+    ConsumerLag(LagRequest),
 }
 
 /// The response to a [`PeerRequest`].
@@ -54,6 +57,8 @@ pub(crate) enum PeerResponse {
     /// The attachment is the Raft member's response.
     Raft,
     Controller(ControllerOutcome),
+    /// One result per query.
+    ConsumerLag(Vec<EncodedLag>),
     /// The request is malformed or comes from another cluster; the message says which.
     Rejected(String),
 }

@@ -13,6 +13,7 @@ use tailwater_coordinator::{CoordinatorShard, Record, RecordError, ReplyTo, Step
 use crate::CoordinatorResult;
 use crate::config::GroupConfig;
 use crate::groups::Groups;
+use crate::offsets::TopicOffsets;
 use crate::reply::Reply;
 use crate::request::Request;
 use crate::snapshot::SnapshotCursor;
@@ -179,6 +180,16 @@ impl GroupCoordinatorShard {
     /// Returns the records that rebuild the current state: the latest record for each key.
     pub fn snapshot(&self) -> Vec<Record> {
         self.groups.snapshot_after(None, usize::MAX).0
+    }
+
+    /// Returns the committed offsets of the first group and topic that sort after `after`. Other steps may run between
+    /// calls.
+    pub fn offsets_after(
+        &self,
+        after: Option<(&str, &str)>,
+        topics: &dyn Topics,
+    ) -> Option<TopicOffsets> {
+        self.groups.offsets.next_topic(after, topics)
     }
 
     fn step(

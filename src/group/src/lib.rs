@@ -40,6 +40,7 @@ pub use assignor::{Assignor, Partitions, Subscriber};
 pub use config::{GroupConfig, MigrationPolicy};
 pub use coordinator::GroupCoordinatorShard;
 pub use error::GroupError;
+pub use offsets::TopicOffsets;
 pub use pattern::Matcher;
 pub use reply::{
     ClassicMember, ConsumerDescription, ConsumerHeartbeatReply, ConsumerMember, Description,

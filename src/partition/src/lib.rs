@@ -37,6 +37,7 @@
 
 mod acks;
 mod append;
+mod batch_time;
 mod commit_wait;
 mod error;
 mod follower;
@@ -57,6 +58,7 @@ mod watchers;
 
 pub use acks::Acks;
 pub use append::{AppendParams, AppendedBatch};
+pub use batch_time::BatchTime;
 pub use commit_wait::{CommitWait, FollowerAck};
 pub use error::{PartitionError, ProducerError};
 pub use follower::Truncation;

@@ -61,8 +61,16 @@ pub use lifecycle::server::{
 pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
 pub use observability::cluster_gauges::{ClusterGauges, ControllerGauges, ReplicaGauges};
+pub use observability::consumer_lag::GroupLag;
+pub use observability::metrics_collector::{
+    BrokerTotals, ConsumerLag, MetricsCollector, MetricsReport,
+};
+pub use observability::request_errors::{ErrorCounts, error_name};
 pub use observability::request_stages::Stages;
+pub use observability::series_limits::{SeriesLimits, TopicSeries};
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
+pub use observability::shard_report::DiskSpace;
+pub use tailwater_broker::metrics::{LogMetrics, Traffic};
 pub use tailwater_client::Address;
 pub use tailwater_cluster::{ClusterConfig, Voter};
 pub use tailwater_partition::PartitionStats;

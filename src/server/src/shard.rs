@@ -27,6 +27,7 @@ use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::ConnectionRegistry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
 use crate::net::tls::{HandshakeError, Tls};
+use crate::observability::request_errors::RequestErrors;
 use crate::observability::shard_query::ShardQueries;
 use crate::request::Session;
 use crate::request::large_responses::LargeResponses;
@@ -56,6 +57,7 @@ pub(crate) struct Shard {
     pub(crate) shadow: Option<Arc<Shadow>>,
     pub(crate) regex_queue: Rc<RegexQueue>,
     pub(crate) registry: Rc<ConnectionRegistry>,
+    pub(crate) errors: Rc<RequestErrors>,
     pub(crate) replies: ResponseMemory,
     pub(crate) large_responses: Rc<LargeResponses>,
     pub(crate) request_memory: RequestMemory,
@@ -87,6 +89,7 @@ impl Shard {
             shadow,
             regex_queue: Rc::new(RegexQueue::new()),
             registry: Rc::new(ConnectionRegistry::default()),
+            errors: Rc::default(),
             large_responses: Rc::new(LargeResponses::new(
                 replies.clone(),
                 memory.response_build_bytes,
@@ -136,6 +139,8 @@ impl Shard {
             serves_peers: true,
             security: Rc::new(self.security.for_peers()),
             registry: Rc::default(),
+            // The metrics count only the errors of clients.
+            errors: Rc::default(),
             large_responses: Rc::new(LargeResponses::new(replies.clone(), 0)),
             replies,
             request_memory: RequestMemory::for_peers(memory.requests_bytes, memory.working_bytes),
@@ -154,7 +159,7 @@ impl Shard {
     pub(crate) fn spawn_background_tasks(&self, shard_queries: ShardQueries) {
         let shard = tailwater_shards::shard().0;
         let registry = Rc::clone(&self.registry);
-        let connections = move || {
+        let connections = async move || {
             let (at, mut all) = (now(), Vec::new());
             registry.each(|control| all.push(control.info(shard, at)));
             all
@@ -162,7 +167,7 @@ impl Shard {
         let responses = shard_queries.connections.serve(shard, connections);
         tailwater_shards::spawn("admin query", responses).detach();
         let broker = self.broker.clone();
-        let partitions = move || {
+        let partitions = async move || {
             let all = broker.partition_stats().into_iter();
             all.map(|of| (shard, of)).collect()
         };

@@ -129,7 +129,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
     }
 
     /// Returns all coordinators, sorted by partition.
-    fn all(&self) -> Vec<Rc<CoordinatorRuntime<M>>> {
+    pub(crate) fn all(&self) -> Vec<Rc<CoordinatorRuntime<M>>> {
         self.runtimes.borrow().values().cloned().collect()
     }
 

@@ -194,6 +194,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
     }
 
+    /// Reads the state machine, which may be ahead of its committed records. Returns `None` unless it is active.
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&M) -> T) -> Option<T> {
+        match (self.rejection(), &*self.state.borrow()) {
+            (None, Phase::Serving(machine)) => Some(read(machine)),
+            _ => None,
+        }
+    }
+
     /// Activates a fully loaded state machine. `read` is the number of snapshot bytes and log bytes that were read.
     pub(crate) fn serve(&self, machine: M, read: (u64, u64), topics: &dyn Topics) -> bool {
         assert!(self.is_loading(), "coordinator is not in the loading state");

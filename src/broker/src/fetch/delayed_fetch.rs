@@ -12,6 +12,7 @@ use super::session::{FetchPartitions, SlotIndexes};
 use super::{FetchParams, FetchedPartition};
 use crate::Parts;
 use crate::broker::BrokerShard;
+use crate::metrics::Traffic;
 use crate::response_memory::{FETCH_BYTES_FREE, ResponseMemory, ResponseReservation, SLACK_BYTES};
 use bytes::Bytes;
 use futures_util::future::select;
@@ -216,6 +217,7 @@ async fn park(
 /// Builds the response and records the offsets that it reports. An incremental response includes only partitions with
 /// records, an error, or a changed high watermark or log start offset.
 pub(super) fn build_response(
+    broker: &BrokerShard,
     partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
     results: ReadResults,
@@ -241,6 +243,17 @@ pub(super) fn build_response(
         slot.sent_log_start = outcome.log_start_offset;
         if outcome.bytes > 0 {
             served.push(slot_index);
+            if params.replica.is_none() {
+                let offsets = outcome
+                    .next_offset
+                    .saturating_sub(slot.request.fetch_offset);
+                let traffic = Traffic {
+                    bytes_out: outcome.bytes as u64,
+                    records_out: u64::try_from(offsets).unwrap_or(0),
+                    ..Traffic::default()
+                };
+                broker.count_traffic(slot.topic_id, traffic);
+            }
         }
         if !changes_only || changed || is_error || outcome.bytes > 0 {
             response.push(FetchedPartition {

@@ -301,7 +301,7 @@ pub(crate) async fn fetch(
     let changes_only = matches!(scope, FetchScope::Incremental(_));
     let outcome = FetchOutcome {
         error: None,
-        partitions: build_response(scope.partitions(), &params, results, changes_only),
+        partitions: build_response(broker, scope.partitions(), &params, results, changes_only),
         session_id: scope.close(broker, request.uses_topic_ids),
         cross_shard_time: params.cross_shard_time.get(),
     };

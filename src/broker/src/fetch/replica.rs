@@ -183,7 +183,7 @@ impl Broker {
             }
         };
         let changes_only = request.session_epoch > INITIAL_EPOCH;
-        let partitions = build_response(&state.partitions, &params, results, changes_only);
+        let partitions = build_response(broker, &state.partitions, &params, results, changes_only);
         if let Some(replica) = &params.replica {
             state.exceeds_throttle = account(broker, replica, &partitions).await;
         }

@@ -4,6 +4,7 @@ use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
 use super::{ProduceRejection, ProduceTimes, Produced};
 use crate::broker::BrokerShard;
+use crate::metrics::Traffic;
 use crate::{BrokerError, Parts};
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -209,6 +210,7 @@ fn append_batch(
         transaction: pending.transaction,
     };
     let batch = std::mem::take(&mut validated.batch);
+    let bytes_in = batch.len() as u64;
     let appended = match partition.append_as_leader(batch, &validated.header, params) {
         Ok(appended) => appended,
         Err(error @ PartitionError::Producer(_)) => return Err(with_log_start(error.into())),
@@ -219,6 +221,14 @@ fn append_batch(
         }
         Err(error) => return Err(error.into()),
     };
+    if !appended.is_duplicate {
+        let traffic = Traffic {
+            bytes_in,
+            records_in: appended.end_offset.abs_diff(appended.base_offset),
+            ..Traffic::default()
+        };
+        broker.count_traffic(pending.tp.topic, traffic);
+    }
     let produced = Produced {
         base_offset: appended.base_offset,
         log_append_time_ms: validated.log_append_time_ms,

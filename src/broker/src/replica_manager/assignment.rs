@@ -125,6 +125,9 @@ impl BrokerShard {
         if update.affects_all_leaders {
             self.refresh_leaders();
         }
+        for id in &update.deleted_topics {
+            self.traffic.remove(*id);
+        }
         self.update_coordinators(update.deleted_topics.clone());
     }
 

@@ -20,7 +20,7 @@ use tailwater_admin::AdminAuth;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
 use tailwater_server::{
-    ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, ServerConfig,
+    ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, SeriesLimits, ServerConfig,
 };
 use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
@@ -101,6 +101,9 @@ const SHARDS_MAX: u16 = 256;
 const LATENCY_TARGET_MIN: Duration = Duration::from_micros(10);
 const LATENCY_TARGET_MAX: Duration = Duration::from_secs(60);
 
+/// The highest value of the `metrics-max-*` settings.
+const SERIES_LIMIT_MAX: usize = 100_000;
+
 /// Kafka's key for the connection limit.
 pub(crate) const CONNECTIONS_MAX: &str = "max.connections";
 
@@ -157,7 +160,17 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
             .unwrap_or_else(machine::memory_bytes_default),
         shadow: None,
         limits,
+        series_limits: series_limits(settings)?,
         broker,
+    })
+}
+
+fn series_limits(settings: &Settings) -> Result<SeriesLimits, SettingsError> {
+    let limit = |key| required(settings, key, |text| number(text, 0, SERIES_LIMIT_MAX));
+    Ok(SeriesLimits {
+        topics_max: limit("metrics-max-topics")?,
+        partitions_max: limit("metrics-max-partitions")?,
+        groups_max: limit("metrics-max-groups")?,
     })
 }
 

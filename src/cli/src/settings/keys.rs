@@ -77,6 +77,24 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "PEM file with the CA certificates for admin API clients, which must then present a certificate. Requires admin-tls.",
     },
     Key {
+        name: "metrics-max-topics",
+        shape: "N",
+        default: Some("1000"),
+        doc: "Maximum number of topics with their own series in /metrics. The others are added up under the topic (other).",
+    },
+    Key {
+        name: "metrics-max-partitions",
+        shape: "N",
+        default: Some("1000"),
+        doc: "Maximum number of partitions with their own series in /metrics. The largest are exported.",
+    },
+    Key {
+        name: "metrics-max-groups",
+        shape: "N",
+        default: Some("1000"),
+        doc: "Maximum number of pairs of consumer group and topic with their own lag series in /metrics. Those with the least lag are added up under the group (other).",
+    },
+    Key {
         name: "first-user",
         shape: "NAME=FILE",
         default: None,

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, join3, select};
+use tailwater_broker::Broker;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
@@ -28,7 +29,7 @@ use uuid::Uuid;
 use crate::cluster_id::{StoredClusterId, kafka_format};
 use crate::error::Failure;
 use crate::rpc::{self, ControllerOutcome, PeerIdentity, PeerRequest, PeerResponse, RequestBody};
-use crate::{ClusterConfig, ClusterError, PeerConnector, Voter};
+use crate::{ClusterConfig, ClusterError, PeerConnector, Voter, lag_client};
 use active_controller::ActiveController;
 use membership::MembershipChange;
 use metadata_log::{CommittedMetadata, initial_entry};
@@ -207,8 +208,8 @@ impl Quorum {
     }
 
     /// Handles an encoded [`PeerRequest`].
-    pub(crate) async fn handle_peer_request(&self, payload: Bytes) -> Bytes {
-        let handled = self.try_handle_peer_request(payload).await;
+    pub(crate) async fn handle_peer_request(&self, broker: &Broker, payload: Bytes) -> Bytes {
+        let handled = self.try_handle_peer_request(broker, payload).await;
         let (response, attachment) =
             handled.unwrap_or_else(|reason| (PeerResponse::Rejected(reason), Bytes::new()));
         rpc::encode(&response, &attachment)
@@ -216,6 +217,7 @@ impl Quorum {
 
     async fn try_handle_peer_request(
         &self,
+        broker: &Broker,
         payload: Bytes,
     ) -> Result<(PeerResponse, Bytes), String> {
         let (request, attachment): (PeerRequest, _) = rpc::decode(payload).await?;
@@ -247,6 +249,10 @@ impl Quorum {
                 self.has_peer_request.set(true);
                 let outcome = Box::pin(self.handle_controller_request(request)).await;
                 (PeerResponse::Controller(outcome), Bytes::new())
+            }
+            RequestBody::ConsumerLag(request) => {
+                let lags = Box::pin(lag_client::handle(broker, request)).await?;
+                (PeerResponse::ConsumerLag(lags), Bytes::new())
             }
         })
     }

@@ -4,6 +4,7 @@ mod commit;
 mod expire;
 mod fetch;
 mod pending;
+mod scan;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,6 +19,8 @@ use tailwater_coordinator::Record;
 use crate::memory::{COMMITTED_BYTES, METADATA_BYTES, OFFSET_BYTES, TOPIC_BYTES};
 use crate::records::{Key, OffsetValue};
 use crate::snapshot::{SnapshotPosition, SnapshotSection};
+
+pub use scan::TopicOffsets;
 
 /// Offsets of a topic, by partition.
 pub(crate) type ByPartition = BTreeMap<i32, OffsetValue>;

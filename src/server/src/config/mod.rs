@@ -20,6 +20,7 @@ use tailwater_shards::{Engine, PollMode};
 use crate::config::advertised_brokers::host_and_port;
 use crate::memory::plan::MemoryPlan;
 use crate::memory::request_memory::large_frames_bytes;
+use crate::observability::series_limits::SeriesLimits;
 
 pub(crate) use cluster::CLUSTER_LISTENER;
 pub use security::{CONSOLE_USER, FirstUser, Mechanism, OAuth, Protocol, Sasl, SecurityConfig};
@@ -157,6 +158,8 @@ pub struct ServerConfig {
     pub memory_bytes: u64,
     /// Connection limits.
     pub limits: ConnectionLimits,
+    /// The limits on the series in `/metrics`.
+    pub series_limits: SeriesLimits,
     /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate parses and
     /// validates them.
     pub broker: BTreeMap<String, String>,
@@ -272,6 +275,7 @@ pub(crate) mod tests {
             latency_target: None,
             memory_bytes,
             limits: ConnectionLimits::default(),
+            series_limits: SeriesLimits::default(),
             broker: BTreeMap::new(),
         };
         if let Some(requested) = requested {

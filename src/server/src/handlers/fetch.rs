@@ -22,7 +22,7 @@ use tailwater_wire::fetch::{
     FetchResponse, FetchResponseWriter, FetchTopicResponse,
 };
 use tailwater_wire::produce::CurrentLeader;
-use tailwater_wire::{BorrowedTopicRef, Encoded, RequestHeader, Response, WireError};
+use tailwater_wire::{ApiKey, BorrowedTopicRef, Encoded, RequestHeader, Response, WireError};
 
 use super::common::{current_leader, endpoints, isolation, milliseconds, topic_key};
 use crate::constants::FETCH_WAIT_MAX;
@@ -51,6 +51,7 @@ pub(crate) async fn handle(
     if let Some(error_code) = rejection(&request, accepts_followers) {
         stages.stamp_done();
         let rejected = Response::Fetch(rejected(request, error_code));
+        shard.errors.count_response(&rejected);
         return context.reply(encode(header, rejected), None);
     }
     if request.replica_id >= 0 {
@@ -248,6 +249,7 @@ fn response(
     wait_ms: i32,
 ) -> Result<Encoded, WireError> {
     if let Some(error) = outcome.error {
+        shard.errors.count(ApiKey::Fetch, error.code());
         return FetchResponseWriter::new(header, wait_ms, error.code(), 0, 0).end(&[]);
     }
     let mut fetched = outcome.partitions;
@@ -283,6 +285,7 @@ fn partition(
     fetched: &mut FetchedPartition,
 ) -> FetchPartitionResponse {
     let error_code = fetched.error.as_ref().map_or(NONE, BrokerError::code);
+    shard.errors.count(ApiKey::Fetch, error_code);
     let has_stale_leader = matches!(error_code, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH);
     let leader = has_stale_leader
         .then(|| leader_hint(shard, fetched))

@@ -15,7 +15,7 @@ use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::produce::{
     CurrentLeader, ProducePartitionResponse, ProduceRequest, ProduceResponseWriter, RecordError,
 };
-use tailwater_wire::{Request, TopicRef};
+use tailwater_wire::{ApiKey, Request, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
 use crate::net::connection::InFlightRequest;
@@ -94,6 +94,9 @@ pub(crate) fn poll_reply(
     let context = &mut incoming.context;
     reply.slow_request = context.slow_request(&in_flight.stages, || subject(shard, request));
     let wait_ms = context.throttle(shard, Some((QuotaKey::Produce, context.frame_bytes)));
+    for rejection in produce.outcomes().filter_map(|part| part.as_ref().err()) {
+        shard.errors.count(ApiKey::Produce, rejection.error.code());
+    }
     match request.acks {
         // An acks=0 producer reads no response, so an error is signalled by closing the connection.
         0 => reply.then_close = produce.outcomes().any(Result::is_err),

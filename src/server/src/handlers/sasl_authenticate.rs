@@ -45,6 +45,7 @@ pub(crate) async fn handle(
         Request::SaslAuthenticate(request) => {
             let (result, fails) = authenticate(shard, context, &request).await;
             if header.version == BARE.version {
+                shard.errors.count(header.api, result.error_code);
                 stages.stamp_done();
                 return bare(context, &result, fails);
             }
@@ -52,6 +53,7 @@ pub(crate) async fn handle(
         }
         _ => unreachable!("the router passes only SASL requests"),
     };
+    shard.errors.count_response(&response);
     stages.stamp_done();
     let mut reply = context.reply(encode(header, response), None);
     reply.then_close |= fails;

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::{Either, FutureExt, join, select, select_all};
 use tailwater_broker::Broker;
 use tailwater_cluster::{
-    ClusterConfig, Node, NodeParams, connect_transaction_channel, run_replica_fetchers,
+    ClusterConfig, LagClient, Node, NodeParams, connect_transaction_channel, run_replica_fetchers,
 };
 use tailwater_metadata::Endpoint;
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
@@ -72,6 +72,11 @@ impl ClusterContext {
             security: PeerSecurity::new(server, config)?,
             status: Arc::default(),
         })
+    }
+
+    /// Creates a client that asks other nodes for consumer lag.
+    pub(super) fn lag_client(&self) -> LagClient {
+        LagClient::new(self.security.connector.clone())
     }
 }
 

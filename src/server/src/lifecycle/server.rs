@@ -17,6 +17,7 @@ use crate::lifecycle::cluster_node::NodeStatus;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::staging_probe;
 use crate::memory::plan::MemoryPlan;
+use crate::observability::metrics_collector::MetricsCollector;
 use crate::observability::shard_query::ShardQueries;
 
 /// The entry point for starting a server.
@@ -39,6 +40,8 @@ impl Server {
         let (context, started) = ServerContext::new(config)?;
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
+        let metrics_collector =
+            MetricsCollector::new(&context.config, context.metrics_queries.clone());
         let shadow = context.shadow.clone();
         let node_status = context.node_status();
         let main = move |me| Arc::clone(&context).run(me);
@@ -51,6 +54,7 @@ impl Server {
                     info,
                     shutdown,
                     shard_queries,
+                    metrics_collector,
                     shadow,
                     node_status,
                     running,
@@ -234,6 +238,7 @@ pub struct RunningServer {
     info: StartInfo,
     shutdown: Shutdown,
     shard_queries: ShardQueries,
+    metrics_collector: MetricsCollector,
     shadow: Option<Arc<Shadow>>,
     node_status: Option<Arc<NodeStatus>>,
     running: Running,
@@ -271,6 +276,11 @@ impl RunningServer {
     /// Returns the queries that list connections and partitions.
     pub fn shard_queries(&self) -> ShardQueries {
         self.shard_queries.clone()
+    }
+
+    /// Returns a new collector of the metrics of topics, partitions, groups, errors, memory and disk.
+    pub fn metrics_collector(&self) -> MetricsCollector {
+        self.metrics_collector.clone()
     }
 
     /// Returns the mirroring of another cluster's topics, if configured.

@@ -20,6 +20,7 @@ use crate::config::ServerConfig;
 use crate::config::advertised_brokers::Identity;
 use crate::constants::MESH_CAPACITY;
 use crate::error::StartError;
+use crate::observability::metrics_collector::MetricsQueries;
 use crate::observability::shard_query::ShardQueries;
 use crate::security::{AuditSink, ListenerSecurity};
 
@@ -36,6 +37,7 @@ pub struct ServerContext {
     /// Triggered when all shards have started, so that their own ports may accept.
     pub(super) opened: Shutdown,
     pub(super) shard_queries: ShardQueries,
+    pub(super) metrics_queries: MetricsQueries,
     pub(super) drained: Barrier,
     pub(super) quiet: Barrier,
     /// Opens if every shard of a cluster node has made its records durable at shutdown.
@@ -120,6 +122,7 @@ impl ServerContext {
             mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
             broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
             shard_queries: ShardQueries::new(shards),
+            metrics_queries: MetricsQueries::new(shards),
             shard_addrs: OnceLock::new(),
             identities: OnceLock::new(),
             listener_securities: listener_securities.into_iter().map(Arc::new).collect(),

@@ -5,14 +5,14 @@
 //! once all shards have drained, each flushes its storage and exits. Every shutdown wait has a timeout; see `constants`.
 //! A cluster node has further steps, which are in `cluster_node`.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select};
+use futures_util::future::{FutureExt, LocalBoxFuture, join, join_all, select};
 use tailwater_broker::{Broker, BrokerMesh};
 use tailwater_metadata::MetadataImage;
 use tailwater_shadow::Shadow;
@@ -22,12 +22,14 @@ use crate::config::ConnectionLimits;
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
-use crate::lifecycle::cluster_node::{ClusterShard, RunningNode};
+use crate::lifecycle::cluster_node::{ClusterContext, ClusterShard, RunningNode};
 use crate::lifecycle::server::StartInfo;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::startup::{self, Booted, Recovery, ShardBootState};
 use crate::net::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
+use crate::observability::consumer_lag::LagCollector;
 use crate::observability::latency_target;
+use crate::observability::shard_report::ShardReport;
 use crate::security::{ShardSecurity, refresh};
 use crate::shard::{Shard, ShardListener};
 
@@ -112,6 +114,7 @@ impl ShardMain {
             .shadow
             .clone()
             .map(|shadow| spawn("shadow", Rc::clone(&this).run_shadow(shadow)));
+        let metrics_task = spawn("metrics", Rc::clone(&this).serve_metrics(me));
         let mut node = None;
         if me == ShardId(0) && context.cluster.is_some() {
             let started = context.started.take(me).expect("shard 0 runs once");
@@ -124,7 +127,7 @@ impl ShardMain {
             select(accepting, context.shutdown.triggered().boxed_local()).await;
         }
         context.stopping.triggered().await;
-        drop(shadow_task);
+        drop((shadow_task, metrics_task));
         this.stop(node).await;
         mesh.close();
     }
@@ -169,6 +172,43 @@ impl ShardMain {
         if let Some(broker) = self.broker() {
             join_all(shadow.start(&broker)).await;
         }
+    }
+
+    /// Serves this shard's part of every scrape of `/metrics`, until the future is dropped.
+    async fn serve_metrics(self: Rc<Self>, me: ShardId) {
+        let (config, queries) = (&self.context.config, self.context.metrics_queries.clone());
+        let report = async || {
+            let Some(Booted { broker, storage }) = self.booted() else {
+                return Vec::new();
+            };
+            let server = self
+                .running
+                .borrow()
+                .as_ref()
+                .and_then(|running| Some(Rc::clone(&running.servers.first()?.bootstrap)));
+            let report = ShardReport::collect(config, &broker, &storage, server.as_deref());
+            vec![Arc::new(report.await)]
+        };
+        let reports = queries.shards.serve(me.0, report);
+        if me != ShardId(0) {
+            return reports.await;
+        }
+        let collector = OnceCell::new();
+        let lag = async || {
+            let Some(broker) = self.broker() else {
+                return Vec::new();
+            };
+            let collector = collector.get_or_init(|| {
+                let client = self
+                    .context
+                    .cluster
+                    .as_ref()
+                    .map(ClusterContext::lag_client);
+                LagCollector::new(broker, config.node_id, client)
+            });
+            vec![Arc::new(collector.collect().boxed_local().await)]
+        };
+        join(reports, queries.lag.serve(me.0, lag)).await;
     }
 
     /// Starts the shard's storage and broker. Returns whether the shard has a staging buffer.

@@ -186,7 +186,6 @@ impl RequestMemory {
     }
 
     /// Returns the free bytes in all pools.
-    #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn available(&self) -> u64 {
         (0..POOLS).map(|pool| self.budget.free(pool)).sum()
     }

@@ -4,7 +4,12 @@
 //! Counters and histograms are defined in `tailwater_shards`, and served by `tailwater_admin`.
 
 pub(crate) mod cluster_gauges;
+pub(crate) mod consumer_lag;
 pub(crate) mod latency_target;
+pub(crate) mod metrics_collector;
+pub(crate) mod request_errors;
 pub(crate) mod request_stages;
+pub(crate) mod series_limits;
 pub(crate) mod shard_query;
+pub(crate) mod shard_report;
 pub(crate) mod slow_request;

@@ -1,4 +1,4 @@
-//! On-demand listing of the connections or partitions of all shards, for callers outside the shards.
+//! On-demand listing of the connections, partitions or metrics of all shards, for callers outside the shards.
 //!
 //! A query costs a shard nothing until it is made: it then wakes a task that lists the shard's items. The caller blocks
 //! its own thread for at most one second; shards that have not responded by then are omitted.
@@ -96,6 +96,11 @@ impl<T: Clone> ShardQuery<T> {
 
     /// Queries all shards, blocking for at most one second. Must not be called on a shard thread.
     pub fn take(&self) -> Vec<T> {
+        self.take_within(QUERY_TIMEOUT)
+    }
+
+    /// Like [`Self::take`], with the given timeout.
+    pub(crate) fn take_within(&self, timeout: Duration) -> Vec<T> {
         let inner = &*self.inner;
         let number = inner.queried.fetch_add(1, Ordering::SeqCst) + 1;
         let wake = |row: &Row| {
@@ -111,14 +116,14 @@ impl<T: Clone> ShardQuery<T> {
         };
         let waited = inner
             .responded
-            .wait_timeout_while(results, QUERY_TIMEOUT, is_missing);
+            .wait_timeout_while(results, timeout, is_missing);
         let (results, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let responded = results.iter().filter(|(of, _)| *of >= number);
         responded.flat_map(|(_, all)| all).cloned().collect()
     }
 
     /// Serves queries for `shard` forever, responding with the current result of `list`.
-    pub(crate) async fn serve(self, shard: u16, list: impl Fn() -> Vec<T>) {
+    pub(crate) async fn serve(self, shard: u16, list: impl AsyncFn() -> Vec<T>) {
         let inner = &*self.inner;
         let mut responded = 0;
         loop {
@@ -134,7 +139,7 @@ impl<T: Clone> ShardQuery<T> {
                 }
             })
             .await;
-            let all = list();
+            let all = list().await;
             let mut results = inner.results.lock().unwrap_or_else(PoisonError::into_inner);
             results[usize::from(shard)] = (responded, all);
             drop(results);

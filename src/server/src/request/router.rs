@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
 use tailwater_broker::produce::Produce;
+use tailwater_metadata::error_code::UNSUPPORTED_VERSION;
 use tailwater_shards::{Counter, count, spawn_blocking};
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
@@ -281,6 +282,7 @@ impl Router {
     async fn handle(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
         let (header, large) = (&context.header, &self.shard.large_responses);
         if matches!(body, Request::UnsupportedApiVersions) {
+            self.shard.errors.count(header.api, UNSUPPORTED_VERSION);
             return context.reply(handlers::api_versions::unsupported(header), None);
         }
         if self.shard.serves_peers {
@@ -296,6 +298,7 @@ impl Router {
             .acquire_permit(context, self.response_class(context, &body), lags())
             .await;
         let mut response = dispatch(&self.shard, context, body).await;
+        self.shard.errors.count_response(&response);
         if let Some(recorder) = recorder {
             recorder.finish(&response).await;
         }

@@ -41,6 +41,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         latency_target: None,
         memory_bytes: 128 << 20,
         limits: ConnectionLimits::default(),
+        series_limits: tailwater_server::SeriesLimits::default(),
         broker: BTreeMap::new(),
         shadow: None,
     }

@@ -92,6 +92,7 @@ impl Node {
             latency_target: None,
             memory_bytes: 256 << 20,
             limits: Default::default(),
+            series_limits: Default::default(),
             broker: BTreeMap::new(),
             shadow: None,
             cluster: Some(ClusterConfig::new(

@@ -72,6 +72,7 @@ fn config() -> ServerConfig {
         latency_target: None,
         memory_bytes: 128 << 20,
         limits: Default::default(),
+        series_limits: Default::default(),
         broker: Default::default(),
         shadow: Some(shadow),
         cluster: None,

@@ -69,6 +69,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) records: Parts<Bytes>,
     pub(crate) aborted: Vec<AbortedTransaction>,
     pub(crate) bytes: usize,
+    /// The offset after `records`. Meaningless if there are none.
+    pub(crate) next_offset: i64,
     /// Whether the owning shard found no records that the client may read.
     pub(crate) is_caught_up: bool,
     /// Whether data is available but not even one batch fit.
@@ -115,6 +117,7 @@ impl ReadOutcome {
             records: Parts::new(),
             aborted: Vec::new(),
             bytes: 0,
+            next_offset: offsets.high_watermark,
             starved: false,
             more: false,
         }
@@ -196,6 +199,7 @@ impl ReadProgress {
                 starved: read.bytes == 0,
                 more: has_more && self.bytes_left < part.bytes_max,
                 bytes: read.bytes,
+                next_offset: read.next,
                 records: self
                     .retained
                     .keep(read.slices, tailwater_shards::allocation_of),

@@ -281,6 +281,7 @@ fn part_of(
     let rejected = |error| Box::new(ReadOutcome::failed(error));
     let topic = image.topic_by_key(&slot.request.topic);
     let topic = topic.ok_or_else(|| rejected(missing_topic_error(image, slot)))?;
+    slot.topic_id = topic.id;
     if slot.topic_name.is_none() {
         slot.topic_name = Some(topic.name.clone());
     }

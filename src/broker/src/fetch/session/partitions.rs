@@ -14,6 +14,7 @@ use tailwater_metadata::TopicKey;
 use tailwater_partition::TailSnapshotCell;
 use tailwater_shards::{ReadyMarker, ReadySet};
 use tailwater_storage::TopicPartition;
+use uuid::Uuid;
 
 /// The fetch state of one partition.
 #[derive(Debug)]
@@ -35,6 +36,8 @@ pub(crate) struct Slot {
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
     /// The topic's name, saved when its ID is first resolved, because a session can outlive the topic.
     pub(crate) topic_name: Option<Arc<str>>,
+    /// The ID of the topic in the latest read; nil before the first.
+    pub(crate) topic_id: Uuid,
     ready: bool,
 }
 
@@ -173,6 +176,7 @@ impl FetchPartitions {
             has_acknowledgement: false,
             tail_snapshot: None,
             topic_name: None,
+            topic_id: Uuid::nil(),
             ready: false,
         };
         if self.slots.len() == LINEAR_SEARCH_MAX + 1 && self.slot_indexes.is_empty() {

@@ -1,0 +1,110 @@
+//! Metrics as plain data, for values that the admin API does not read from the shards itself.
+
+use std::fmt;
+
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+/// The value of a sample.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum SampleValue {
+    /// A count, a size or an offset.
+    Integer(u64),
+    /// A time or a ratio.
+    Float(f64),
+}
+
+impl From<u64> for SampleValue {
+    fn from(value: u64) -> Self {
+        Self::Integer(value)
+    }
+}
+
+impl From<usize> for SampleValue {
+    fn from(value: usize) -> Self {
+        Self::Integer(value as u64)
+    }
+}
+
+impl From<f64> for SampleValue {
+    fn from(value: f64) -> Self {
+        Self::Float(value)
+    }
+}
+
+/// A counter or a gauge with its samples.
+#[derive(Clone, Debug)]
+pub struct MetricFamily {
+    name: &'static str,
+    help: &'static str,
+    is_counter: bool,
+    samples: Vec<(Vec<(&'static str, String)>, SampleValue)>,
+}
+
+impl MetricFamily {
+    /// Creates a gauge without samples. `help` must not contain quotes, backslashes or line breaks.
+    pub fn gauge(name: &'static str, help: &'static str) -> Self {
+        Self {
+            name,
+            help,
+            is_counter: false,
+            samples: Vec::new(),
+        }
+    }
+
+    /// Like [`Self::gauge`], for a counter. `_total` is appended to `name`.
+    pub fn counter(name: &'static str, help: &'static str) -> Self {
+        Self {
+            is_counter: true,
+            ..Self::gauge(name, help)
+        }
+    }
+
+    /// Adds a sample without labels, unless the value is unknown.
+    #[must_use]
+    pub fn value(self, value: Option<impl Into<SampleValue>>) -> Self {
+        self.samples([], value.map(|value| ([], value)))
+    }
+
+    /// Adds samples, each with one value per label. Label values must not contain control characters.
+    #[must_use]
+    pub fn samples<const N: usize>(
+        mut self,
+        labels: [&'static str; N],
+        samples: impl IntoIterator<Item = ([String; N], impl Into<SampleValue>)>,
+    ) -> Self {
+        for (values, value) in samples {
+            let labels = labels.into_iter().zip(values).collect();
+            self.samples.push((labels, value.into()));
+        }
+        self
+    }
+
+    pub(crate) fn encode(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let kind = match self.is_counter {
+            true => MetricType::Counter,
+            false => MetricType::Gauge,
+        };
+        let mut family = out.encode_descriptor(self.name, self.help, None, kind)?;
+        if let [(labels, value)] = &self.samples[..]
+            && labels.is_empty()
+        {
+            return self.encode_value(*value, family);
+        }
+        for (labels, value) in &self.samples {
+            self.encode_value(*value, family.encode_family(labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn encode_value(&self, value: SampleValue, out: MetricEncoder<'_>) -> fmt::Result {
+        match (self.is_counter, value) {
+            (true, SampleValue::Integer(value)) => ConstCounter::new(value).encode(out),
+            (true, SampleValue::Float(value)) => ConstCounter::new(value).encode(out),
+            (false, SampleValue::Integer(value)) => ConstGauge::new(value).encode(out),
+            (false, SampleValue::Float(value)) => ConstGauge::new(value).encode(out),
+        }
+    }
+}

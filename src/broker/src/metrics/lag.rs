@@ -1,0 +1,143 @@
+//! The two inputs of consumer lag: a coordinator's committed offsets, and what a partition's leader has beyond them.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_group::TopicOffsets;
+use tailwater_partition::{BatchTime, Isolation, OffsetSpec};
+use tailwater_shards::{Instant, ShardId, YieldBudget, now, timeout};
+use tailwater_storage::TopicPartition;
+
+use crate::Broker;
+use crate::broker::BrokerShard;
+use crate::cross_shard::{CallKind, scatter_gather};
+
+/// The most queries in one call of [`Broker::partition_lags`].
+pub const LAG_QUERIES_MAX: usize = 256;
+
+/// The work of reading one batch, in the units of [`YieldBudget`].
+const READ_WORK: usize = 16;
+
+/// The committed offsets of the groups that this broker coordinates.
+#[derive(Debug, Default)]
+pub struct CommittedOffsets {
+    /// One entry per group and topic, each with at least one offset.
+    pub topics: Vec<TopicOffsets>,
+    /// The number of further entries, whose offsets exceeded the limit.
+    pub skipped: usize,
+}
+
+/// A request for the lag of a consumer in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LagQuery {
+    /// The partition.
+    pub tp: TopicPartition,
+    /// The committed offset.
+    pub offset: i64,
+    /// The result of an earlier query for the same offset, which saves a read while that batch exists.
+    pub oldest: Option<BatchTime>,
+}
+
+/// The lag of a consumer in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartitionLag {
+    /// The high watermark minus the committed offset, or 0 if that is negative.
+    pub records: u64,
+    /// Whether the consumer has read all records. Transaction markers and deleted records may remain.
+    pub is_caught_up: bool,
+    /// The oldest unread batch. `None` if the consumer is caught up, or if the batch could not be read in time.
+    pub oldest: Option<BatchTime>,
+}
+
+impl Broker {
+    /// Returns up to `offsets_max` committed offsets from the active group coordinators of all shards.
+    pub async fn committed_offsets(&self, mut offsets_max: usize) -> CommittedOffsets {
+        let (broker, mut all) = (&self.inner, CommittedOffsets::default());
+        for shard in (0..broker.shards).map(ShardId) {
+            let scan = async move |broker: &Rc<BrokerShard>| scan(broker, offsets_max).await;
+            if let Ok((found, left)) = broker.invoke_on(shard, CallKind::Internal, scan).await {
+                offsets_max = left;
+                all.topics.extend(found.topics);
+                all.skipped += found.skipped;
+            }
+        }
+        all
+    }
+
+    /// Returns the lag for each query, in order, or `None` if this broker does not serve the partition as its leader.
+    /// Each shard spends at most `read_time_max` on reading batches for their timestamps.
+    pub async fn partition_lags(
+        &self,
+        queries: Vec<LagQuery>,
+        read_time_max: Duration,
+    ) -> Vec<Option<PartitionLag>> {
+        let broker = &self.inner;
+        let route = |query: LagQuery| Ok((broker.owner(query.tp), query));
+        let lags = scatter_gather(queries.into_iter().map(route), async |owner, queries| {
+            let look_up = async move |broker: &Rc<BrokerShard>| {
+                let (deadline, mut work) = (now() + read_time_max, YieldBudget::default());
+                let mut lags = Vec::new();
+                for query in queries {
+                    lags.push(Ok(partition_lag(broker, query, deadline, &mut work).await));
+                }
+                lags
+            };
+            broker.invoke_on(owner, CallKind::Internal, look_up).await
+        });
+        let lags = lags.await.into_iter();
+        lags.map(|lag| lag.ok().flatten()).collect()
+    }
+}
+
+/// Returns this shard's committed offsets, and what is left of `offsets_max`.
+async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets, usize) {
+    let (mut found, mut work) = (CommittedOffsets::default(), YieldBudget::default());
+    for runtime in broker.groups.all() {
+        let mut last = None;
+        loop {
+            let after = last.as_ref();
+            let after = after.map(|(group, topic): &(Arc<str>, Arc<str>)| (&**group, &**topic));
+            let next = runtime.inspect(|groups| groups.offsets_after(after, &*broker.image()));
+            let Some(next) = next.flatten() else { break };
+            last = Some((Arc::clone(&next.group), Arc::clone(&next.topic)));
+            let count = next.offsets.len();
+            if count > offsets_max {
+                found.skipped += 1;
+            } else if count > 0 {
+                offsets_max -= count;
+                found.topics.push(next);
+            }
+            work.spend(1 + count).await;
+        }
+    }
+    (found, offsets_max)
+}
+
+async fn partition_lag(
+    broker: &BrokerShard,
+    query: LagQuery,
+    deadline: Instant,
+    work: &mut YieldBudget,
+) -> Option<PartitionLag> {
+    work.spend(1).await;
+    let partition = broker.partitions.borrow().find(query.tp).ok()?;
+    // Like ListOffsets, this fails on a new leader whose high watermark may be stale.
+    let latest = partition.list_offset(OffsetSpec::Latest, Isolation::ReadUncommitted, -1);
+    let end = latest.await.ok()?.offset;
+    let unread = query.offset.max(partition.log_start())..end;
+    let mut lag = PartitionLag {
+        records: u64::try_from(end.saturating_sub(query.offset)).unwrap_or(0),
+        is_caught_up: unread.is_empty(),
+        oldest: (query.oldest).filter(|batch| unread.contains(&batch.last_offset)),
+    };
+    let started = now();
+    if !lag.is_caught_up && lag.oldest.is_none() && started < deadline {
+        let read = partition.first_batch_time(unread.start, unread.end);
+        if let Ok(Ok(oldest)) = timeout(deadline - started, read).await {
+            (lag.is_caught_up, lag.oldest) = (oldest.is_none(), oldest);
+        }
+        work.spend(READ_WORK).await;
+    }
+    Some(lag)
+}

@@ -1,0 +1,166 @@
+//! The names, labels and help texts of the metrics that the server collects from its shards. See `docs/metrics.md`.
+
+use tailwater_admin::MetricFamily;
+use tailwater_server::{
+    BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, TopicSeries, error_name,
+};
+
+/// Converts a report for the admin API.
+pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
+    let (totals, lag) = (report.totals.as_ref(), report.lag.as_ref());
+    let is_complete = totals.is_some() && lag.is_some();
+    let omitted = [
+        ("topic", totals.map(|totals| totals.topics_omitted)),
+        ("partition", totals.map(|totals| totals.partitions_omitted)),
+        ("group", lag.map(|lag| lag.omitted)),
+    ];
+    let omitted = omitted.map(|(kind, count)| Some(([kind.to_owned()], count?)));
+    let mut families = vec![
+        MetricFamily::gauge(
+            "tailwater_metrics_complete",
+            "1 if all shards responded to this scrape in time. Otherwise 0, and some metrics are missing.",
+        )
+        .value(Some(u64::from(is_complete))),
+        MetricFamily::gauge(
+            "tailwater_metrics_omitted",
+            "Topics, partitions, or pairs of group and topic that have no series of their own because of a limit.",
+        )
+        .samples(["kind"], omitted.into_iter().flatten()),
+        MetricFamily::gauge("tailwater_memory_limit_bytes", "The value of --memory.")
+            .value(Some(report.memory_limit_bytes)),
+        MetricFamily::gauge(
+            "tailwater_disk_reserve_bytes",
+            "Free space below which produce requests are rejected.",
+        )
+        .value(Some(report.disk_reserve_bytes)),
+        MetricFamily::gauge(
+            "tailwater_disk_size_bytes",
+            "Size of the data directory's file system.",
+        )
+        .value(report.disk.map(|disk| disk.size_bytes)),
+        MetricFamily::gauge(
+            "tailwater_disk_free_bytes",
+            "Free space on the data directory's file system, including the reserve.",
+        )
+        .value(report.disk.map(|disk| disk.free_bytes)),
+    ];
+    if let Some(totals) = totals {
+        families.extend(broker(totals));
+        families.extend(topics(totals));
+        families.extend(partitions(totals));
+    }
+    families.extend(lag.into_iter().flat_map(consumer_lag));
+    families
+}
+
+fn broker(totals: &BrokerTotals) -> [MetricFamily; 5] {
+    let memory = totals.memory.iter();
+    let memory = memory.map(|(pool, bytes)| ([(*pool).to_owned()], *bytes));
+    let errors = totals.errors.iter();
+    let errors = errors.map(|((api, code), n)| ([api.name().to_owned(), error_name(*code)], *n));
+    let gauge = MetricFamily::gauge;
+    [
+        gauge("tailwater_connections", "Open client connections.").value(Some(totals.connections)),
+        gauge("tailwater_topics", "Topics in the cluster.").value(Some(totals.topic_count)),
+        gauge("tailwater_partitions", "Partitions in the cluster.")
+            .value(Some(totals.partition_count)),
+        gauge("tailwater_memory_used_bytes", "Memory in use, by pool.").samples(["pool"], memory),
+        MetricFamily::counter(
+            "tailwater_request_errors",
+            "Errors in responses to clients, one for each failed partition, topic, group or request.",
+        )
+        .samples(["api", "error"], errors),
+    ]
+}
+
+fn topics(totals: &BrokerTotals) -> [MetricFamily; 5] {
+    let by_topic = |family: MetricFamily, value: fn(&TopicSeries) -> u64| {
+        let sample = |topic: &TopicSeries| ([topic.name.to_string()], value(topic));
+        family.samples(["topic"], totals.topics.iter().map(sample))
+    };
+    let (counter, gauge) = (MetricFamily::counter, MetricFamily::gauge);
+    [
+        by_topic(
+            counter("tailwater_topic_bytes_in", "Bytes appended by producers."),
+            |topic| topic.traffic.bytes_in,
+        ),
+        by_topic(
+            counter("tailwater_topic_bytes_out", "Bytes fetched by consumers."),
+            |topic| topic.traffic.bytes_out,
+        ),
+        by_topic(
+            counter(
+                "tailwater_topic_records_in",
+                "Records appended by producers.",
+            ),
+            |topic| topic.traffic.records_in,
+        ),
+        by_topic(
+            counter(
+                "tailwater_topic_records_out",
+                "Offsets fetched by consumers.",
+            ),
+            |topic| topic.traffic.records_out,
+        ),
+        by_topic(
+            gauge(
+                "tailwater_topic_log_size_bytes",
+                "Size of the local replicas.",
+            ),
+            |topic| topic.size_bytes,
+        ),
+    ]
+}
+
+fn partitions(totals: &BrokerTotals) -> [MetricFamily; 3] {
+    let by_partition = |name, help, value: fn(&LogMetrics) -> u64| {
+        let samples = totals.partitions.iter().map(|(topic, log)| {
+            (
+                [topic.to_string(), log.tp.partition.to_string()],
+                value(log),
+            )
+        });
+        MetricFamily::gauge(name, help).samples(["topic", "partition"], samples)
+    };
+    [
+        by_partition(
+            "tailwater_partition_log_size_bytes",
+            "Size of the local replica.",
+            |log| log.size_bytes,
+        ),
+        by_partition(
+            "tailwater_partition_log_start_offset",
+            "Log start offset of the local replica.",
+            |log| log.log_start.unsigned_abs(),
+        ),
+        by_partition(
+            "tailwater_partition_high_watermark",
+            "High watermark of the local replica.",
+            |log| log.high_watermark.unsigned_abs(),
+        ),
+    ]
+}
+
+fn consumer_lag(lag: &ConsumerLag) -> [MetricFamily; 3] {
+    let labels = |lag: &GroupLag| [lag.group.to_string(), lag.topic.to_string()];
+    let groups = || lag.groups.iter();
+    let records = groups().filter_map(|lag| Some((labels(lag), lag.records?)));
+    let seconds = groups().filter_map(|lag| Some((labels(lag), lag.age?.as_secs_f64())));
+    [
+        MetricFamily::gauge(
+            "tailwater_consumer_lag_records",
+            "High watermark minus committed offset, summed over the partitions.",
+        )
+        .samples(["group", "topic"], records),
+        MetricFamily::gauge(
+            "tailwater_consumer_lag_seconds",
+            "Age of the oldest batch beyond the committed offsets, or 0 if there is none.",
+        )
+        .samples(["group", "topic"], seconds),
+        MetricFamily::gauge(
+            "tailwater_consumer_lag_unknown",
+            "Pairs of group and topic whose lag in records or seconds could not be computed.",
+        )
+        .value(Some(lag.unknown)),
+    ]
+}

@@ -1,0 +1,47 @@
+//! Iteration over all committed offsets, one group and topic at a time, for the consumer lag metrics.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use tailwater_coordinator::Topics;
+
+use super::Offsets;
+use super::expire::is_of_deleted_topic;
+
+/// The committed offsets of one group in one topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicOffsets {
+    /// The group ID.
+    pub group: Arc<str>,
+    /// The topic's name.
+    pub topic: Arc<str>,
+    /// Pairs of partition index and offset. Omits negative offsets and those of a deleted topic, so it may be empty.
+    pub offsets: Vec<(i32, i64)>,
+}
+
+impl Offsets {
+    /// Returns the offsets of the first group and topic that sort after `after`.
+    pub(crate) fn next_topic(
+        &self,
+        after: Option<(&str, &str)>,
+        topics: &dyn Topics,
+    ) -> Option<TopicOffsets> {
+        let first_group = after.map_or(Unbounded, |(group, _)| Included(group));
+        let mut groups = self.by_group.range::<str, _>((first_group, Unbounded));
+        groups.find_map(|(group, by_topic)| {
+            let first_topic = match after {
+                Some((last_group, topic)) if last_group == &**group => Excluded(topic),
+                _ => Unbounded,
+            };
+            let (topic, partitions) = by_topic.range::<str, _>((first_topic, Unbounded)).next()?;
+            let valid = partitions.iter().filter(|(_, value)| {
+                value.offset >= 0 && !is_of_deleted_topic(topics, topic, value)
+            });
+            Some(TopicOffsets {
+                group: Arc::clone(group),
+                topic: Arc::clone(topic),
+                offsets: valid.map(|(index, value)| (*index, value.offset)).collect(),
+            })
+        })
+    }
+}

@@ -1,0 +1,47 @@
+//! The timestamp of the oldest record that a consumer has yet to read, for the consumer lag metrics.
+
+use tailwater_record::{BatchHeader, HEADER_BYTES};
+use tailwater_shards::yield_now;
+
+use crate::{Partition, PartitionError};
+
+/// The position and time of a record batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchTime {
+    /// The offset of the batch's last record.
+    pub last_offset: i64,
+    /// The largest timestamp in the batch, in Unix ms. Negative if the producer set none.
+    pub timestamp_ms: i64,
+}
+
+impl Partition {
+    /// Returns the first batch from offset `from` up to `upto` that is not a transaction marker, or `None` if there is
+    /// none. Reads one batch at a time, from disk if necessary; the caller limits the time that this takes.
+    ///
+    /// # Errors
+    /// Fails if the records were deleted or are corrupt.
+    pub async fn first_batch_time(
+        &self,
+        mut from: i64,
+        upto: i64,
+    ) -> Result<Option<BatchTime>, PartitionError> {
+        while from < upto {
+            let read = self.log().read(from, upto, 1, true).await?;
+            if read.bytes == 0 {
+                break;
+            }
+            let bytes = read.slices.iter().flat_map(|slice| slice.iter().copied());
+            let header = BatchHeader::parse(&bytes.take(HEADER_BYTES).collect::<Vec<_>>())
+                .map_err(|error| PartitionError::Storage(error.to_string()))?;
+            if !header.attributes.is_control() {
+                return Ok(Some(BatchTime {
+                    last_offset: header.next_offset() - 1,
+                    timestamp_ms: header.max_timestamp,
+                }));
+            }
+            from = read.next;
+            yield_now().await;
+        }
+        Ok(None)
+    }
+}

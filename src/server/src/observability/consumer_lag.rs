@@ -1,0 +1,220 @@
+//! Computes the lag of the groups that this broker coordinates. Runs on shard 0, on demand.
+//!
+//! A group has one coordinator, so one node of a cluster reports it. That node asks each partition's leader.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tailwater_broker::Broker;
+use tailwater_broker::metrics::{LAG_QUERIES_MAX, LagQuery, PartitionLag};
+use tailwater_cluster::LagClient;
+use tailwater_group::TopicOffsets;
+use tailwater_partition::BatchTime;
+use tailwater_shards::{Instant, YieldBudget, now, timeout, wall_clock_ms};
+use tailwater_storage::TopicPartition;
+
+/// The most committed offsets in one round. The lag of further groups and topics is unknown.
+const OFFSETS_MAX: usize = 100_000;
+/// The time in which leaders may read batches for their timestamps. The next round continues with the remaining ones.
+const READ_TIME_MAX: Duration = Duration::from_millis(500);
+/// The time in which leaders must respond. The lag in their remaining partitions is unknown.
+pub(super) const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The lag of one group in one topic, over the partitions in which it has committed an offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupLag {
+    /// The group ID.
+    pub group: Arc<str>,
+    /// The topic's name.
+    pub topic: Arc<str>,
+    /// The sum of the partitions' lags in offsets; `None` if any is unknown.
+    pub records: Option<u64>,
+    /// The age of the oldest unread batch; `None` if that of any partition is unknown.
+    pub age: Option<Duration>,
+}
+
+impl GroupLag {
+    /// Creates the lag of a group that has read everything.
+    pub(super) fn zero(group: Arc<str>, topic: Arc<str>) -> Self {
+        Self {
+            group,
+            topic,
+            records: Some(0),
+            age: Some(Duration::ZERO),
+        }
+    }
+
+    /// Adds one partition's lag, which is `None` if it is unknown.
+    fn add(&mut self, lag: Option<PartitionLag>, now_ms: i64) {
+        let age = lag.and_then(|lag| match lag.oldest {
+            Some(batch) if batch.timestamp_ms >= 0 => {
+                let age_ms = u64::try_from(now_ms - batch.timestamp_ms).unwrap_or(0);
+                Some(Duration::from_millis(age_ms))
+            }
+            _ => lag.is_caught_up.then_some(Duration::ZERO),
+        });
+        self.age = self.age.zip(age).map(|(a, b)| a.max(b));
+        self.records = (self.records.zip(lag)).map(|(sum, lag)| sum.saturating_add(lag.records));
+    }
+}
+
+/// The result of one round.
+#[derive(Debug, Default)]
+pub(crate) struct LagReport {
+    pub(super) groups: Vec<GroupLag>,
+    /// The number of further pairs of group and topic, beyond [`OFFSETS_MAX`].
+    pub(super) skipped: usize,
+}
+
+/// The oldest unread batch, by partition and committed offset.
+type OldestBatches = BTreeMap<(TopicPartition, i64), BatchTime>;
+
+/// The queries for one leader, each with the index of its [`GroupLag`].
+type Queries = Vec<(usize, LagQuery)>;
+
+/// The state that is kept between rounds.
+pub(crate) struct LagCollector {
+    broker: Broker,
+    node_id: i32,
+    /// Present on a cluster node.
+    client: Option<LagClient>,
+    /// The batches that the last round found, so that an idle group causes no further reads.
+    oldest: RefCell<OldestBatches>,
+}
+
+impl LagCollector {
+    pub(crate) fn new(broker: Broker, node_id: i32, client: Option<LagClient>) -> Self {
+        Self {
+            broker,
+            node_id,
+            client,
+            oldest: RefCell::default(),
+        }
+    }
+
+    /// Runs one round. Yields periodically.
+    pub(crate) async fn collect(&self) -> LagReport {
+        let committed = self.broker.committed_offsets(OFFSETS_MAX).await;
+        let (mut groups, by_leader) = self.plan(committed.topics).await;
+        let started = now();
+        let lookups = by_leader
+            .iter()
+            .map(|(leader, queries)| self.ask_leader(*leader, queries, started));
+        let results = join_all(lookups).await;
+        let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
+        for (queries, lags) in by_leader.values().zip(results) {
+            let mut lags = lags.into_iter();
+            for (index, query) in queries {
+                let lag = lags.next().flatten();
+                groups[*index].add(lag, now_ms);
+                if let Some(batch) = lag.and_then(|lag| lag.oldest) {
+                    let key = (query.tp, query.offset);
+                    self.oldest.borrow_mut().insert(key, batch);
+                }
+                work.spend(1).await;
+            }
+        }
+        LagReport {
+            groups,
+            skipped: committed.skipped,
+        }
+    }
+
+    /// Returns a zero lag for each group and topic, and the queries for each leader. Empties [`Self::oldest`].
+    async fn plan(&self, committed: Vec<TopicOffsets>) -> (Vec<GroupLag>, BTreeMap<i32, Queries>) {
+        let (image, mut oldest) = (self.broker.image(), self.oldest.take());
+        let (mut groups, mut by_leader) = (Vec::new(), BTreeMap::<i32, Queries>::new());
+        let mut work = YieldBudget::default();
+        for entry in committed {
+            let Some(topic) = image.topic(&entry.topic) else {
+                continue;
+            };
+            for (partition, offset) in entry.offsets {
+                let tp = TopicPartition::new(topic.id, partition);
+                let oldest = oldest.get(&(tp, offset)).copied();
+                let leader = topic.state(partition).map_or(self.node_id, |it| it.leader);
+                let query = (groups.len(), LagQuery { tp, offset, oldest });
+                by_leader.entry(leader).or_default().push(query);
+                work.spend(1).await;
+            }
+            groups.push(GroupLag::zero(entry.group, entry.topic));
+        }
+        // Dropping a large map at once would stall the shard.
+        while oldest.pop_first().is_some() {
+            work.spend(1).await;
+        }
+        (groups, by_leader)
+    }
+
+    /// Returns the results of the first queries: all, unless the leader fails or is too slow.
+    async fn ask_leader(
+        &self,
+        leader: i32,
+        queries: &[(usize, LagQuery)],
+        started: Instant,
+    ) -> Vec<Option<PartitionLag>> {
+        let mut lags = Vec::new();
+        let ask = async {
+            for chunk in queries.chunks(LAG_QUERIES_MAX) {
+                let chunk: Vec<_> = chunk.iter().map(|(_, query)| *query).collect();
+                let read_time = READ_TIME_MAX.saturating_sub(now() - started);
+                let Some(client) = self.client.as_ref().filter(|_| leader != self.node_id) else {
+                    lags.extend(self.broker.partition_lags(chunk, read_time).await);
+                    continue;
+                };
+                let call = client.partition_lags(&self.broker, leader, &chunk, read_time);
+                match Box::pin(call).await {
+                    Ok(found) => lags.extend(found),
+                    Err(error) => return tracing::debug!(leader, %error, "lag query failed"),
+                }
+            }
+        };
+        if timeout(LOOKUP_TIME_MAX, ask).await.is_err() {
+            tracing::debug!(leader, "lag query timed out");
+        }
+        lags
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn behind(records: u64, timestamp_ms: Option<i64>) -> Option<PartitionLag> {
+        let batch = |timestamp_ms| BatchTime {
+            last_offset: 0,
+            timestamp_ms,
+        };
+        Some(PartitionLag {
+            records,
+            is_caught_up: records == 0,
+            oldest: timestamp_ms.map(batch),
+        })
+    }
+
+    fn total(partitions: &[Option<PartitionLag>]) -> (Option<u64>, Option<u128>) {
+        let mut lag = GroupLag::zero("g".into(), "t".into());
+        for partition in partitions {
+            lag.add(*partition, 1_000);
+        }
+        (lag.records, lag.age.map(|age| age.as_millis()))
+    }
+
+    #[test]
+    fn sums_records_and_takes_the_oldest_batch() {
+        let partitions = [behind(2, Some(900)), behind(0, None), behind(3, Some(400))];
+        assert_eq!(total(&partitions), (Some(5), Some(600)));
+        assert_eq!(total(&[behind(1, Some(2_000))]), (Some(1), Some(0)));
+    }
+
+    #[test]
+    fn one_unknown_partition_makes_the_total_unknown() {
+        let known = behind(2, Some(900));
+        assert_eq!(total(&[None, known]), (None, None));
+        assert_eq!(total(&[behind(1, None), known]), (Some(3), None));
+        assert_eq!(total(&[behind(1, Some(-1)), known]), (Some(3), None));
+    }
+}

@@ -1,0 +1,207 @@
+//! Collects the shards' reports for a scrape, adds them up and applies the series limits. Runs outside the shards.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tailwater_broker::metrics::LogMetrics;
+use uuid::Uuid;
+
+use super::consumer_lag::{GroupLag, LOOKUP_TIME_MAX, LagReport};
+use super::request_errors::ErrorCounts;
+use super::series_limits::{SeriesLimits, TopicSelection, TopicSeries, limit_groups};
+use super::shard_query::ShardQuery;
+use super::shard_report::{DiskSpace, ShardReport};
+use crate::config::ServerConfig;
+
+/// The longest wait for a round of the lag computation, which also reads the committed offsets.
+const LAG_TIMEOUT: Duration = LOOKUP_TIME_MAX.saturating_add(Duration::from_secs(1));
+/// The lag is reused for this multiple of the time that it took to compute, so that frequent scrapes stay cheap.
+const LAG_REUSE_FACTOR: u32 = 10;
+/// The longest time for which the lag is reused.
+const LAG_REUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The queries that the shards serve for a scrape.
+#[derive(Clone, Debug)]
+pub(crate) struct MetricsQueries {
+    pub(crate) shards: ShardQuery<Arc<ShardReport>>,
+    /// Served by shard 0 only.
+    pub(crate) lag: ShardQuery<Arc<LagReport>>,
+}
+
+impl MetricsQueries {
+    pub(crate) fn new(shards: u16) -> Self {
+        Self {
+            shards: ShardQuery::new(usize::from(shards)),
+            lag: ShardQuery::new(1),
+        }
+    }
+}
+
+/// The result of [`MetricsCollector::collect`].
+#[derive(Debug)]
+pub struct MetricsReport {
+    /// `--memory`, in bytes.
+    pub memory_limit_bytes: u64,
+    /// `--disk-reserve`, in bytes.
+    pub disk_reserve_bytes: u64,
+    /// The space for the data directory; `None` if it could not be measured in time.
+    pub disk: Option<DiskSpace>,
+    /// The sums over all shards; `None` if one did not respond in time, because counters would then decrease.
+    pub totals: Option<BrokerTotals>,
+    /// The consumer lag; `None` if it was not computed in time.
+    pub lag: Option<ConsumerLag>,
+}
+
+/// The sums of all shards' measurements.
+#[derive(Debug, Default)]
+pub struct BrokerTotals {
+    /// The number of topics in the cluster.
+    pub topic_count: usize,
+    /// The number of partitions in the cluster.
+    pub partition_count: usize,
+    /// The number of open client connections.
+    pub connections: usize,
+    /// The bytes in use, by memory pool.
+    pub memory: BTreeMap<&'static str, u64>,
+    /// The errors in responses to clients.
+    pub errors: ErrorCounts,
+    /// The topics within the limit, and the sum of the others.
+    pub topics: Vec<TopicSeries>,
+    /// The number of topics beyond the limit.
+    pub topics_omitted: usize,
+    /// The largest local replicas, each with its topic's name.
+    pub partitions: Vec<(Arc<str>, LogMetrics)>,
+    /// The number of local replicas beyond the limit.
+    pub partitions_omitted: usize,
+}
+
+/// The lag of the groups that this broker coordinates.
+#[derive(Debug)]
+pub struct ConsumerLag {
+    /// The pairs of group and topic within the limit, and the sum of the others.
+    pub groups: Vec<GroupLag>,
+    /// The number of pairs beyond the limit.
+    pub omitted: usize,
+    /// The number of pairs whose lag in records or in seconds is unknown.
+    pub unknown: usize,
+}
+
+/// The source of the metrics that must be requested from the shards. It remembers which topics have their own series.
+#[derive(Clone, Debug)]
+pub struct MetricsCollector {
+    queries: MetricsQueries,
+    shards: usize,
+    limits: SeriesLimits,
+    memory_limit_bytes: u64,
+    disk_reserve_bytes: u64,
+    selection: TopicSelection,
+    /// The last lag report, and the time until which it is reused.
+    lag: Option<(Arc<LagReport>, Instant)>,
+}
+
+impl MetricsCollector {
+    pub(crate) fn new(config: &ServerConfig, queries: MetricsQueries) -> Self {
+        Self {
+            queries,
+            shards: config.cpus.len(),
+            limits: config.series_limits,
+            memory_limit_bytes: config.memory_bytes,
+            disk_reserve_bytes: config.disk_reserve_bytes,
+            selection: TopicSelection::default(),
+            lag: None,
+        }
+    }
+
+    /// Returns the limits on the number of series.
+    pub fn limits(&self) -> SeriesLimits {
+        self.limits
+    }
+
+    /// Queries the shards. Blocks for at most four seconds, and must not be called on a shard.
+    pub fn collect(&mut self) -> MetricsReport {
+        let reports = self.queries.shards.take();
+        let is_complete = reports.len() == self.shards;
+        MetricsReport {
+            memory_limit_bytes: self.memory_limit_bytes,
+            disk_reserve_bytes: self.disk_reserve_bytes,
+            disk: reports.iter().find_map(|report| report.disk),
+            totals: is_complete.then(|| self.totals(&reports)),
+            lag: is_complete.then(|| self.consumer_lag()).flatten(),
+        }
+    }
+
+    fn totals(&mut self, reports: &[Arc<ShardReport>]) -> BrokerTotals {
+        let mut totals = BrokerTotals::default();
+        // A shard with newer metadata may have dropped the counters of a deleted topic.
+        let images = reports.iter().map(|report| &report.image);
+        let Some(image) = images.max_by_key(|image| image.version()) else {
+            return totals;
+        };
+        (totals.topic_count, totals.partition_count) =
+            (image.topic_count(), image.partition_count());
+        let mut topics = BTreeMap::<Uuid, TopicSeries>::new();
+        for topic in image.topics() {
+            topics.entry(topic.id).or_default().name = Arc::clone(&topic.name);
+        }
+        for report in reports {
+            totals.connections += report.connections;
+            for (pool, bytes) in report.memory {
+                *totals.memory.entry(pool).or_default() += bytes;
+            }
+            for (key, count) in &report.errors {
+                *totals.errors.entry(*key).or_default() += count;
+            }
+            for (id, traffic) in &report.topics.traffic {
+                topics.entry(*id).and_modify(|it| it.traffic += *traffic);
+            }
+            for log in &report.topics.logs {
+                if let Some(topic) = topics.get_mut(&log.tp.topic) {
+                    topic.size_bytes += log.size_bytes;
+                    totals.partitions.push((Arc::clone(&topic.name), *log));
+                }
+            }
+        }
+        totals.topics = self.selection.update(&topics, self.limits.topics_max);
+        totals.topics_omitted = self.selection.omitted_count();
+        let (partitions, partitions_max) = (&mut totals.partitions, self.limits.partitions_max);
+        totals.partitions_omitted = partitions.len().saturating_sub(partitions_max);
+        partitions.sort_unstable_by_key(|(_, log)| (Reverse(log.size_bytes), log.tp));
+        partitions.truncate(partitions_max);
+        totals
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "runs outside the shards")]
+    fn consumer_lag(&mut self) -> Option<ConsumerLag> {
+        let started = Instant::now();
+        self.lag.take_if(|(_, until)| *until <= started);
+        if self.lag.is_none() {
+            let report = self.queries.lag.take_within(LAG_TIMEOUT).pop()?;
+            let finished = Instant::now();
+            let reuse = ((finished - started) * LAG_REUSE_FACTOR).min(LAG_REUSE_MAX);
+            self.lag = Some((report, finished + reuse));
+        }
+        let (report, _) = self.lag.as_ref()?;
+        let (groups, omitted) = limit_groups(&report.groups, self.limits.groups_max);
+        let without_age = report.groups.iter().filter(|lag| lag.age.is_none());
+        Some(ConsumerLag {
+            groups,
+            omitted,
+            unknown: report.skipped + without_age.count(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn totals_are_omitted_unless_every_shard_responds() {
+        let config = crate::config::tests::config(64 << 20, None);
+        let report = MetricsCollector::new(&config, MetricsQueries::new(2)).collect();
+        assert!(report.totals.is_none() && report.lag.is_none());
+        assert_eq!(report.memory_limit_bytes, config.memory_bytes);
+    }
+}

@@ -1,0 +1,188 @@
+//! Limits the number of series whose labels clients choose. What exceeds a limit is added up under [`OTHER`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tailwater_broker::metrics::Traffic;
+use uuid::Uuid;
+
+use super::consumer_lag::GroupLag;
+
+/// The label value of everything beyond a limit. It is not a valid topic name.
+const OTHER: &str = "(other)";
+
+/// The longest group ID that becomes a label value, in bytes.
+const GROUP_LABEL_BYTES_MAX: usize = 255;
+
+/// The limits on the series in `/metrics`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SeriesLimits {
+    /// The most topics with their own series.
+    pub topics_max: usize,
+    /// The most partitions with their own series.
+    pub partitions_max: usize,
+    /// The most pairs of group and topic with their own series.
+    pub groups_max: usize,
+}
+
+impl Default for SeriesLimits {
+    fn default() -> Self {
+        Self {
+            topics_max: 1_000,
+            partitions_max: 1_000,
+            groups_max: 1_000,
+        }
+    }
+}
+
+/// The traffic and size of a topic on this broker, or of all topics beyond the limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicSeries {
+    /// The topic's name, or `(other)`.
+    pub name: Arc<str>,
+    /// The client traffic.
+    pub traffic: Traffic,
+    /// The size of the local replicas in bytes.
+    pub size_bytes: u64,
+}
+
+/// Chooses the topics that have their own series, such that no counter decreases and the counters add up.
+///
+/// A topic keeps its series until it is deleted. Free places go to the topics with the most traffic, whose series then
+/// start at zero, because their earlier traffic remains in [`OTHER`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct TopicSelection {
+    /// The topics with their own series, each with its traffic that was counted under [`OTHER`].
+    selected: BTreeMap<Uuid, Traffic>,
+    /// The other topics, each with its traffic at the last update.
+    omitted: BTreeMap<Uuid, Traffic>,
+    /// The counters of [`OTHER`], once a topic has been omitted.
+    other: Option<Traffic>,
+}
+
+impl TopicSelection {
+    /// Returns the series to export, given the totals of all topics that exist.
+    pub(super) fn update(
+        &mut self,
+        topics: &BTreeMap<Uuid, TopicSeries>,
+        topics_max: usize,
+    ) -> Vec<TopicSeries> {
+        self.selected.retain(|id, _| topics.contains_key(id));
+        let omitted_before = std::mem::take(&mut self.omitted);
+        let mut topics: Vec<_> = topics.iter().collect();
+        topics.sort_by_key(|&(_, topic)| {
+            let bytes = topic.traffic.bytes_in + topic.traffic.bytes_out;
+            (Reverse(bytes), &topic.name)
+        });
+        let (mut series, mut other_bytes) = (Vec::new(), 0);
+        for (id, topic) in topics {
+            let in_other = omitted_before.get(id).copied().unwrap_or_default();
+            if self.selected.len() < topics_max {
+                self.selected.entry(*id).or_insert(in_other);
+            }
+            if let Some(in_other) = self.selected.get(id) {
+                series.push(TopicSeries {
+                    traffic: topic.traffic.since(*in_other),
+                    ..topic.clone()
+                });
+                continue;
+            }
+            *self.other.get_or_insert_default() += topic.traffic.since(in_other);
+            other_bytes += topic.size_bytes;
+            self.omitted.insert(*id, topic.traffic);
+        }
+        series.sort_by(|a, b| a.name.cmp(&b.name));
+        series.extend(self.other.map(|traffic| TopicSeries {
+            name: OTHER.into(),
+            traffic,
+            size_bytes: other_bytes,
+        }));
+        series
+    }
+
+    /// Returns the number of topics without their own series.
+    pub(super) fn omitted_count(&self) -> usize {
+        self.omitted.len()
+    }
+}
+
+/// Returns the series of the `groups_max` largest known lags, and the number of known lags that went into [`OTHER`].
+pub(super) fn limit_groups(lags: &[GroupLag], groups_max: usize) -> (Vec<GroupLag>, usize) {
+    let mut known: Vec<_> = lags.iter().filter(|lag| lag.records.is_some()).collect();
+    known.sort_by_key(|&lag| (Reverse(lag.records), &lag.group, &lag.topic));
+    let (mut series, mut omitted) = (Vec::new(), 0);
+    let mut other = GroupLag::zero(OTHER.into(), OTHER.into());
+    for lag in known {
+        // The text format has no escape for most control characters.
+        let is_label =
+            lag.group.len() <= GROUP_LABEL_BYTES_MAX && !lag.group.contains(char::is_control);
+        if is_label && series.len() < groups_max {
+            series.push(lag.clone());
+            continue;
+        }
+        omitted += 1;
+        other.records = (other.records.zip(lag.records)).map(|(a, b)| a.saturating_add(b));
+        other.age = other.age.zip(lag.age).map(|(a, b)| a.max(b));
+    }
+    series.extend((omitted > 0).then_some(other));
+    (series, omitted)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Updates `selection` with a limit of one. Each topic is its ID, which is also its name, and its bytes in.
+    fn update(selection: &mut TopicSelection, topics: &[(u128, u64)]) -> String {
+        let topic = |&(id, bytes_in): &(u128, u64)| {
+            let mut series = TopicSeries {
+                name: id.to_string().into(),
+                ..TopicSeries::default()
+            };
+            series.traffic.bytes_in = bytes_in;
+            (Uuid::from_u128(id), series)
+        };
+        let series = selection.update(&topics.iter().map(topic).collect(), 1);
+        let show = |it: &TopicSeries| format!("{}={}", it.name, it.traffic.bytes_in);
+        series.iter().map(show).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn counters_never_decrease_and_count_each_byte_once() {
+        let selection = &mut TopicSelection::default();
+        assert_eq!(update(selection, &[(1, 5)]), "1=5");
+        let all = [(1, 6), (2, 100), (3, 10)];
+        assert_eq!(update(selection, &all), "1=6 (other)=110");
+        assert_eq!(selection.omitted_count(), 2);
+        // Topic 2 takes the place of the deleted topic 1.
+        assert_eq!(update(selection, &[(2, 101), (3, 12)]), "2=1 (other)=112");
+        assert_eq!(update(selection, &[(2, 103)]), "2=3 (other)=112");
+        assert_eq!(selection.omitted_count(), 0);
+    }
+
+    #[test]
+    fn keeps_largest_lags_and_adds_up_the_rest() {
+        let lag = |group: &str, records: Option<u64>| GroupLag {
+            group: group.into(),
+            topic: "t".into(),
+            records,
+            age: records.map(Duration::from_secs),
+        };
+        let lags = [
+            lag("small", Some(1)),
+            lag("large", Some(7)),
+            lag("unknown", None),
+            lag("line\nbreak", Some(20)),
+            lag(&"x".repeat(GROUP_LABEL_BYTES_MAX + 1), Some(10)),
+        ];
+        let other = GroupLag {
+            records: Some(31),
+            age: Some(Duration::from_secs(20)),
+            ..GroupLag::zero(OTHER.into(), OTHER.into())
+        };
+        assert_eq!(limit_groups(&lags, 1), (vec![lags[1].clone(), other], 3));
+    }
+}

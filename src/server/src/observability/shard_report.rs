@@ -1,0 +1,79 @@
+//! What one shard measures for a scrape.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_broker::Broker;
+use tailwater_broker::metrics::TopicMetrics;
+use tailwater_metadata::MetadataImage;
+use tailwater_shards::{ShardId, dir, shard, timeout};
+use tailwater_storage::Storage;
+
+use super::request_errors::ErrorCounts;
+use crate::config::ServerConfig;
+use crate::shard::Shard;
+
+/// The longest wait for the file system's statistics.
+const DISK_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The space on the data directory's file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The file system's size.
+    pub size_bytes: u64,
+    /// The space that is available to the broker, including the reserve.
+    pub free_bytes: u64,
+}
+
+/// One shard's measurements.
+#[derive(Debug)]
+pub(crate) struct ShardReport {
+    pub(super) image: Arc<MetadataImage>,
+    pub(super) topics: TopicMetrics,
+    pub(super) errors: ErrorCounts,
+    pub(super) connections: usize,
+    /// The name of each memory pool, and its bytes in use.
+    pub(super) memory: [(&'static str, u64); 4],
+    /// Measured by shard 0 only.
+    pub(super) disk: Option<DiskSpace>,
+}
+
+impl ShardReport {
+    /// Measures the current shard. `server` is its server for clients, which exists from the first connection on.
+    pub(crate) async fn collect(
+        config: &ServerConfig,
+        broker: &Broker,
+        storage: &Storage,
+        server: Option<&Shard>,
+    ) -> Self {
+        let mut disk = None;
+        if shard() == ShardId(0)
+            && let Ok(Ok((free_bytes, size_bytes))) =
+                timeout(DISK_TIMEOUT, dir::free_bytes(&config.data_dir)).await
+        {
+            disk = Some(DiskSpace {
+                size_bytes,
+                free_bytes,
+            });
+        }
+        let plan = config.memory_plan();
+        let requests = server.map_or(0, |server| {
+            let total = plan.requests_bytes + plan.working_bytes;
+            total.saturating_sub(server.request_memory.available())
+        });
+        Self {
+            topics: broker.topic_metrics().await,
+            // Read last, so that it lacks every topic whose counters were dropped meanwhile.
+            image: broker.image(),
+            errors: server.map(|it| it.errors.counts()).unwrap_or_default(),
+            connections: server.map_or(0, |server| server.registry.len()),
+            memory: [
+                ("caches", storage.cached_bytes() as u64),
+                ("coordinators", broker.coordinator_bytes()),
+                ("requests", requests),
+                ("responses", server.map_or(0, |it| it.replies.held())),
+            ],
+            disk,
+        }
+    }
+}
