@@ -70,7 +70,7 @@ pub use probe::{
     Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
 };
 pub use shutdown::Shutdown;
-pub use slow_requests::{SlowRequest, SlowRequestLog, is_slow, record_slow};
+pub use slow_requests::{SlowRequest, SlowRequestLog, TracePolicy, is_slow, record_slow};
 pub use staging::StagingMemory;
 pub use task::{
     Task, TaskPanicked, caught_panics, poll_max, scheduling_delay, spawn, spawn_for, wake_after_io,

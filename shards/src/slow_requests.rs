@@ -4,7 +4,8 @@
 //! request that finishes while it is held is not recorded. Request kinds are opaque numbers here.
 //!
 //! Limits: the [`KEPT_MAX`] slowest requests of each of the current and the previous minute, and the last
-//! [`EXPLAINED_MAX`] requests of clients that asked for a latency breakdown of every request.
+//! [`EXPLAINED_MAX`] requests of clients that asked for a latency breakdown of every request. With a [`TracePolicy`],
+//! up to [`TRACED_MAX`] requests also wait for an exporter; further ones are counted and dropped.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +21,9 @@ pub(crate) const KEPT_MAX: usize = 32;
 
 /// Number of recent requests retained per shard for clients that asked for a latency breakdown.
 pub(crate) const EXPLAINED_MAX: usize = 16;
+
+/// Number of requests per shard that may wait for the trace exporter.
+pub(crate) const TRACED_MAX: usize = 256;
 
 const MINUTE: Duration = Duration::from_mins(1);
 
@@ -38,12 +42,22 @@ pub struct SlowRequest {
     pub about: String,
 }
 
-/// One shard's retained requests.
+/// The rule that selects requests for a trace exporter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TracePolicy {
+    /// Every request that takes longer than this is selected.
+    pub threshold: Duration,
+    /// Each shard also selects the first request that completes this long after its previous sample.
+    pub sample_interval: Option<Duration>,
+}
+
+/// One shard's retained requests. The two atomics combine the conditions of the list of slowest requests and of the
+/// [`TracePolicy`], so that tracing adds no work to a request that is not selected.
 #[derive(Debug, Default)]
 struct Row {
-    /// The latency that a request must exceed to enter the current minute's list of slowest requests.
+    /// The latency that a request must exceed to be recorded.
     least_ns: AtomicU64,
-    /// The end of the current minute.
+    /// The time from which the next request is recorded, whatever its latency.
     over_ns: AtomicU64,
     kept: Mutex<RetainedRequests>,
 }
@@ -53,6 +67,48 @@ struct RetainedRequests {
     minute: Vec<SlowRequest>,
     before: Vec<SlowRequest>,
     explained: VecDeque<SlowRequest>,
+    minute_end_ns: u64,
+    policy: Option<TracePolicy>,
+    next_sample_ns: u64,
+    traced: Vec<SlowRequest>,
+    traces_dropped: u64,
+}
+
+impl RetainedRequests {
+    /// Queues the request for the exporter if the policy selects it.
+    fn trace(&mut self, request: &SlowRequest, at: Instant) {
+        let Some(policy) = self.policy else {
+            return;
+        };
+        match policy.sample_interval {
+            Some(interval) if at.as_nanos() >= self.next_sample_ns => {
+                self.next_sample_ns = (at + interval).as_nanos();
+            }
+            _ if Duration::from_nanos(request.times.total()) > policy.threshold => {}
+            _ => return,
+        }
+        if self.traced.len() < TRACED_MAX {
+            self.traced.push(request.clone());
+        } else {
+            self.traces_dropped += 1;
+        }
+    }
+
+    /// Adds the request to the current minute's list if it is among the slowest.
+    fn rank(&mut self, request: SlowRequest, at: Instant) {
+        if at.as_nanos() >= self.minute_end_ns {
+            self.before = std::mem::take(&mut self.minute);
+            self.minute_end_ns = (at + MINUTE).as_nanos();
+        }
+        let total = request.times.total();
+        let index = self
+            .minute
+            .partition_point(|other| other.times.total() >= total);
+        if index < KEPT_MAX {
+            self.minute.truncate(KEPT_MAX - 1);
+            self.minute.insert(index, request);
+        }
+    }
 }
 
 /// The slowest requests of all shards. Clones share the lists, and any thread may read them.
@@ -80,6 +136,26 @@ impl SlowRequestLog {
         (slow, kept.explained.iter().cloned().collect())
     }
 
+    /// Makes every shard queue the requests that `policy` selects, for [`take_traced`](Self::take_traced).
+    pub fn set_trace_policy(&self, policy: TracePolicy) {
+        for row in self.rows.iter() {
+            let mut kept = row.kept.lock().unwrap_or_else(PoisonError::into_inner);
+            kept.policy = Some(policy);
+            row.publish_conditions(&kept);
+        }
+    }
+
+    /// Removes a shard's queued requests. Returns them, and how many were dropped at a full queue since the last call.
+    ///
+    /// # Panics
+    /// If the process has no such shard.
+    pub fn take_traced(&self, shard: ShardId) -> (Vec<SlowRequest>, u64) {
+        let kept = &self.row(shard).kept;
+        let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let dropped = std::mem::take(&mut kept.traces_dropped);
+        (std::mem::take(&mut kept.traced), dropped)
+    }
+
     fn row(&self, shard: ShardId) -> &Row {
         &self.rows[usize::from(shard.0)]
     }
@@ -95,31 +171,33 @@ impl Row {
         let Ok(mut kept) = self.kept.try_lock() else {
             return;
         };
+        let at = now();
+        kept.trace(&slow, at);
         if explains {
             kept.explained.truncate(EXPLAINED_MAX - 1);
             kept.explained.push_front(slow);
-            return;
+        } else {
+            kept.rank(slow, at);
         }
-        let at = now();
-        if at.as_nanos() >= self.over_ns.load(Ordering::Relaxed) {
-            kept.before = std::mem::take(&mut kept.minute);
-            let over = (at + MINUTE).as_nanos();
-            self.over_ns.store(over, Ordering::Relaxed);
-        }
-        let total = slow.times.total();
-        let index = kept
-            .minute
-            .partition_point(|other| other.times.total() >= total);
-        kept.minute.truncate(KEPT_MAX - 1);
-        let index = index.min(kept.minute.len());
-        kept.minute.insert(index, slow);
+        self.publish_conditions(&kept);
+    }
+
+    fn publish_conditions(&self, kept: &RetainedRequests) {
         let last = kept.minute.get(KEPT_MAX - 1);
-        let least = last.map_or(0, |last| last.times.total());
-        self.least_ns.store(least, Ordering::Relaxed);
+        let mut least_ns = last.map_or(0, |last| last.times.total());
+        let mut over_ns = kept.minute_end_ns;
+        if let Some(policy) = kept.policy {
+            least_ns = least_ns.min(u64::try_from(policy.threshold.as_nanos()).unwrap_or(u64::MAX));
+            if policy.sample_interval.is_some() {
+                over_ns = over_ns.min(kept.next_sample_ns);
+            }
+        }
+        self.least_ns.store(least_ns, Ordering::Relaxed);
+        self.over_ns.store(over_ns, Ordering::Relaxed);
     }
 }
 
-/// Returns whether a request that took `nanos` is among the current shard's slowest.
+/// Returns whether a request that took `nanos` is among the current shard's slowest, or is selected for tracing.
 pub fn is_slow(nanos: u64, at: Instant) -> bool {
     context::with(|context| context.metrics.slowest.row(context.id).is_slow(nanos, at))
 }
@@ -162,6 +240,34 @@ mod tests {
         let (slow, explained) = metrics().slowest.of_shard(ShardId(0));
         let totals = slow.iter().map(|slow| slow.times.total());
         (totals.collect(), explained.len())
+    }
+
+    #[test]
+    fn queues_slow_and_sampled_requests_up_to_the_limit() {
+        let take = || {
+            let (traced, dropped) = metrics().slowest.take_traced(ShardId(0));
+            let totals = traced.iter().map(|request| request.times.total());
+            (totals.collect::<Vec<_>>(), dropped)
+        };
+        Simulation::new(1).run(async move {
+            (0..KEPT_MAX).for_each(|_| record(9_000, false));
+            assert_eq!(take(), (vec![], 0), "tracing is off by default");
+            metrics().slowest.set_trace_policy(TracePolicy {
+                threshold: Duration::from_nanos(100),
+                sample_interval: Some(Duration::from_secs(1)),
+            });
+            for nanos in [1, 2, 101, 100] {
+                record(nanos, false);
+            }
+            sleep(Duration::from_secs(1)).await;
+            record(3, false);
+            record(4, false);
+            assert_eq!(take(), (vec![1, 101, 3], 0));
+            assert!(!is_slow(100, now()));
+            (0..TRACED_MAX + 5).for_each(|_| record(200, false));
+            assert_eq!(take(), (vec![200; TRACED_MAX], 5));
+            assert_eq!(kept().0, [9_000; KEPT_MAX], "no slower request is evicted");
+        });
     }
 
     #[test]
