@@ -1,9 +1,11 @@
-//! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517) and for a broker's admin API.
+//! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517), a broker's admin API and an
+//! OpenTelemetry collector.
 
 mod connector;
 
 use std::time::Duration;
 
+use ureq::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector as _, TcpConnector};
 
@@ -17,6 +19,8 @@ const PROVIDER_MAX: Duration = Duration::from_secs(10);
 const KEYS_BYTES_MAX: u64 = 1024 * 1024;
 /// The size limit of an admin API response. A broker's full metrics take a few megabytes.
 const RESPONSE_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The size limit of the response to a POST request.
+const POST_RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten seconds. HTTPS trusts the
 /// certificates in `trust`, or else the system's CAs, and is never redirected to plain HTTP.
@@ -79,6 +83,79 @@ pub fn get(
     let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
     let text = body.read_to_string().map_err(|error| error.to_string())?;
     Ok((response.status().as_u16(), text))
+}
+
+/// A client that posts JSON to paths below one URL, reusing its connection. It follows no redirects, so its headers
+/// reach no other server.
+#[derive(Clone, Debug)]
+pub struct JsonClient {
+    agent: ureq::Agent,
+    base_url: String,
+    headers: HeaderMap,
+}
+
+impl JsonClient {
+    /// Creates a client that sends `headers`, each of the form `Name: value`, and waits at most `timeout` for a whole
+    /// request. HTTPS trusts the certificates in `trust`, or else the system's CAs.
+    ///
+    /// # Errors
+    /// The URL, a header or the truststore is invalid. The message quotes neither URL nor header.
+    pub fn new(
+        base_url: &str,
+        headers: &[Secret],
+        trust: Option<&Keystore>,
+        timeout: Duration,
+    ) -> Result<Self, String> {
+        let is_valid = base_url.parse::<Uri>().is_ok_and(|url| {
+            matches!(url.scheme_str(), Some("http" | "https"))
+                && url.host().is_some_and(|host| !host.is_empty())
+        });
+        if !is_valid || base_url.contains(['@', '?', '#']) {
+            return Err(
+                "expected an http:// or https:// URL without credentials or a query".to_owned(),
+            );
+        }
+        let mut parsed = HeaderMap::new();
+        for (number, Secret(line)) in (1..).zip(headers) {
+            let header = line.split_once(':').and_then(|(name, value)| {
+                let name: HeaderName = name.trim().parse().ok()?;
+                Some((name, HeaderValue::from_str(value.trim()).ok()?))
+            });
+            let (name, mut value) = header
+                .ok_or_else(|| format!("header {number} is not of the form `Name: value`"))?;
+            value.set_sensitive(true);
+            parsed
+                .try_append(name, value)
+                .map_err(|_| "too many headers")?;
+        }
+        Ok(Self {
+            agent: agent(timeout, false, trust)?,
+            base_url: base_url.trim_end_matches('/').to_owned(),
+            headers: parsed,
+        })
+    }
+
+    /// Posts `json` to `path` and returns the body of the response.
+    ///
+    /// # Errors
+    /// The request fails or times out, the status is not 2xx, or the response exceeds 64 KiB.
+    pub fn post(&self, path: &str, json: &str) -> Result<Vec<u8>, String> {
+        let mut request = self.agent.post(format!("{}{path}", self.base_url));
+        for (name, value) in &self.headers {
+            request = request.header(name, value);
+        }
+        let request = request.content_type("application/json").config();
+        let sent = request.max_redirects(0).build().send(json);
+        let mut response = sent.map_err(|error| error.to_string())?;
+        if !response.status().is_success() {
+            return Err(format!("HTTP status {}", response.status()));
+        }
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(POST_RESPONSE_BYTES_MAX);
+        body.read_to_vec().map_err(|error| error.to_string())
+    }
 }
 
 fn agent(
