@@ -4,18 +4,18 @@
 mod common;
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Stdio;
 use std::thread;
+use std::time::Duration;
 
 use common::clients::produce_one;
 use common::{Broker, Options, eventually, scratch};
 use rustix::process::{Pid, Signal, kill_process};
 use seccompiler::{BpfProgram, apply_filter, compile_from_json};
 use serde_json::{Value, json};
-
-/// Extra syscalls that the test thread needs to spawn the broker with piped output.
-const TO_START_A_PROCESS: [&str; 2] = ["dup2", "dup3"];
 
 /// A Docker seccomp profile, compiled to equivalent BPF filters.
 ///
@@ -50,7 +50,7 @@ impl Profile {
                 lacking.extend(names);
             }
         }
-        allowed.extend(lacking.iter().chain(&TO_START_A_PROCESS));
+        allowed.extend(&lacking);
         Self {
             allows: filter(&allowed, &json!("allow"), &json!({"errno": libc::EPERM})),
             lacks: filter(&lacking, &json!({"errno": libc::ENOSYS}), &json!("allow")),
@@ -124,6 +124,30 @@ fn packaged_seccomp_profile_allows_every_poll_mode_and_staging() {
             options.flag("--staging-dir", rings)
         });
     }
+}
+
+#[test]
+fn packaged_seccomp_profile_allows_the_services_process() {
+    let dir = scratch();
+    let log = dir.path().join("log");
+    let options = Options::new(&dir.path().join("data"))
+        .flag("--services", "console")
+        .flag("--console", "127.0.0.1:0")
+        .log(&log, "warn");
+    let broker = Profile::read("packaging/seccomp.json").start(&options);
+    let mut words = broker.block.split_whitespace();
+    let address = words.find_map(|word| word.strip_prefix("http://"));
+    let mut console = TcpStream::connect(address.expect("the banner has the URL")).unwrap();
+    console
+        .set_read_timeout(Some(Duration::from_mins(1)))
+        .unwrap();
+    let request = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    console.write_all(request).unwrap();
+    let response = std::io::read_to_string(console).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    broker.stop_cleanly();
+    let log = fs::read_to_string(log).unwrap();
+    assert!(!log.contains("service"), "{log}");
 }
 
 /// The profile is Docker's default, from github.com/moby/profiles, seccomp/v0.3.0 (Apache-2.0). It blocks io_uring.

@@ -13,6 +13,8 @@ use tailwater_security::tls::Secret;
 pub struct AdminAuth {
     /// The token that remote clients must present.
     pub token: Option<Secret>,
+    /// A second token, generated at startup for the broker's services process.
+    pub services_token: Option<Secret>,
     /// The TLS configuration, if the admin API uses TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// Whether TLS requires a client certificate, so that every connection is already authenticated.
@@ -35,8 +37,9 @@ impl AdminAuth {
     }
 
     fn has_valid_token(&self, headers: &HeaderMap) -> bool {
-        let Some(Secret(token)) = &self.token else {
-            return false;
+        let is_valid = |presented: &[u8]| {
+            let mut tokens = self.token.iter().chain(&self.services_token);
+            tokens.any(|Secret(token)| same_secret(presented, token.as_bytes()))
         };
         let presented = headers
             .get(header::AUTHORIZATION)
@@ -46,14 +49,14 @@ impl AdminAuth {
             return false;
         };
         if scheme.eq_ignore_ascii_case("bearer") {
-            return same_secret(presented.trim().as_bytes(), token.as_bytes());
+            return is_valid(presented.trim().as_bytes());
         }
         let pair = tailwater_security::from_base64(presented.trim()).unwrap_or_default();
         let colon = pair.iter().position(|byte| *byte == b':');
         let password = colon
             .and_then(|colon| pair.get(colon + 1..))
             .unwrap_or_default();
-        scheme.eq_ignore_ascii_case("basic") && same_secret(password, token.as_bytes())
+        scheme.eq_ignore_ascii_case("basic") && is_valid(password)
     }
 }
 
@@ -72,10 +75,11 @@ mod tests {
     fn remote_client_must_present_token() {
         let auth = AdminAuth {
             token: Some(Secret("open sesame".to_owned())),
+            services_token: Some(Secret("generated".to_owned())),
             ..AdminAuth::default()
         };
         let basic = format!("Basic {}", tailwater_security::base64(b"me:open sesame"));
-        for presented in ["Bearer open sesame", &basic] {
+        for presented in ["Bearer open sesame", "Bearer generated", &basic] {
             assert_eq!(status(&auth, "/metrics", presented), None, "{presented}");
         }
         for presented in [

@@ -11,10 +11,9 @@ use tokio::sync::Semaphore;
 use tailwater_shards::{ShardId, ShardMetrics};
 
 use crate::budget::ErrorBudget;
-#[cfg(feature = "console")]
-use crate::cluster::Cluster;
 use crate::history::History;
 use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
+use crate::otlp::OtlpCounters;
 use crate::{MetricFamily, metrics};
 
 /// State shared between the admin thread and the broker's startup and shutdown code.
@@ -22,8 +21,10 @@ use crate::{MetricFamily, metrics};
 pub(crate) struct BrokerState {
     pub(crate) version: &'static str,
     serving: OnceLock<ServingState>,
-    #[cfg(feature = "console")]
-    cluster: OnceLock<Cluster>,
+    /// The URL of the web console, if the broker runs one.
+    pub(crate) console_url: OnceLock<String>,
+    /// The counters of the OTLP exporter, if it is enabled.
+    pub(crate) otlp: OnceLock<Arc<OtlpCounters>>,
     views: OnceLock<BrokerViews>,
     is_stopping: AtomicBool,
     /// Held by the thread that renders `/metrics`.
@@ -86,8 +87,8 @@ impl BrokerState {
         Self {
             version,
             serving: OnceLock::new(),
-            #[cfg(feature = "console")]
-            cluster: OnceLock::new(),
+            console_url: OnceLock::new(),
+            otlp: OnceLock::new(),
             views: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
             scrape_permit: Arc::new(Semaphore::new(1)),
@@ -115,22 +116,6 @@ impl BrokerState {
         let expiry = (now + METRICS_AGE_MAX).max(Instant::now());
         *cached_metrics = Some((expiry, readiness, text.clone()));
         text
-    }
-
-    /// Returns the console's view of the broker, or `None` during startup.
-    #[cfg(feature = "console")]
-    pub(crate) fn cluster(&self) -> Option<&Cluster> {
-        self.cluster.get()
-    }
-
-    /// Sets the client configuration with which the console queries the broker.
-    #[cfg(feature = "console")]
-    pub(crate) fn set_console_client(
-        &self,
-        client: tailwater_client::Config,
-        shows_messages: bool,
-    ) {
-        let _first = self.cluster.set(Cluster::new(client, shows_messages));
     }
 
     /// Returns the listing callbacks, or `None` during startup.

@@ -24,8 +24,6 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::auth::AdminAuth;
 use crate::broker_state::{BrokerState, Readiness, ShardSampler};
-#[cfg(feature = "console")]
-use crate::cluster::ConsoleQuery;
 use crate::connections::{Connection, Connections};
 use crate::latency;
 use crate::limits::{
@@ -35,17 +33,22 @@ use crate::limits::{
 use crate::rates::RateSubject;
 use crate::{metrics, page, rates, slow};
 
-/// Serves requests until `stop` is notified.
+/// Samples the broker's state, and serves requests if there is a listener, until `stop` is notified.
 pub(crate) async fn serve(
-    listener: StdListener,
-    auth: AdminAuth,
+    listener: Option<(StdListener, AdminAuth)>,
     state: Arc<BrokerState>,
     stop: Arc<Notify>,
 ) -> io::Result<()> {
-    let listener = TcpListener::from_std(listener)?;
-    let router = router(Arc::clone(&state));
+    let accepting = async {
+        let Some((listener, auth)) = listener else {
+            return std::future::pending().await;
+        };
+        let listener = TcpListener::from_std(listener)?;
+        accept(&listener, router(Arc::clone(&state)), Arc::new(auth)).await;
+        io::Result::Ok(())
+    };
     tokio::select! {
-        () = accept(&listener, router, Arc::new(auth)) => {}
+        accepted = accepting => accepted?,
         () = sample(&state) => {}
         () = stop.notified() => {}
     }
@@ -170,7 +173,7 @@ async fn serve_http(
 }
 
 fn router(state: Arc<BrokerState>) -> Router {
-    let router = Router::new()
+    Router::new()
         .route("/metrics", get(metrics_text))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
@@ -181,32 +184,7 @@ fn router(state: Arc<BrokerState>) -> Router {
         .route("/v1/partitions", get(partitions_json))
         .route("/v1/history", get(page::history))
         .route("/", get(page::index))
-        .route("/page.css", get(page::style))
-        .route("/page.js", get(page::script));
-    #[cfg(feature = "console")]
-    let router = router
-        .route("/v1/topics", get(topics_json))
-        .route("/v1/groups", get(groups_json))
-        .route("/v1/messages", get(messages_json));
-    router.with_state(state)
-}
-
-#[cfg(feature = "console")]
-async fn topics_json(State(state): State<Arc<BrokerState>>) -> Response {
-    console_response(state, ConsoleQuery::Topics).await
-}
-
-#[cfg(feature = "console")]
-async fn groups_json(State(state): State<Arc<BrokerState>>) -> Response {
-    console_response(state, ConsoleQuery::Groups).await
-}
-
-#[cfg(feature = "console")]
-async fn messages_json(State(state): State<Arc<BrokerState>>, uri: axum::http::Uri) -> Response {
-    let params =
-        axum::extract::Query::<std::collections::BTreeMap<String, String>>::try_from_uri(&uri);
-    let topic = params.ok().and_then(|mut params| params.0.remove("topic"));
-    console_response(state, ConsoleQuery::Messages(topic.unwrap_or_default())).await
+        .with_state(state)
 }
 
 /// Limits the number of threads that are blocked in a query to the broker.
@@ -222,19 +200,6 @@ async fn run_blocking<T: Send + 'static>(
         execute()
     });
     task.await.ok()
-}
-
-#[cfg(feature = "console")]
-async fn console_response(state: Arc<BrokerState>, query: ConsoleQuery) -> Response {
-    let task = run_blocking(move || match state.cluster() {
-        Some(cluster) => cluster.execute(&query),
-        None => Err("starting".to_owned()),
-    });
-    match task.await {
-        Some(Ok(response)) => page::axum_json(&response),
-        Some(Err(message)) => (StatusCode::SERVICE_UNAVAILABLE, message + "\n").into_response(),
-        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
 }
 
 async fn connections_json(State(state): State<Arc<BrokerState>>) -> Response {

@@ -1,4 +1,4 @@
-//! The admin HTTP API: metrics, health checks, latency breakdowns and the web console.
+//! The admin HTTP API: metrics, health checks and latency breakdowns. Also the OpenTelemetry exporter.
 //!
 //! The API runs tokio and axum on one unpinned thread, never on a shard. It reads atomics that the shards write, and
 //! its thread has lower priority than the shards in case they occupy every CPU. It is read-only, and must not depend on
@@ -16,8 +16,6 @@
 mod auth;
 mod broker_state;
 mod budget;
-#[cfg(feature = "console")]
-mod cluster;
 mod connections;
 mod history;
 mod http;
@@ -25,6 +23,7 @@ mod latency;
 mod limits;
 mod metric_family;
 mod metrics;
+mod otlp;
 mod page;
 mod process;
 mod rates;
@@ -44,11 +43,18 @@ pub use auth::AdminAuth;
 use broker_state::BrokerState;
 pub use broker_state::BrokerViews;
 pub use metric_family::{MetricFamily, SampleValue};
+pub use otlp::{OtlpConfig, OtlpExporter};
 
 /// A running admin HTTP server.
 #[derive(Debug)]
 pub struct Admin {
     addr: SocketAddr,
+    thread: AdminThread,
+}
+
+/// The thread that samples the broker's state and serves the admin API.
+#[derive(Debug)]
+pub struct AdminThread {
     state: Arc<BrokerState>,
     stop: Arc<Notify>,
     thread: Option<JoinHandle<()>>,
@@ -71,10 +77,9 @@ impl StatusHandle {
         self.state.set_views(views);
     }
 
-    /// Sets the client configuration with which the console queries the broker, and whether it may show records.
-    #[cfg(feature = "console")]
-    pub fn set_console_client(&self, client: tailwater_client::Config, shows_messages: bool) {
-        self.state.set_console_client(client, shows_messages);
+    /// Sets the URL of the web console, to which the index page points.
+    pub fn set_console_url(&self, url: String) {
+        let _first = self.state.console_url.set(url);
     }
 
     /// Marks the broker as shutting down, so that it is no longer ready.
@@ -93,13 +98,41 @@ impl Admin {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
         let addr = listener.local_addr()?;
+        let thread = AdminThread::start(Some((listener, guard)), version)?;
+        Ok(Self { addr, thread })
+    }
+
+    /// Returns the bound address, with the actual port.
+    pub fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Returns the handle for reporting the broker's state.
+    pub fn status(&self) -> StatusHandle {
+        self.thread.status()
+    }
+}
+
+impl AdminThread {
+    /// Starts the thread without the admin API, for a broker whose metrics are only read by an [`OtlpExporter`].
+    ///
+    /// # Errors
+    /// The thread cannot be spawned.
+    pub fn without_listener(version: &'static str) -> io::Result<Self> {
+        Self::start(None, version)
+    }
+
+    fn start(
+        listener: Option<(TcpListener, AdminAuth)>,
+        version: &'static str,
+    ) -> io::Result<Self> {
         let state = Arc::new(BrokerState::new(version));
         let stop = Arc::new(Notify::new());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .enable_time()
             .build()?;
-        let serving = http::serve(listener, guard, Arc::clone(&state), Arc::clone(&stop));
+        let serving = http::serve(listener, Arc::clone(&state), Arc::clone(&stop));
         let thread = std::thread::Builder::new()
             .name("admin".to_owned())
             .spawn(move || {
@@ -111,16 +144,10 @@ impl Admin {
                 }
             })?;
         Ok(Self {
-            addr,
             state,
             stop,
             thread: Some(thread),
         })
-    }
-
-    /// Returns the bound address, with the actual port.
-    pub fn addr(&self) -> SocketAddr {
-        self.addr
     }
 
     /// Returns the handle for reporting the broker's state.
@@ -131,7 +158,7 @@ impl Admin {
     }
 }
 
-impl Drop for Admin {
+impl Drop for AdminThread {
     /// Stops the listener, its connections and its thread.
     fn drop(&mut self) {
         self.stop.notify_one();

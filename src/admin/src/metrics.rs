@@ -143,6 +143,9 @@ impl Collector for BrokerState {
             return Ok(());
         };
         utilization(out, serving)?;
+        if let Some(exporter) = self.otlp.get() {
+            exporter.encode(out)?;
+        }
         acknowledgements(out, serving)?;
         counters(out, serving)?;
         shadows(out, self)?;

@@ -1,4 +1,4 @@
-//! The web console: its three static files, and the JSON endpoints that feed its charts.
+//! The index page, and the JSON endpoints that feed the charts of the console and of `tailwater top`.
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
@@ -10,33 +10,18 @@ use crate::broker_state::BrokerState;
 use crate::history::EVENTS;
 use crate::latency;
 
-const PAGE: &str = include_str!("../page/index.html");
-const STYLE: &str = include_str!("../page/page.css");
-const SCRIPT: &str = include_str!("../page/page.js");
+const ENDPOINTS: &str = "Endpoints: /metrics /healthz /readyz /v1/latency /v1/slow /v1/history /v1/shards /v1/connections /v1/partitions";
 
-/// Content security policy: only the console's own files are loaded or run, and framing is forbidden.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
-
-fn file(kind: &'static str, text: &'static str) -> Response {
-    let headers = [
-        (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::REFERRER_POLICY, "no-referrer"),
-    ];
-    (headers, text).into_response()
-}
-
-pub(crate) async fn index() -> Response {
-    file("text/html; charset=utf-8", PAGE)
-}
-
-pub(crate) async fn style() -> Response {
-    file("text/css; charset=utf-8", STYLE)
-}
-
-pub(crate) async fn script() -> Response {
-    file("text/javascript; charset=utf-8", SCRIPT)
+/// Handles `/`: says where the web console is, and lists the endpoints.
+pub(crate) async fn index(State(state): State<Arc<BrokerState>>) -> String {
+    let console = match state.console_url.get() {
+        Some(url) => format!("The web console is at {url}"),
+        None => "This broker runs no web console. To start one, add --services console".to_owned(),
+    };
+    format!(
+        "Tailwater {} admin API\n{console}\n{ENDPOINTS}\n",
+        state.version
+    )
 }
 
 /// Builds the response for `/v1/shards`: utilization and stalls per shard.

@@ -39,6 +39,9 @@ pub(crate) enum Action {
         /// The source cluster and the topics to copy.
         source: Box<crate::commands::Source>,
     },
+    /// Run services, such as the web console.
+    #[cfg(feature = "tools")]
+    Services(Box<crate::services::ServicesCommand>),
     /// Print the commented configuration file.
     ConfigExample,
     /// Check a data directory offline.
@@ -99,6 +102,10 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
             source: clap::FromArgMatches::from_arg_matches(of)?,
         },
         #[cfg(feature = "tools")]
+        Some(("services", of)) => {
+            Action::Services(Box::new(crate::services::ServicesCommand::of(of)?))
+        }
+        #[cfg(feature = "tools")]
         Some(_) => {
             let command =
                 <crate::commands::Command as clap::FromArgMatches>::from_arg_matches(&matches)?;
@@ -147,6 +154,7 @@ pub(crate) fn command() -> Command {
         );
     #[cfg(feature = "tools")]
     let command = <crate::commands::Command as clap::Subcommand>::augment_subcommands(command)
+        .subcommand(crate::services::command())
         .mut_subcommand("shadow", shadow);
     command
 }
@@ -239,7 +247,8 @@ fn with_settings(command: Command) -> Command {
         .fold(command, |command, key| command.arg(flag(key)))
 }
 
-fn flag(key: &'static Key) -> Arg {
+/// Returns the flag of a configuration key.
+pub(crate) fn flag(key: &'static Key) -> Arg {
     let help = match key.default {
         Some(default) => format!("{} [default: {default}]", key.doc),
         None => key.doc.to_owned(),

@@ -15,10 +15,11 @@ use crate::version::version;
 const SOURCE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data directory, admin API
-/// address, configuration keys that have no effect, and the recovery summary.
+/// and console addresses, configuration keys that have no effect, and the recovery summary.
 pub(crate) fn startup_banner(
     running: &RunningServer,
     admin: Option<String>,
+    console_url: Option<&str>,
     without_effect: &[String],
 ) -> String {
     let info = running.info();
@@ -34,6 +35,7 @@ pub(crate) fn startup_banner(
         PollMode::Spin => "spin".to_owned(),
     };
     let admin = admin.map_or_else(String::new, |at| format!("  admin     {at}\n"));
+    let console = console_line(console_url);
     let without_effect = match without_effect {
         [] => String::new(),
         names => format!("  no effect {}\n", names.join(", ")),
@@ -55,7 +57,7 @@ pub(crate) fn startup_banner(
          memory    {}\n  \
          data      {} (cluster {})\n  \
          staging   {}\n\
-         {admin}{without_effect}  recovered {}\n{shadow}",
+         {admin}{console}{without_effect}  recovered {}\n{shadow}",
         version(),
         info.cpus.len(),
         cpus.join(","),
@@ -65,6 +67,11 @@ pub(crate) fn startup_banner(
         info.staging,
         info.recovery,
     )
+}
+
+/// Formats the line with the console's URL, if there is a console.
+pub(crate) fn console_line(url: Option<&str>) -> String {
+    url.map_or_else(String::new, |url| format!("  console   {url}\n"))
 }
 
 /// Formats a cluster node's ID, rack, cluster listener and voters.

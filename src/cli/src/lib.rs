@@ -10,12 +10,11 @@ mod boot;
 mod broker_metrics;
 #[cfg(feature = "tools")]
 mod commands;
-#[cfg(feature = "tools")]
-mod console;
 mod doctor;
 mod escape;
 mod logging;
 mod machine;
+mod monitoring;
 mod panic_hook;
 #[cfg(feature = "tools")]
 mod playground;
@@ -23,11 +22,12 @@ mod playground;
 mod playground_cluster;
 mod plural;
 mod secure;
+#[cfg_attr(not(feature = "tools"), path = "services/disabled.rs")]
+mod services;
 mod settings;
 mod verify;
 mod version;
 
-use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,13 +35,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::flag::register_conditional_shutdown;
 use signal_hook::iterator::Signals;
-use tailwater_admin::{Admin, AdminAuth, StatusHandle};
+use tailwater_admin::StatusHandle;
 use tailwater_server::{Counters, Server, Shutdown};
 use tailwater_shadow::ShadowConfig;
 
 use arguments::Action;
 use escape::notice;
 use logging::COUNTERS_TARGET;
+use monitoring::Monitoring;
+use services::ServicesPlan;
 use settings::CommandLine;
 
 /// Exit status when the configuration, data directory or host is unusable.
@@ -77,6 +79,8 @@ pub fn run() -> ExitCode {
         } => source
             .config()
             .and_then(|shadow| serve(line, false, secure, Some(shadow))),
+        #[cfg(feature = "tools")]
+        Action::Services(command) => command.run(),
         Action::ConfigExample => {
             print!("{}", settings::example(boot::kafka_keys()));
             Ok(())
@@ -126,27 +130,22 @@ fn serve(
     let mut config = boot::server_config(&settings).map_err(to_message)?;
     boot::follow(&mut config, shadow);
     let admin_address = boot::admin_address(&settings).map_err(to_message)?;
-    let guard = boot::admin_auth(&settings, &config)?;
+    let mut guard = boot::admin_auth(&settings, &config)?;
     let is_encrypted = guard.tls.is_some();
     let without_effect = boot::without_effect(&config);
-    #[cfg(feature = "tools")]
-    let credentials = console::ConsoleCredentials::prepare(&mut config, admin_address.is_some());
-    #[cfg(feature = "tools")]
-    let shows_messages = boot::console_messages(&settings).map_err(to_message)?;
-    logging::start()?;
+    let otlp = boot::otlp_config(&settings, &config).map_err(to_message)?;
+    let services = ServicesPlan::for_broker(&settings, &config, &mut guard, playground.is_some())?;
+    let console_url = services.as_ref().and_then(ServicesPlan::console_url);
+    logging::start(logging::LogFormat::of(&settings)?)?;
     panic_hook::abort_on_panic();
-    for settings::Warning { key, reason } in settings.warnings() {
-        tracing::warn!(?key, %reason, "configuration warning");
-    }
-    secure::exclude_memory_from_core_dumps(&config, &guard);
+    logging::log_warnings(&settings);
+    secure::exclude_secrets_from_core_dump(&settings, &config, &guard);
     let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
     let signals = signals().map_err(to_message)?;
-    let admin = admin_address
-        .map(|address| start_admin(address, guard))
-        .transpose()?;
+    let mut monitoring = Monitoring::start(admin_address, guard, otlp)?;
     let running = Server::start(config).map_err(to_message)?;
     let counters = running.counters();
-    let status = admin.as_ref().map(Admin::status);
+    let status = monitoring.status();
     if playground.is_some() {
         // Only `serve --playground` stops on SIGHUP, because a regular broker may be meant to outlive its terminal.
         signals.handle().add_signal(SIGHUP).map_err(to_message)?;
@@ -154,22 +153,23 @@ fn serve(
     let listening = listen(signals, running.shutdown_handle(), counters.clone(), status);
     let listening = listening.map_err(to_message)?;
     is_starting.store(false, Ordering::SeqCst);
-    if let Some(admin) = &admin {
+    if let Some(status) = monitoring.status() {
         // The views come first, because they tell whether a cluster node is ready.
-        admin.status().set_views(admin_views::views(&running));
-        admin.status().set_serving(running.metrics());
-        #[cfg(feature = "tools")]
-        admin.status().set_console_client(
-            console::client(&credentials, running.addr())?,
-            shows_messages,
-        );
+        status.set_views(admin_views::views(&running));
+        status.set_serving(running.metrics());
+        if let Some(url) = console_url.clone() {
+            status.set_console_url(url);
+        }
     }
+    monitoring.start_exporter()?;
+    let admin_address = monitoring.admin_address();
+    let _supervisor = services
+        .map(|plan| plan.start(&running, admin_address))
+        .transpose()?;
     // Print the banner last, because a script that waits for it may stop the broker immediately.
     let scheme = if is_encrypted { "https" } else { "http" };
-    let admin_at = admin
-        .as_ref()
-        .map(|admin| format!("{scheme}://{}", admin.addr()));
-    let block = banner::startup_banner(&running, admin_at, &without_effect);
+    let admin_at = admin_address.map(|address| format!("{scheme}://{address}"));
+    let block = banner::startup_banner(&running, admin_at, console_url.as_deref(), &without_effect);
     print_banner(&block);
     print_banner(&secure.map_or_else(String::new, |secure| secure.next()));
     #[cfg(feature = "tools")]
@@ -180,12 +180,6 @@ fn serve(
     listening.close();
     log_counters(&counters);
     ended
-}
-
-/// Starts the admin API. It reports "starting" until the broker is serving.
-fn start_admin(address: SocketAddr, guard: AdminAuth) -> Result<Admin, String> {
-    Admin::start(address, version::version(), guard)
-        .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
 }
 
 /// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.

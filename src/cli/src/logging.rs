@@ -10,6 +10,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::escape::one_line;
+use crate::settings::{Settings, Warning, words};
 
 /// The log target of the event that lists the broker's counters. It is the only multi-line event, and contains no
 /// untrusted text.
@@ -22,17 +23,48 @@ const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater_cluster=info"
 /// a second for each stopped broker. Its fatal errors are reported by the broker.
 const RAFT_TARGET: &str = "openraft";
 
+/// The format of log events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "tools", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) enum LogFormat {
+    Text,
+    /// One JSON object for each event, with the event's fields at the top level.
+    Json,
+}
+
+impl LogFormat {
+    /// Parses `log-format`. The error is a message for the user.
+    pub(crate) fn of(settings: &Settings) -> Result<Self, String> {
+        let choices = [("text", Self::Text), ("json", Self::Json)];
+        let format = settings.parse("log-format", |text| words(text, &choices));
+        Ok(format.map_err(crate::to_message)?.unwrap_or(Self::Text))
+    }
+}
+
+/// Logs the warnings about the configuration.
+pub(crate) fn log_warnings(settings: &Settings) {
+    for Warning { key, reason } in settings.warnings() {
+        tracing::warn!(key, %reason, "configuration warning");
+    }
+}
+
 /// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
 ///
 /// # Errors
 /// `TAILWATER_LOG` is invalid.
-pub(crate) fn start() -> Result<(), String> {
+pub(crate) fn start(format: LogFormat) -> Result<(), String> {
     let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
     let mut levels: Targets = text
         .parse()
         .map_err(|error| format!("invalid log filter `{text}` in `TAILWATER_LOG`: {error}"))?;
     if !levels.iter().any(|(target, _)| target == RAFT_TARGET) {
         levels = levels.with_target(RAFT_TARGET, tracing::level_filters::LevelFilter::OFF);
+    }
+    if format == LogFormat::Json {
+        let events = tracing_subscriber::fmt::layer().json().flatten_event(true);
+        let events = events.with_writer(std::io::stderr).with_filter(levels);
+        tracing_subscriber::registry().with(events).init();
+        return Ok(());
     }
     let has_colour = std::io::stderr().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());

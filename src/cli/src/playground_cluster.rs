@@ -1,7 +1,7 @@
 //! `serve --playground --nodes N`: a cluster of child processes on this machine, with demo data.
 //!
 //! This process only supervises. It reports nodes that exit, restarts them on SIGUSR1, and on exit kills them and
-//! deletes their data.
+//! deletes their data. It also runs the services, so that the console outlives any node.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -17,8 +17,9 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
 use crate::playground::{ADMIN_DEFAULT, Playground};
+use crate::services::{NO_SERVICES, ServicesPlan};
 use crate::settings::{CommandLine, parse_listen_address};
-use crate::{machine, print_banner, to_message};
+use crate::{boot, logging, machine, print_banner, to_message};
 
 /// The environment variable that marks a process as a node of a playground.
 const NODE_MARKER: &str = "_TAILWATER_PLAYGROUND_NODE";
@@ -37,6 +38,7 @@ struct Node {
     id: u16,
     clients: SocketAddr,
     admin: SocketAddr,
+    cpu: usize,
     log: PathBuf,
     command: Command,
     process: Option<Child>,
@@ -51,7 +53,13 @@ pub(crate) fn exit_with_parent() {
 }
 
 /// Runs `count` nodes until SIGTERM, SIGINT or SIGHUP. The error is a message for the user.
-pub(crate) fn run(line: CommandLine, count: u16) -> Result<(), String> {
+pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
+    let settings = boot::settings(&line).map_err(to_message)?;
+    let services = ServicesPlan::for_playground_cluster(&settings)?;
+    logging::start(logging::LogFormat::of(&settings)?)?;
+    line.flags
+        .retain(|(name, _)| !["services", "console"].contains(name));
+    line.flags.push(("services", NO_SERVICES.to_owned()));
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM, SIGUSR1]).map_err(to_message)?;
     // Declared before the nodes, so that the directory is deleted after they are killed.
     let playground = Playground::new();
@@ -85,7 +93,15 @@ pub(crate) fn run(line: CommandLine, count: u16) -> Result<(), String> {
         }
     }
     produce_demo_data(nodes.iter().map(|node| node.clients).collect()).map_err(to_message)?;
-    print_banner(&banner(&nodes));
+    let console_url = services.as_ref().and_then(ServicesPlan::console_url);
+    let addresses: Vec<_> = nodes
+        .iter()
+        .map(|node| (node.clients, node.admin, node.cpu))
+        .collect();
+    let _supervisor = services
+        .map(|plan| plan.start_for_nodes(&addresses))
+        .transpose()?;
+    print_banner(&banner(&nodes, console_url.as_deref()));
     supervise(&mut nodes, &mut signals)
 }
 
@@ -153,6 +169,7 @@ fn configure(
             id,
             clients,
             admin,
+            cpu,
             log: dir.with_extension("log"),
             command,
             process: None,
@@ -201,7 +218,7 @@ fn produce_demo_data(brokers: Vec<SocketAddr>) -> io::Result<()> {
         .map(drop)
 }
 
-fn banner(nodes: &[Node]) -> String {
+fn banner(nodes: &[Node], console_url: Option<&str>) -> String {
     let mut text = format!(
         "tailwater {}: a playground cluster of {} nodes\n",
         crate::version::version(),
@@ -221,6 +238,7 @@ fn banner(nodes: &[Node]) -> String {
             "  node {id}    PID {pid}, clients {clients}, admin http://{admin}, log {log}"
         );
     }
+    text += &crate::banner::console_line(console_url);
     let bootstrap: Vec<String> = nodes.iter().map(|node| node.clients.to_string()).collect();
     let (bootstrap, own) = (bootstrap.join(","), std::process::id());
     let first = nodes.first().map_or(0, Node::pid);

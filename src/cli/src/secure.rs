@@ -91,6 +91,13 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     ] {
         settings.put(name, value, Source::Flag("--secure".to_owned()));
     }
+    if settings.value("services-ca").is_none() {
+        settings.put(
+            "services-ca",
+            file("ca.pem"),
+            Source::Flag("--secure".to_owned()),
+        );
+    }
     Ok(secure)
 }
 
@@ -102,7 +109,11 @@ pub(crate) fn key_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program collects the dump.
-pub(crate) fn exclude_memory_from_core_dumps(config: &ServerConfig, admin_api: &AdminAuth) {
+pub(crate) fn exclude_secrets_from_core_dump(
+    settings: &Settings,
+    config: &ServerConfig,
+    admin_api: &AdminAuth,
+) {
     let has_secrets = config
         .listeners
         .iter()
@@ -113,8 +124,16 @@ pub(crate) fn exclude_memory_from_core_dumps(config: &ServerConfig, admin_api: &
             .is_some_and(|own| own.source.tls.is_some() || own.source.sasl.is_some())
         || config.security.cluster_secret.is_some()
         || admin_api.tls.is_some()
-        || admin_api.token.is_some();
-    if has_secrets && let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
+        || admin_api.token.is_some()
+        || settings.value("otlp-headers").is_some();
+    if has_secrets {
+        exclude_memory_from_core_dump();
+    }
+}
+
+/// Excludes this process's memory from its core dump.
+pub(crate) fn exclude_memory_from_core_dump() {
+    if let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
         tracing::warn!(%error, "cannot exclude keys and passwords from core dumps");
     }
 }

@@ -7,6 +7,7 @@ mod from_kafka;
 mod listener_keys;
 mod listener_security;
 mod listeners;
+mod otlp;
 mod unsecured_validator;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
 
 pub(crate) use cluster::cluster_config;
+pub(crate) use otlp::otlp_config;
 
 use crate::machine;
 use crate::settings::{
@@ -193,7 +195,6 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
                 password: first_line(file)?,
             })
         })?,
-        console: None,
         audit_log: settings.parse("audit-log", |text| match text {
             "" | "topic:" => Err("expected a file, or topic:NAME".to_owned()),
             topic if topic.starts_with("topic:") => Ok(topic.to_owned()),
@@ -229,7 +230,7 @@ fn check_appendable(file: &std::path::Path, data_dir: &std::path::Path) -> std::
 }
 
 /// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its place.
-fn first_line(file: &str) -> Result<Secret, String> {
+pub(crate) fn first_line(file: &str) -> Result<Secret, String> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| format!("expected the path of a file that holds the secret: {error}"))?;
     match text.lines().next() {
@@ -253,6 +254,7 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
         token: settings
             .parse("admin-token", first_line)
             .map_err(to_message)?,
+        services_token: None,
         tls: None,
         is_mutual: trust.is_some(),
     };
@@ -288,16 +290,6 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
 /// Same as [`server_config`].
 pub(crate) fn admin_address(settings: &Settings) -> Result<Option<SocketAddr>, SettingsError> {
     settings.parse("admin", parse_listen_address)
-}
-
-/// Returns whether the web console may show records.
-///
-/// # Errors
-/// Same as [`server_config`].
-#[cfg(feature = "tools")]
-pub(crate) fn console_messages(settings: &Settings) -> Result<bool, SettingsError> {
-    let switch = |text: &str| words(text, &[("true", true), ("false", false)]);
-    required(settings, "console-messages", switch)
 }
 
 /// Parses a key that has a default, and therefore always has a value.

@@ -31,6 +31,7 @@ mod output;
 mod produce;
 mod profiles;
 mod quotas;
+mod service_client;
 mod shadow;
 mod shell;
 mod target;
@@ -51,7 +52,9 @@ use crate::escape::notice;
 pub(crate) use check::UNKNOWN;
 pub(crate) use completions::complete;
 pub(crate) use demo_data::produce_demo_orders;
+pub(crate) use service_client::service_client;
 pub(crate) use shadow::Source;
+pub(crate) use target::Target;
 pub(crate) use terminal::shell_word;
 
 /// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.

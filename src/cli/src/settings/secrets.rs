@@ -17,7 +17,9 @@ const CERTIFICATE_KEYS: [&str; 2] = [
 /// Returns whether messages must not show this value of the key.
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
     // These keys take a file path, but a user may pass the secret itself by mistake.
-    matches!(name, "admin-token" | "cluster-secret-file" | "first-user")
+    matches!(name, "admin-token" | "cluster-secret-file" | "first-user" | "otlp-headers")
+        // A URL may have credentials in its user information or its query.
+        || (name == "otlp-endpoint" && value.contains(['@', '?']))
         || BrokerSettings::is_secret(name)
         || embeds_secret(value)
 }

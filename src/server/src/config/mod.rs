@@ -23,7 +23,7 @@ use crate::memory::request_memory::large_frames_bytes;
 use crate::observability::series_limits::SeriesLimits;
 
 pub(crate) use cluster::CLUSTER_LISTENER;
-pub use security::{CONSOLE_USER, FirstUser, Mechanism, OAuth, Protocol, Sasl, SecurityConfig};
+pub use security::{FirstUser, Mechanism, OAuth, Protocol, Sasl, SecurityConfig};
 
 /// The Kafka config key for the maximum request size.
 const REQUEST_BYTES_MAX: &str = "socket.request.max.bytes";

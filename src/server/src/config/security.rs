@@ -7,9 +7,6 @@ use tailwater_security::Scram;
 use tailwater_security::oauth::Expected;
 use tailwater_security::tls::{Keystore, Secret};
 
-/// The user name of the web console on listeners that require authentication.
-pub const CONSOLE_USER: &str = "tailwater-console";
-
 /// Security settings shared by all listeners.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SecurityConfig {
@@ -19,8 +16,6 @@ pub struct SecurityConfig {
     pub first_user: Option<FirstUser>,
     /// The audit log's destination: a file, or `topic:NAME`.
     pub audit_log: Option<String>,
-    /// The password of [`CONSOLE_USER`], accepted only from loopback. Generated for each process.
-    pub console: Option<Secret>,
     /// The secret with which the nodes of a cluster authenticate each other.
     pub cluster_secret: Option<Secret>,
     /// The truststore for the certificates of other nodes; `None` means that of the first TLS listener.

@@ -39,11 +39,6 @@ impl Access {
         }
     }
 
-    /// Returns whether the client connected over loopback.
-    pub(crate) fn is_loopback(&self) -> bool {
-        self.host.to_canonical().is_loopback()
-    }
-
     /// Returns whether the principal is not anonymous.
     pub(crate) fn is_known(&self) -> bool {
         !self.decisions.borrow().principal().is_anonymous()

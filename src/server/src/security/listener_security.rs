@@ -9,7 +9,7 @@ use tailwater_security::tls::ServerTls;
 use tailwater_security::{Account, Mapping, Principal};
 use tailwater_shards::Instant;
 
-use crate::config::{CONSOLE_USER, ListenerConfig, Mechanism, Protocol, Sasl};
+use crate::config::{ListenerConfig, Mechanism, Protocol, Sasl};
 use crate::constants::PROVIDER_RETRY;
 
 /// A listener's TLS and SASL state, shared by all shards.
@@ -106,11 +106,7 @@ impl ListenerSecurity {
     /// Maps a client certificate to a principal. Returns `None` if no mapping rule yields a usable name.
     pub(crate) fn owner_of(&self, certificate: &[u8]) -> Option<Principal> {
         let name = tailwater_security::tls::distinguished_name(certificate)?;
-        let name = self
-            .mapping
-            .name_of(&name)
-            .filter(|name| name != CONSOLE_USER)?;
-        Principal::user(&name)
+        Principal::user(&self.mapping.name_of(&name)?)
     }
 
     /// Returns whether the listener uses TLS.

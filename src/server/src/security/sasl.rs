@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_security::{
-    Account, ClientFirst, Credential, ITERATIONS_MIN, Principal, Scram, ServerExchange, Token,
-    parse_bearer,
+    Account, ClientFirst, Principal, Scram, ServerExchange, Token, parse_bearer,
 };
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use tailwater_wire::ApiKey;
 
 use super::{Access, ListenerSecurity};
-use crate::config::{CONSOLE_USER, Mechanism};
+use crate::config::Mechanism;
 use crate::constants::SASL_MESSAGE_BYTES_MAX;
 use crate::net::connection::AuthStateError;
 use crate::shard::Shard;
@@ -75,14 +74,12 @@ enum Phase {
 enum CredentialSource {
     User(Account),
     DelegationToken(Box<str>),
-    Console,
     ClusterSecret,
 }
 
 /// A client that has proven its identity.
 struct Identity {
     principal: Principal,
-    is_console: bool,
     /// When the credential expires, as Unix time in ms.
     expires_ms: Option<i64>,
 }
@@ -209,7 +206,7 @@ impl SaslAuthenticator {
                 finish_scram(shard, &exchange, source, message)
                     .map(|(identity, last)| self.complete(access, mechanism, identity, last))
             }
-            (_, Mechanism::Scram(scram)) => self.begin_scram(shard, access, scram, message).await,
+            (_, Mechanism::Scram(scram)) => self.begin_scram(shard, scram, message).await,
             (_, Mechanism::Plain) => self.verify_plain(shard, access, message).await,
         };
         step.unwrap_or_else(|reason| Step::Failed(self.failure(mechanism, reason)))
@@ -232,7 +229,6 @@ impl SaslAuthenticator {
     async fn begin_scram(
         &self,
         shard: &Shard,
-        access: &Access,
         scram: Scram,
         message: &[u8],
     ) -> Result<Step, &'static str> {
@@ -240,21 +236,13 @@ impl SaslAuthenticator {
             .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
         let name = &*first.name;
         self.attempt.borrow_mut().name = Box::from(name);
-        let console = shard.security.console.clone();
-        let console = console.filter(|_| name == CONSOLE_USER && access.is_loopback());
-        let console = console.zip(Principal::user(name));
-        let (account, source) = match (&self.listener.only_account, first.by_token, console) {
-            (Some(account), ..) => (account.clone(), CredentialSource::ClusterSecret),
-            (None, true, _) => {
+        let (account, source) = match (&self.listener.only_account, first.by_token) {
+            (Some(account), _) => (account.clone(), CredentialSource::ClusterSecret),
+            (None, true) => {
                 let account = token_account(shard, name, scram).await;
                 (account, CredentialSource::DelegationToken(Box::from(name)))
             }
-            (None, false, Some((password, principal))) => {
-                let hash = move || Credential::of(scram, &password.0, ITERATIONS_MIN);
-                let account = Account::Known(principal, shard.security.verify(hash).await);
-                (account, CredentialSource::Console)
-            }
-            (None, false, None) => {
+            (None, false) => {
                 let account = shard.broker.image().security().account(name, scram);
                 (account.clone(), CredentialSource::User(account))
             }
@@ -295,7 +283,6 @@ impl SaslAuthenticator {
                 .verify(verify)
                 .await
                 .ok_or(INVALID_CREDENTIALS)?,
-            is_console: false,
             expires_ms: None,
         };
         Ok(self.complete(access, Mechanism::Plain, identity, Vec::new()))
@@ -324,7 +311,6 @@ impl SaslAuthenticator {
         }
         let identity = Identity {
             principal: verified.principal,
-            is_console: false,
             expires_ms: Some(verified.expires_ms),
         };
         Ok(self.complete(access, mechanism, identity, Vec::new()))
@@ -340,9 +326,8 @@ impl SaslAuthenticator {
         last_message: Vec<u8>,
     ) -> Step {
         let principal = identity.principal;
-        // The anonymous and web console users are often super users, so no identity provider or token may claim their
-        // names.
-        if principal.is_anonymous() || (principal.name() == CONSOLE_USER && !identity.is_console) {
+        // The anonymous user is often a super user, so no identity provider or token may claim its name.
+        if principal.is_anonymous() {
             return Step::Failed(self.failure(mechanism, "the user name is reserved"));
         }
         if let Err(message) = self.check_unchanged(access, mechanism, &principal) {
@@ -397,12 +382,10 @@ fn finish_scram(
     let (principal, last) = exchange.finish(message).map_err(|_| INVALID_CREDENTIALS)?;
     let mut identity = Identity {
         principal,
-        is_console: false,
         expires_ms: None,
     };
     match source {
         CredentialSource::ClusterSecret => {}
-        CredentialSource::Console => identity.is_console = true,
         CredentialSource::DelegationToken(id) => {
             identity.expires_ms = Some(valid_token(shard, &id).ok_or(REVOKED)?.expires_ms);
         }

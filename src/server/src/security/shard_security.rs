@@ -20,8 +20,6 @@ use crate::net::tls::TlsShared;
 pub(crate) struct ShardSecurity {
     /// `delegation.token.secret.key`.
     pub(crate) token_secret: Option<Secret>,
-    /// The web console's password.
-    pub(crate) console: Option<Secret>,
     /// The token buckets of client quotas, shared by all shards.
     pub(crate) buckets: Arc<Buckets>,
     /// This shard's part of the audit log, if there is one.
@@ -46,7 +44,6 @@ impl ShardSecurity {
         Self {
             // As in Kafka, an empty secret disables tokens: anyone could compute their HMACs.
             token_secret: token_secret.filter(|secret| !secret.0.is_empty()),
-            console: config.console.clone(),
             buckets,
             audit: audit.map(|sink| Rc::new(Audit::new(sink))),
             listener_securities,

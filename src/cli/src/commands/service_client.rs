@@ -1,0 +1,57 @@
+//! The client settings of `tailwater services`, which has no credentials of its own.
+
+use anyhow::bail;
+use tailwater_client::Config;
+use tailwater_server::{Mechanism, Protocol};
+
+use super::target::{self, Target};
+use crate::escape::notice;
+
+/// The mechanisms offered at sign-in unless `sasl.mechanism` is set.
+const MECHANISMS_DEFAULT: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
+
+/// Returns a client configuration without SASL credentials, and the SASL mechanisms with which users sign in.
+pub(crate) fn service_client(target: &Target) -> anyhow::Result<(Config, Vec<String>)> {
+    let (bootstrap, given) = target.resolved()?;
+    let (mut settings, mut uses_sasl, mut mechanisms) = (Vec::new(), false, MECHANISMS_DEFAULT);
+    for setting in &given {
+        let (key, value) = setting.split_once('=').unwrap_or_default();
+        match (key, Protocol::from_name(&value.to_uppercase())) {
+            ("security.protocol", Some(mut protocol)) => {
+                uses_sasl = std::mem::take(&mut protocol.uses_sasl);
+                settings.push(format!("{key}={}", protocol.name()));
+            }
+            ("sasl.mechanism" | "sasl.mechanisms", _) => mechanisms = value,
+            _ if key.starts_with("sasl.") => {
+                notice!("warning: ignoring {key}: each user signs in with their own credentials")
+            }
+            _ => settings.push(setting.clone()),
+        }
+    }
+    let config = target::config(&bootstrap, &settings)?;
+    if !uses_sasl {
+        if config
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.client_auth_cert_resolver.has_certs())
+        {
+            bail!(
+                "every user would act as the owner of the client certificate: use a SASL listener, or remove the certificate"
+            );
+        }
+        return Ok((config, Vec::new()));
+    }
+    let mechanisms: Vec<String> = mechanisms
+        .split(',')
+        .map(|name| name.trim().to_uppercase())
+        .collect();
+    if let Some(unknown) = mechanisms
+        .iter()
+        .find(|name| Mechanism::from_name(name).is_none())
+    {
+        bail!(
+            "unsupported sasl.mechanism {unknown}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
+        );
+    }
+    Ok((config, mechanisms))
+}

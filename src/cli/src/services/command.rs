@@ -1,0 +1,94 @@
+//! `tailwater services`: runs services for any Kafka cluster, or as the child of `tailwater serve`.
+
+use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _};
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use super::plan::{self, KafkaSecurity, ServicesPlan};
+use super::process::{self, Stop};
+use crate::commands::Target;
+use crate::settings::{CommandLine, KEYS, Key};
+use crate::{arguments, boot, logging, print_banner, to_message};
+
+/// The keys of `serve` that `services` also accepts, as flags and as environment variables.
+const KEY_NAMES: [&str; 10] = [
+    "services",
+    "services-ca",
+    "console",
+    "console-messages",
+    "console-tls-cert",
+    "console-tls-key",
+    "console-allow-insecure",
+    "console-admin",
+    "admin-token",
+    "log-format",
+];
+
+/// The arguments of `services`.
+#[derive(Debug)]
+pub(crate) struct ServicesCommand {
+    is_supervised: bool,
+    line: CommandLine,
+    target: Target,
+}
+
+fn keys() -> impl Iterator<Item = &'static Key> {
+    KEYS.iter().filter(|key| KEY_NAMES.contains(&key.name))
+}
+
+/// Returns the definition of the subcommand.
+pub(crate) fn command() -> Command {
+    let supervised = Arg::new("supervised")
+        .long("supervised")
+        .action(ArgAction::SetTrue)
+        .hide(true);
+    Target::augment_args(Command::new("services"))
+        .about("Run the web console for a Tailwater or Apache Kafka cluster, without a broker")
+        .args(keys().map(arguments::flag))
+        .arg(supervised)
+}
+
+impl ServicesCommand {
+    /// Reads the parsed arguments.
+    pub(crate) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
+        Ok(Self {
+            is_supervised: matches.get_flag("supervised"),
+            line: CommandLine {
+                flags: keys().filter_map(given).collect(),
+                ..CommandLine::default()
+            },
+            target: Target::from_arg_matches(matches)?,
+        })
+    }
+
+    /// Runs the services until they are stopped. The error is a message for the user.
+    pub(crate) fn run(&self) -> Result<(), String> {
+        if self.is_supervised {
+            return process::run_supervised();
+        }
+        let settings = boot::settings(&self.line).map_err(to_message)?;
+        let names = plan::enabled(&settings, true)?;
+        if names.is_empty() {
+            return Err("no service is enabled: use --services console".to_owned());
+        }
+        let (kafka, sasl_mechanisms) =
+            crate::commands::service_client(&self.target).map_err(|error| format!("{error:#}"))?;
+        // Whether the cluster is as reachable as this host is unknown.
+        let security = KafkaSecurity {
+            sasl_mechanisms,
+            is_public: false,
+        };
+        let plan = ServicesPlan::new(&settings, &names, &security, false)?;
+        logging::start(plan.handoff.log_format)?;
+        logging::log_warnings(&settings);
+        let stop = Stop::on_signals(&[SIGINT, SIGTERM]).map_err(to_message)?;
+        let bootstrap: Vec<String> = kafka.bootstrap.iter().map(ToString::to_string).collect();
+        let version = crate::version::version();
+        print_banner(&format!(
+            "tailwater {version}: services for {}\n",
+            bootstrap.join(",")
+        ));
+        print_banner(&crate::banner::console_line(plan.console_url().as_deref()));
+        process::run(plan.handoff, &kafka, &stop)
+    }
+}

@@ -1,0 +1,195 @@
+//! The services process: a tokio runtime with one task for each service.
+
+use std::backtrace::Backtrace;
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
+use signal_hook::iterator::Signals;
+use tailwater_client::Config;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::config::Service;
+use super::handoff::{Handoff, wait_until_closed};
+use crate::{logging, machine, secure, to_message};
+
+/// The time that the services get to finish their requests. The process then exits, even if its runtime is blocked.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+const WORKER_THREADS_MAX: usize = 4;
+
+/// How far the child's `oom_score_adj` is above the broker's, or above 0 if that is negative, and the kernel's limit.
+const OOM_SCORE_INCREASE: i32 = 500;
+const OOM_SCORE_MAX: i32 = 1_000;
+
+/// A running service. The error is a message for the user.
+type ServiceFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+
+/// The request to shut down, shared by the services and the threads that make it.
+#[derive(Clone, Default)]
+pub(super) struct Stop(watch::Sender<bool>);
+
+impl Stop {
+    /// Returns a request that is made when one of `signals` arrives.
+    pub(super) fn on_signals(signals: &[i32]) -> io::Result<Self> {
+        let (stop, mut signals) = (Self::default(), Signals::new(signals)?);
+        stop.after(move || {
+            signals.forever().next();
+        })?;
+        Ok(stop)
+    }
+
+    /// Starts a thread that requests the shutdown when `wait` returns.
+    fn after(&self, wait: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let stop = self.clone();
+        let run = move || {
+            wait();
+            stop.0.send_replace(true);
+            std::thread::sleep(SHUTDOWN_TIMEOUT);
+            std::process::exit(0);
+        };
+        std::thread::Builder::new()
+            .name("stop".to_owned())
+            .spawn(run)
+            .map(drop)
+    }
+
+    async fn requested(self) {
+        // This cannot fail, because `self` is a sender.
+        let _ = self
+            .0
+            .subscribe()
+            .wait_for(|is_requested| *is_requested)
+            .await;
+    }
+}
+
+/// Runs as the child of a broker, until the broker closes the socket on standard input or exits.
+pub(super) fn run_supervised() -> Result<(), String> {
+    // A terminal sends its signals to the whole process group. The broker handles them, and then stops this process.
+    for signal in [SIGHUP, SIGINT, SIGUSR1] {
+        signal_hook::flag::register(signal, Arc::default()).map_err(to_message)?;
+    }
+    let no_handoff = |error: io::Error| {
+        format!("cannot read the services' configuration from the broker: {error}")
+    };
+    let socket = io::stdin().as_fd().try_clone_to_owned();
+    let socket = UnixStream::from(socket.map_err(no_handoff)?);
+    let handoff = Handoff::receive(&socket).map_err(no_handoff)?;
+    logging::start(handoff.log_format)?;
+    // Otherwise `top` shows the name of the link /proc/self/exe.
+    let _cosmetic = rustix::thread::set_name(c"tailwater-svc");
+    if let Err(error) = raise_oom_score() {
+        tracing::warn!(%error, "cannot raise the oom_score_adj of the services process");
+    }
+    let stop = Stop::on_signals(&[SIGTERM]).map_err(to_message)?;
+    stop.after(move || wait_until_closed(&socket))
+        .map_err(to_message)?;
+    let kafka = handoff.kafka.load()?;
+    run(handoff, &kafka, &stop)
+}
+
+/// Makes the kernel kill this process before the broker when memory runs out.
+fn raise_oom_score() -> io::Result<()> {
+    const PATH: &str = "/proc/self/oom_score_adj";
+    let inherited: i32 = std::fs::read_to_string(PATH)?
+        .trim()
+        .parse()
+        .map_err(io::Error::other)?;
+    let raised = (inherited.max(0) + OOM_SCORE_INCREASE).min(OOM_SCORE_MAX);
+    std::fs::write(PATH, raised.to_string())
+}
+
+/// Runs the services until `stop` is requested or one of them fails.
+pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), String> {
+    // Users' passwords pass through this process.
+    secure::exclude_memory_from_core_dump();
+    // Unlike in the broker, a panic unwinds: it ends only the task of the request that caused it.
+    std::panic::set_hook(Box::new(|panic| {
+        let backtrace = Backtrace::force_capture();
+        tracing::error!(%panic, %backtrace, "panic in a service; this is a bug in Tailwater");
+    }));
+    let services = handoff.services.iter().zip(handoff.listeners);
+    let services = services
+        .map(|(service, listener)| Ok((service.name(), start(service, listener, kafka, stop)?)));
+    run_all(services.collect::<Result<_, String>>()?)
+}
+
+/// Returns the future that runs a service until `stop` is requested.
+fn start(
+    service: &Service,
+    listener: TcpListener,
+    kafka: &Config,
+    stop: &Stop,
+) -> Result<ServiceFuture, String> {
+    listener.set_nonblocking(true).map_err(to_message)?;
+    let shutdown = stop.clone().requested();
+    match service {
+        Service::Console(settings) => {
+            let config = settings.load(kafka.clone())?;
+            Ok(Box::pin(async move {
+                let listener = tokio::net::TcpListener::from_std(listener).map_err(to_message)?;
+                tailwater_console::serve(config, listener, shutdown)
+                    .await
+                    .map_err(to_message)
+            }))
+        }
+    }
+}
+
+/// Runs the named services until all have finished, or one fails or panics outside a request.
+fn run_all(services: Vec<(&'static str, ServiceFuture)>) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(machine::usable_cpus().len().clamp(2, WORKER_THREADS_MAX))
+        .thread_name("services")
+        .enable_all()
+        .build()
+        .map_err(to_message)?;
+    let ended = runtime.block_on(async {
+        let mut tasks = JoinSet::new();
+        for (name, service) in services {
+            tasks.spawn(async move {
+                service
+                    .await
+                    .map_err(|reason| format!("the {name} service failed: {reason}"))
+            });
+        }
+        while let Some(ended) = tasks.join_next().await {
+            ended.map_err(|error| format!("a service failed: {error}"))??;
+        }
+        Ok(())
+    });
+    runtime.shutdown_background();
+    ended
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn panics() -> Result<(), String> {
+        panic!("broken invariant")
+    }
+
+    #[test]
+    fn panic_in_a_request_fails_only_that_request() {
+        let service: ServiceFuture = Box::pin(async {
+            assert!(tokio::spawn(panics()).await.is_err());
+            tokio::spawn(async {}).await.map_err(to_message)
+        });
+        assert_eq!(run_all(vec![("a", service)]), Ok(()));
+    }
+
+    #[test]
+    fn panic_of_a_whole_service_ends_the_process_so_that_it_is_restarted() {
+        let endless: ServiceFuture = Box::pin(std::future::pending());
+        let error = run_all(vec![("a", endless), ("b", Box::pin(panics()))]).unwrap_err();
+        assert!(error.contains("broken invariant"), "{error}");
+    }
+}

@@ -1,0 +1,196 @@
+//! Keeps the services process running: starts it, restarts it with backoff, and stops it.
+
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rustix::thread::{CpuSet, sched_setaffinity};
+
+use super::handoff::{Handoff, wait_until_closed};
+use crate::machine;
+
+/// The delay before a restart doubles from the minimum to the maximum. It starts over when a process has run for longer
+/// than the maximum.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// The time that the child gets to read its configuration.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time that the child gets to exit before it is killed, and the interval at which that is checked.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The supervisor of the services process. Dropping it stops that process and waits for it.
+pub(crate) struct Supervisor {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    stopping: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    is_stopping: bool,
+    /// The socket to the current child.
+    socket: Option<Arc<UnixStream>>,
+}
+
+impl Supervisor {
+    /// Starts the services process, on other CPUs than `shard_cpus` if there are any.
+    pub(super) fn start(handoff: Handoff, shard_cpus: Vec<usize>) -> io::Result<Self> {
+        let shared = Arc::new(Shared::default());
+        let own = Arc::clone(&shared);
+        let thread = std::thread::Builder::new()
+            .name("supervisor".to_owned())
+            .spawn(move || {
+                lower_priority(&shard_cpus);
+                own.supervise(&handoff);
+            })?;
+        Ok(Self {
+            shared,
+            thread: Some(thread),
+        })
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        let mut state = self.shared.state();
+        state.is_stopping = true;
+        if let Some(socket) = state.socket.take() {
+            // The child may have exited already.
+            let _closed = socket.shutdown(Shutdown::Both);
+        }
+        drop(state);
+        self.shared.stopping.notify_all();
+        // A panic of the thread has already been printed.
+        let _ended = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn supervise(&self, handoff: &Handoff) {
+        let mut delay = Duration::ZERO;
+        loop {
+            let began = Instant::now();
+            let ended = self.run_child(handoff);
+            if self.state().is_stopping {
+                return;
+            }
+            delay = next_delay(delay, began.elapsed());
+            let restart_in_ms = delay.as_millis() as u64;
+            match ended {
+                Ok(status) => tracing::warn!(%status, restart_in_ms, "services process exited"),
+                Err(error) => {
+                    tracing::warn!(%error, restart_in_ms, "cannot run the services process")
+                }
+            }
+            let waited = self
+                .stopping
+                .wait_timeout_while(self.state(), delay, |state| !state.is_stopping);
+            if waited.unwrap_or_else(PoisonError::into_inner).0.is_stopping {
+                return;
+            }
+        }
+    }
+
+    /// Runs one child until it exits or the supervisor is dropped.
+    fn run_child(&self, handoff: &Handoff) -> io::Result<ExitStatus> {
+        let (socket, child_socket) = UnixStream::pair()?;
+        socket.set_write_timeout(Some(HANDOFF_TIMEOUT))?;
+        let socket = Arc::new(socket);
+        {
+            let mut state = self.state();
+            if state.is_stopping {
+                return Ok(ExitStatus::default());
+            }
+            state.socket = Some(Arc::clone(&socket));
+        }
+        // This path is the running binary even after an upgrade has replaced its file.
+        let mut child = Command::new("/proc/self/exe")
+            .arg0("tailwater")
+            .args(["services", "--supervised"])
+            .stdin(OwnedFd::from(child_socket))
+            .spawn()?;
+        let sent = handoff.send(&socket);
+        if sent.is_ok() {
+            wait_until_closed(&socket);
+        }
+        let status = reap(&mut child);
+        sent.and(status)
+    }
+}
+
+/// Returns the delay before the next start, given the previous delay and how long the process has run.
+fn next_delay(previous: Duration, uptime: Duration) -> Duration {
+    match uptime > BACKOFF_MAX {
+        true => BACKOFF_MIN,
+        false => (previous * 2).clamp(BACKOFF_MIN, BACKOFF_MAX),
+    }
+}
+
+/// Waits for the child to exit, and kills it if it does not.
+fn reap(child: &mut Child) -> io::Result<ExitStatus> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        std::thread::sleep(EXIT_POLL_INTERVAL);
+    }
+    tracing::warn!(
+        pid = child.id(),
+        "killing the services process, which did not exit in time"
+    );
+    child.kill()?;
+    child.wait()
+}
+
+/// Lowers this thread's priority and moves it off the shards' CPUs. Its children inherit both from their first
+/// instruction.
+fn lower_priority(shard_cpus: &[usize]) {
+    // This is not permitted if the priority is already lower.
+    if let Err(error) = tailwater_shards::lower_thread_priority() {
+        tracing::debug!(%error, "cannot lower the priority of the services process");
+    }
+    let mut free = CpuSet::new();
+    for cpu in machine::usable_cpus() {
+        if !shard_cpus.contains(&cpu) {
+            free.set(cpu);
+        }
+    }
+    if free.count() > 0
+        && let Err(error) = sched_setaffinity(None, &free)
+    {
+        tracing::warn!(%error, "cannot move the services process off the shards' CPUs");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restart_delay_doubles_up_to_the_limit_and_resets_after_a_long_run() {
+        let quick = Duration::from_secs(1);
+        assert_eq!(next_delay(Duration::ZERO, quick), BACKOFF_MIN);
+        assert_eq!(next_delay(BACKOFF_MIN, quick), 2 * BACKOFF_MIN);
+        assert_eq!(next_delay(BACKOFF_MAX, quick), BACKOFF_MAX);
+        assert_eq!(next_delay(BACKOFF_MAX, BACKOFF_MAX + quick), BACKOFF_MIN);
+    }
+}
