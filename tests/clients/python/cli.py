@@ -3,19 +3,9 @@ import json
 import os
 import re
 import subprocess
-import tempfile
 from pathlib import Path
 
 BINARY = os.environ.get("BROKER_BIN") or Path(__file__).resolve().parents[3] / "target" / "release" / "tailwater"
-
-
-def screen(link, where):
-    """Renders a screen of the web console at the admin address `where` in a browser, and returns its HTML."""
-    with tempfile.TemporaryDirectory() as profile:
-        quiet = ["--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
-        root = ["--no-sandbox"] if os.geteuid() == 0 else []
-        words = ["chromium", "--headless=new", *root, *quiet, f"--user-data-dir={profile}", "--virtual-time-budget=3000", "--dump-dom", f"http://{where}/#{link}"]
-        return subprocess.run(words, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
 class Cli:

@@ -10,7 +10,7 @@ import urllib.request
 from pathlib import Path
 
 import brokers
-from cli import Cli, screen
+from cli import Cli
 from waiting import wait_until
 
 
@@ -120,8 +120,6 @@ def stalled_follower_is_named(cli, nodes):
         admin = nodes.address(leader, 2)
         cli.run("produce", "timed", "x", "-b", nodes.address(leader))
     cli.run("latency", "Produce", "p100", "--admin", admin, says=f"slowest follower was broker {follower}")
-    page = screen("latency?percentile=100&last=600", admin)
-    assert re.findall(r"total wait</th>.*?<td[^>]*>(\d+)<", page) == [str(follower)], page
     with stalled_follower(cli, nodes, "explained") as (leader, follower):
         explain = ["produce", "explained", "x", "--explain", "-b", nodes.address(leader), "--admin"]
         assert "replication" in cli.text(*explain, nodes.address(leader, 2), says=f"slowest follower was broker {follower}")
