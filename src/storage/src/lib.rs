@@ -68,5 +68,5 @@ pub use recovery::{
 pub use replica::is_standalone_directory;
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
-pub use verify::{VerifyReport, verify, verify_known};
+pub use verify::{VerifyReport, verify, verify_known, verify_with_progress};
 pub use wal::{WalBatchTimes, WalWait};

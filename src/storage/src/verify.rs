@@ -50,7 +50,7 @@ pub struct VerifyReport {
 /// A torn WAL tail or a missing index is not reported. A partition whose topic directory is missing is assumed to be
 /// deleted; callers that can decode the metadata should use [`verify_known`].
 pub async fn verify(dir_path: &Path, wal_dir: Option<&Path>) -> VerifyReport {
-    verify_topics(dir_path, wal_dir, None).await
+    verify_topics(dir_path, wal_dir, None, &|_, _| {}).await
 }
 
 /// Verifies like [`verify`], but calls `known_topics` once to get the existing topics. All files of their partitions
@@ -60,13 +60,31 @@ pub async fn verify_known(
     wal_dir: Option<&Path>,
     known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
 ) -> VerifyReport {
-    verify_topics(dir_path, wal_dir, Some(Box::new(known_topics))).await
+    verify_topics(dir_path, wal_dir, Some(Box::new(known_topics)), &|_, _| {}).await
+}
+
+/// Verifies like [`verify_known`]. Before each segment, calls `on_progress` with the segment bytes that are done and
+/// their total.
+pub async fn verify_with_progress(
+    dir_path: &Path,
+    wal_dir: Option<&Path>,
+    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
+    on_progress: impl Fn(u64, u64),
+) -> VerifyReport {
+    verify_topics(
+        dir_path,
+        wal_dir,
+        Some(Box::new(known_topics)),
+        &on_progress,
+    )
+    .await
 }
 
 async fn verify_topics(
     dir_path: &Path,
     wal_dir: Option<&Path>,
     known_topics: Option<KnownTopics<'_>>,
+    on_progress: &dyn Fn(u64, u64),
 ) -> VerifyReport {
     let mut config = StorageConfig::new(dir_path);
     config.wal_dir = wal_dir.map(Path::to_path_buf);
@@ -82,6 +100,13 @@ async fn verify_topics(
     report.wal_batches = found.wal_batches;
     report.checkpoints = found.checkpoints as u64;
     report.problems.extend(found.corruption);
+    let segments = found.logs.iter().flat_map(|(_, log)| &log.segments);
+    let total_bytes = segments.fold(0, |sum: u64, next| sum.saturating_add(next.durable_len));
+    let mut done_bytes = 0_u64;
+    let mut on_segment = |bytes| {
+        on_progress(done_bytes, total_bytes);
+        done_bytes = done_bytes.saturating_add(bytes);
+    };
     for (tp, log) in found.logs {
         let topic = tp.directory(dir_path).parent().map(Path::to_path_buf);
         let exists = match &topic {
@@ -93,7 +118,7 @@ async fn verify_topics(
             continue;
         }
         report.partitions += 1;
-        Box::pin(verify_log(dir_path, tp, log, &mut report)).await;
+        Box::pin(verify_log(dir_path, tp, log, &mut report, &mut on_segment)).await;
     }
     report
 }
@@ -114,6 +139,7 @@ async fn verify_log(
     tp: TopicPartition,
     log: RecoveredLog,
     report: &mut VerifyReport,
+    on_segment: &mut impl FnMut(u64),
 ) {
     report.problems.extend_from_slice(&log.harmless_corruption);
     report.problems.extend(log.corruption.clone());
@@ -126,6 +152,7 @@ async fn verify_log(
     }
     let ends = log.segments.iter().skip(1).map(|next| next.base);
     for (segment, end) in log.segments.iter().zip(ends.chain([log.end])) {
+        on_segment(segment.durable_len);
         // Segments below the log start offset may already be deleted.
         if segment.durable_len == 0 || end <= log.log_start {
             continue;
