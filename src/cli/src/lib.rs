@@ -21,6 +21,8 @@ mod playground;
 #[cfg(feature = "tools")]
 mod playground_cluster;
 mod plural;
+#[cfg(feature = "tools")]
+mod progress;
 mod secure;
 #[cfg_attr(not(feature = "tools"), path = "services/disabled.rs")]
 mod services;

@@ -91,7 +91,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
 }
 
 /// Parses `ID@HOST:PORT,...`.
-fn voters(text: &str) -> Result<Vec<Voter>, String> {
+pub(crate) fn voters(text: &str) -> Result<Vec<Voter>, String> {
     let mut voters: Vec<Voter> = Vec::new();
     for item in items(text) {
         let (id, at) = item

@@ -27,6 +27,8 @@ use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
 
 pub(crate) use cluster::cluster_config;
+#[cfg(feature = "tools")]
+pub(crate) use cluster::voters;
 pub(crate) use otlp::otlp_config;
 
 use crate::machine;

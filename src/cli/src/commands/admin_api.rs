@@ -23,7 +23,7 @@ pub(crate) struct AdminApiClient {
 }
 
 impl AdminApiClient {
-    fn address(&self) -> String {
+    pub(super) fn address(&self) -> String {
         let variable = std::env::var("TAILWATER_ADMIN_URL").ok();
         let address = self.admin.clone().or(variable);
         address.unwrap_or_else(|| "127.0.0.1:9644".to_owned())

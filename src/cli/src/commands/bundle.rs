@@ -10,6 +10,7 @@ use tailwater_client::block_on;
 use super::admin_api::AdminApiClient;
 use super::output::ClusterArgs;
 use crate::escape::notice;
+use crate::progress::Progress;
 
 /// Arguments of `bundle`.
 #[derive(Debug, Args)]
@@ -42,11 +43,16 @@ fn value_or_error(had: anyhow::Result<Value>) -> Value {
 }
 
 impl Bundle {
-    fn cluster(&self) -> anyhow::Result<Value> {
+    fn cluster(&self, progress: &Progress) -> anyhow::Result<Value> {
         let mut client = self.cluster_args.target.connect()?;
         let cluster = block_on(client.describe(None))?;
         let mut topics = Map::new();
         for (name, topic) in &cluster.topics {
+            progress.set_status(&format!(
+                "topic {} of {}",
+                topics.len() + 1,
+                cluster.topics.len()
+            ));
             let configs = block_on(client.configs(name))?.into_iter();
             let configs = configs.filter(|config| config.is_override).map(|config| {
                 let value = config.value.filter(|_| !is_secret(&config.name));
@@ -87,17 +93,33 @@ impl Bundle {
             })
     }
 
+    fn collect(&self) -> Value {
+        const TEXTS: [(&str, &str); 2] = [("ready", "/readyz"), ("metrics", "/metrics")];
+        const OBJECTS: [(&str, &str); 4] = [
+            ("latency", "/v1/latency?percentile=50,99,99.9,100"),
+            ("latency_last_minute", "/v1/latency?last=60"),
+            ("slowest", "/v1/slow"),
+            ("connections", "/v1/connections"),
+        ];
+        let progress = Progress::steps("collecting", (1 + TEXTS.len() + OBJECTS.len()) as u64);
+        let mut bundle = json!({"version": crate::version::version()});
+        let mut add = |name: &str, query: &dyn Fn() -> anyhow::Result<Value>| {
+            progress.set_status(name);
+            bundle[name] = value_or_error(query());
+            progress.advance(1);
+        };
+        add("cluster", &|| self.cluster(&progress));
+        for (name, path) in TEXTS {
+            add(name, &|| self.text(path));
+        }
+        for (name, path) in OBJECTS {
+            add(name, &|| self.admin_api.json(path));
+        }
+        bundle
+    }
+
     fn write(&self) -> anyhow::Result<()> {
-        let bundle = json!({
-            "version": crate::version::version(),
-            "cluster": value_or_error(self.cluster()),
-            "ready": value_or_error(self.text("/readyz")),
-            "metrics": value_or_error(self.text("/metrics")),
-            "latency": value_or_error(self.admin_api.json("/v1/latency?percentile=50,99,99.9,100")),
-            "latency_last_minute": value_or_error(self.admin_api.json("/v1/latency?last=60")),
-            "slowest": value_or_error(self.admin_api.json("/v1/slow")),
-            "connections": value_or_error(self.admin_api.json("/v1/connections")),
-        });
+        let bundle = self.collect();
         let text = serde_json::to_string_pretty(&bundle)? + "\n";
         std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;
         let output = self.output.display();

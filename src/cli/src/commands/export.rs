@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -23,7 +22,9 @@ use super::output::{ClusterArgs, Column};
 use super::target::{BlockingClient, Target};
 use super::terminal::{TerminalSafe, shell_word};
 use super::{TOPIC_UNKNOWN, completions, json};
+use crate::escape::notice;
 use crate::plural::counted;
+use crate::progress::Progress;
 
 #[derive(Debug, Args)]
 pub(crate) struct Export {
@@ -77,11 +78,10 @@ fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> 
 
 /// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
 ///
-/// Hides `progress` if the output is a terminal, where redrawing it would overwrite the records.
+/// The second argument of `fill` tells whether the output is a terminal.
 fn write_output(
     path: Option<&Path>,
-    progress: &ProgressBar,
-    fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
+    fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     // Only regular files are replaced by renaming; devices and pipes are written directly.
     let is_file = |path: &&Path| path.metadata().map_or(true, |metadata| metadata.is_file());
@@ -98,11 +98,8 @@ fn write_output(
                 std::io::stdout().is_terminal(),
             ),
         };
-        if is_terminal {
-            progress.set_draw_target(ProgressDrawTarget::hidden());
-        }
         let mut out = TerminalSafe::new(BufWriter::new(out), is_terminal);
-        fill(&mut out)?;
+        fill(&mut out, is_terminal)?;
         return Ok(out.flush()?);
     };
     let mut partial = path.as_os_str().to_owned();
@@ -113,7 +110,7 @@ fn write_output(
     let signals = Signals::new([SIGINT, SIGTERM])?;
     let mut out = BufWriter::new(File::create(&partial).with_context(named)?);
     remove_on_signal(signals, partial.clone())?;
-    let done = fill(&mut out).and_then(|()| {
+    let done = fill(&mut out, false).and_then(|()| {
         out.into_inner()?.sync_all()?;
         std::fs::rename(&partial, path).with_context(named)
     });
@@ -122,12 +119,6 @@ fn write_output(
         let _ = std::fs::remove_file(&partial);
     }
     done
-}
-
-/// Returns a record counter that is shown if standard error is a terminal.
-fn record_counter() -> ProgressBar {
-    let style = ProgressStyle::with_template("records: {pos}").expect("the template is valid");
-    ProgressBar::no_length().with_style(style)
 }
 
 impl Export {
@@ -157,8 +148,13 @@ impl Export {
             from: OffsetSpec::Start,
             to: None,
         })?;
-        let progress = record_counter();
-        write_output(self.output.as_deref(), &progress, |mut out| {
+        let (offsets, mut exported) = (reader.offsets_left(), 0_u64);
+        write_output(self.output.as_deref(), |mut out, is_terminal| {
+            let progress = match is_terminal {
+                // Redrawing the bar would overwrite the records.
+                true => Progress::hidden(),
+                false => Progress::count("exporting", "offsets", Some(offsets)),
+            };
             writeln!(out, "{definition}")?;
             while !reader.is_done() {
                 for fetched in reader.poll()? {
@@ -166,14 +162,17 @@ impl Export {
                     let records = fetched.records.iter();
                     for record in records.take_while(|record| record.offset < below) {
                         json::write_record(&mut out, &fetched.topic, fetched.partition, record)?;
-                        progress.inc(1);
+                        exported += 1;
                     }
                 }
+                progress.set_position(offsets.saturating_sub(reader.offsets_left()));
             }
-            writeln!(out, "{}", json!({ "exported": progress.position() }))?;
+            writeln!(out, "{}", json!({ "exported": exported }))?;
             Ok(())
         })?;
-        progress.finish();
+        if std::io::stderr().is_terminal() {
+            notice!("exported {}", counted(exported, "record"));
+        }
         Ok(())
     }
 }
@@ -261,37 +260,53 @@ impl Import {
             block_on(client.create_topic(&topic, false))?;
         }
         let mut producer = Producer::new(client, ProducerConfig::default());
-        let progress = record_counter();
+        let file = self.file.metadata().ok().filter(std::fs::Metadata::is_file);
+        let progress = Progress::bytes("importing", file.map(|file| file.len()));
+        let lines = lines.inspect(|line| {
+            progress.advance(line.as_ref().map_or(0, |line| line.len() as u64 + 1))
+        });
+        let mut records = 0;
         let record = (!is_export).then_some(Ok(first));
         let numbered = (if is_export { 2.. } else { 1.. }).zip(record.into_iter().chain(lines));
-        let sent = send(&mut producer, &topic.name, numbered, is_export, &progress);
+        let sent = send(
+            &mut producer,
+            &topic.name,
+            numbered,
+            is_export,
+            &mut records,
+        );
         // Flush after an error too, so that the reported count tells the user where to resume.
         block_on(producer.flush())?;
-        let records = progress.position();
-        progress.finish();
+        drop(progress);
         sent.with_context(|| {
             format!(
                 "import failed after importing {}",
                 counted(records, "record")
             )
-        })
+        })?;
+        notice!(
+            "imported {} into {}",
+            counted(records, "record"),
+            topic.name
+        );
+        Ok(())
     }
 }
 
-/// Produces one record per line. An export ends with a trailer line that contains the record count.
+/// Produces one record per line, and counts them in `records`. An export ends with a trailer line that contains the record count.
 fn send(
     producer: &mut Producer<Thread>,
     topic: &str,
     lines: impl Iterator<Item = (usize, std::io::Result<String>)>,
     is_export: bool,
-    progress: &ProgressBar,
+    records: &mut u64,
 ) -> anyhow::Result<()> {
     let topic: Arc<str> = Arc::from(topic);
     for (number, line) in lines {
         let line = line?;
         if is_export && line.starts_with("{\"exported\":") {
             let last: Value = serde_json::from_str(&line)?;
-            let whole = last["exported"] == progress.position();
+            let whole = last["exported"] == *records;
             anyhow::ensure!(
                 whole,
                 "record count mismatch: the file's trailer says {}",
@@ -302,7 +317,7 @@ fn send(
         let (partition, record) =
             json::to_record(&line).with_context(|| format!("line {number}"))?;
         block_on(producer.send(&topic, partition, &record))?;
-        progress.inc(1);
+        *records += 1;
     }
     anyhow::ensure!(
         !is_export,

@@ -9,6 +9,7 @@
 
 mod acls;
 mod admin_api;
+mod bench;
 mod bundle;
 mod check;
 mod client_file;
@@ -23,6 +24,7 @@ mod escapes;
 mod export;
 mod groups;
 mod info;
+mod interrupt;
 mod json;
 mod latency;
 mod offset_range;
@@ -30,6 +32,7 @@ mod offsets;
 mod output;
 mod produce;
 mod profiles;
+mod quickstart;
 mod quotas;
 mod service_client;
 mod shadow;
@@ -85,8 +88,10 @@ pub(crate) enum Command {
     Produce(produce::Produce),
     /// Consume and print records from a topic
     Consume(consume::Consume),
-    /// Show live broker activity by shard, stage, partition, client or group
+    /// Show live throughput and latency by shard, stage, topic, partition, client or group
     Top(top::Top),
+    /// Measure throughput and latency with a named load, on a temporary topic
+    Bench(bench::Bench),
     /// Show request latency broken down by stage
     Latency(latency::Latency),
     /// List client connections with their traffic and memory use
@@ -124,6 +129,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         output: output::Output,
     },
+    /// Set up a first broker: answer a few questions, check the host and write a configuration file
+    Quickstart(quickstart::Quickstart),
     /// Run commands in an interactive shell
     Shell(shell::Shell),
     /// Print a shell completion script
@@ -177,6 +184,7 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
         Command::Top(top) => top.run(),
+        Command::Bench(bench) => bench.run(),
         Command::Latency(latency) => latency.run(),
         Command::Connections(connections) => connections.run(),
         Command::Partitions(partitions) => partitions.run(),
@@ -188,6 +196,7 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Tokens(tokens) => tokens.run(),
         Command::Shadow(shadow) => shadow.run(),
         Command::Profile { profile, output } => profile.run(output),
+        Command::Quickstart(quickstart) => quickstart.run(),
         Command::Shell(shell) => shell.run(),
         Command::Completions(completions) => completions.run(),
     };

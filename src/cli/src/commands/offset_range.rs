@@ -202,6 +202,13 @@ impl RangeReader {
         fetched
     }
 
+    /// Returns the number of offsets that are still to be read.
+    pub(super) fn offsets_left(&self) -> u64 {
+        let stops = self.stops.iter();
+        let left = stops.map(|(index, stop)| stop.saturating_sub(self.position(*index)).max(0));
+        left.map(i64::cast_unsigned).fold(0, u64::saturating_add)
+    }
+
     /// Returns the exclusive offset at which reading a partition stops, unless following.
     pub(super) fn stop_offset(&self, index: i32) -> i64 {
         self.stops.get(&index).copied().unwrap_or(0)

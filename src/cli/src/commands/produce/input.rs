@@ -1,7 +1,7 @@
 //! Record sources for `produce`.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::path::Path;
 
@@ -15,6 +15,7 @@ use super::InputFormat;
 use super::template::ValueTemplate;
 use crate::commands::escapes::unescape;
 use crate::commands::{Usage, json};
+use crate::progress::Progress;
 
 /// Maximum line length: 16 times a broker's default message size limit.
 const LINE_BYTES_MAX: usize = 16 << 20;
@@ -35,6 +36,28 @@ pub(super) enum Input {
 }
 
 impl Input {
+    /// Starts a progress bar for the whole input, unless that is one record or is being typed.
+    pub(super) fn progress(&self) -> Progress {
+        match self {
+            Input::Same { left, .. } | Input::ValueTemplate { left, .. } if *left > 1 => {
+                Progress::count("producing", "records", Some(*left))
+            }
+            Input::Lines(lines) if !lines.from.as_fd().is_terminal() => match lines.size_bytes {
+                Some(size) => Progress::bytes("producing", Some(size)),
+                None => Progress::count("producing", "records", None),
+            },
+            _ => Progress::hidden(),
+        }
+    }
+
+    /// Returns the position of the bar from [`Input::progress`], after `records` records.
+    pub(super) fn position(&self, records: u64) -> u64 {
+        match self {
+            Input::Lines(lines) if lines.size_bytes.is_some() => lines.consumed_bytes,
+            _ => records,
+        }
+    }
+
     /// Returns whether reading the next record may block.
     pub(super) fn may_block(&mut self) -> anyhow::Result<bool> {
         match self {
@@ -83,6 +106,10 @@ pub(super) struct Lines {
     of: InputFormat,
     format: Option<LineFormat>,
     left: u64,
+    /// The size of the input, if it is a regular file that will be read to its end.
+    size_bytes: Option<u64>,
+    /// The size of the lines read so far.
+    consumed_bytes: u64,
     /// The 1-based number of the last line read.
     number: u64,
     /// Buffered input. Bytes before `at` are consumed, and there is no newline between `at` and `seen`.
@@ -103,8 +130,11 @@ impl Lines {
             Some(path) => Box::new(File::open(path).with_context(|| path.display().to_string())?),
             None => Box::new(std::io::stdin()),
         };
+        let metadata = File::from(from.as_fd().try_clone_to_owned()?).metadata()?;
         Ok(Self {
             from,
+            size_bytes: (metadata.is_file() && count.is_none()).then_some(metadata.len()),
+            consumed_bytes: 0,
             of,
             format: format.map(LineFormat::parse).transpose()?,
             left: count.unwrap_or(u64::MAX),
@@ -173,6 +203,7 @@ impl Lines {
         self.at = (end + 1).min(self.buffer.len());
         self.seen = self.at;
         self.number += 1;
+        self.consumed_bytes += line.len() as u64 + 1;
         Ok(Some(line))
     }
 

@@ -212,6 +212,7 @@ impl Produce {
             sent: 0,
             rate: self.rate,
         };
+        let progress = input.progress();
         loop {
             let wait = limiter.left();
             // Flush before waiting, so that earlier records are not held back.
@@ -232,8 +233,10 @@ impl Produce {
             let partition = partition.or(self.partition);
             summary.add(block_on(producer.send(&topic, partition, &record))?);
             limiter.sent += 1;
+            progress.set_position(input.position(limiter.sent));
         }
         summary.add(block_on(producer.flush())?);
+        drop(progress);
         summary.print(&topic);
         match self.explain {
             true => self.explained(&name, summary.last.as_ref()),

@@ -16,6 +16,7 @@ use crate::commands::output::{ClusterArgs, Column, Row};
 use crate::commands::target::BlockingClient;
 use crate::escape::notice;
 use crate::plural::counted;
+use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -116,6 +117,7 @@ impl Promote {
             self.quiet
         );
         let due = Instant::now() + self.timeout;
+        let progress = Progress::waiting("catching up");
         let (mut ends, mut since) = (Vec::new(), Instant::now());
         loop {
             let status = status(client)?;
@@ -132,6 +134,8 @@ impl Promote {
             if why_not.is_some() || latest != ends {
                 (ends, since) = (latest, Instant::now());
             }
+            let quiet = || format!("no lag, and no writes for {} s", since.elapsed().as_secs());
+            progress.set_status(&why_not.clone().unwrap_or_else(quiet));
             let silent_ms = topics
                 .iter()
                 .filter_map(|of| of.silent_ms)
@@ -167,6 +171,7 @@ fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
 /// Waits until committed offsets have been synchronized from the source at least once since the promotion.
 fn wait_for_offsets(client: &mut BlockingClient, promoted: &[&TopicStatus]) -> anyhow::Result<()> {
     let due = Instant::now() + OFFSETS_WAIT_MAX;
+    let progress = Progress::waiting("synchronizing committed offsets");
     loop {
         let status = status(client)?;
         if promoted
@@ -180,6 +185,7 @@ fn wait_for_offsets(client: &mut BlockingClient, promoted: &[&TopicStatus]) -> a
                 .groups_problem
                 .or(status.problem)
                 .unwrap_or_else(|| "no response from the source".to_owned());
+            drop(progress);
             notice!(
                 "the final committed offsets were not synchronized, so groups may consume records again: {reason}"
             );

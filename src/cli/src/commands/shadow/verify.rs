@@ -21,6 +21,7 @@ use super::{copy_of, status};
 use crate::commands::output::{ClusterArgs, Column, Row};
 use crate::commands::target::{BlockingClient, Target};
 use crate::plural::counted;
+use crate::progress::Progress;
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
@@ -121,8 +122,15 @@ impl Verify {
                 .map(|(offset, _)| *offset);
             let mut end = promoted_at.unwrap_or(shadow_data.end);
             let both = shadow_data.start.max(source_data.start).min(end)..end;
-            let (equal, mut difference) =
-                compare_batches(&mut shadow_side, &mut source_side, index, both.clone())?;
+            let action = format!("comparing partition {} of {copied}", index + 1);
+            let progress = Progress::count(&action, "offsets", Some(both.end.abs_diff(both.start)));
+            let (equal, mut difference) = compare_batches(
+                &mut shadow_side,
+                &mut source_side,
+                index,
+                both.clone(),
+                &progress,
+            )?;
             let by_key = difference.is_some() && is_compacted && end <= source_data.end;
             if by_key {
                 (end, difference) = compare_keys(&shadow_side, &source_side, index, both.clone())?;
@@ -157,9 +165,12 @@ fn compare_batches(
     source_side: &mut Side,
     index: i32,
     mut left: Range<i64>,
+    progress: &Progress,
 ) -> anyhow::Result<(u64, Option<i64>)> {
     let (mut shadow_data, mut source_data, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
+    let first = left.start;
     while !left.is_empty() {
+        progress.set_position(left.start.abs_diff(first));
         if shadow_data.is_empty() {
             shadow_data = shadow_side.batches(index, left.start)?;
         }

@@ -1,75 +1,42 @@
-//! `top`: live broker activity and the sources of latency.
+//! The tables of `top`, and the queries that fill them.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Write as _};
-use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::ValueEnum;
 use serde_json::{Value, json};
 use tailwater_client::block_on;
 
-use super::admin_api::{AdminApiClient, longest, shard_values, us};
-use super::groups;
-use super::output::{Column, Output};
-use super::target::Target;
+use crate::commands::admin_api::{AdminApiClient, longest, shard_values, us};
+use crate::commands::groups;
+use crate::commands::output::Column;
+use crate::commands::target::Target;
 
-/// The grouping of the rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum GroupBy {
+/// A table, named after what each of its rows describes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum View {
     Shard,
     Stage,
+    Topic,
     Partition,
     Client,
     Group,
 }
 
-/// Arguments of `top`.
-#[derive(Debug, Args)]
-pub(crate) struct Top {
-    /// Show one row per shard, stage, partition, client or group
-    #[arg(long, value_enum, default_value = "shard")]
-    by: GroupBy,
-    /// Kafka API whose latency is shown
-    #[arg(long, default_value = "Produce")]
-    api: String,
-    /// Print once and exit
-    #[arg(long)]
-    once: bool,
-    #[command(flatten)]
-    admin_api: AdminApiClient,
-    #[command(flatten)]
-    output: Output,
-    #[command(flatten)]
-    target: Target,
-}
-
-/// Arguments of `partitions`, which is the same as `top --by partition --once`.
-#[derive(Debug, Args)]
-pub(crate) struct Partitions {
-    #[command(flatten)]
-    admin_api: AdminApiClient,
-    #[command(flatten)]
-    output: Output,
-    #[command(flatten)]
-    target: Target,
-}
-
-impl Partitions {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
-        let top = Top {
-            by: GroupBy::Partition,
-            api: String::new(),
-            once: true,
-            admin_api: self.admin_api.clone(),
-            output: self.output.clone(),
-            target: self.target.clone(),
-        };
-        top.run()
+impl View {
+    pub(super) fn columns(self) -> &'static [Column] {
+        match self {
+            View::Shard => &SHARDS,
+            View::Stage => &STAGES,
+            View::Topic => &TOPICS,
+            View::Partition => &PARTITIONS,
+            View::Client => &CLIENTS,
+            View::Group => &GROUPS,
+        }
     }
 }
 
 /// The time window for latencies, in seconds.
-const WINDOW_SECONDS: u64 = 10;
+pub(super) const WINDOW_SECONDS: u64 = 10;
 
 const SHARDS: [Column; 9] = [
     Column("shard", "shard number"),
@@ -108,6 +75,19 @@ const STAGES: [Column; 4] = [
     Column(
         "p999_us",
         "average time in this stage for requests at p99.9, in microseconds",
+    ),
+];
+
+const TOPICS: [Column; 7] = [
+    Column("topic", "topic name"),
+    Column("partitions", "number of its partitions on this broker"),
+    Column("records_per_s", "records produced in the last second"),
+    Column("bytes_in_per_s", "bytes produced in the last second"),
+    Column("bytes_out_per_s", "bytes fetched in the last second"),
+    Column("size_bytes", "size of those partitions"),
+    Column(
+        "slow_requests",
+        "number of recent slow requests for this topic",
     ),
 ];
 
@@ -154,47 +134,74 @@ const GROUPS: [Column; 5] = [
     Column("partitions", "number of partitions with committed offsets"),
 ];
 
-type Rows = Vec<Vec<Value>>;
+pub(super) type Rows = Vec<Vec<Value>>;
 
-impl Top {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
-        let columns: &[Column] = match self.by {
-            GroupBy::Shard => &SHARDS,
-            GroupBy::Stage => &STAGES,
-            GroupBy::Partition => &PARTITIONS,
-            GroupBy::Client => &CLIENTS,
-            GroupBy::Group => &GROUPS,
-        };
-        if self.output.is_help() {
-            return self.output.print(columns, Vec::new());
-        }
-        if !self.once {
-            self.output.check_repeatable()?;
-        }
-        let clears = std::io::stdout().is_terminal() && !self.once;
-        loop {
-            let began = Instant::now();
-            let rows = match self.by {
-                GroupBy::Shard => self.shards()?,
-                GroupBy::Stage => self.stages()?,
-                GroupBy::Partition => self.partitions()?,
-                GroupBy::Client => self.clients()?,
-                GroupBy::Group => self.groups()?,
-            };
-            if clears {
-                // Move the cursor to the top and clear the screen.
-                std::io::stdout().write_all(b"\x1b[H\x1b[J")?;
-            }
-            self.output.print(columns, rows)?;
-            if self.once {
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));
+/// The totals of a broker at one time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub(super) records_per_s: u64,
+    pub(super) bytes_in_per_s: u64,
+    pub(super) bytes_out_per_s: u64,
+    /// The request rate of the selected API.
+    pub(super) requests_per_s: u64,
+    /// The median and 99th percentile latency of that API, unless it had no requests.
+    pub(super) p50_us: Option<u64>,
+    pub(super) p99_us: Option<u64>,
+}
+
+/// The totals, and the tables that come from the same response.
+#[derive(Debug, Default)]
+pub(super) struct Sample {
+    pub(super) totals: Totals,
+    pub(super) topics: Rows,
+    pub(super) partitions: Rows,
+}
+
+/// The broker that `top` queries.
+#[derive(Debug, Clone)]
+pub(super) struct Source {
+    pub(super) admin_api: AdminApiClient,
+    /// The cluster whose groups are listed.
+    pub(super) target: Target,
+    /// The name of the Kafka API whose latency is shown.
+    pub(super) api: String,
+}
+
+impl Source {
+    /// Queries the rows of a table.
+    pub(super) fn rows(&self, view: View) -> anyhow::Result<Rows> {
+        match view {
+            View::Shard => self.shards(),
+            View::Stage => self.stages(),
+            View::Topic => Ok(topic_rows(&self.partitions()?)),
+            View::Partition => Ok(partition_rows(&self.partitions()?)),
+            View::Client => self.clients(),
+            View::Group => self.groups(),
         }
     }
 
+    /// Measures the broker's totals, which takes one second.
+    pub(super) fn sample(&self) -> anyhow::Result<Sample> {
+        let partitions = self.partitions()?;
+        let (requests_per_s, percentiles) = self.latency(None)?;
+        let rate = |name| sum(partitions.iter().map(|one| &one["per_second"][name]));
+        let latency_us = |index: usize| us(&percentiles.get(index)?["upper_bound_ns"]).as_u64();
+        Ok(Sample {
+            totals: Totals {
+                records_per_s: rate("records"),
+                bytes_in_per_s: rate("bytes_in"),
+                bytes_out_per_s: rate("bytes_out"),
+                requests_per_s,
+                p50_us: latency_us(0),
+                p99_us: latency_us(1),
+            },
+            topics: topic_rows(&partitions),
+            partitions: partition_rows(&partitions),
+        })
+    }
+
     /// Returns the API's recent request rate per second and its latency percentiles.
-    fn latency(&self, shard: Option<usize>) -> anyhow::Result<(u64, Vec<Value>)> {
+    pub(super) fn latency(&self, shard: Option<usize>) -> anyhow::Result<(u64, Vec<Value>)> {
         let mut path = format!(
             "/v1/latency?api={}&percentile=50,99,99.9&last={WINDOW_SECONDS}",
             self.api
@@ -295,25 +302,12 @@ impl Top {
         Ok(rows)
     }
 
-    fn partitions(&self) -> anyhow::Result<Rows> {
-        let response = self.admin_api.json("/v1/partitions")?;
-        let rows = response["partitions"].as_array().into_iter().flatten();
-        let rows = rows.map(|one| {
-            let rates = &one["per_second"];
-            vec![
-                one["partition"].clone(),
-                one["shard"].clone(),
-                rates["records"].clone(),
-                rates["bytes_in"].clone(),
-                rates["bytes_out"].clone(),
-                one["size_bytes"].clone(),
-                one["slow_requests"].clone(),
-                us(&one["max_duration_ns"]),
-            ]
-        });
-        let mut rows: Rows = rows.collect();
-        rows.sort_by_key(|row| std::cmp::Reverse((row[2].as_i64(), row[7].as_u64())));
-        Ok(rows)
+    /// Lists the partitions with their rates. The broker measures for one second before it responds.
+    fn partitions(&self) -> anyhow::Result<Vec<Value>> {
+        match self.admin_api.json("/v1/partitions")?.get_mut("partitions") {
+            Some(Value::Array(partitions)) => Ok(std::mem::take(partitions)),
+            _ => Ok(Vec::new()),
+        }
     }
 
     fn groups(&self) -> anyhow::Result<Rows> {
@@ -334,4 +328,56 @@ impl Top {
         rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_i64()));
         Ok(rows)
     }
+}
+
+fn sum<'a>(numbers: impl Iterator<Item = &'a Value>) -> u64 {
+    numbers
+        .filter_map(Value::as_u64)
+        .fold(0, u64::saturating_add)
+}
+
+/// Converts the partitions of `/v1/partitions` to rows, busiest first.
+fn partition_rows(partitions: &[Value]) -> Rows {
+    let rows = partitions.iter().map(|one| {
+        let rates = &one["per_second"];
+        vec![
+            one["partition"].clone(),
+            one["shard"].clone(),
+            rates["records"].clone(),
+            rates["bytes_in"].clone(),
+            rates["bytes_out"].clone(),
+            one["size_bytes"].clone(),
+            one["slow_requests"].clone(),
+            us(&one["max_duration_ns"]),
+        ]
+    });
+    let mut rows: Rows = rows.collect();
+    rows.sort_by_key(|row| std::cmp::Reverse((row[2].as_i64(), row[7].as_u64())));
+    rows
+}
+
+/// Adds up the partitions of `/v1/partitions` by topic, busiest first.
+pub(super) fn topic_rows(partitions: &[Value]) -> Rows {
+    let mut by_topic: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    for partition in partitions {
+        let name = partition["partition"].as_str().unwrap_or_default();
+        let topic = name.rsplit_once('-').map_or(name, |(topic, _)| topic);
+        by_topic.entry(topic).or_default().push(partition);
+    }
+    let rows = by_topic.into_iter().map(|(topic, partitions)| {
+        let total = |name| sum(partitions.iter().map(|one| &one[name]));
+        let rate = |name| sum(partitions.iter().map(|one| &one["per_second"][name]));
+        vec![
+            json!(topic),
+            json!(partitions.len()),
+            json!(rate("records")),
+            json!(rate("bytes_in")),
+            json!(rate("bytes_out")),
+            json!(total("size_bytes")),
+            json!(total("slow_requests")),
+        ]
+    });
+    let mut rows: Rows = rows.collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_u64()));
+    rows
 }

@@ -1,0 +1,46 @@
+//! Defers termination by a signal until a command has cleaned up.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::flag;
+
+/// The first terminating signal, once it has arrived. A second one terminates the process immediately.
+#[derive(Debug)]
+pub(super) struct Interrupt {
+    /// The signal's number, or 0.
+    signal: Arc<AtomicUsize>,
+}
+
+impl Interrupt {
+    /// Installs the handlers for the rest of the process's life.
+    pub(super) fn catch() -> std::io::Result<Self> {
+        let (signal, is_raised) = (
+            Arc::new(AtomicUsize::new(0)),
+            Arc::new(AtomicBool::new(false)),
+        );
+        for number in [SIGINT, SIGTERM, SIGHUP, SIGQUIT] {
+            // A closed terminal may cause two SIGHUPs, from the kernel and from the shell.
+            if number != SIGHUP {
+                flag::register_conditional_default(number, Arc::clone(&is_raised))?;
+            }
+            flag::register(number, Arc::clone(&is_raised))?;
+            flag::register_usize(number, Arc::clone(&signal), number as usize)?;
+        }
+        Ok(Self { signal })
+    }
+
+    pub(super) fn is_raised(&self) -> bool {
+        self.signal.load(Ordering::SeqCst) != 0
+    }
+
+    /// Terminates the process by the signal that arrived, if any, so that the shell sees it.
+    pub(super) fn terminate_if_raised(&self) {
+        let signal = self.signal.load(Ordering::SeqCst) as i32;
+        if signal != 0 {
+            // This fails only for an unknown signal.
+            let _ = signal_hook::low_level::emulate_default_handler(signal);
+        }
+    }
+}

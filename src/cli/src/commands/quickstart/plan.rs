@@ -1,0 +1,211 @@
+//! The configuration file and the next commands that follow from the answers to `quickstart`.
+
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use serde_json::Value;
+use tailwater_client::Address;
+use tailwater_storage::SECURE_DIR_NAME;
+
+use crate::settings::CommandLine;
+
+/// The admin API's usual address, at which the commands look for it.
+pub(super) const ADMIN_DEFAULT: &str = crate::playground::ADMIN_DEFAULT;
+
+/// The kind of installation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setup {
+    Try,
+    Node,
+    Cluster,
+}
+
+/// A node's place in its cluster.
+#[derive(Debug)]
+pub(super) struct Membership {
+    /// The value of `voters`.
+    pub(super) voters: String,
+    pub(super) first_voter: i32,
+    pub(super) node_id: i32,
+}
+
+/// The answers.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) setup: Setup,
+    pub(super) membership: Option<Membership>,
+    /// An absolute path, so that the file works from any directory.
+    pub(super) data_dir: String,
+    /// The address at which clients reach the broker.
+    pub(super) address: Address,
+    pub(super) admin: SocketAddr,
+    pub(super) is_secure: bool,
+}
+
+/// Returns whether only this host can reach the address.
+pub(super) fn is_loopback(address: &Address) -> bool {
+    let ip = address.host.parse::<IpAddr>();
+    ip.map_or(address.host.eq_ignore_ascii_case("localhost"), |ip| {
+        ip.is_loopback()
+    })
+}
+
+/// Quotes a word for a POSIX shell, if it needs that.
+fn quoted(word: &str) -> String {
+    shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into)
+}
+
+impl Plan {
+    /// Returns each setting's key, value and comment.
+    fn settings(&self) -> Vec<(&'static str, String, &'static str)> {
+        let mut settings = vec![(
+            "data-dir",
+            self.data_dir.clone(),
+            "Where the broker stores its data.",
+        )];
+        let Address { host, port } = &self.address;
+        if is_loopback(&self.address) {
+            settings.push((
+                "listen",
+                self.address.to_string(),
+                "Only clients on this host can connect.",
+            ));
+        } else {
+            let all = if host.contains(':') {
+                "[::]"
+            } else {
+                "0.0.0.0"
+            };
+            settings.push((
+                "listen",
+                format!("{all}:{port}"),
+                "Clients can connect on all interfaces.",
+            ));
+            settings.push((
+                "advertise",
+                self.address.to_string(),
+                "The address that the broker tells clients to use.",
+            ));
+        }
+        settings.push((
+            "admin",
+            self.admin.to_string(),
+            "The admin API, for metrics, health checks and `tailwater top`.",
+        ));
+        if let Some(Membership {
+            voters, node_id, ..
+        }) = &self.membership
+        {
+            settings.push((
+                "node-id",
+                node_id.to_string(),
+                "Different on each node. It cannot be changed later.",
+            ));
+            settings.push(("voters", voters.clone(), "The same on all nodes."));
+        }
+        if self.setup == Setup::Try {
+            settings.push((
+                "shards",
+                "1".to_owned(),
+                "Use one CPU. Without this line, the broker uses all.",
+            ));
+        }
+        settings
+    }
+
+    /// Returns the settings as flags, for validation.
+    pub(super) fn command_line(&self) -> CommandLine {
+        let flags = self
+            .settings()
+            .into_iter()
+            .map(|(key, value, _)| (key, value));
+        CommandLine {
+            flags: flags.collect(),
+            ..CommandLine::default()
+        }
+    }
+
+    /// Returns the configuration file.
+    pub(super) fn toml(&self) -> String {
+        let mut text =
+            "# Written by `tailwater quickstart`. `tailwater config --example` lists all keys.\n"
+                .to_owned();
+        for (key, mut value, comment) in self.settings() {
+            // Writing to a `String` cannot fail.
+            let _ = writeln!(text, "\n# {comment}");
+            if key == "listen" && self.is_secure {
+                // With the protocol in the file, forgetting --secure is an error instead of an open broker.
+                value.insert_str(0, "SASL_SSL://");
+                text.push_str("# Start the broker with --secure, which generates the certificates and the admin user.\n");
+            }
+            // The values have no control characters, so their JSON form is valid TOML.
+            let value = value
+                .parse::<i64>()
+                .map_or_else(|_| Value::from(value), Value::from);
+            let _ = writeln!(text, "{key} = {value}");
+        }
+        text
+    }
+
+    /// Returns the commands that start the broker from `file` and try it.
+    pub(super) fn next_steps(&self, file: &Path) -> String {
+        let secure_dir = format!("{}/{SECURE_DIR_NAME}", self.data_dir);
+        let (secure, connect) = match self.is_secure {
+            true => (
+                " --secure",
+                format!("-F {}", quoted(&format!("{secure_dir}/client.properties"))),
+            ),
+            false => ("", format!("-b {}", quoted(&self.address.to_string()))),
+        };
+        let mut text = String::new();
+        if let Some(Membership {
+            first_voter,
+            node_id,
+            ..
+        }) = &self.membership
+            && self.is_secure
+        {
+            // Writing to a `String` cannot fail.
+            let _ = match first_voter == node_id {
+                true => writeln!(
+                    text,
+                    "Start this node first, then copy {secure_dir} into the other nodes' data directories.\n"
+                ),
+                false => writeln!(
+                    text,
+                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data directory to {secure_dir}.\n"
+                ),
+            };
+        }
+        let file = quoted(&file.to_string_lossy());
+        let _ = writeln!(
+            text,
+            "Start the broker:\n  tailwater serve --config {file}{secure}\n"
+        );
+        if let Some(Membership { voters, .. }) = &self.membership {
+            let (voters, security) = (quoted(voters), if self.is_secure { "tls" } else { "none" });
+            let _ = writeln!(
+                text,
+                "Set up and start each other node. The cluster forms once all voters run:\n  \
+                 tailwater quickstart --setup cluster --voters {voters} --security {security}\n"
+            );
+        }
+        text.push_str("Then, in another terminal:\n");
+        if self.membership.is_some() {
+            let _ = writeln!(text, "  tailwater cluster status {connect}");
+        }
+        let admin = match self.admin.to_string() {
+            admin if admin == ADMIN_DEFAULT => String::new(),
+            admin => format!(" --admin {}", quoted(&admin)),
+        };
+        let _ = writeln!(
+            text,
+            "  tailwater produce greetings hello {connect}\n  \
+             tailwater consume greetings {connect}\n  \
+             tailwater bench latency {connect}\n  \
+             tailwater top {connect}{admin}"
+        );
+        text
+    }
+}

@@ -1,0 +1,181 @@
+//! The state of the terminal UI. It has no I/O or clock: times are durations since the UI started.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+
+use super::table::DataTable;
+use super::views::{Rows, Sample, Totals, View};
+
+/// Each tab's title and table. The overview shows charts above its table.
+pub(super) const TABS: [(&str, View); 7] = [
+    ("Overview", View::Shard),
+    ("Shards", View::Shard),
+    ("Stages", View::Stage),
+    ("Topics", View::Topic),
+    ("Partitions", View::Partition),
+    ("Clients", View::Client),
+    ("Groups", View::Group),
+];
+pub(super) const OVERVIEW: usize = 0;
+
+/// The time that the charts cover. Older totals are dropped.
+pub(super) const HISTORY: Duration = Duration::from_secs(120);
+
+/// The time without a response after which data is reported as stale.
+pub(super) const STALE_AFTER: Duration = Duration::from_secs(4);
+
+/// The result of a query. An error is a message for the user.
+#[derive(Debug)]
+pub(super) enum Update {
+    Sample(Result<Sample, String>),
+    Rows(View, Result<Rows, String>),
+}
+
+/// The outcome of the latest query of one kind.
+#[derive(Debug, Default)]
+struct QueryStatus {
+    /// When the query last completed or, if later, when its polling was resumed.
+    since: Duration,
+    error: Option<String>,
+}
+
+impl QueryStatus {
+    /// Notes the outcome of a query, and returns its value if it succeeded.
+    fn note<T>(&mut self, result: Result<T, String>, now: Duration) -> Option<T> {
+        (self.since, self.error) = (now, result.as_ref().err().cloned());
+        result.ok()
+    }
+
+    fn problem(&self, now: Duration) -> Option<String> {
+        let silence = now.saturating_sub(self.since);
+        let stale = || format!("no response for {} s", silence.as_secs());
+        self.error
+            .clone()
+            .or_else(|| (silence >= STALE_AFTER).then(stale))
+    }
+}
+
+/// The state of the terminal UI.
+#[derive(Debug, Default)]
+pub(super) struct App {
+    /// The address of the admin API.
+    pub(super) address: String,
+    /// The Kafka API whose latency is shown.
+    pub(super) api: String,
+    /// An index into [`TABS`].
+    pub(super) tab: usize,
+    pub(super) shows_help: bool,
+    pub(super) should_quit: bool,
+    /// The totals of the last [`HISTORY`], oldest first.
+    pub(super) history: VecDeque<(Duration, Totals)>,
+    tables: BTreeMap<View, DataTable>,
+    sample_status: QueryStatus,
+    /// The status of the query for the current table.
+    rows_status: QueryStatus,
+}
+
+impl App {
+    /// Creates the state, showing the tab of `view` or else the overview.
+    pub(super) fn new(address: String, api: String, view: Option<View>) -> Self {
+        let tab = TABS.iter().rposition(|(_, shown)| Some(*shown) == view);
+        Self {
+            address,
+            api,
+            tab: tab.unwrap_or(OVERVIEW),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the view of the current tab.
+    pub(super) fn view(&self) -> View {
+        TABS[self.tab].1
+    }
+
+    /// Returns the table of the current tab.
+    pub(super) fn table(&mut self) -> &mut DataTable {
+        self.table_of(self.view())
+    }
+
+    fn table_of(&mut self, view: View) -> &mut DataTable {
+        let table = self.tables.entry(view);
+        table.or_insert_with(|| DataTable::new(view.columns()))
+    }
+
+    /// Returns the latest totals, unless they are out of date.
+    pub(super) fn totals(&self, now: Duration) -> Option<Totals> {
+        let (_, totals) = self.history.back()?;
+        self.sample_status.problem(now).is_none().then_some(*totals)
+    }
+
+    /// Returns why the current tab is out of date, if it is.
+    pub(super) fn problem(&self, now: Duration) -> Option<String> {
+        let (sample, rows) = (
+            self.sample_status.problem(now),
+            self.rows_status.problem(now),
+        );
+        match self.view() {
+            View::Topic | View::Partition => sample,
+            // Groups come from the Kafka API, so they also work without an admin API.
+            View::Group => rows,
+            View::Shard | View::Stage | View::Client => sample.or(rows),
+        }
+    }
+
+    /// Applies the result of a query. After an error the previous rows stay.
+    pub(super) fn handle_update(&mut self, update: Update, now: Duration) {
+        match update {
+            Update::Sample(result) => {
+                if let Some(sample) = self.sample_status.note(result, now) {
+                    self.history.retain(|(at, _)| *at + HISTORY >= now);
+                    self.history.push_back((now, sample.totals));
+                    self.table_of(View::Topic).set_rows(sample.topics);
+                    self.table_of(View::Partition).set_rows(sample.partitions);
+                }
+            }
+            Update::Rows(view, result) if view == self.view() => {
+                if let Some(rows) = self.rows_status.note(result, now) {
+                    self.table().set_rows(rows);
+                }
+            }
+            // The user has left that tab.
+            Update::Rows(..) => {}
+        }
+    }
+
+    pub(super) fn handle_key(&mut self, key: KeyEvent, now: Duration) {
+        let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
+        match key.code {
+            KeyCode::Char('c') if is_control => self.should_quit = true,
+            KeyCode::Char('q') => self.should_quit = true,
+            _ if self.shows_help => self.shows_help = false,
+            KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
+            KeyCode::Tab | KeyCode::Right => self.select((self.tab + 1) % TABS.len(), now),
+            KeyCode::BackTab | KeyCode::Left => {
+                self.select((self.tab + TABS.len() - 1) % TABS.len(), now);
+            }
+            KeyCode::Char(digit @ '1'..='7') => self.select(digit as usize - '1' as usize, now),
+            KeyCode::Down | KeyCode::Char('j') => self.table().scroll(1),
+            KeyCode::Up | KeyCode::Char('k') => self.table().scroll(-1),
+            KeyCode::PageDown | KeyCode::Char(' ') => self.table().scroll_pages(1),
+            KeyCode::PageUp => self.table().scroll_pages(-1),
+            KeyCode::Home | KeyCode::Char('g') => self.table().scroll(isize::MIN),
+            KeyCode::End | KeyCode::Char('G') => self.table().scroll(isize::MAX),
+            KeyCode::Char('s' | '>') => self.table().move_sort_column(1),
+            KeyCode::Char('S' | '<') => self.table().move_sort_column(-1),
+            KeyCode::Char('r') => self.table().reverse(),
+            _ => {}
+        }
+    }
+
+    fn select(&mut self, tab: usize, now: Duration) {
+        if TABS[tab].1 != self.view() {
+            self.rows_status = QueryStatus {
+                since: now,
+                error: None,
+            };
+        }
+        self.tab = tab;
+    }
+}

@@ -1,0 +1,102 @@
+//! `top`: live broker activity, as a full-screen UI on a terminal and as repeated tables otherwise.
+//!
+//! `views` queries the broker, `app` holds the UI's state, `render` draws it, and `session` connects the three to a
+//! terminal.
+
+mod app;
+mod charts;
+mod render;
+mod session;
+mod table;
+#[cfg(test)]
+mod tests;
+mod views;
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use super::admin_api::AdminApiClient;
+use super::output::Output;
+use super::target::Target;
+use views::{Source, View};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Arguments of `top`.
+#[derive(Debug, Args)]
+pub(crate) struct Top {
+    /// What each row describes; on a terminal, the first tab shown [default: the overview on a terminal, else shard]
+    #[arg(long, value_enum)]
+    by: Option<View>,
+    /// Kafka API whose latency is shown
+    #[arg(long, default_value = "Produce")]
+    api: String,
+    /// Print one table and exit
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    admin_api: AdminApiClient,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Arguments of `partitions`, which is the same as `top --by partition --once`.
+#[derive(Debug, Args)]
+pub(crate) struct Partitions {
+    #[command(flatten)]
+    admin_api: AdminApiClient,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Partitions {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let top = Top {
+            by: Some(View::Partition),
+            api: String::new(),
+            once: true,
+            admin_api: self.admin_api.clone(),
+            output: self.output.clone(),
+            target: self.target.clone(),
+        };
+        top.run()
+    }
+}
+
+impl Top {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let view = self.by.unwrap_or(View::Shard);
+        if self.output.is_help() {
+            return self.output.print(view.columns(), Vec::new());
+        }
+        let source = Source {
+            admin_api: self.admin_api.clone(),
+            target: self.target.clone(),
+            api: self.api.clone(),
+        };
+        if self.once {
+            return self.output.print(view.columns(), source.rows(view)?);
+        }
+        self.output.check_repeatable()?;
+        if !self.output.is_non_default() && is_interactive() {
+            return session::run(&source, self.by);
+        }
+        loop {
+            let began = Instant::now();
+            self.output.print(view.columns(), source.rows(view)?)?;
+            std::thread::sleep(REFRESH_INTERVAL.saturating_sub(began.elapsed()));
+        }
+    }
+}
+
+/// Returns whether a full-screen UI can be drawn and operated.
+fn is_interactive() -> bool {
+    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && !is_dumb
+}
