@@ -52,6 +52,9 @@ const COLUMNS: [Column; 6] = [
     ),
 ];
 
+/// The resolution of the progress bar, on which all partitions have the same length.
+const STEPS_PER_PARTITION: f64 = 100.0;
+
 /// A connection to one side of the comparison: the shadow broker or the source cluster.
 struct Side {
     topic: Arc<str>,
@@ -112,6 +115,10 @@ impl Verify {
             "the source has {}, but the shadow has {copied}",
             counted(at_source, "partition")
         );
+        let progress = Progress::steps(
+            "comparing",
+            (f64::from(copied) * STEPS_PER_PARTITION) as u64,
+        );
         let mut rows = Vec::new();
         for index in 0..copied {
             let (shadow_data, source_data) =
@@ -122,14 +129,18 @@ impl Verify {
                 .map(|(offset, _)| *offset);
             let mut end = promoted_at.unwrap_or(shadow_data.end);
             let both = shadow_data.start.max(source_data.start).min(end)..end;
-            let action = format!("comparing partition {} of {copied}", index + 1);
-            let progress = Progress::count(&action, "offsets", Some(both.end.abs_diff(both.start)));
+            progress.set_status(&format!("partition {} of {copied}", index + 1));
+            let on_offset = |offset: i64| {
+                let share =
+                    offset.abs_diff(both.start) as f64 / both.end.abs_diff(both.start) as f64;
+                progress.set_position(((f64::from(index) + share) * STEPS_PER_PARTITION) as u64);
+            };
             let (equal, mut difference) = compare_batches(
                 &mut shadow_side,
                 &mut source_side,
                 index,
                 both.clone(),
-                &progress,
+                on_offset,
             )?;
             let by_key = difference.is_some() && is_compacted && end <= source_data.end;
             if by_key {
@@ -159,18 +170,18 @@ impl Verify {
     }
 }
 
-/// Returns the number of leading batches that are equal, and the offset of the first that differs.
+/// Returns the number of leading batches that are equal, and the offset of the first that differs. Calls
+/// `on_offset` before each batch.
 fn compare_batches(
     shadow_side: &mut Side,
     source_side: &mut Side,
     index: i32,
     mut left: Range<i64>,
-    progress: &Progress,
+    on_offset: impl Fn(i64),
 ) -> anyhow::Result<(u64, Option<i64>)> {
     let (mut shadow_data, mut source_data, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
-    let first = left.start;
     while !left.is_empty() {
-        progress.set_position(left.start.abs_diff(first));
+        on_offset(left.start);
         if shadow_data.is_empty() {
             shadow_data = shadow_side.batches(index, left.start)?;
         }
