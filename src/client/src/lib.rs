@@ -23,6 +23,7 @@ mod cluster;
 mod config;
 mod connection;
 mod consumer;
+mod custom_request;
 mod error;
 mod groups;
 mod member;

@@ -1,28 +1,68 @@
 //! The web console: an ordinary Kafka client that renders a cluster as HTML.
+//!
+//! A request passes `server` (connection limits), `guard` (Host and Origin checks) and `routes` (session, timeouts).
+//! It then reaches one of `pages`, which queries the cluster through `kafka` and builds HTML from `view`, or `changes`,
+//! which plans a change, asks for confirmation and applies it. `records` reads and filters records. `sampler` polls the
+//! brokers' admin APIs into `history`.
+//!
+//! The console has no Kafka credentials of its own. Every Kafka request is sent as the signed-in user, and data from
+//! another source is shown only after the broker has confirmed that this user may describe its subject.
+//!
+//! ```no_run
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! let config = tailwater_console::ConsoleConfig {
+//!     kafka: tailwater_client::Config::new(vec!["localhost:9092".parse()?]),
+//!     sasl_mechanisms: Vec::new(),
+//!     admin: Vec::new(),
+//!     tls: None,
+//!     shows_messages: true,
+//!     version: "1.0.0",
+//! };
+//! let listener = tokio::net::TcpListener::bind("127.0.0.1:8080").await?;
+//! tailwater_console::serve(config, listener, std::future::pending()).await?;
+//! # Ok(()) }
+//! ```
 
+mod admin_api;
+mod changes;
 mod config;
+mod context;
+mod error;
+mod guard;
+mod history;
+mod kafka;
+mod location;
+mod pages;
+mod records;
+mod routes;
+mod sampler;
 mod server;
+mod session;
+mod sign_in;
+mod view;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use config::{AdminEndpoint, ConsoleConfig};
 
-/// Serves the console on `listener` until `shutdown` completes.
+/// Serves the console on `listener` until `shutdown` completes. Needs a multi-thread tokio runtime.
 ///
 /// # Errors
-/// Fails if the console supports none of the SASL mechanisms of `config`.
+/// Fails if the broker requires SASL and the console supports none of its mechanisms.
 pub async fn serve(
     config: ConsoleConfig,
     listener: tokio::net::TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let title = format!("Tailwater {}\n", config.version);
-    let router = axum::Router::new().route(
-        "/",
-        axum::routing::get(move || std::future::ready(title.clone())),
-    );
+    let tls = config.tls.clone().map(Into::into);
+    let console = Arc::new(context::Console::new(
+        config,
+        listener.local_addr()?.port(),
+    )?);
     tokio::select! {
-        () = server::accept(listener, config.tls.map(Into::into), router) => {}
+        () = server::accept(listener, tls, routes::router(Arc::clone(&console))) => {}
+        () = Box::pin(sampler::run(&console)) => {}
+        () = session::expire_periodically(&console.sessions) => {}
         () = shutdown => {}
     }
     Ok(())
@@ -31,4 +71,9 @@ pub async fn serve(
 /// Locks `mutex`, also after a panic in another request.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the Unix time in milliseconds.
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
 }

@@ -1,7 +1,7 @@
 //! The HTTP server: accepting connections, TLS, and the limits of each connection.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,12 +33,9 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The two ends of the connection on which a request arrived.
+/// The address from which a request came.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Peer {
-    pub(crate) client: IpAddr,
-    pub(crate) local: IpAddr,
-}
+pub(crate) struct Peer(pub(crate) IpAddr);
 
 type OpenCounts = Arc<Mutex<BTreeMap<IpAddr, usize>>>;
 
@@ -79,9 +76,7 @@ pub(crate) async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, rout
     loop {
         let accepted = listener.accept().await;
         while connections.try_join_next().is_some() {}
-        let accepted =
-            accepted.and_then(|(stream, client)| Ok((stream.local_addr()?, stream, client)));
-        let (local, stream, client) = match accepted {
+        let (stream, client) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "console failed to accept a connection");
@@ -89,12 +84,8 @@ pub(crate) async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, rout
                 continue;
             }
         };
-        let ip = |address: SocketAddr| address.ip().to_canonical();
-        let peer = Peer {
-            client: ip(client),
-            local: ip(local),
-        };
-        let Some(permit) = ConnectionPermit::acquire(&counts, peer.client) else {
+        let peer = Peer(client.ip().to_canonical());
+        let Some(permit) = ConnectionPermit::acquire(&counts, peer.0) else {
             tracing::debug!(%client, "console connection rejected at the connection limit");
             continue;
         };

@@ -1,0 +1,112 @@
+//! Sends a confirmed change to the cluster.
+
+use std::slice::from_ref;
+use std::sync::Arc;
+
+use tailwater_client::{Producer, ProducerConfig, Record};
+use tailwater_security::{ITERATIONS_DEFAULT, Scram};
+
+use super::Change;
+use crate::error::{ConsoleError, Result};
+use crate::kafka::{self, Kafka};
+
+/// Applies a change. Returns what the notice should add to its description.
+pub(super) async fn apply(mut client: Kafka, change: &Change) -> Result<String> {
+    match change {
+        Change::CreateTopic(topic) => client.create_topic(topic, false).await?,
+        Change::DeleteTopic(topic) => client.delete_topic(topic).await?,
+        Change::AddPartitions { topic, total } => {
+            client.add_partitions(topic, *total, false).await?
+        }
+        Change::AlterConfig { topic, change } => {
+            client.alter_configs(topic, from_ref(change), false).await?
+        }
+        Change::Produce {
+            topic,
+            partition,
+            record,
+        } => return Box::pin(produce(client, topic, *partition, record)).await,
+        Change::ResetOffsets {
+            group,
+            before,
+            after,
+        } => {
+            if let Err(error) = client.commit(group, after).await {
+                // The broker authorizes each topic separately.
+                let is_changed = client
+                    .committed(group)
+                    .await
+                    .is_ok_and(|now| now != *before);
+                return Err(partial(
+                    is_changed,
+                    "The group's offsets have changed, but not all were reset",
+                    error,
+                ));
+            }
+        }
+        Change::DeleteGroup(group) => client.delete_group(group).await?,
+        Change::SetPassword { user, password } => {
+            for (index, mechanism) in [Scram::Sha256, Scram::Sha512].into_iter().enumerate() {
+                let set = client
+                    .set_password(user, password, &[mechanism], ITERATIONS_DEFAULT)
+                    .await;
+                set.map_err(|error| {
+                    partial(
+                        index > 0,
+                        "The password was set only for SCRAM-SHA-256",
+                        error,
+                    )
+                })?;
+            }
+        }
+        Change::DeleteUser { user, mechanisms } => {
+            for (index, mechanism) in mechanisms.iter().enumerate() {
+                let deleted = client.delete_credentials(user, from_ref(mechanism)).await;
+                deleted.map_err(|error| {
+                    partial(
+                        index > 0,
+                        "Only one of the user's credentials was deleted",
+                        error,
+                    )
+                })?;
+            }
+        }
+        Change::CreateAcl(acl) => client.add_acls(from_ref(acl)).await?,
+        Change::DeleteAcl(acl) => client.remove_acls(from_ref(acl)).await?,
+        Change::SetQuota { entity, key, value } => {
+            client.set_quotas(entity, &[(key.clone(), *value)]).await?
+        }
+    }
+    Ok(String::new())
+}
+
+fn partial(is_partial: bool, state: &str, error: tailwater_client::Error) -> ConsoleError {
+    match is_partial {
+        true => ConsoleError::Incomplete(format!("{state}: {error}")),
+        false => error.into(),
+    }
+}
+
+async fn produce(
+    mut client: Kafka,
+    topic: &str,
+    partition: Option<i32>,
+    record: &Record,
+) -> Result<String> {
+    // Otherwise the broker might create a topic that has just been deleted.
+    let topic = Arc::clone(&kafka::topic(&mut client, topic).await?.name);
+    let mut producer = Producer::new(client, ProducerConfig::default());
+    let record = Record {
+        timestamp: crate::now_ms(),
+        ..record.clone()
+    };
+    let mut delivered = producer.send(&topic, partition, &record).await?;
+    delivered.extend(producer.flush().await?);
+    let position = delivered.first().map(|at| {
+        format!(
+            " at offset {} of partition {}",
+            at.base_offset, at.partition
+        )
+    });
+    Ok(position.unwrap_or_default())
+}

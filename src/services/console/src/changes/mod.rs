@@ -1,0 +1,357 @@
+//! Changes to the cluster, in two steps.
+//!
+//! [`plan`] validates a form and stores the resulting [`Change`] in the session. [`confirm`] applies exactly that
+//! change, at most once, and logs it.
+
+mod apply;
+mod parse;
+
+use std::sync::Arc;
+
+use maud::html;
+use tailwater_client::{Committed, ConfigChange, NewTopic, QuotaEntity, Record};
+use tailwater_security::tls::Secret;
+use tailwater_security::{Acl, Scram, escape};
+
+use crate::context::{Console, Context};
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+use crate::server::Peer;
+use crate::session::Session;
+use crate::view::layout::Page;
+use crate::view::{form, format, prose};
+
+/// The most lines of detail that a confirmation lists.
+const DETAILS_MAX: usize = 100;
+
+/// A validated change.
+#[derive(Clone)]
+pub(crate) enum Change {
+    CreateTopic(NewTopic),
+    DeleteTopic(String),
+    AddPartitions {
+        topic: String,
+        total: i32,
+    },
+    AlterConfig {
+        topic: String,
+        change: ConfigChange,
+    },
+    Produce {
+        topic: String,
+        partition: Option<i32>,
+        record: Record,
+    },
+    ResetOffsets {
+        group: String,
+        before: Committed,
+        after: Committed,
+    },
+    DeleteGroup(String),
+    SetPassword {
+        user: String,
+        password: Secret,
+    },
+    DeleteUser {
+        user: String,
+        mechanisms: Vec<Scram>,
+    },
+    CreateAcl(Acl),
+    DeleteAcl(Acl),
+    SetQuota {
+        entity: QuotaEntity,
+        key: String,
+        value: Option<f64>,
+    },
+}
+
+/// Formats a quota entity, such as `user=alice, client-id=(default)`.
+pub(crate) fn entity_text(entity: &QuotaEntity) -> String {
+    format::list(
+        entity
+            .iter()
+            .map(|(kind, name)| format!("{kind}={}", name.as_deref().unwrap_or("(default)"))),
+    )
+}
+
+fn acl_text(acl: &Acl) -> String {
+    let (permission, operation, pattern, resource) = (
+        acl.permission.name(),
+        acl.operation.name(),
+        acl.pattern.name(),
+        acl.resource.name(),
+    );
+    format!(
+        "{permission} `{}` from host `{}` to {operation} {pattern} {resource} `{}`",
+        acl.principal, acl.host, acl.name
+    )
+}
+
+impl Change {
+    /// Returns the verb, its past tense and its object, for the confirmation, the notice and the log. They contain no
+    /// passwords or record contents.
+    fn describe(&self) -> (&'static str, &'static str, String) {
+        match self {
+            Self::CreateTopic(topic) => ("Create", "Created", format!("topic `{}`", topic.name)),
+            Self::DeleteTopic(topic) => ("Delete", "Deleted", format!("topic `{topic}`")),
+            Self::AddPartitions { topic, total } => (
+                "Increase",
+                "Increased",
+                format!("the partition count of `{topic}` to {total}"),
+            ),
+            Self::AlterConfig {
+                topic,
+                change: ConfigChange::Set(key, value),
+            } => ("Set", "Set", format!("`{key}={value}` on topic `{topic}`")),
+            Self::AlterConfig {
+                topic,
+                change: ConfigChange::Reset(key),
+            } => (
+                "Reset",
+                "Reset",
+                format!("`{key}` of topic `{topic}` to its default"),
+            ),
+            Self::Produce { topic, .. } => {
+                ("Produce", "Produced", format!("a message to `{topic}`"))
+            }
+            Self::ResetOffsets { group, after, .. } => (
+                "Reset",
+                "Reset",
+                format!(
+                    "the offsets of group `{group}` in {}",
+                    format::counted(after.len(), "partition")
+                ),
+            ),
+            Self::DeleteGroup(group) => ("Delete", "Deleted", format!("group `{group}`")),
+            Self::SetPassword { user, .. } => {
+                ("Set", "Set", format!("the password of user `{user}`"))
+            }
+            Self::DeleteUser { user, .. } => ("Delete", "Deleted", format!("user `{user}`")),
+            Self::CreateAcl(acl) => ("Create", "Created", format!("the ACL {}", acl_text(acl))),
+            Self::DeleteAcl(acl) => ("Delete", "Deleted", format!("the ACL {}", acl_text(acl))),
+            Self::SetQuota {
+                entity,
+                key,
+                value: Some(value),
+            } => (
+                "Set",
+                "Set",
+                format!("the quota `{key}={value}` for `{}`", entity_text(entity)),
+            ),
+            Self::SetQuota {
+                entity,
+                key,
+                value: None,
+            } => (
+                "Remove",
+                "Removed",
+                format!("the quota `{key}` of `{}`", entity_text(entity)),
+            ),
+        }
+    }
+
+    /// Returns what the user should know before confirming a destructive change.
+    fn warning(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::DeleteTopic(_) => "All its messages are deleted. This cannot be undone.",
+            Self::AddPartitions { .. } => {
+                "Keys will map to other partitions, and the count cannot be reduced again."
+            }
+            Self::AlterConfig {
+                change: ConfigChange::Set(key, _) | ConfigChange::Reset(key),
+                ..
+            } if key.contains("retention") || key == "cleanup.policy" => {
+                "This setting can make the broker delete messages."
+            }
+            Self::ResetOffsets { .. } => {
+                "The group's consumers will skip messages or read them again."
+            }
+            Self::DeleteGroup(_) => "Its committed offsets are deleted. This cannot be undone.",
+            Self::DeleteUser { .. } => {
+                "The user can no longer authenticate. Their ACLs and quotas remain."
+            }
+            Self::DeleteAcl(_) => "This changes the access of connected clients at once.",
+            _ => return None,
+        })
+    }
+
+    fn details(&self) -> Vec<(String, String)> {
+        let line = |label: &str, value: Option<String>, otherwise: &str| {
+            (
+                label.to_owned(),
+                value.unwrap_or_else(|| otherwise.to_owned()),
+            )
+        };
+        let size = |bytes: &Option<bytes::Bytes>| {
+            bytes
+                .as_ref()
+                .map(|bytes| format::bytes(bytes.len() as f64))
+        };
+        match self {
+            Self::CreateTopic(topic) => {
+                let partitions = line(
+                    "Partitions",
+                    topic.partitions.map(|count| count.to_string()),
+                    "broker default",
+                );
+                let replicas = line(
+                    "Replication factor",
+                    topic.replicas.map(|count| count.to_string()),
+                    "broker default",
+                );
+                [partitions, replicas]
+                    .into_iter()
+                    .chain(topic.configs.iter().cloned())
+                    .collect()
+            }
+            Self::Produce {
+                partition, record, ..
+            } => vec![
+                line(
+                    "Partition",
+                    partition.map(|index| index.to_string()),
+                    "automatic",
+                ),
+                line("Key", size(&record.key), "null"),
+                line("Value", size(&record.value), "null (a tombstone)"),
+                ("Headers".to_owned(), record.headers.len().to_string()),
+            ],
+            Self::ResetOffsets { before, after, .. } => {
+                let moves = after.iter().map(|(partition, offset)| {
+                    let before = before
+                        .get(partition)
+                        .map_or_else(|| "none".to_owned(), |offset| format::integer(*offset));
+                    (
+                        format!("{}-{}", partition.0, partition.1),
+                        format!("{before} → {}", format::integer(*offset)),
+                    )
+                });
+                moves.collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the text that the user must type to confirm.
+    fn challenge(&self) -> Option<&str> {
+        match self {
+            Self::DeleteTopic(topic) => Some(topic),
+            _ => None,
+        }
+    }
+
+    /// Returns the page that shows the change's effect.
+    fn destination(&self) -> Location {
+        let security = |tab| Location::new("/security").with("tab", tab);
+        match self {
+            Self::CreateTopic(_) | Self::DeleteTopic(_) => Location::new("/topics"),
+            Self::AddPartitions { topic, .. } => Location::topic(topic),
+            Self::AlterConfig { topic, .. } => Location::topic(topic).with("tab", "configs"),
+            Self::Produce { topic, .. } => Location::messages(topic),
+            Self::ResetOffsets { group, .. } => Location::group(group),
+            Self::DeleteGroup(_) => Location::new("/groups"),
+            Self::SetPassword { .. } | Self::DeleteUser { .. } => security("users"),
+            Self::CreateAcl(_) | Self::DeleteAcl(_) => security("acls"),
+            Self::SetQuota { .. } => security("quotas"),
+        }
+    }
+}
+
+/// Validates a form, and returns the page that asks for confirmation.
+pub(crate) async fn plan(
+    console: &Arc<Console>,
+    session: &Arc<Session>,
+    kind: &str,
+    fields: &Location,
+) -> Result<Page> {
+    let mut cx = Context::open(console, session, fields).await?;
+    let change = parse::change(&mut cx, kind, fields).await;
+    cx.close();
+    let change = change?;
+    let ((verb, _, object), details) = (change.describe(), change.details());
+    let body = html! {
+        form.card.confirm #result method="post" action="/confirm" data-change {
+            h2 { (verb) " " (prose(&object)) "?" }
+            @if let Some(warning) = change.warning() { p.banner.warning { (warning) } }
+            @if !details.is_empty() {
+                dl { @for (label, value) in details.iter().take(DETAILS_MAX) { dt { (label) } dd { (value) } } }
+                @if details.len() > DETAILS_MAX { p.muted { "And " (details.len() - DETAILS_MAX) " more." } }
+            }
+            @if let Some(text) = change.challenge() { (form::required("Type the name to confirm", "challenge", text)) }
+            (form::hidden("csrf", &session.csrf_token))
+            (form::hidden("id", &session.planned.insert(change.clone())))
+            footer {
+                a.button href=(change.destination()) data-close { "Cancel" }
+                button.primary.danger[change.warning().is_some()] { (verb) }
+            }
+        }
+    };
+    Ok(Page::new("Confirm", body).without_refresh())
+}
+
+/// Applies a planned change, and returns the page to go to.
+pub(crate) async fn confirm(
+    console: &Arc<Console>,
+    session: &Arc<Session>,
+    peer: Peer,
+    fields: &Location,
+) -> Result<Location> {
+    let expired = || {
+        ConsoleError::NotFound("This change has expired or was already submitted. Check the current state, and start again.".to_owned())
+    };
+    let change = session
+        .planned
+        .take(fields.required("id")?)
+        .ok_or_else(expired)?;
+    if change
+        .challenge()
+        .is_some_and(|text| fields.get("challenge") != Some(text))
+    {
+        return Err(ConsoleError::Invalid(
+            "The name does not match, so nothing was changed.".to_owned(),
+        ));
+    }
+    // In its own task, the change is completed and logged even if the browser disconnects.
+    let task = tokio::spawn(apply_and_log(
+        Arc::clone(console),
+        Arc::clone(session),
+        peer,
+        change,
+    ));
+    task.await
+        .map_err(|error| ConsoleError::Incomplete(error.to_string()))?
+}
+
+async fn apply_and_log(
+    console: Arc<Console>,
+    session: Arc<Session>,
+    Peer(client): Peer,
+    change: Change,
+) -> Result<Location> {
+    let result = console.limited(Box::pin(async {
+        let connected = console.connect(&session).await?;
+        apply::apply(connected.client, &change)
+            .await
+            .map_err(|error| match error.is_outcome_unknown() {
+                true => ConsoleError::Incomplete(error.to_string()),
+                false => error,
+            })
+    }));
+    let result = result.await.map_err(|error| match error {
+        ConsoleError::TimedOut => ConsoleError::Incomplete(error.to_string()),
+        error => error,
+    });
+    let (verb, past_tense, object) = change.describe();
+    let user = session.user.as_deref().unwrap_or("ANONYMOUS");
+    let action = escape::one_line(&format!("{verb} {object}"));
+    match &result {
+        Ok(_) => tracing::info!(user, %client, action, "console change applied"),
+        Err(error) => {
+            tracing::warn!(user, %client, action, error = escape::one_line(&error.to_string()), "console change failed")
+        }
+    }
+    let notice = format!("{past_tense} {object}{}.", result?);
+    Ok(change
+        .destination()
+        .with("notice", session.notices.insert(notice)))
+}

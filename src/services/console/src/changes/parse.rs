@@ -1,0 +1,236 @@
+//! Turns a submitted form into a [`Change`]. Where Kafka can validate a request without applying it, it is asked to.
+
+use std::slice::from_ref;
+
+use bytes::Bytes;
+use tailwater_client::{
+    ConfigChange, Header, NewTopic, OffsetQuery, Position, QuotaEntity, Record,
+};
+use tailwater_security::tls::Secret;
+use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
+
+use super::Change;
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::kafka::{self, Kafka};
+use crate::location::Location;
+
+pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> Result<Change> {
+    let text = |name: &str| fields.required(name).map(str::to_owned);
+    let client = &mut cx.client;
+    Ok(match kind {
+        "create-topic" => {
+            let topic = NewTopic {
+                name: text("topic")?.trim().to_owned(),
+                partitions: fields.number("partitions")?,
+                replicas: fields.number("replicas")?,
+                configs: pairs(fields, "configs")?,
+            };
+            client.create_topic(&topic, true).await?;
+            Change::CreateTopic(topic)
+        }
+        "delete-topic" => Change::DeleteTopic(text("topic")?),
+        "add-partitions" => {
+            let (topic, total) = (text("topic")?, fields.required_number("total")?);
+            client.add_partitions(&topic, total, true).await?;
+            Change::AddPartitions { topic, total }
+        }
+        "set-config" | "reset-config" => {
+            let change = match kind {
+                "set-config" => ConfigChange::Set(text("key")?, text("value").unwrap_or_default()),
+                _ => ConfigChange::Reset(text("key")?),
+            };
+            let topic = text("topic")?;
+            client
+                .alter_configs(&topic, from_ref(&change), true)
+                .await?;
+            Change::AlterConfig { topic, change }
+        }
+        "produce" => {
+            cx.console.check_shows_messages()?;
+            Change::Produce {
+                topic: text("topic")?,
+                partition: fields.number("partition")?,
+                record: record(fields)?,
+            }
+        }
+        "reset-offsets" => Box::pin(reset_offsets(client, fields)).await?,
+        "delete-group" => Change::DeleteGroup(text("group")?),
+        "set-password" => Change::SetPassword {
+            user: text("user")?,
+            password: Secret(text("password")?),
+        },
+        "delete-user" => {
+            let (user, all) = (text("user")?, client.credentials().await?);
+            let mechanisms: Vec<_> = all
+                .iter()
+                .filter(|it| it.user == user)
+                .filter_map(|it| it.mechanism)
+                .collect();
+            if mechanisms.is_empty() {
+                return Err(ConsoleError::NotFound(format!(
+                    "There is no user `{user}`."
+                )));
+            }
+            Change::DeleteUser { user, mechanisms }
+        }
+        "create-acl" => Change::CreateAcl(acl(fields)?),
+        "delete-acl" => Change::DeleteAcl(acl(fields)?),
+        "set-quota" => Change::SetQuota {
+            entity: entity(fields)?,
+            key: text("key")?,
+            value: Some(fields.required_number("value")?),
+        },
+        "remove-quota" => Change::SetQuota {
+            entity: entity(fields)?,
+            key: text("key")?,
+            value: None,
+        },
+        _ => {
+            return Err(ConsoleError::NotFound(format!(
+                "There is no change `{kind}`."
+            )));
+        }
+    })
+}
+
+/// Parses a field with one `key=value` per line.
+fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String)>> {
+    let lines = fields
+        .get(name)
+        .unwrap_or_default()
+        .lines()
+        .filter(|line| !line.trim().is_empty());
+    let pair = |line: &str| match line.split_once('=') {
+        Some((key, value)) => Ok((key.trim().to_owned(), value.trim().to_owned())),
+        None => Err(ConsoleError::Invalid(format!(
+            "Write `{line}` as `key=value`."
+        ))),
+    };
+    lines.map(pair).collect()
+}
+
+fn record(fields: &Location) -> Result<Record> {
+    // Browsers submit every line break as CR LF.
+    let bytes = |name| {
+        fields
+            .get(name)
+            .map(|text| Bytes::from(text.replace("\r\n", "\n")))
+    };
+    let headers = pairs(fields, "headers")?.into_iter();
+    let headers = headers.map(|(key, value)| Header {
+        key: key.into(),
+        value: Some(value.into()),
+    });
+    Ok(Record {
+        key: bytes("key"),
+        value: bytes("value"),
+        headers: headers.collect(),
+        ..Record::default()
+    })
+}
+
+async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> {
+    let group = fields.required("group")?.to_owned();
+    if !client.describe_group(&group).await?.members.is_empty() {
+        return Err(ConsoleError::Invalid(format!(
+            "Group `{group}` has active members. Stop its consumers first."
+        )));
+    }
+    let before = client.committed(&group).await?;
+    let mut partitions: Vec<Position> = before.keys().cloned().collect();
+    let (topic, index) = (fields.get("topic"), fields.number::<i32>("partition")?);
+    if let Some(topic) = topic {
+        let topic = kafka::topic(client, topic).await?;
+        partitions = topic
+            .partitions
+            .iter()
+            .map(|partition| (topic.name.clone(), partition.index))
+            .collect();
+    }
+    partitions.retain(|partition| index.is_none_or(|index| partition.1 == index));
+    if partitions.is_empty() {
+        return Err(ConsoleError::Invalid(
+            "No partition matches this selection.".to_owned(),
+        ));
+    }
+    let to = fields.required("to")?;
+    let query = match to {
+        "earliest" | "offset" => OffsetQuery::Earliest,
+        "latest" => OffsetQuery::Latest,
+        "time" => OffsetQuery::At(fields.time_ms("at")?),
+        _ => {
+            return Err(ConsoleError::Invalid(format!(
+                "`{to}` is not a position to reset to."
+            )));
+        }
+    };
+    let mut after = kafka::offsets(client, &partitions, query).await?;
+    if to == "offset" {
+        let offset: i64 = fields.required_number("at")?;
+        let ends = kafka::offsets(client, &partitions, OffsetQuery::Latest).await?;
+        // As in Kafka's tool, an offset outside the log becomes the nearest one inside.
+        for (start, end) in after.values_mut().zip(ends.values()) {
+            *start = offset.min(*end).max(*start);
+        }
+    }
+    Ok(Change::ResetOffsets {
+        group,
+        before,
+        after,
+    })
+}
+
+fn acl(fields: &Location) -> Result<Acl> {
+    fn choice<T: Copy>(
+        fields: &Location,
+        field: &str,
+        all: &[T],
+        name: fn(T) -> &'static str,
+    ) -> Result<T> {
+        let text = fields.required(field)?;
+        let found = all.iter().copied().find(|value| name(*value) == text);
+        found.ok_or_else(|| ConsoleError::Invalid(format!("`{text}` is not a valid {field}.")))
+    }
+    let resource = choice(fields, "resource", ResourceType::ALL, ResourceType::name)?;
+    let name = match resource {
+        ResourceType::Cluster => fields.get("name").unwrap_or("kafka-cluster"),
+        _ => fields.required("name")?,
+    };
+    let principal = fields.required("principal")?;
+    Ok(Acl {
+        resource,
+        pattern: choice(fields, "pattern", NamePattern::ALL, NamePattern::name)?,
+        name: name.into(),
+        principal: if principal.contains(':') {
+            principal.into()
+        } else {
+            format!("User:{principal}").into()
+        },
+        host: fields.get("host").unwrap_or("*").into(),
+        operation: choice(fields, "operation", Operation::ALL, Operation::name)?,
+        permission: choice(fields, "permission", Permission::ALL, Permission::name)?,
+    })
+}
+
+/// Parses a quota entity, in which the name `(default)` stands for the default entity.
+fn entity(fields: &Location) -> Result<QuotaEntity> {
+    let part = |kind: &str| {
+        fields.get(kind).map(|name| {
+            (
+                kind.to_owned(),
+                (name != "(default)").then(|| name.to_owned()),
+            )
+        })
+    };
+    let entity: QuotaEntity = ["user", "client-id", "ip"]
+        .into_iter()
+        .filter_map(part)
+        .collect();
+    match entity.is_empty() {
+        true => Err(ConsoleError::Invalid(
+            "Name a user, a client ID or an IP address.".to_owned(),
+        )),
+        false => Ok(entity),
+    }
+}

@@ -1,0 +1,151 @@
+//! Errors, and how they are explained to the user.
+
+use axum::http::StatusCode;
+use tailwater_client::kafka_protocol::error::ResponseError;
+
+pub(crate) type Result<T> = std::result::Result<T, ConsoleError>;
+
+/// The reason why a page, a panel or a change failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConsoleError {
+    #[error(transparent)]
+    Kafka(Box<tailwater_client::Error>),
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Forbidden(String),
+    /// A feature that the console was started without.
+    #[error("{0}")]
+    Disabled(&'static str),
+    #[error("The console is at its limit of {0}. Try again in a moment.")]
+    Busy(&'static str),
+    #[error("The cluster did not respond in time.")]
+    TimedOut,
+    #[error("The admin API at {address} failed: {reason}")]
+    AdminApi { address: String, reason: String },
+    /// A change that may have been applied in part or in full.
+    #[error("{0}")]
+    Incomplete(String),
+}
+
+impl From<tailwater_client::Error> for ConsoleError {
+    fn from(error: tailwater_client::Error) -> Self {
+        Self::Kafka(Box::new(error))
+    }
+}
+
+/// The HTTP status, heading and next step for an error.
+pub(crate) struct Explanation {
+    pub(crate) status: StatusCode,
+    pub(crate) title: &'static str,
+    pub(crate) advice: &'static str,
+}
+
+const CHECK_BROKERS: &str = "Check that the brokers are running and reachable from the console.";
+
+impl ConsoleError {
+    fn response_error(&self) -> Option<ResponseError> {
+        match self {
+            Self::Kafka(error) => ResponseError::try_from_code(error.code()?),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the broker rejected the user's credentials.
+    pub(crate) fn is_authentication_failure(&self) -> bool {
+        self.response_error() == Some(ResponseError::SaslAuthenticationFailed)
+    }
+
+    /// Returns whether a change that failed with this error may nevertheless have been applied.
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::Kafka(error) if error.is_connection_failure() => true,
+            Self::TimedOut => true,
+            _ => self.response_error() == Some(ResponseError::RequestTimedOut),
+        }
+    }
+
+    pub(crate) fn explain(&self) -> Explanation {
+        use StatusCode as S;
+        let (status, title, advice) = match self {
+            Self::Kafka(error) => match (self.response_error(), &**error) {
+                (Some(code), _) => explain_code(code),
+                (_, tailwater_client::Error::Usage(_)) => (S::BAD_REQUEST, "Invalid input", ""),
+                (_, tailwater_client::Error::Unsupported { .. }) => {
+                    (S::NOT_IMPLEMENTED, "Not supported by this broker", "")
+                }
+                (_, tailwater_client::Error::Records { .. }) => (
+                    S::BAD_GATEWAY,
+                    "Cannot decode records",
+                    "Start from a later offset.",
+                ),
+                _ => (S::BAD_GATEWAY, "Cannot reach the cluster", CHECK_BROKERS),
+            },
+            Self::Invalid(_) => (S::BAD_REQUEST, "Invalid input", ""),
+            Self::NotFound(_) => (S::NOT_FOUND, "Not found", ""),
+            Self::Forbidden(_) => (S::FORBIDDEN, "Not authorized", ""),
+            Self::Disabled(_) => (S::FORBIDDEN, "Not enabled", ""),
+            Self::Busy(_) => (S::SERVICE_UNAVAILABLE, "The console is busy", ""),
+            Self::TimedOut => (
+                S::GATEWAY_TIMEOUT,
+                "Cannot reach the cluster",
+                CHECK_BROKERS,
+            ),
+            Self::AdminApi { .. } => (
+                S::BAD_GATEWAY,
+                "Cannot reach the admin API",
+                "Check the admin address and token that the console was started with.",
+            ),
+            Self::Incomplete(_) => (
+                S::BAD_GATEWAY,
+                "The change may have been applied",
+                "Check the current state before you repeat it.",
+            ),
+        };
+        Explanation {
+            status,
+            title,
+            advice,
+        }
+    }
+}
+
+fn explain_code(code: ResponseError) -> (StatusCode, &'static str, &'static str) {
+    use ResponseError as E;
+    match code {
+        E::TopicAuthorizationFailed
+        | E::GroupAuthorizationFailed
+        | E::ClusterAuthorizationFailed => (
+            StatusCode::FORBIDDEN,
+            "Not authorized",
+            "Ask an administrator for an ACL that allows this operation.",
+        ),
+        E::UnknownTopicOrPartition | E::GroupIdNotFound => (
+            StatusCode::NOT_FOUND,
+            "Not found",
+            "It may have been deleted.",
+        ),
+        E::SecurityDisabled => (
+            StatusCode::CONFLICT,
+            "ACLs are not enabled",
+            "This cluster has no authorizer, so every client may do everything.",
+        ),
+        E::NonEmptyGroup | E::UnknownMemberId => (
+            StatusCode::CONFLICT,
+            "The group is active",
+            "Stop its consumers first.",
+        ),
+        _ if code.is_retriable() => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Temporarily unavailable",
+            "Try again in a moment.",
+        ),
+        _ => (
+            StatusCode::BAD_REQUEST,
+            "The broker rejected the request",
+            "",
+        ),
+    }
+}

@@ -1,0 +1,188 @@
+//! Time series of the last hour, kept in memory.
+//!
+//! They are shared by all users, so a page may read only the series whose subject the broker lets its user describe.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use crate::{lock, now_ms};
+
+const RETENTION_MS: i64 = 3_600_000;
+/// The minimum time between two points. With the retention, this limits a series to 900 points.
+const SPACING_MIN_MS: i64 = 4000;
+/// Maximum series per store. At the limit, new ones are not recorded until others expire.
+const SERIES_MAX: usize = 2000;
+
+/// A Unix time in milliseconds and a value.
+pub(crate) type Point = (i64, f64);
+
+/// The points of the last hour, oldest first.
+#[derive(Default)]
+pub(crate) struct Series(VecDeque<Point>);
+
+impl Series {
+    fn push(&mut self, point: Point) {
+        self.expire(point.0);
+        if point.1.is_finite()
+            && self
+                .0
+                .back()
+                .is_none_or(|last| point.0 >= last.0 + SPACING_MIN_MS)
+        {
+            self.0.push_back(point);
+        }
+    }
+
+    fn expire(&mut self, now_ms: i64) {
+        self.0.drain(
+            ..self
+                .0
+                .partition_point(|point| point.0 <= now_ms - RETENTION_MS),
+        );
+    }
+
+    pub(crate) fn points(&self) -> Vec<Point> {
+        self.0.iter().copied().collect()
+    }
+}
+
+/// A limited number of series.
+pub(crate) struct SeriesStore<K>(Mutex<BTreeMap<K, Series>>);
+
+impl<K: Ord> SeriesStore<K> {
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    /// Adds a point to each of several series.
+    pub(crate) fn record(&self, at_ms: i64, values: impl IntoIterator<Item = (K, f64)>) {
+        let mut all = lock(&self.0);
+        all.retain(|_, series| {
+            series.expire(at_ms);
+            !series.0.is_empty()
+        });
+        for (key, value) in values {
+            if all.len() < SERIES_MAX || all.contains_key(&key) {
+                all.entry(key).or_default().push((at_ms, value));
+            }
+        }
+    }
+
+    pub(crate) fn points(&self, key: &K) -> Vec<Point> {
+        lock(&self.0)
+            .get(key)
+            .map(Series::points)
+            .unwrap_or_default()
+    }
+}
+
+/// A per-second rate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Rate {
+    BytesIn,
+    BytesOut,
+    RecordsIn,
+    RecordsOut,
+}
+
+/// All shared series.
+pub(crate) struct History {
+    pub(crate) cluster_rates: SeriesStore<Rate>,
+    pub(crate) topic_rates: SeriesStore<(String, Rate)>,
+    /// The latest rates of all topics, including those beyond the limit of `topic_rates`.
+    pub(crate) latest_topic_rates: Mutex<BTreeMap<(String, Rate), f64>>,
+    /// Produce latency in nanoseconds on the slowest broker, by percentile.
+    pub(crate) produce_latency: SeriesStore<&'static str>,
+    /// Lag in records by group and topic, from the brokers' metrics.
+    pub(crate) topic_lag: SeriesStore<(String, String)>,
+    /// Lag in records by group, topic and partition, recorded while a user views the group.
+    pub(crate) partition_lag: SeriesStore<(String, String, i32)>,
+    /// The errors of the last poll of the admin APIs.
+    pub(crate) admin_errors: Mutex<Vec<String>>,
+    last_viewed_ms: AtomicI64,
+}
+
+impl History {
+    pub(crate) fn new() -> Self {
+        Self {
+            cluster_rates: SeriesStore::new(),
+            topic_rates: SeriesStore::new(),
+            latest_topic_rates: Mutex::default(),
+            produce_latency: SeriesStore::new(),
+            topic_lag: SeriesStore::new(),
+            partition_lag: SeriesStore::new(),
+            admin_errors: Mutex::default(),
+            last_viewed_ms: AtomicI64::new(now_ms()),
+        }
+    }
+
+    pub(crate) fn mark_viewed(&self) {
+        self.last_viewed_ms.store(now_ms(), Ordering::Relaxed);
+    }
+
+    /// Returns the time since the last page view, or since startup.
+    pub(crate) fn unviewed_ms(&self) -> i64 {
+        now_ms() - self.last_viewed_ms.load(Ordering::Relaxed)
+    }
+}
+
+/// Records written per second, derived from end offsets. Used when the brokers' metrics are unavailable.
+#[derive(Default)]
+pub(crate) struct OffsetRate {
+    /// The time, partition count and sum of end offsets of the last sample.
+    last: Option<(i64, usize, f64)>,
+    pub(crate) series: Series,
+}
+
+impl OffsetRate {
+    pub(crate) fn sample(&mut self, at_ms: i64, partitions: usize, offset_sum: f64) {
+        if let Some((then_ms, then_partitions, then_sum)) = self.last {
+            if at_ms < then_ms + SPACING_MIN_MS {
+                return;
+            }
+            // The sums are comparable only for the same partitions.
+            if partitions == then_partitions && offset_sum >= then_sum {
+                self.series.push((
+                    at_ms,
+                    (offset_sum - then_sum) * 1000.0 / (at_ms - then_ms) as f64,
+                ));
+            }
+        }
+        self.last = Some((at_ms, partitions, offset_sum));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_points_and_series() {
+        let store = SeriesStore::new();
+        (0..8000).for_each(|second| store.record(second * 1000, [(0, 1.0)]));
+        assert_eq!(store.points(&0).len(), 900);
+        store.record(8_000_000, (0..=SERIES_MAX).map(|key| (key, 1.0)));
+        assert!(store.points(&SERIES_MAX).is_empty());
+        store.record(8_000_000 + RETENTION_MS, [(SERIES_MAX, 1.0)]);
+        assert_eq!(
+            store.points(&SERIES_MAX).len(),
+            1,
+            "expired series make room"
+        );
+    }
+
+    #[test]
+    fn offset_rate_skips_changes_of_the_partition_set() {
+        let mut rate = OffsetRate::default();
+        for (at_ms, partitions, sum) in [
+            (0, 1, 0.0),
+            (5000, 1, 50.0),
+            (10_000, 2, 900.0),
+            (15_000, 2, 905.0),
+        ] {
+            rate.sample(at_ms, partitions, sum);
+        }
+        assert_eq!(rate.series.points(), [(5000, 10.0), (15_000, 1.0)]);
+    }
+}

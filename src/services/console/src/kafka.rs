@@ -1,0 +1,241 @@
+//! Queries that cover the whole cluster in few requests, and tolerate offline partitions and brokers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tailwater_client::kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use tailwater_client::kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use tailwater_client::kafka_protocol::messages::{
+    DescribeClusterRequest, DescribeConfigsRequest, DescribeLogDirsRequest, GroupId,
+    OffsetFetchRequest,
+};
+use tailwater_client::kafka_protocol::protocol::{Request, StrBytes};
+use tailwater_client::{
+    Client, Cluster, Committed, ConfigEntry, Error, OffsetQuery, Position, Tokio, Topic,
+};
+use tailwater_security::{Numbered, Operation};
+
+use crate::error::{ConsoleError, Result};
+
+/// The most partitions or groups in one request, which is well within a broker's limits.
+const REQUEST_PARTITIONS_MAX: usize = 2000;
+const REQUEST_GROUPS_MAX: usize = 200;
+
+pub(crate) type Kafka = Client<Tokio>;
+/// A number for each partition, such as an offset or a size.
+pub(crate) type ByPartition = BTreeMap<Position, i64>;
+
+/// Sends a read-only request. Repeats it once if a reused connection turns out to be closed.
+async fn query<Q: Request + Clone>(
+    client: &mut Kafka,
+    broker: Option<i32>,
+    highest: i16,
+    request: &Q,
+) -> std::result::Result<Q::Response, Error> {
+    match client.custom_request(broker, highest, request).await {
+        Err(Error::Broken { .. }) => {}
+        response => return response,
+    }
+    client.custom_request(broker, highest, request).await
+}
+
+pub(crate) async fn may_describe_cluster(client: &mut Kafka) -> Result<bool> {
+    let request =
+        DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+    match query(client, None, 1, &request).await {
+        Ok(response) => {
+            Ok(response.cluster_authorized_operations & (1 << Operation::Describe.code()) != 0)
+        }
+        Err(Error::Unsupported { .. }) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns a topic's current metadata.
+pub(crate) async fn topic(client: &mut Kafka, name: &str) -> Result<Arc<Topic>> {
+    let topic = client.describe(Some(&[name])).await?.topics.remove(name);
+    let topic =
+        topic.ok_or_else(|| ConsoleError::NotFound(format!("There is no topic `{name}`.")))?;
+    Error::check(topic.error, None, || format!("topic {name}"))?;
+    Ok(topic)
+}
+
+/// Returns the partitions of `topic` that have a leader.
+pub(crate) fn online(topic: &Topic) -> Vec<Position> {
+    let online = topic
+        .partitions
+        .iter()
+        .filter(|partition| partition.leader.is_some());
+    online
+        .map(|partition| (Arc::clone(&topic.name), partition.index))
+        .collect()
+}
+
+/// Returns the partitions of all topics that have a leader.
+pub(crate) fn all_online(cluster: &Cluster) -> Vec<Position> {
+    cluster
+        .topics
+        .values()
+        .flat_map(|topic| online(topic))
+        .collect()
+}
+
+pub(crate) async fn offsets(
+    client: &mut Kafka,
+    partitions: &[Position],
+    at: OffsetQuery,
+) -> Result<ByPartition> {
+    let mut all = ByPartition::new();
+    for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
+        let queries: Vec<_> = partitions
+            .iter()
+            .map(|(topic, index)| (Arc::clone(topic), *index, at))
+            .collect();
+        let found = client.offsets_or_end(&queries).await?;
+        all.extend(partitions.iter().cloned().zip(found));
+    }
+    Ok(all)
+}
+
+/// Returns the values of one topic's partitions.
+pub(crate) fn of_topic<'a>(
+    values: &'a ByPartition,
+    topic: &Arc<str>,
+) -> impl Iterator<Item = i64> + use<'a> {
+    values
+        .range((Arc::clone(topic), 0)..=(Arc::clone(topic), i32::MAX))
+        .map(|(_, value)| *value)
+}
+
+/// The disk usage of one broker.
+#[derive(Default)]
+pub(crate) struct Disk {
+    /// The size of its file systems, or 0 if the broker does not report it.
+    pub(crate) total_bytes: f64,
+    pub(crate) free_bytes: f64,
+    pub(crate) replica_bytes: ByPartition,
+}
+
+impl Disk {
+    pub(crate) fn used_ratio(&self) -> Option<f64> {
+        (self.total_bytes > 0.0).then(|| 1.0 - self.free_bytes / self.total_bytes)
+    }
+
+    pub(crate) fn log_bytes(&self) -> f64 {
+        self.replica_bytes.values().map(|bytes| *bytes as f64).sum()
+    }
+}
+
+pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
+    let request = DescribeLogDirsRequest::default().with_topics(None);
+    let response = query(client, Some(broker), 4, &request).await?;
+    Error::check(response.error_code, None, || {
+        format!("describing the disks of broker {broker}")
+    })?;
+    let mut disk = Disk::default();
+    for dir in response.results {
+        disk.total_bytes += dir.total_bytes.max(0) as f64;
+        disk.free_bytes += dir.usable_bytes.max(0) as f64;
+        for topic in dir.topics {
+            let name: Arc<str> = Arc::from(&*topic.name.0);
+            let sizes = topic.partitions.iter();
+            disk.replica_bytes.extend(
+                sizes.map(|it| ((Arc::clone(&name), it.partition_index), it.partition_size)),
+            );
+        }
+    }
+    Ok(disk)
+}
+
+/// Returns the disks of the brokers that respond and that the user may describe.
+pub(crate) async fn disks(client: &mut Kafka, cluster: &Cluster) -> BTreeMap<i32, Disk> {
+    let mut all = BTreeMap::new();
+    for broker in cluster.brokers.keys() {
+        if let Ok(disk) = disk(client, *broker).await {
+            all.insert(*broker, disk);
+        }
+    }
+    all
+}
+
+/// Returns the size of each partition's largest replica.
+pub(crate) fn partition_sizes(disks: BTreeMap<i32, Disk>) -> ByPartition {
+    let mut sizes = ByPartition::new();
+    for (partition, bytes) in disks.into_values().flat_map(|disk| disk.replica_bytes) {
+        let largest = sizes.entry(partition).or_default();
+        *largest = bytes.max(*largest);
+    }
+    sizes
+}
+
+/// Returns the committed offsets of many groups. Omits the groups whose coordinator does not respond.
+pub(crate) async fn committed(
+    client: &mut Kafka,
+    cluster: &Cluster,
+    groups: &[String],
+) -> BTreeMap<String, Committed> {
+    let mut all = BTreeMap::new();
+    // Each broker responds for the groups that it coordinates, which saves looking up the coordinators.
+    for broker in cluster.brokers.keys() {
+        let of = |group: &String| {
+            OffsetFetchRequestGroup::default()
+                .with_group_id(GroupId(StrBytes::from_string(group.clone())))
+                .with_topics(None)
+        };
+        let missing: Vec<_> = groups
+            .iter()
+            .filter(|group| !all.contains_key(*group))
+            .map(of)
+            .collect();
+        for groups in missing.chunks(REQUEST_GROUPS_MAX) {
+            let request = OffsetFetchRequest::default().with_groups(groups.to_vec());
+            let Ok(response) = query(client, Some(*broker), 8, &request).await else {
+                break;
+            };
+            for group in response
+                .groups
+                .into_iter()
+                .filter(|group| group.error_code == 0)
+            {
+                let mut offsets = Committed::new();
+                for topic in group.topics {
+                    let name: Arc<str> = Arc::from(&*topic.name.0);
+                    let found = topic
+                        .partitions
+                        .iter()
+                        .filter(|it| it.committed_offset >= 0);
+                    offsets.extend(
+                        found.map(|it| {
+                            ((Arc::clone(&name), it.partition_index), it.committed_offset)
+                        }),
+                    );
+                }
+                all.insert(group.group_id.0.to_string(), offsets);
+            }
+        }
+    }
+    all
+}
+
+pub(crate) async fn broker_configs(client: &mut Kafka, broker: i32) -> Result<Vec<ConfigEntry>> {
+    const BROKER: i8 = 4;
+    const DEFAULT_CONFIG: i8 = 5;
+    let resource = DescribeConfigsResource::default()
+        .with_resource_type(BROKER)
+        .with_resource_name(StrBytes::from_string(broker.to_string()))
+        .with_configuration_keys(None);
+    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+    let mut entries = Vec::new();
+    for result in query(client, Some(broker), 4, &request).await?.results {
+        Error::check(result.error_code, result.error_message.as_deref(), || {
+            format!("describing the configuration of broker {broker}")
+        })?;
+        entries.extend(result.configs.into_iter().map(|config| ConfigEntry {
+            name: config.name.to_string(),
+            value: config.value.map(|value| value.to_string()),
+            is_override: false,
+            is_set: config.config_source != DEFAULT_CONFIG,
+        }));
+    }
+    Ok(entries)
+}

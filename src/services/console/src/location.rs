@@ -1,0 +1,150 @@
+//! URLs within the console. All view state is in the query string, so every view can be linked to.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use crate::error::{ConsoleError, Result};
+
+/// A path with its query or form parameters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Location {
+    pub(crate) path: String,
+    pub(crate) params: BTreeMap<String, String>,
+}
+
+impl Location {
+    pub(crate) fn new(path: &str) -> Self {
+        Self {
+            path: path.to_owned(),
+            params: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn of_uri(uri: &axum::http::Uri) -> Self {
+        Self::new(uri.path()).with_form(uri.query().unwrap_or_default().as_bytes())
+    }
+
+    pub(crate) fn topic(name: &str) -> Self {
+        Self::new("/topic").with("name", name)
+    }
+
+    pub(crate) fn group(name: &str) -> Self {
+        Self::new("/group").with("name", name)
+    }
+
+    pub(crate) fn broker(id: i32) -> Self {
+        Self::new("/broker").with("id", id)
+    }
+
+    pub(crate) fn messages(topic: &str) -> Self {
+        Self::new("/messages").with("topic", topic)
+    }
+
+    /// Adds the parameters of a URL-encoded form.
+    pub(crate) fn with_form(mut self, form: &[u8]) -> Self {
+        self.params
+            .extend(form_urlencoded::parse(form).into_owned());
+        self
+    }
+
+    pub(crate) fn with(mut self, name: &str, value: impl fmt::Display) -> Self {
+        self.params.insert(name.to_owned(), value.to_string());
+        self
+    }
+
+    pub(crate) fn without(mut self, name: &str) -> Self {
+        self.params.remove(name);
+        self
+    }
+
+    /// Returns a parameter, or `None` if it is absent or empty.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.params
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+
+    pub(crate) fn required(&self, name: &str) -> Result<&str> {
+        self.get(name).ok_or_else(|| missing(name))
+    }
+
+    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+        let parse = |text: &str| {
+            let invalid = || format!("`{text}` is not a valid number for the field `{name}`.");
+            text.trim()
+                .parse()
+                .map_err(|_| ConsoleError::Invalid(invalid()))
+        };
+        self.get(name).map(parse).transpose()
+    }
+
+    pub(crate) fn required_number<T: FromStr>(&self, name: &str) -> Result<T> {
+        self.number(name)?.ok_or_else(|| missing(name))
+    }
+
+    /// Parses a time into Unix milliseconds: `2026-01-15T14:30` (UTC), RFC 3339, `-5m` or Unix milliseconds.
+    pub(crate) fn time_ms(&self, name: &str) -> Result<i64> {
+        let text = self.required(name)?.trim();
+        let parsed = || {
+            if let Some(ago) = text.strip_prefix('-') {
+                let now = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC);
+                let then = now.checked_sub(ago.parse::<jiff::Span>().ok()?).ok()?;
+                return Some(then.timestamp().as_millisecond());
+            }
+            let absolute = text.parse::<jiff::Timestamp>().or_else(|_| {
+                jiff::tz::Offset::UTC.to_timestamp(text.parse::<jiff::civil::DateTime>()?)
+            });
+            text.parse()
+                .ok()
+                .or(absolute.ok().map(|at| at.as_millisecond()))
+        };
+        parsed().ok_or_else(|| {
+            ConsoleError::Invalid(format!(
+                "`{text}` is not a time. Use a UTC time such as 2026-01-15T14:30, a relative one such as -5m, or Unix milliseconds."
+            ))
+        })
+    }
+}
+
+fn missing(name: &str) -> ConsoleError {
+    ConsoleError::Invalid(format!("The field `{name}` is required."))
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.path)?;
+        if self.params.is_empty() {
+            return Ok(());
+        }
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        write!(f, "?{}", query.extend_pairs(&self.params).finish())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_name_survives_a_link() {
+        let link = Location::group("../a b&c=\"é\"#");
+        assert_eq!(Location::of_uri(&link.to_string().parse().unwrap()), link);
+    }
+
+    #[test]
+    fn parses_absolute_and_relative_times() {
+        let time = |text: &str| Location::new("/").with("at", text).time_ms("at").ok();
+        for text in [
+            "1970-01-01T00:01",
+            "1970-01-01 00:01:00",
+            "1970-01-01T01:01+01:00",
+            "60000",
+        ] {
+            assert_eq!(time(text), Some(60_000), "{text}");
+        }
+        assert!(time("-2d").unwrap() < time("-5m").unwrap());
+        assert_eq!(time("soon"), None);
+    }
+}

@@ -1,0 +1,241 @@
+//! The brokers: disks, shards, reassignments and configuration.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use maud::{Markup, html};
+use tailwater_client::{Broker, Cluster};
+
+use super::topics::config_value;
+use crate::admin_api::Shards;
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::kafka::{self, Disk, Kafka};
+use crate::location::Location;
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, card, format, or_problem, problem, stats};
+
+/// The cluster's metadata, with the state of each broker.
+pub(super) struct Brokers {
+    pub(super) cluster: Cluster,
+    pub(super) fenced: BTreeMap<i32, Broker>,
+    pub(super) disks: BTreeMap<i32, Disk>,
+}
+
+impl Brokers {
+    pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
+        let cluster = client.describe(None).await?;
+        let fenced = client.fenced_brokers().await?;
+        let disks = kafka::disks(client, &cluster).await;
+        Ok(Self {
+            cluster,
+            fenced,
+            disks,
+        })
+    }
+
+    pub(super) fn table(&self, location: &Location) -> Markup {
+        let partitions = || {
+            self.cluster
+                .topics
+                .values()
+                .flat_map(|topic| &topic.partitions)
+        };
+        let running = self
+            .cluster
+            .brokers
+            .iter()
+            .map(|broker| (broker, "Running", Tone::Good));
+        let fenced = self
+            .fenced
+            .iter()
+            .map(|broker| (broker, "Fenced", Tone::Bad));
+        let rows = running.chain(fenced).map(|((id, broker), state, tone)| {
+            let disk = self.disks.get(id);
+            vec![
+                Cell::id((*id).into(), Some(&Location::broker(*id))),
+                Cell::badge(state, tone),
+                Cell::code(&broker.addr.to_string()),
+                Cell::text(broker.rack.as_deref().unwrap_or_default()),
+                Cell::count(
+                    partitions()
+                        .filter(|partition| partition.leader == Some(*id))
+                        .count(),
+                ),
+                Cell::count(
+                    partitions()
+                        .filter(|partition| partition.replicas.contains(id))
+                        .count(),
+                ),
+                Cell::number(disk.map(Disk::log_bytes), format::bytes),
+                Cell::number(
+                    disk.filter(|disk| disk.total_bytes > 0.0)
+                        .map(|disk| disk.free_bytes),
+                    format::bytes,
+                ),
+                Cell::meter(disk.and_then(Disk::used_ratio)),
+            ]
+        });
+        let columns = &[
+            "Broker",
+            "State",
+            "Address",
+            "Rack",
+            "Leaders",
+            "Replicas",
+            "Log size",
+            "Disk free",
+            "Disk used",
+        ];
+        Table {
+            id: "brokers",
+            columns,
+            order: "Broker",
+            if_empty: "No brokers are registered.",
+        }
+        .render(location, rows.collect())
+    }
+}
+
+pub(super) async fn list(cx: &mut Context) -> Result<Page> {
+    let brokers = Brokers::load(&mut cx.client).await?;
+    let shards = or_problem(shards(cx).await);
+    let reassignments = or_problem(reassignments(cx).await);
+    // A standalone broker has no quorum to show.
+    let quorum = match brokers.cluster.brokers.len() + brokers.fenced.len() {
+        1 => None,
+        _ => Some(or_problem(quorum(cx).await)),
+    };
+    let body = html! {
+        section.card { (brokers.table(&cx.location)) }
+        (card("Shards", "one thread each, with its own connections and partitions", &shards))
+        (card("Reassignments", "", &reassignments))
+        @if let Some(quorum) = quorum { (card("Metadata quorum", "", &quorum)) }
+    };
+    Ok(Page::new("Brokers", body))
+}
+
+async fn shards(cx: &Context) -> Result<Markup> {
+    let apis = cx.admin_apis()?;
+    let requests: Vec<_> = apis
+        .iter()
+        .map(|api| api.json::<Shards>("/v1/shards"))
+        .collect();
+    let responses = join_all(requests).await;
+    let mut rows = Vec::new();
+    for (api, response) in apis.iter().zip(&responses) {
+        let Ok(response) = response else {
+            continue;
+        };
+        rows.extend(response.shards.iter().map(|shard| {
+            let latency = Location::new("/latency").with("broker", api.address());
+            vec![
+                Cell::link(&api.address(), &latency),
+                Cell::id(shard.shard, None),
+                Cell::meter(shard.busy_ratio),
+                Cell::integer(shard.stalls),
+            ]
+        }));
+    }
+    let columns = &["Admin address", "Shard", "Busy", "Stalls since startup"];
+    Ok(html! {
+        (Table { id: "shards", columns, order: "Admin address", if_empty: "No admin API responds." }.render(&cx.location, rows))
+        @for error in responses.iter().filter_map(|response| response.as_ref().err()) { p.banner.warning { (error) } }
+    })
+}
+
+async fn reassignments(cx: &mut Context) -> Result<Markup> {
+    let all = cx.client.reassignments().await?;
+    let rows = all.iter().map(|((topic, partition), moving)| {
+        let ids = [&moving.replicas, &moving.adding, &moving.removing]
+            .map(|ids| Cell::text(&format::list(ids)));
+        [
+            Cell::link(topic, &Location::topic(topic)),
+            Cell::id((*partition).into(), None),
+        ]
+        .into_iter()
+        .chain(ids)
+        .collect()
+    });
+    let columns = &["Topic", "Partition", "Replicas", "Adding", "Removing"];
+    Ok(Table {
+        id: "moves",
+        columns,
+        order: "Topic",
+        if_empty: "No partitions are being moved.",
+    }
+    .render(&cx.location, rows.collect()))
+}
+
+async fn quorum(cx: &mut Context) -> Result<Markup> {
+    let quorum = cx.client.quorum().await?;
+    let rows = quorum.members.iter().map(|member| {
+        let role = match (member.id == quorum.leader, member.is_voter) {
+            (true, _) => Cell::badge("Active controller", Tone::Good),
+            (false, true) => Cell::badge("Voter", Tone::Neutral),
+            (false, false) => Cell::badge("Observer", Tone::Neutral),
+        };
+        vec![
+            Cell::id(member.id.into(), None),
+            role,
+            Cell::integer(member.lag),
+        ]
+    });
+    let columns = &["Node", "Role", "Lag (entries)"];
+    Ok(Table {
+        id: "quorum",
+        columns,
+        order: "Node",
+        if_empty: "The quorum has no members.",
+    }
+    .render(&cx.location, rows.collect()))
+}
+
+pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
+    let id: i32 = cx.location.required_number("id")?;
+    let broker = cx.client.describe(Some(&[])).await?.brokers.remove(&id);
+    let broker =
+        broker.ok_or_else(|| ConsoleError::NotFound(format!("Broker {id} is not running.")))?;
+    let disk = kafka::disk(&mut cx.client, id).await.ok();
+    let configs = match kafka::broker_configs(&mut cx.client, id).await {
+        Err(error) => problem(&error),
+        Ok(entries) => {
+            let rows = entries.iter().map(|entry| {
+                let source = if entry.is_set {
+                    Cell::badge("Set", Tone::Good)
+                } else {
+                    Cell::text("Default")
+                };
+                vec![Cell::code(&entry.name), config_value(entry), source]
+            });
+            let columns = &["Key", "Value", "Source"];
+            Table {
+                id: "configs",
+                columns,
+                order: "Key",
+                if_empty: "The broker reports no configuration.",
+            }
+            .render(&cx.location, rows.collect())
+        }
+    };
+    let summary = stats(&[
+        ("Address", broker.addr.to_string()),
+        (
+            "Rack",
+            broker.rack.unwrap_or_else(|| format::UNKNOWN.to_owned()),
+        ),
+        (
+            "Log size",
+            format::or_unknown(disk.as_ref().map(Disk::log_bytes), format::bytes),
+        ),
+        (
+            "Disk used",
+            format::or_unknown(disk.as_ref().and_then(Disk::used_ratio), format::percent),
+        ),
+    ]);
+    Ok(Page::new(
+        &format!("Broker {id}"),
+        html! { (summary) (card("Configuration", "", &configs)) },
+    ))
+}

@@ -1,0 +1,323 @@
+//! The consumer groups, and one group's members, offsets and lag.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use maud::{Markup, html};
+use tailwater_client::{Cluster, Committed, Group, Listed, OffsetQuery, Position};
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::kafka::{self, ByPartition, Kafka};
+use crate::location::Location;
+use crate::view::chart::{Chart, LINES_MAX, Period};
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, card, form, format, stats};
+
+/// The history has the lag of this many of a group's partitions: those with the most.
+const RECORDED_PARTITIONS_MAX: usize = 64;
+const LAG_NOTE: &str = "recorded while this page is open";
+
+fn state_cell(state: &str) -> Cell {
+    let tone = match state {
+        "Stable" => Tone::Good,
+        "Empty" | "Dead" | "" => Tone::Neutral,
+        _ => Tone::Warning,
+    };
+    Cell::badge(state, tone)
+}
+
+/// Returns the end offsets of those `partitions` that are online, or none if a leader does not respond.
+async fn end_offsets(
+    client: &mut Kafka,
+    cluster: &Cluster,
+    partitions: BTreeSet<Position>,
+) -> ByPartition {
+    let mut online = kafka::all_online(cluster);
+    online.retain(|partition| partitions.contains(partition));
+    kafka::offsets(client, &online, OffsetQuery::Latest)
+        .await
+        .unwrap_or_default()
+}
+
+fn lag(committed: &Committed, ends: &ByPartition, partition: &Position) -> Option<i64> {
+    Some(
+        ends.get(partition)?
+            .saturating_sub(*committed.get(partition)?)
+            .max(0),
+    )
+}
+
+/// Returns the total lag, or `None` if that of any partition is unknown.
+fn total_lag<'a>(
+    committed: &Committed,
+    ends: &ByPartition,
+    mut partitions: impl Iterator<Item = &'a Position>,
+) -> Option<i64> {
+    partitions.try_fold(0_i64, |sum, partition| {
+        Some(sum.saturating_add(lag(committed, ends, partition)?))
+    })
+}
+
+fn topics_of<'a>(partitions: impl Iterator<Item = &'a Position>) -> BTreeSet<Arc<str>> {
+    partitions
+        .map(|partition| Arc::clone(&partition.0))
+        .collect()
+}
+
+/// All groups that the user may describe, with their offsets.
+pub(super) struct GroupLags {
+    groups: Vec<Listed>,
+    committed: BTreeMap<String, Committed>,
+    ends: ByPartition,
+}
+
+impl GroupLags {
+    pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
+        let (groups, cluster) = (client.list_groups().await?, client.describe(None).await?);
+        let names: Vec<_> = groups.iter().map(|listed| listed.group.clone()).collect();
+        let committed = kafka::committed(client, &cluster, &names).await;
+        let partitions = committed
+            .values()
+            .flat_map(BTreeMap::keys)
+            .cloned()
+            .collect();
+        let ends = end_offsets(client, &cluster, partitions).await;
+        Ok(Self {
+            groups,
+            committed,
+            ends,
+        })
+    }
+
+    /// Renders the groups that have committed offsets in `topic`.
+    pub(super) fn of_topic(&self, topic: &str, location: &Location) -> Markup {
+        let rows = self.groups.iter().filter_map(|listed| {
+            let committed = self.committed.get(&listed.group)?;
+            let partitions = || committed.keys().filter(|partition| &*partition.0 == topic);
+            partitions().next()?;
+            Some(vec![
+                Cell::link(&listed.group, &Location::group(&listed.group)),
+                state_cell(&listed.state),
+                Cell::count(partitions().count()),
+                Cell::integer(total_lag(committed, &self.ends, partitions())),
+            ])
+        });
+        let if_empty = "No group that you may see has committed offsets in this topic.";
+        Table {
+            id: "groups",
+            columns: &["Group", "State", "Partitions", "Lag"],
+            order: "-Lag",
+            if_empty,
+        }
+        .render(location, rows.collect())
+    }
+}
+
+pub(super) async fn list(cx: &mut Context) -> Result<Page> {
+    const TOPICS_SHOWN_MAX: usize = 3;
+    let lags = GroupLags::load(&mut cx.client).await?;
+    let rows = lags.groups.iter().map(|listed| {
+        let committed = lags.committed.get(&listed.group);
+        let topics = topics_of(committed.into_iter().flat_map(BTreeMap::keys));
+        let links = html! {
+            @for (index, topic) in topics.iter().take(TOPICS_SHOWN_MAX).enumerate() { @if index > 0 { ", " } a href=(Location::topic(topic)) { (&**topic) } }
+            @if topics.len() > TOPICS_SHOWN_MAX { span.muted { " and " (topics.len() - TOPICS_SHOWN_MAX) " more" } }
+        };
+        vec![
+            Cell::link(&listed.group, &Location::group(&listed.group)),
+            state_cell(&listed.state),
+            Cell::text(&listed.kind),
+            Cell::custom(&format::list(&topics), links),
+            Cell::integer(committed.and_then(|committed| i64::try_from(committed.len()).ok())),
+            Cell::integer(committed.and_then(|committed| total_lag(committed, &lags.ends, committed.keys()))),
+        ]
+    });
+    let columns = &["Group", "State", "Protocol", "Topics", "Partitions", "Lag"];
+    let if_empty = "There are no consumer groups that you may see. A group appears when its first consumer joins.";
+    let table = Table {
+        id: "groups",
+        columns,
+        order: "Group",
+        if_empty,
+    };
+    Ok(Page::new(
+        "Consumer groups",
+        html! { section.card { (table.render(&cx.location, rows.collect())) } },
+    ))
+}
+
+pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
+    let name = cx.location.required("name")?.to_owned();
+    let group = cx.client.describe_group(&name).await?;
+    // The broker omits the topics that the user may not describe.
+    let committed = cx.client.committed(&name).await?;
+    let assigned = group.members.iter().flat_map(|member| &member.assigned);
+    let partitions: BTreeSet<Position> = committed.keys().chain(assigned).cloned().collect();
+    let cluster = cx.client.describe(None).await?;
+    let ends = end_offsets(&mut cx.client, &cluster, partitions.clone()).await;
+
+    let owners = group.members.iter().flat_map(|member| {
+        member
+            .assigned
+            .iter()
+            .map(move |partition| (partition, &member.client_id))
+    });
+    let owners: BTreeMap<_, _> = owners.collect();
+    let rows = partitions.iter().map(|partition| {
+        let offset = committed.get(partition).copied();
+        let unread = Location::messages(&partition.0)
+            .with("partition", partition.1)
+            .with("from", "offset")
+            .with("at", offset.unwrap_or(0));
+        vec![
+            Cell::link(&partition.0, &Location::topic(&partition.0)),
+            Cell::id(partition.1.into(), None),
+            Cell::text(
+                owners
+                    .get(partition)
+                    .map_or("", |client_id| client_id.as_str()),
+            ),
+            Cell::integer(offset),
+            Cell::integer(ends.get(partition).copied()),
+            Cell::integer(lag(&committed, &ends, partition)),
+            Cell::actions(html! { a href=(unread) { "Unread messages" } }),
+        ]
+    });
+    let columns = &[
+        "Topic",
+        "Partition",
+        "Consumer",
+        "Committed offset",
+        "End offset",
+        "Lag",
+        "",
+    ];
+    let offsets = Table {
+        id: "offsets",
+        columns,
+        order: "Topic",
+        if_empty: "The group has no committed offsets.",
+    };
+    let (period, topics) = (Period::of(&cx.location), topics_of(committed.keys()));
+    let body = html! {
+        (stats(&[
+            ("State", group.state.clone()),
+            ("Members", format::count(group.members.len())),
+            ("Assignor", if group.assignor.is_empty() { format::UNKNOWN.to_owned() } else { group.assignor.clone() }),
+            ("Total lag", total_lag(&committed, &ends, committed.keys()).map_or_else(|| format::UNKNOWN.to_owned(), format::integer)),
+        ]))
+        @if !committed.is_empty() { (lag_charts(cx, &name, &committed, &ends, period)) }
+        (card("Offsets", "", &offsets.render(&cx.location, rows.collect())))
+        (card("Members", "", &members(&group, &cx.location)))
+        (reset_dialog(cx, &name, &topics))
+    };
+    Ok(Page::new(&name, body).with_actions(html! {
+        (period.selector(&cx.location))
+        (form::open_button("reset-offsets", "Reset offsets", "", &[]))
+        (form::change_button("delete-group", "Delete", "danger", &[("group", &name)]))
+    }))
+}
+
+/// Records the current lag, and charts the history of the partitions and topics in `committed`.
+fn lag_charts(
+    cx: &Context,
+    group: &str,
+    committed: &Committed,
+    ends: &ByPartition,
+    period: Period,
+) -> Markup {
+    let history = &cx.console.history;
+    let mut lags: Vec<_> = committed
+        .keys()
+        .filter_map(|partition| Some((partition, lag(committed, ends, partition)?)))
+        .collect();
+    lags.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
+    let key = |partition: &Position| (group.to_owned(), partition.0.to_string(), partition.1);
+    let recorded = lags.iter().take(RECORDED_PARTITIONS_MAX);
+    history.partition_lag.record(
+        period.end_ms,
+        recorded.map(|(partition, lag)| (key(partition), *lag as f64)),
+    );
+
+    let mut charted: Vec<_> = lags
+        .iter()
+        .take(LINES_MAX)
+        .map(|(partition, _)| *partition)
+        .collect();
+    let topics = topics_of(charted.iter().copied());
+    charted.sort();
+    let lines = charted.into_iter().map(|partition| {
+        (
+            format!("{}-{}", partition.0, partition.1),
+            history.partition_lag.points(&key(partition)),
+        )
+    });
+    let has_metrics = !cx.console.admin_apis.is_empty();
+    let chart = |lines| {
+        Chart {
+            lines,
+            format: format::compact,
+            is_wide: !has_metrics,
+        }
+        .render(period, "No lag was recorded in this period.")
+    };
+    let note = if lags.len() > LINES_MAX {
+        format!("the {LINES_MAX} largest, {LAG_NOTE}")
+    } else {
+        LAG_NOTE.to_owned()
+    };
+    let by_topic = topics.iter().map(|topic| {
+        (
+            topic.to_string(),
+            history
+                .topic_lag
+                .points(&(group.to_owned(), topic.to_string())),
+        )
+    });
+    html! {
+        div.grid {
+            @if has_metrics { (card("Lag by topic", "", &chart(by_topic.collect()))) }
+            (card("Lag by partition", &note, &chart(lines.collect())))
+        }
+    }
+}
+
+fn members(group: &Group, location: &Location) -> Markup {
+    let rows = group.members.iter().map(|member| {
+        vec![
+            Cell::text(&member.client_id),
+            Cell::code(&member.id),
+            Cell::code(member.host.trim_start_matches('/')),
+            Cell::text(&format::list(topics_of(member.assigned.iter()))),
+            Cell::count(member.assigned.len()),
+        ]
+    });
+    let columns = &["Client ID", "Member ID", "Host", "Topics", "Partitions"];
+    Table {
+        id: "members",
+        columns,
+        order: "Client ID",
+        if_empty: "No consumers are connected.",
+    }
+    .render(location, rows.collect())
+}
+
+fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Markup {
+    let options: Vec<_> = std::iter::once(("", "All topics"))
+        .chain(topics.iter().map(|topic| (&**topic, &**topic)))
+        .collect();
+    let targets = [
+        ("earliest", "Earliest"),
+        ("latest", "Latest"),
+        ("time", "Time"),
+        ("offset", "Offset"),
+    ];
+    let fields = html! {
+        (form::hidden("group", group))
+        div.fields { (form::select("Topic", "topic", &options, None)) (form::optional("Partition", "partition", "all")) }
+        div.fields { (form::select("Reset to", "to", &targets, None)) (form::optional("Time or offset", "at", "2026-01-15T14:30, -5m or 42")) }
+    };
+    form::dialog(&cx.session, "reset-offsets", "Reset offsets", &fields)
+}

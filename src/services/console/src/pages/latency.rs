@@ -1,0 +1,315 @@
+//! Request latency in one broker: the waterfall of stages, the heat map, and the slowest requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use maud::{Markup, html};
+
+use crate::admin_api::{
+    ApiLatency, Latencies, LatencyHistory, Shards, SlowRequest, SlowRequests, Stages,
+};
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+use crate::view::chart::Period;
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, bar, card, empty, form, format, heat_map, segmented, stats};
+
+const PERCENTILES: [(&str, &str); 5] = [
+    ("50", "p50"),
+    ("90", "p90"),
+    ("99", "p99"),
+    ("99.9", "p99.9"),
+    ("100", "max"),
+];
+const GROUPINGS: [(&str, &str); 4] = [
+    ("request", "Requests"),
+    ("client", "By client"),
+    ("partition", "By partition"),
+    ("follower", "By follower"),
+];
+
+/// The stages in processing order, with what a request does in each.
+const STAGES: [(&str, &str); 12] = [
+    ("read", "Receiving the request from the network"),
+    (
+        "request_queue",
+        "Waiting for earlier requests on the same connection",
+    ),
+    (
+        "validate",
+        "Decoding the request and checking its record batches",
+    ),
+    (
+        "cross_shard",
+        "Going to the shard that owns the partition, and back",
+    ),
+    (
+        "append",
+        "Assigning offsets, including any wait for space in the write-ahead log (WAL)",
+    ),
+    ("wal_queue", "Waiting for the next WAL write to start"),
+    ("wal_write", "Writing to the WAL on disk"),
+    (
+        "wal_fsync",
+        "Waiting for the disk to make the write durable",
+    ),
+    (
+        "replication",
+        "Waiting for the followers to have the records",
+    ),
+    ("wakeup", "Waiting for the shard to resume the request"),
+    (
+        "handle",
+        "Handling the request, including a fetch's wait for new records",
+    ),
+    ("response_send", "Sending the response to the client"),
+];
+
+pub(super) async fn page(cx: &mut Context) -> Result<Page> {
+    let (apis, location) = (cx.admin_apis()?, &cx.location);
+    let admin = match location.get("broker") {
+        None => &apis[0],
+        Some(address) => {
+            let unknown =
+                || ConsoleError::NotFound(format!("The console has no admin address `{address}`."));
+            apis.iter()
+                .find(|api| api.address() == address)
+                .ok_or_else(unknown)?
+        }
+    };
+    let (period, api) = (
+        Period::of(location),
+        location.get("api").unwrap_or("Produce"),
+    );
+    let percentile = PERCENTILES
+        .iter()
+        .position(|(value, _)| location.get("percentile") == Some(*value))
+        .unwrap_or(2);
+    let percentiles = PERCENTILES.map(|(value, _)| value).join(",");
+    let latencies: Latencies = admin
+        .json(&format!(
+            "/v1/latency?last={}&percentile={percentiles}",
+            period.seconds
+        ))
+        .await?;
+    let history: LatencyHistory = admin
+        .json(&Location::new("/v1/history").with("api", api).to_string())
+        .await?;
+    let slow: SlowRequests = admin.json("/v1/slow").await?;
+    let shards: Shards = admin.json("/v1/shards").await?;
+
+    let chosen = latencies.apis.iter().find(|latency| latency.api == api);
+    let at = |index: usize| chosen?.percentiles.get(index);
+    let mut summary = vec![(
+        "Requests",
+        format::compact(chosen.map_or(0.0, |latency| latency.requests)),
+    )];
+    let values = PERCENTILES.iter().enumerate();
+    summary.extend(values.map(|(index, (_, label))| {
+        (
+            *label,
+            format::or_unknown(at(index).map(|at| at.upper_bound_ns), format::nanos),
+        )
+    }));
+    summary.extend(
+        shards
+            .error_budget_remaining
+            .map(|ratio| ("Error budget left", format::percent(ratio))),
+    );
+    let body = html! {
+        (stats(&summary))
+        section.card {
+            header { h2 { "Where a " (api) " request spends its time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }
+            (at(percentile).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
+        }
+        (card("Latency over time", "select a column of the last two minutes to list its slowest requests", &heat_map::render(&history.intervals, period, location)))
+        (slow_requests(slow.slowest, api, location))
+        (card("All APIs", "", &all_apis(&latencies.apis, location)))
+    };
+    let names: BTreeSet<_> = latencies
+        .apis
+        .iter()
+        .map(|latency| latency.api.as_str())
+        .chain([api, "Produce", "Fetch"])
+        .map(|name| (name, name))
+        .collect();
+    let brokers: Vec<_> = apis
+        .iter()
+        .map(|api| (api.address(), api.address()))
+        .collect();
+    Ok(Page::new("Latency", body).with_actions(html! {
+        form.inline action="/latency" data-submit-on-change {
+            (form::hidden("last", &period.seconds.to_string()))
+            (form::hidden("percentile", PERCENTILES[percentile].0))
+            @if brokers.len() > 1 { (form::select("Broker", "broker", &brokers, location.get("broker"))) }
+            (form::select("API", "api", &Vec::from_iter(names), Some(api)))
+        }
+        (period.selector(location))
+    }))
+}
+
+fn longest_stage(stages: &Stages) -> &str {
+    stages
+        .iter()
+        .max_by(|a, b| a.1.total_cmp(b.1))
+        .map_or("", |(name, _)| name)
+}
+
+/// Renders one bar per stage, each starting where the previous one ends.
+fn waterfall(stages: &Stages) -> Markup {
+    let (total, longest) = (stages.values().sum::<f64>().max(1.0), longest_stage(stages));
+    let passed = STAGES
+        .iter()
+        .filter_map(|(name, explanation)| Some((*name, *explanation, *stages.get(*name)?)));
+    let bars = passed.scan(0.0, |elapsed, (name, explanation, nanos)| {
+        *elapsed += nanos;
+        Some((name, explanation, nanos, *elapsed - nanos))
+    });
+    html! {
+        div.scroll { table.waterfall {
+            thead { tr { th { "Stage" } th { "What happens" } th.number { "Time" } th.number { "Share" } th {} } }
+            tbody {
+                @for (name, explanation, nanos, start) in bars {
+                    tr {
+                        td.mono { (name) }
+                        td.muted { (explanation) }
+                        td.number { (format::nanos(nanos)) }
+                        td.number { (format::percent(nanos / total)) }
+                        td { (bar(start / total, nanos / total, if name == longest { Tone::Warning } else { Tone::Neutral })) }
+                    }
+                }
+            }
+        } }
+    }
+}
+
+fn slow_requests(mut requests: Vec<SlowRequest>, api: &str, location: &Location) -> Markup {
+    let bound = |name| {
+        location
+            .get(name)
+            .and_then(|value| value.parse::<i64>().ok())
+    };
+    let interval = bound("since").zip(bound("until"));
+    requests.retain(|it| {
+        it.api.as_deref() == Some(api)
+            && interval.is_none_or(|(since, until)| (since..=until).contains(&it.end_time_ms))
+    });
+    let grouping = location.get("by").unwrap_or("request");
+    let table = match grouping {
+        "client" => grouped(&requests, "Client", |it| Some(it.client.clone()), location),
+        "partition" => grouped(&requests, "Partition", |it| it.partition.clone(), location),
+        "follower" => grouped(
+            &requests,
+            "Slowest follower",
+            |it| it.slowest_follower.map(|id| id.to_string()),
+            location,
+        ),
+        _ => {
+            let rows = requests.iter().map(|it| {
+                vec![
+                    Cell::text(&format::time(it.end_time_ms, "%H:%M:%S%.3f")),
+                    Cell::text(&it.client),
+                    Cell::text(it.partition.as_deref().unwrap_or_default()),
+                    Cell::id(it.shard, None),
+                    Cell::code(longest_stage(&it.stages)),
+                    Cell::integer(it.slowest_follower.map(i64::from)),
+                    Cell::number(Some(it.duration_ns), format::nanos),
+                ]
+            });
+            let columns = &[
+                "Time",
+                "Client",
+                "Partition",
+                "Shard",
+                "Longest stage",
+                "Slowest follower",
+                "Duration",
+            ];
+            Table {
+                id: "slow",
+                columns,
+                order: "-Duration",
+                if_empty: NO_SLOW_REQUESTS,
+            }
+            .render(location, rows.collect())
+        }
+    };
+    html! {
+        section.card #slow {
+            header {
+                h2 {
+                    "Slowest " (api) " requests"
+                    @if let Some((since, until)) = interval {
+                        " from " (format::time(since, "%H:%M:%S")) " to " (format::time(until, "%H:%M:%S")) " "
+                        a href=(location.clone().without("since").without("until")) { "(show all)" }
+                    }
+                }
+                (segmented(location, "by", &GROUPINGS, grouping))
+            }
+            div.limited { (table) }
+        }
+    }
+}
+
+const NO_SLOW_REQUESTS: &str =
+    "None. The broker keeps the slowest requests of the current and the previous minute.";
+
+fn grouped(
+    requests: &[SlowRequest],
+    title: &str,
+    key: impl Fn(&SlowRequest) -> Option<String>,
+    location: &Location,
+) -> Markup {
+    // The requests are sorted slowest first.
+    let mut groups: BTreeMap<String, (&SlowRequest, usize)> = BTreeMap::new();
+    for (key, request) in requests
+        .iter()
+        .filter_map(|request| Some((key(request)?, request)))
+    {
+        groups.entry(key).or_insert((request, 0)).1 += 1;
+    }
+    let rows = groups.iter().map(|(key, (slowest, count))| {
+        vec![
+            Cell::text(key),
+            Cell::code(longest_stage(&slowest.stages)),
+            Cell::count(*count),
+            Cell::number(Some(slowest.duration_ns), format::nanos),
+        ]
+    });
+    let columns = &[title, "Longest stage", "Slow requests", "Duration"];
+    Table {
+        id: "slow",
+        columns,
+        order: "-Duration",
+        if_empty: NO_SLOW_REQUESTS,
+    }
+    .render(location, rows.collect())
+}
+
+fn all_apis(apis: &[ApiLatency], location: &Location) -> Markup {
+    let rows = apis.iter().map(|latency| {
+        let mut row = vec![
+            Cell::link(&latency.api, &location.clone().with("api", &latency.api)),
+            Cell::number(Some(latency.requests), format::compact),
+        ];
+        row.extend((0..PERCENTILES.len()).map(|index| {
+            Cell::number(
+                latency.percentiles.get(index).map(|at| at.upper_bound_ns),
+                format::nanos,
+            )
+        }));
+        row
+    });
+    let columns: Vec<_> = ["API", "Requests"]
+        .into_iter()
+        .chain(PERCENTILES.map(|(_, label)| label))
+        .collect();
+    Table {
+        id: "apis",
+        columns: &columns,
+        order: "-Requests",
+        if_empty: "There were no requests in this period.",
+    }
+    .render(location, rows.collect())
+}

@@ -1,0 +1,162 @@
+//! Browsing, tailing and producing records.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+use tailwater_client::{Cluster, Consumer, Topic};
+
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::kafka;
+use crate::location::Location;
+use crate::records::scan::{SCAN_TIME_MAX, scan};
+use crate::records::{encode_cursor, filter, render};
+use crate::view::layout::Page;
+use crate::view::{empty, form, format, or_problem, stats};
+
+const STARTS: [(&str, &str); 5] = [
+    ("newest", "Newest"),
+    ("oldest", "Oldest"),
+    ("offset", "Offset"),
+    ("time", "Time"),
+    ("live", "Live tail"),
+];
+/// The most topic names that the topic field suggests.
+const SUGGESTIONS_MAX: usize = 10_000;
+
+pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
+    cx.console.check_shows_messages()?;
+    let cluster = cx.client.describe(None).await?;
+    let first = cluster.topics.values().find(|topic| !topic.is_internal);
+    let Some(name) = cx
+        .location
+        .get("topic")
+        .or(first.map(|topic| &*topic.name))
+        .map(str::to_owned)
+    else {
+        return Ok(Page::new(
+            "Messages",
+            html! { section.card { (empty("There are no topics that you may see.")) } },
+        ));
+    };
+    cx.location = cx.location.clone().with("topic", &name);
+    let results = match kafka::topic(&mut cx.client, &name).await {
+        Ok(_) if cx.location.get("from") == Some("live") => Ok(live_tail(&cx.location)),
+        Ok(topic) => results(cx, &topic).await,
+        Err(error) => Err(error),
+    };
+    let fields = html! {
+        (form::hidden("topic", &name))
+        div.fields { (form::optional("Key", "key", "null")) (form::optional("Partition", "partition", "automatic")) }
+        (form::textarea("Value", "value", "null", 8))
+        (form::textarea("Headers, one key=value per line", "headers", "", 2))
+    };
+    let body = html! {
+        (controls(&cluster, &cx.location))
+        section.card { (or_problem(results)) }
+        (form::dialog(&cx.session, "produce", &format!("Produce to {name}"), &fields))
+    };
+    let actions = html! {
+        a.button href=(Location::topic(&name)) { "Topic details" }
+        (form::open_button("produce", "Produce", "primary", &[]))
+    };
+    Ok(Page::new(&name, body)
+        .with_actions(actions)
+        .without_refresh())
+}
+
+fn controls(cluster: &Cluster, location: &Location) -> Markup {
+    let input = |name: &str, placeholder: &str| html! { input name=(name) value=[location.get(name)] placeholder=(placeholder) autocomplete="off"; };
+    html! {
+        form.card.controls action="/messages" {
+            label { span { "Topic" } input name="topic" list="topics" value=[location.get("topic")] required autocomplete="off"; }
+            datalist #topics { @for name in cluster.topics.keys().take(SUGGESTIONS_MAX) { option value=(&**name) {} } }
+            label.narrow { span { "Partition" } (input("partition", "all")) }
+            (form::select("From", "from", &STARTS, location.get("from")))
+            label.position { span { "Offset or time" } (input("at", "42, -5m, 2026-01-15T14:30")) }
+            (form::select("Match", "match", &filter::MODES, location.get("match")))
+            label.grow { span { "Filter" } (input("filter", "text, pattern, or path.to.field=value")) }
+            button { "Show" }
+        }
+    }
+}
+
+fn live_tail(location: &Location) -> Markup {
+    let stream = Location {
+        path: "/messages/tail".to_owned(),
+        params: location.params.clone(),
+    };
+    html! {
+        header { span.muted #tail-status role="status" { "Connecting…" } button #tail-pause type="button" { "Pause" } }
+        (render::heading())
+        div #tail data-stream=(stream) {}
+        (empty("Waiting for new messages."))
+    }
+}
+
+async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
+    let page = Box::pin(scan(cx, topic)).await?;
+    let offline = topic
+        .partitions
+        .iter()
+        .filter(|partition| partition.leader.is_none())
+        .count();
+    let is_filtered = cx.location.get("filter").is_some();
+    Ok(html! {
+        @if offline > 0 { p.banner.warning { "Skipped " (format::counted(offline, "offline partition")) "." } }
+        @if page.is_timed_out {
+            p.banner.warning { "The scan stopped after " (SCAN_TIME_MAX.as_secs()) " seconds. Continue it below, or choose one partition." }
+        }
+        @if page.rows.is_empty() {
+            (empty(if is_filtered { "No message matches this filter." } else { "There are no messages here." }))
+        } @else {
+            (render::heading())
+            @for row in &page.rows { (row) }
+        }
+        nav.pagination {
+            span.muted {
+                (format::counted(page.rows.len(), "message"))
+                @if is_filtered { " of " (format::count(page.examined)) " scanned" }
+            }
+            @if cx.location.get("cursor").is_some() { a.button href=(cx.location.clone().without("cursor")) { "First page" } }
+            @if let Some(cursor) = &page.next {
+                a.button rel="next" href=(cx.location.clone().with("cursor", encode_cursor(cursor))) { (if page.is_backward { "Older" } else { "Newer" }) }
+            }
+        }
+    })
+}
+
+pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
+    cx.console.check_shows_messages()?;
+    let topic = kafka::topic(&mut cx.client, cx.location.required("topic")?).await?;
+    let (partition, offset) = (
+        cx.location.required_number("partition")?,
+        cx.location.required_number("offset")?,
+    );
+    let _permit = cx.console.scans.acquire().await;
+    let mut consumer = Consumer::new(cx.console.connect(&cx.session).await?.client);
+    consumer.reset = Some(tailwater_client::OffsetQuery::Latest);
+    consumer.assign(&topic.name, partition, offset);
+    let fetched = Box::pin(consumer.poll(Duration::ZERO)).await?;
+    let record = fetched
+        .iter()
+        .flat_map(|fetched| &fetched.records)
+        .find(|record| record.offset == offset);
+    let missing = || {
+        ConsoleError::NotFound(format!(
+            "There is no message at offset {offset}. It may have been deleted or compacted."
+        ))
+    };
+    let record = record.ok_or_else(missing)?;
+    let body = html! {
+        (stats(&[("Partition", partition.to_string()), ("Offset", format::integer(offset)), ("Timestamp", format::timestamp(record.timestamp))]))
+        section.card { (render::details(record, render::PAGE_BYTES_MAX)) }
+    };
+    let following = Location::messages(&topic.name)
+        .with("partition", partition)
+        .with("from", "offset")
+        .with("at", offset);
+    Ok(Page::new(&topic.name, body)
+        .with_actions(html! { a.button href=(following) { "Browse from here" } })
+        .without_refresh())
+}

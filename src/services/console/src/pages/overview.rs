@@ -1,0 +1,193 @@
+//! The overview: health, throughput, latency, brokers and disks.
+
+use maud::{Markup, html};
+use tailwater_client::OffsetQuery;
+
+use super::brokers::Brokers;
+use super::topics::Replication;
+use crate::context::Context;
+use crate::error::Result;
+use crate::history::{Point, Rate};
+use crate::sampler::PERCENTILES;
+use crate::view::chart::{Chart, Period};
+use crate::view::layout::Page;
+use crate::view::{Tone, card, format, problem, stats};
+use crate::{kafka, lock};
+
+const COLLECTING: &str = "Collecting data. The first points appear within ten seconds.";
+const DISK_WARNING_RATIO: f64 = 0.85;
+
+pub(super) async fn page(cx: &mut Context) -> Result<Page> {
+    let brokers = Brokers::load(&mut cx.client).await?;
+    let groups = cx.client.list_groups().await.ok();
+    let cluster = &brokers.cluster;
+    let topics = || cluster.topics.values().filter(|topic| !topic.is_internal);
+    let log_bytes = brokers
+        .disks
+        .values()
+        .map(kafka::Disk::log_bytes)
+        .reduce(|a, b| a + b);
+    let summary = stats(&[
+        ("Brokers", format::count(cluster.brokers.len())),
+        ("Topics", format::count(topics().count())),
+        (
+            "Partitions",
+            format::count(topics().map(|topic| topic.partitions.len()).sum()),
+        ),
+        (
+            "Consumer groups",
+            groups.map_or_else(
+                || format::UNKNOWN.to_owned(),
+                |groups| format::count(groups.len()),
+            ),
+        ),
+        ("Log size", format::or_unknown(log_bytes, format::bytes)),
+    ]);
+    let period = Period::of(&cx.location);
+    let charts = match cx.admin_apis().err() {
+        None => broker_charts(cx, period),
+        Some(error) => {
+            let written = offset_rate_chart(cx, &brokers, period).await;
+            html! {
+                div.grid {
+                    (card("Messages written", "from end offsets, while this page is open", &written))
+                    (card("Throughput and latency", "", &problem(&error)))
+                }
+            }
+        }
+    };
+    let body = html! {
+        (health(cx, &brokers))
+        (summary)
+        (charts)
+        (card("Brokers", &cluster.id.as_ref().map(|id| format!("cluster {id}")).unwrap_or_default(), &brokers.table(&cx.location)))
+    };
+    Ok(Page::new("Overview", body).with_actions(period.selector(&cx.location)))
+}
+
+fn health(cx: &Context, brokers: &Brokers) -> Markup {
+    let topics = brokers
+        .cluster
+        .topics
+        .values()
+        .map(|topic| Replication::of(topic));
+    let (offline, under_replicated) = topics.fold((0, 0), |sum, one| {
+        (sum.0 + one.offline, sum.1 + one.under_replicated)
+    });
+    let counts = [
+        (Tone::Bad, offline, "offline partition"),
+        (
+            Tone::Warning,
+            under_replicated,
+            "under-replicated partition",
+        ),
+        (Tone::Warning, brokers.fenced.len(), "fenced broker"),
+    ];
+    let counts = counts.into_iter().filter(|(_, count, _)| *count > 0);
+    let mut problems: Vec<_> = counts
+        .map(|(tone, count, noun)| (tone, format::counted(count, noun)))
+        .collect();
+    for (id, disk) in &brokers.disks {
+        if let Some(ratio) = disk
+            .used_ratio()
+            .filter(|ratio| *ratio >= DISK_WARNING_RATIO)
+        {
+            problems.push((
+                Tone::Warning,
+                format!("The disk of broker {id} is {} full", format::percent(ratio)),
+            ));
+        }
+    }
+    if cx.admin_apis().is_ok() {
+        problems.extend(
+            lock(&cx.console.history.admin_errors)
+                .iter()
+                .map(|error| (Tone::Warning, error.clone())),
+        );
+    }
+    let worst = problems.iter().map(|problem| problem.0).max();
+    html! {
+        p.banner.(worst.unwrap_or(Tone::Good).class()) {
+            @match worst {
+                None => { strong { "Healthy. " } "Every partition that you can see has a leader, and all its replicas are in sync." }
+                Some(Tone::Bad) => { strong { "Unavailable in part. " } }
+                Some(_) => { strong { "Needs attention. " } }
+            }
+            @for (_, text) in &problems { (text) ". " }
+        }
+    }
+}
+
+/// Renders the charts of bytes and messages in and out.
+pub(super) fn throughput_charts(
+    points: impl Fn(Rate) -> Vec<Point>,
+    period: Period,
+    if_empty: &str,
+) -> Markup {
+    let chart = |rates: [Rate; 2], format| {
+        let lines = ["In", "Out"]
+            .into_iter()
+            .zip(rates)
+            .map(|(label, rate)| (label.to_owned(), points(rate)));
+        Chart {
+            lines: lines.collect(),
+            format,
+            is_wide: false,
+        }
+        .render(period, if_empty)
+    };
+    html! {
+        (card("Throughput", "", &chart([Rate::BytesIn, Rate::BytesOut], format::byte_rate as fn(f64) -> String)))
+        (card("Messages", "", &chart([Rate::RecordsIn, Rate::RecordsOut], format::rate)))
+    }
+}
+
+fn broker_charts(cx: &Context, period: Period) -> Markup {
+    let history = &cx.console.history;
+    let lines = PERCENTILES.map(|percentile| {
+        (
+            format!("p{percentile}"),
+            history.produce_latency.points(&percentile),
+        )
+    });
+    let latency = Chart {
+        lines: lines.into(),
+        format: format::nanos,
+        is_wide: true,
+    };
+    let note = if cx.console.admin_apis.len() > 1 {
+        "on the slowest broker"
+    } else {
+        "measured in the broker"
+    };
+    html! {
+        div.grid { (throughput_charts(|rate| history.cluster_rates.points(&rate), period, COLLECTING)) }
+        (card("Produce latency", note, &latency.render(period, "No produce requests were sampled in this period.")))
+    }
+}
+
+async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) -> Markup {
+    let topics = brokers
+        .cluster
+        .topics
+        .values()
+        .filter(|topic| !topic.is_internal);
+    let partitions: Vec<_> = topics.flat_map(|topic| kafka::online(topic)).collect();
+    let ends = match kafka::offsets(&mut cx.client, &partitions, OffsetQuery::Latest).await {
+        Ok(ends) => ends,
+        Err(error) => return problem(&error),
+    };
+    let mut rate = lock(&cx.session.offset_rate);
+    rate.sample(
+        period.end_ms,
+        ends.len(),
+        ends.values().map(|end| *end as f64).sum(),
+    );
+    let lines = vec![("In".to_owned(), rate.series.points())];
+    Chart {
+        lines,
+        format: format::rate,
+        is_wide: false,
+    }
+    .render(period, COLLECTING)
+}

@@ -1,0 +1,291 @@
+//! The topics, and one topic's partitions, consumers and configuration.
+
+use maud::{Markup, html};
+use tailwater_client::{Cluster, ConfigEntry, OffsetQuery, Position, Topic};
+
+use super::groups::GroupLags;
+use super::overview::throughput_charts;
+use crate::context::Context;
+use crate::error::Result;
+use crate::history::Rate;
+use crate::kafka::{self, ByPartition, Kafka};
+use crate::location::Location;
+use crate::lock;
+use crate::view::chart::Period;
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, form, format, or_problem, segmented, stats, tabs};
+
+/// The number of a topic's partitions that lack a leader, and that have a leader but lack replicas.
+pub(super) struct Replication {
+    pub(super) offline: usize,
+    pub(super) under_replicated: usize,
+}
+
+impl Replication {
+    pub(super) fn of(topic: &Topic) -> Self {
+        let online = || {
+            topic
+                .partitions
+                .iter()
+                .filter(|partition| partition.leader.is_some())
+        };
+        Self {
+            offline: topic.partitions.len() - online().count(),
+            under_replicated: online()
+                .filter(|partition| partition.isr.len() < partition.replicas.len())
+                .count(),
+        }
+    }
+
+    fn cell(&self) -> Cell {
+        match (self.offline, self.under_replicated) {
+            (0, 0) => Cell::badge("In sync", Tone::Good),
+            (0, _) => Cell::badge("Under-replicated", Tone::Warning),
+            _ => Cell::badge("Offline", Tone::Bad),
+        }
+    }
+}
+
+/// The offsets and sizes of partitions. What cannot be determined is missing, so that a page still shows the metadata
+/// while a broker is down.
+struct Logs {
+    starts: ByPartition,
+    ends: ByPartition,
+    sizes: ByPartition,
+}
+
+impl Logs {
+    async fn load(client: &mut Kafka, cluster: &Cluster, partitions: &[Position]) -> Self {
+        let starts = kafka::offsets(client, partitions, OffsetQuery::Earliest)
+            .await
+            .unwrap_or_default();
+        let ends = match starts.is_empty() {
+            true => ByPartition::new(),
+            false => kafka::offsets(client, partitions, OffsetQuery::Latest)
+                .await
+                .unwrap_or_default(),
+        };
+        Self {
+            starts,
+            ends,
+            sizes: kafka::partition_sizes(kafka::disks(client, cluster).await),
+        }
+    }
+
+    fn messages(&self, topic: &Topic) -> Option<i64> {
+        let bounds = kafka::of_topic(&self.starts, &topic.name)
+            .zip(kafka::of_topic(&self.ends, &topic.name));
+        bounds
+            .map(|(start, end)| (end - start).max(0))
+            .reduce(i64::saturating_add)
+    }
+
+    fn bytes(&self, topic: &Topic) -> Option<f64> {
+        kafka::of_topic(&self.sizes, &topic.name)
+            .reduce(i64::saturating_add)
+            .map(|bytes| bytes as f64)
+    }
+}
+
+fn replication_factor(topic: &Topic) -> usize {
+    topic
+        .partitions
+        .first()
+        .map_or(0, |partition| partition.replicas.len())
+}
+
+pub(super) async fn list(cx: &mut Context) -> Result<Page> {
+    let mut cluster = cx.client.describe(None).await?;
+    let shown = cx.location.get("show").unwrap_or("user");
+    cluster
+        .topics
+        .retain(|_, topic| shown == "all" || !topic.is_internal);
+    let logs = Logs::load(&mut cx.client, &cluster, &kafka::all_online(&cluster)).await;
+    let has_rates = cx.admin_apis().is_ok();
+    let rates = lock(&cx.console.history.latest_topic_rates);
+    let rows = cluster.topics.values().map(|topic| {
+        let mut row = vec![
+            Cell::link(&topic.name, &Location::topic(&topic.name)),
+            Replication::of(topic).cell(),
+            Cell::count(topic.partitions.len()),
+            Cell::count(replication_factor(topic)),
+            Cell::integer(logs.messages(topic)),
+            Cell::number(logs.bytes(topic), format::bytes),
+        ];
+        if has_rates {
+            let rate = |rate| rates.get(&(topic.name.to_string(), rate)).copied();
+            row.extend(
+                [Rate::BytesIn, Rate::BytesOut].map(|it| Cell::number(rate(it), format::byte_rate)),
+            );
+        }
+        row
+    });
+    let columns = [
+        "Topic",
+        "State",
+        "Partitions",
+        "Replicas",
+        "Messages",
+        "Size",
+        "In",
+        "Out",
+    ];
+    let columns = &columns[..if has_rates { 8 } else { 6 }];
+    let table = Table {
+        id: "topics",
+        columns,
+        order: "Topic",
+        if_empty: "There are no topics that you may see. Create one to get started.",
+    };
+    let fields = html! {
+        (form::required("Name", "topic", "orders"))
+        div.fields { (form::optional("Partitions", "partitions", "broker default")) (form::optional("Replication factor", "replicas", "broker default")) }
+        (form::textarea("Configuration, one key=value per line", "configs", "retention.ms=86400000", 3))
+    };
+    let body = html! {
+        section.card { (table.render(&cx.location, rows.collect())) }
+        (form::dialog(&cx.session, "create-topic", "Create a topic", &fields))
+    };
+    Ok(Page::new("Topics", body).with_actions(html! {
+        (segmented(&cx.location, "show", &[("user", "User topics"), ("all", "With internal")], shown))
+        (form::open_button("create-topic", "Create topic", "primary", &[]))
+    }))
+}
+
+pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
+    let name = cx.location.required("name")?.to_owned();
+    let topic = kafka::topic(&mut cx.client, &name).await?;
+    let cluster = cx.client.describe(Some(&[])).await?;
+    let logs = Logs::load(&mut cx.client, &cluster, &kafka::online(&topic)).await;
+    let tab = cx.location.get("tab").unwrap_or("partitions").to_owned();
+    let content = match tab.as_str() {
+        "consumers" => or_problem(
+            GroupLags::load(&mut cx.client)
+                .await
+                .map(|lags| lags.of_topic(&topic.name, &cx.location)),
+        ),
+        "configs" => or_problem(configs(cx, &name).await),
+        _ => partitions(cx, &topic, &logs),
+    };
+    let summary = stats(&[
+        ("Partitions", format::count(topic.partitions.len())),
+        (
+            "Replication factor",
+            format::count(replication_factor(&topic)),
+        ),
+        (
+            "Messages",
+            logs.messages(&topic)
+                .map_or_else(|| format::UNKNOWN.to_owned(), format::integer),
+        ),
+        (
+            "Size",
+            format::or_unknown(logs.bytes(&topic), format::bytes),
+        ),
+    ]);
+    let points = |rate| cx.console.history.topic_rates.points(&(name.clone(), rate));
+    let (period, has_charts) = (
+        Period::of(&cx.location),
+        tab == "partitions" && cx.admin_apis().is_ok(),
+    );
+    let fields = html! { (form::hidden("topic", &name)) (form::required("New total number of partitions", "total", &(topic.partitions.len() + 1).to_string())) };
+    let body = html! {
+        (summary)
+        (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
+        @if has_charts { div.grid { (throughput_charts(points, period, "No traffic was recorded in this period.")) } }
+        section.card { (content) }
+        (form::dialog(&cx.session, "add-partitions", "Add partitions", &fields))
+    };
+    Ok(Page::new(&name, body).with_actions(html! {
+        @if has_charts { (period.selector(&cx.location)) }
+        (form::open_button("add-partitions", "Add partitions", "", &[]))
+        (form::change_button("delete-topic", "Delete", "danger", &[("topic", &name)]))
+        a.button.primary href=(Location::messages(&name)) { "Messages" }
+    }))
+}
+
+fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
+    let rows = topic.partitions.iter().map(|partition| {
+        let at = (topic.name.clone(), partition.index);
+        let [start, end, size] = [&logs.starts, &logs.ends, &logs.sizes].map(|values| values.get(&at).copied());
+        let replicas = html! {
+            @for id in &partition.replicas {
+                @let is_in_sync = partition.isr.contains(id);
+                a.badge.(if is_in_sync { "neutral" } else { "bad" }) href=(Location::broker(*id)) { (id) @if !is_in_sync { " out of sync" } } " "
+            }
+        };
+        vec![
+            Cell::id(partition.index.into(), Some(&Location::messages(&topic.name).with("partition", partition.index))),
+            partition.leader.map_or_else(|| Cell::badge("Offline", Tone::Bad), |id| Cell::id(id.into(), None)),
+            Cell::custom(&format::list(&partition.replicas), replicas),
+            Cell::integer(start),
+            Cell::integer(end),
+            Cell::integer(start.zip(end).map(|(start, end)| (end - start).max(0))),
+            Cell::number(size.map(|bytes| bytes as f64), format::bytes),
+        ]
+    });
+    let columns = &[
+        "Partition",
+        "Leader",
+        "Replicas",
+        "Start offset",
+        "End offset",
+        "Messages",
+        "Size",
+    ];
+    Table {
+        id: "partitions",
+        columns,
+        order: "Partition",
+        if_empty: "The topic has no partitions yet.",
+    }
+    .render(&cx.location, rows.collect())
+}
+
+/// Renders a configuration value, with a readable form of sizes and durations.
+pub(super) fn config_value(entry: &ConfigEntry) -> Cell {
+    let Some(value) = &entry.value else {
+        return Cell::text("");
+    };
+    let readable =
+        value
+            .parse::<f64>()
+            .ok()
+            .and_then(|number| match entry.name.rsplit('.').next()? {
+                "ms" | "bytes" if !(0.0..9e18).contains(&number) => Some("unlimited".to_owned()),
+                "ms" if number >= 1000.0 => Some(format::millis(number)),
+                "bytes" if number >= 1000.0 => Some(format::bytes(number)),
+                _ => None,
+            });
+    Cell::custom(
+        value,
+        html! { span.mono { (value) } @if let Some(readable) = readable { " " span.muted { "(" (readable) ")" } } },
+    )
+}
+
+async fn configs(cx: &mut Context, topic: &str) -> Result<Markup> {
+    let entries = cx.client.configs(topic).await?;
+    let rows = entries.iter().map(|entry| {
+        let source = match (entry.is_override, entry.is_set) {
+            (true, _) => Cell::badge("Topic", Tone::Good),
+            (false, true) => Cell::text("Broker"),
+            (false, false) => Cell::text("Default"),
+        };
+        let actions = html! {
+            @if entry.is_override { (form::change_button("reset-config", "Reset", "link", &[("topic", topic), ("key", &entry.name)])) }
+            (form::open_button("set-config", "Edit", "link", &[("key", &entry.name), ("value", entry.value.as_deref().unwrap_or_default())]))
+        };
+        vec![Cell::code(&entry.name), config_value(entry), source, Cell::actions(actions)]
+    });
+    let table = Table {
+        id: "configs",
+        columns: &["Key", "Value", "Source", ""],
+        order: "-Source",
+        if_empty: "The broker reports no configuration.",
+    };
+    let fields = html! { (form::hidden("topic", topic)) (form::required("Key", "key", "")) (form::optional("Value", "value", "")) };
+    Ok(
+        html! { (table.render(&cx.location, rows.collect())) (form::dialog(&cx.session, "set-config", "Edit the configuration", &fields)) },
+    )
+}

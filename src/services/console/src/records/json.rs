@@ -1,0 +1,104 @@
+//! Indents and highlights JSON. It works on the text, so key order, duplicate keys and number precision are preserved.
+
+use maud::{Markup, html};
+
+use super::render::visible;
+
+/// Deeper levels are not indented further, which limits the size of the output.
+const INDENT_LEVELS_MAX: usize = 16;
+
+/// Returns the formatted text, or `None` if it is not a JSON object or array.
+pub(super) fn format(text: &str) -> Option<Markup> {
+    if !text.trim_start().starts_with(['{', '[']) {
+        return None;
+    }
+    serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
+    let mut pieces: Vec<(Option<&str>, String)> = Vec::new();
+    let (mut rest, mut depth) = (text.trim_start(), 0_usize);
+    let line = |depth: usize| format!("\n{}", "  ".repeat(depth.min(INDENT_LEVELS_MAX)));
+    let mut is_after_opening = false;
+    while !rest.is_empty() {
+        let (token, after) = rest.split_at(token_length(rest));
+        rest = after.trim_start();
+        let is_opening = matches!(token, "{" | "[");
+        pieces.push(match token {
+            _ if is_opening => {
+                depth += 1;
+                (
+                    None,
+                    if rest.starts_with(['}', ']']) {
+                        token.to_owned()
+                    } else {
+                        token.to_owned() + &line(depth)
+                    },
+                )
+            }
+            "}" | "]" => {
+                depth -= 1;
+                (
+                    None,
+                    if is_after_opening {
+                        token.to_owned()
+                    } else {
+                        line(depth) + token
+                    },
+                )
+            }
+            "," => (None, token.to_owned() + &line(depth)),
+            ":" => (None, ": ".to_owned()),
+            _ if rest.starts_with(':') => (Some("key"), visible(token)),
+            _ if token.starts_with('"') => (Some("string"), visible(token)),
+            _ => (Some("literal"), token.to_owned()),
+        });
+        is_after_opening = is_opening;
+    }
+    Some(
+        html! { @for (class, text) in pieces { @if let Some(class) = class { span.(class) { (text) } } @else { (text) } } },
+    )
+}
+
+/// Returns the length of the first token of valid JSON.
+fn token_length(text: &str) -> usize {
+    if !text.starts_with('"') {
+        return text
+            .find(|c| "{}[],: \t\r\n".contains(c))
+            .unwrap_or(text.len())
+            .max(1);
+    }
+    let mut length = 1;
+    while text.as_bytes()[length] != b'"' {
+        length += if text.as_bytes()[length] == b'\\' {
+            2
+        } else {
+            1
+        };
+    }
+    length + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_order_and_precision_and_escapes_markup() {
+        let html = format(r#" {"z":12345678901234567890.10,"a\\":[ ],"<b>":"\"é"} "#)
+            .unwrap()
+            .into_string();
+        let text: String = html.split(['<', '>']).step_by(2).collect();
+        let expected =
+            "{\n  'z': 12345678901234567890.10,\n  'a\\\\': [],\n  '&lt;b&gt;': '\\'é'\n}";
+        assert_eq!(text.replace("&quot;", "'"), expected);
+    }
+
+    #[test]
+    fn rejects_other_text_and_limits_indentation() {
+        assert!(
+            ["", "1", "{", "[\"a]", "[]]"]
+                .into_iter()
+                .all(|text| format(text).is_none())
+        );
+        let deep = "[".repeat(10_000) + &"]".repeat(10_000);
+        assert!(format(&deep).unwrap().into_string().len() < deep.len() * 40);
+    }
+}

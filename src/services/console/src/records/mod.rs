@@ -1,0 +1,60 @@
+//! Reading, filtering and rendering records.
+
+pub(crate) mod filter;
+mod json;
+pub(crate) mod render;
+pub(crate) mod scan;
+pub(crate) mod tail;
+
+use std::collections::BTreeMap;
+
+use tailwater_client::{Position, Topic};
+
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+
+/// Maximum partitions that are read together, so that a [`Cursor`] fits in a URL.
+const PARTITIONS_MAX: usize = 1000;
+
+/// The offset at which reading continues in each partition.
+pub(crate) type Cursor = BTreeMap<i32, i64>;
+
+/// Encodes a cursor as `0-17.1-4`.
+pub(crate) fn encode_cursor(cursor: &Cursor) -> String {
+    let pairs = cursor
+        .iter()
+        .map(|(partition, offset)| format!("{partition}-{offset}"));
+    pairs.collect::<Vec<_>>().join(".")
+}
+
+fn cursor_of(location: &Location) -> Result<Option<Cursor>> {
+    let pair = |text: &str| {
+        let (partition, offset) = text.split_once('-')?;
+        Some((partition.parse().ok()?, offset.parse().ok()?))
+    };
+    let invalid = || ConsoleError::Invalid("The link's cursor is malformed.".to_owned());
+    let parse = |text: &str| {
+        text.split('.')
+            .map(pair)
+            .collect::<Option<_>>()
+            .ok_or_else(invalid)
+    };
+    location.get("cursor").map(parse).transpose()
+}
+
+/// Returns the online partitions that the URL selects.
+fn selected_partitions(topic: &Topic, location: &Location) -> Result<Vec<Position>> {
+    let mut partitions = crate::kafka::online(topic);
+    if let Some(index) = location.number::<i32>("partition")? {
+        partitions.retain(|partition| partition.1 == index);
+    }
+    match partitions.len() {
+        0 => Err(ConsoleError::NotFound(
+            "The partition does not exist or has no leader.".to_owned(),
+        )),
+        1..=PARTITIONS_MAX => Ok(partitions),
+        _ => Err(ConsoleError::Invalid(format!(
+            "This topic has more than {PARTITIONS_MAX} partitions. Choose one."
+        ))),
+    }
+}

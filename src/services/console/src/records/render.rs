@@ -1,0 +1,179 @@
+//! Renders records as text. Control characters are escaped, and binary data is shown in hexadecimal.
+
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use maud::{Markup, html};
+use tailwater_client::Record;
+use tailwater_security::escape;
+
+use super::json;
+use crate::location::Location;
+use crate::view::format;
+
+/// The bytes of a key or value that are shown in a collapsed row, in an expanded row, and on a record's own page.
+const SUMMARY_BYTES_MAX: usize = 200;
+const ROW_BYTES_MAX: usize = 8 << 10;
+pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
+/// A header's key or value gets this fraction of the limit for a record's value, and this many headers are shown.
+const HEADERS_MAX: usize = 32;
+
+/// Escapes control and bidirectional characters, except line breaks and tabs.
+pub(super) fn visible(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\n' | '\t' => out.push(c),
+            _ => escape::push_escaped(&mut out, c),
+        }
+    }
+    out
+}
+
+/// Returns up to `limit` bytes as text, or `None` if they are not UTF-8.
+fn text_prefix(bytes: &[u8], limit: usize) -> Option<&str> {
+    match str::from_utf8(&bytes[..bytes.len().min(limit)]) {
+        Ok(text) => Some(text),
+        // The limit has split a character.
+        Err(error) if error.error_len().is_none() && bytes.len() > limit => {
+            str::from_utf8(&bytes[..error.valid_up_to()]).ok()
+        }
+        Err(_) => None,
+    }
+}
+
+fn hex(bytes: &[u8], limit: usize) -> String {
+    let mut out = String::new();
+    for (index, byte) in (1..).zip(bytes.iter().take(limit)) {
+        // Writing to a string does not fail.
+        let _ = write!(
+            out,
+            "{byte:02x}{}",
+            if index % 32 == 0 { '\n' } else { ' ' }
+        );
+    }
+    out
+}
+
+fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
+    html! {
+        @match bytes {
+            None => { i.muted { "null" } }
+            Some(bytes) => {
+                @match text_prefix(bytes, limit) {
+                    Some(text) => { (visible(text)) }
+                    None => { i.muted { "binary " } (hex(bytes, limit)) }
+                }
+                @if bytes.len() > limit { "…" }
+            }
+        }
+    }
+}
+
+fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Markup {
+    let Some(bytes) = bytes else {
+        return html! { h3 { (label) " " span.muted { "null" } } };
+    };
+    let (kind, content) = match text_prefix(bytes, limit) {
+        None => ("binary", html! { (hex(bytes, limit)) }),
+        Some(text) => json::format(text).map_or_else(
+            || ("text", html! { (visible(text)) }),
+            |json| ("JSON", json),
+        ),
+    };
+    html! {
+        h3 {
+            (label) " "
+            span.muted { (kind) ", " (format::bytes(bytes.len() as f64)) @if bytes.len() > limit { ", showing the first " (format::bytes(limit as f64)) } }
+        }
+        pre { (content) }
+    }
+}
+
+/// Renders a record's value, key and headers, each cut off at a size derived from `limit`.
+pub(crate) fn details(record: &Record, limit: usize) -> Markup {
+    html! {
+        div.record-details {
+            div { (field("Value", record.value.as_ref(), limit)) }
+            div {
+                (field("Key", record.key.as_ref(), limit))
+                h3 {
+                    "Headers "
+                    span.muted { (record.headers.len()) @if record.headers.len() > HEADERS_MAX { ", showing the first " (HEADERS_MAX) } }
+                }
+                dl.mono {
+                    @for header in record.headers.iter().take(HEADERS_MAX) {
+                        dt { (summary(Some(&header.key), limit / HEADERS_MAX)) }
+                        dd { (summary(header.value.as_ref(), limit / HEADERS_MAX)) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(crate) fn link(topic: &str, partition: i32, offset: i64) -> Location {
+    Location::new("/message")
+        .with("topic", topic)
+        .with("partition", partition)
+        .with("offset", offset)
+}
+
+pub(crate) fn heading() -> Markup {
+    html! { div.record-heading { span { "Timestamp" } span.number { "Partition" } span.number { "Offset" } span { "Key" } span { "Value" } } }
+}
+
+/// Renders a record as a row that expands.
+pub(crate) fn row(topic: &str, partition: i32, record: &Record) -> Markup {
+    html! {
+        details.record {
+            summary {
+                span { (format::timestamp(record.timestamp)) }
+                span.number { (partition) }
+                a.number href=(link(topic, partition, record.offset)) { (record.offset) }
+                span.mono { (summary(record.key.as_ref(), SUMMARY_BYTES_MAX)) }
+                span.mono { (summary(record.value.as_ref(), SUMMARY_BYTES_MAX)) }
+            }
+            (details(record, ROW_BYTES_MAX))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_client::Header;
+
+    use super::*;
+
+    fn rendered(bytes: Vec<u8>, headers: usize) -> String {
+        let bytes = Bytes::from(bytes);
+        let header = Header {
+            key: bytes.clone(),
+            value: Some(bytes.clone()),
+        };
+        let record = Record {
+            key: Some(bytes.clone()),
+            value: Some(bytes),
+            headers: vec![header; headers],
+            ..Record::default()
+        };
+        row("t", 0, &record).into_string()
+    }
+
+    #[test]
+    fn renders_markup_and_control_characters_as_text() {
+        let html = rendered("<img>\u{202e}\0".into(), 1);
+        assert_eq!(
+            html.matches(r"&lt;img&gt;\u202e\u0000").count(),
+            6,
+            "{html}"
+        );
+        assert!(rendered(vec![0xff, 1], 0).contains("ff 01"));
+    }
+
+    #[test]
+    fn cuts_off_large_records_between_characters() {
+        let html = rendered("€".repeat(1 << 18).into(), 10_000);
+        assert!(html.len() < 5 * ROW_BYTES_MAX && !html.contains("binary"));
+    }
+}

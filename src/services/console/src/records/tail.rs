@@ -1,0 +1,137 @@
+//! The live tail, as Server-Sent Events. Records are fetched only as fast as the browser reads.
+//!
+//! A stream ends after [`STREAM_TIME_MAX`]. The browser then reconnects with the last event's ID, which is a cursor, so
+//! no record is missed and the session is checked again.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::sse::{Event, Sse};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep};
+
+use super::filter::Filter;
+use super::{cursor_of, encode_cursor, render, selected_partitions};
+use crate::context::Console;
+use crate::error::{ConsoleError, Result};
+use crate::kafka;
+use crate::location::Location;
+use crate::session::Session;
+
+const STREAM_TIME_MAX: Duration = Duration::from_secs(45);
+const POLL_WAIT: Duration = Duration::from_secs(1);
+const POLL_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum records per event, and time to filter them. The others are skipped, and the browser is told how many.
+const EVENT_RECORDS_MAX: usize = 50;
+const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
+
+struct Tail {
+    consumer: Consumer<Tokio>,
+    filter: Filter,
+    session: Arc<Session>,
+    ends: Instant,
+    _permits: [OwnedSemaphorePermit; 2],
+}
+
+pub(crate) async fn start(
+    console: &Console,
+    session: &Arc<Session>,
+    location: &Location,
+) -> Result<Response> {
+    console.check_shows_messages()?;
+    let [own, shared] = [&session.tails, &console.tails].map(|tails| {
+        Arc::clone(tails)
+            .try_acquire_owned()
+            .map_err(|_| ConsoleError::Busy("live tails"))
+    });
+    let permits = [own?, shared?];
+    let (filter, cursor) = (
+        Filter::of(location)?,
+        cursor_of(location)?.unwrap_or_default(),
+    );
+    let mut client = console.connect(session).await?.client;
+    let topic = kafka::topic(&mut client, location.required("topic")?).await?;
+    let selected = selected_partitions(&topic, location)?;
+    let ends = kafka::offsets(&mut client, &selected, OffsetQuery::Latest).await?;
+    let mut consumer = Consumer::new(client);
+    consumer.reset = Some(OffsetQuery::Latest);
+    for ((topic, partition), end) in ends {
+        consumer.assign(
+            &topic,
+            partition,
+            cursor.get(&partition).copied().unwrap_or(end),
+        );
+    }
+    let tail = Tail {
+        consumer,
+        filter,
+        session: Arc::clone(session),
+        ends: Instant::now() + STREAM_TIME_MAX,
+        _permits: permits,
+    };
+    let events = stream::unfold(Box::new(tail), |mut tail| async move {
+        let event = Box::pin(tail.next_event()).await?;
+        Some((Ok::<_, Infallible>(event), tail))
+    });
+    Ok(Sse::new(events).into_response())
+}
+
+/// Reports an error as an event, because a script cannot read the body of a failed event stream.
+pub(crate) fn rejection(error: &ConsoleError) -> Response {
+    Sse::new(stream::iter([Ok::<_, Infallible>(problem(error))])).into_response()
+}
+
+fn problem(error: &ConsoleError) -> Event {
+    let message = format!("{}: {error}", error.explain().title);
+    Event::default()
+        .event("problem")
+        .data(serde_json::json!(message).to_string())
+}
+
+impl Tail {
+    async fn next_event(&mut self) -> Option<Event> {
+        if Instant::now() >= self.ends || self.session.tails.is_closed() {
+            return None;
+        }
+        sleep(POLL_PAUSE).await;
+        Some(match self.consumer.poll(POLL_WAIT).await {
+            Ok(fetched) => block_in_place(|| self.event_of(&fetched)),
+            Err(error) => {
+                self.ends = Instant::now();
+                problem(&error.into())
+            }
+        })
+    }
+
+    fn event_of(&self, fetched: &[Fetched]) -> Event {
+        let mut records: Vec<_> = fetched
+            .iter()
+            .flat_map(|of| of.records.iter().map(move |record| (of, record)))
+            .collect();
+        records.sort_by_key(|(_, record)| record.timestamp);
+        let (deadline, mut rows) = (Instant::now() + FILTER_TIME_MAX, Vec::new());
+        while rows.len() < EVENT_RECORDS_MAX
+            && Instant::now() < deadline
+            && let Some((of, record)) = records.pop()
+        {
+            if self.filter.matches(record) {
+                rows.push(render::row(&of.topic, of.partition, record).into_string());
+            }
+        }
+        let cursor = self
+            .consumer
+            .positions()
+            .iter()
+            .map(|((_, partition), offset)| (*partition, *offset));
+        let data = serde_json::json!({"html": rows.concat(), "skipped": records.len()});
+        Event::default()
+            .id(encode_cursor(&cursor.collect()))
+            .retry(POLL_PAUSE)
+            .data(data.to_string())
+    }
+}

@@ -1,0 +1,185 @@
+//! The routes, and what all pages and changes have in common: the session, the CSRF token and error pages.
+
+use std::sync::Arc;
+
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{MethodRouter, get, post};
+use axum::{Extension, Router, middleware};
+use bytes::Bytes;
+use tailwater_security::same_secret;
+use tokio::time::Instant;
+
+use crate::context::{Console, Context};
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+use crate::records::tail;
+use crate::server::Peer;
+use crate::session::Session;
+use crate::view::layout::{self, Page};
+use crate::{changes, guard, pages, sign_in};
+
+/// Maximum size of a submitted form, and so of a produced record. Larger ones get status 413.
+const FORM_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) fn router(console: Arc<Console>) -> Router {
+    Router::new()
+        .route(
+            "/assets/console.css",
+            asset(
+                "text/css; charset=utf-8",
+                include_str!("../assets/console.css"),
+            ),
+        )
+        .route(
+            "/assets/console.js",
+            asset(
+                "text/javascript; charset=utf-8",
+                include_str!("../assets/console.js"),
+            ),
+        )
+        .route(
+            "/assets/icon.svg",
+            asset("image/svg+xml", include_str!("../assets/icon.svg")),
+        )
+        .route("/sign-in", get(sign_in::show).post(sign_in::submit))
+        .route("/sign-out", post(submit))
+        .route("/changes/{kind}", post(submit))
+        .route("/confirm", post(submit))
+        .route("/messages/tail", get(live_tail))
+        .fallback(show)
+        .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&console),
+            guard::check,
+        ))
+        .with_state(console)
+}
+
+fn asset(content_type: &'static str, text: &'static str) -> MethodRouter<Arc<Console>> {
+    get(move || std::future::ready(([(header::CONTENT_TYPE, content_type)], text)))
+}
+
+fn session_of(console: &Console, headers: &HeaderMap) -> Option<Arc<Session>> {
+    let cookies = headers.get_all(header::COOKIE).iter();
+    let cookies = cookies.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    let mut cookies =
+        cookies.filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().split_once('='));
+    let id = cookies.find(|(name, _)| *name == console.cookie_name);
+    console
+        .sessions
+        .resume(id.map_or("", |(_, id)| id), Instant::now())
+}
+
+fn to_sign_in(next: &Location) -> Response {
+    Redirect::to(&Location::new("/sign-in").with("next", next).to_string()).into_response()
+}
+
+/// Renders a page or its error. Ends the session if the broker no longer accepts its credentials.
+fn respond(
+    console: &Console,
+    session: &Arc<Session>,
+    location: &Location,
+    page: Result<Page>,
+) -> Response {
+    match page {
+        Ok(page) => layout::render(console, session, location, &page),
+        Err(error) if error.is_authentication_failure() && console.requires_sign_in() => {
+            console.sessions.end(session);
+            to_sign_in(location)
+        }
+        Err(error) => layout::render(console, session, location, &Page::of_error(&error)),
+    }
+}
+
+async fn show(
+    State(console): State<Arc<Console>>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Response {
+    if !method.is_safe() {
+        return StatusCode::METHOD_NOT_ALLOWED.into_response();
+    }
+    let location = Location::of_uri(&uri);
+    let Some(session) = session_of(&console, &headers) else {
+        return to_sign_in(&location);
+    };
+    console.history.mark_viewed();
+    let page = console.limited(Box::pin(async {
+        let mut cx = Context::open(&console, &session, &location.clone().without("notice")).await?;
+        let page = pages::render(&mut cx).await;
+        cx.close();
+        page
+    }));
+    respond(&console, &session, &location, page.await)
+}
+
+/// Handles every POST of a signed-in user.
+async fn submit(
+    State(console): State<Arc<Console>>,
+    Extension(peer): Extension<Peer>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let (fields, home) = (Location::of_uri(&uri).with_form(&body), Location::new("/"));
+    let Some(session) = session_of(&console, &headers) else {
+        return to_sign_in(&home);
+    };
+    let token = fields.get("csrf").unwrap_or_default();
+    let page = if !same_secret(token.as_bytes(), session.csrf_token.as_bytes()) {
+        Err(ConsoleError::Forbidden(
+            "The form has no valid CSRF token. Reload the page and try again.".to_owned(),
+        ))
+    } else if let Some(kind) = fields.path.strip_prefix("/changes/") {
+        console
+            .limited(Box::pin(changes::plan(&console, &session, kind, &fields)))
+            .await
+    } else if fields.path == "/confirm" {
+        match changes::confirm(&console, &session, peer, &fields).await {
+            Ok(next) => return Redirect::to(&next.to_string()).into_response(),
+            Err(error) => Err(error),
+        }
+    } else {
+        return sign_out(&console, &session);
+    };
+    let page = match page {
+        // A refresh would repeat the request as a GET.
+        Err(error) if !error.is_authentication_failure() => {
+            Ok(Page::of_error(&error).without_refresh())
+        }
+        page => page,
+    };
+    respond(&console, &session, &home, page)
+}
+
+fn sign_out(console: &Console, session: &Arc<Session>) -> Response {
+    if console.requires_sign_in() {
+        console.sessions.end(session);
+    }
+    let cookie = format!("{}=; Path=/; Max-Age=0", console.cookie_name);
+    ([(header::SET_COOKIE, cookie)], Redirect::to("/sign-in")).into_response()
+}
+
+async fn live_tail(State(console): State<Arc<Console>>, uri: Uri, headers: HeaderMap) -> Response {
+    let Some(session) = session_of(&console, &headers) else {
+        return StatusCode::UNAUTHORIZED.into_response();
+    };
+    // Otherwise another site could use up the live tails.
+    if headers
+        .get("sec-fetch-site")
+        .is_some_and(|site| site != "same-origin")
+    {
+        return StatusCode::FORBIDDEN.into_response();
+    }
+    let mut location = Location::of_uri(&uri);
+    if let Some(cursor) = headers.get("last-event-id").and_then(|id| id.to_str().ok()) {
+        location = location.with("cursor", cursor);
+    }
+    let started = console.limited(Box::pin(tail::start(&console, &session, &location)));
+    started
+        .await
+        .unwrap_or_else(|error| tail::rejection(&error))
+}

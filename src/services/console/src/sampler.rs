@@ -1,0 +1,178 @@
+//! Polls the brokers' admin APIs and records throughput, latency and lag in the history.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::admin_api::{AdminApi, Latencies};
+use crate::context::Console;
+use crate::error::Result;
+use crate::history::{History, Rate};
+use crate::{lock, now_ms};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Once no page has been viewed for [`IDLE_AFTER_MS`], the brokers are polled only in one of this many intervals.
+const IDLE_INTERVALS: u32 = 6;
+const IDLE_AFTER_MS: i64 = 300_000;
+
+pub(crate) const PERCENTILES: [&str; 3] = ["50", "99", "99.9"];
+const COUNTERS: [(&str, Rate); 4] = [
+    ("tailwater_topic_bytes_in_total", Rate::BytesIn),
+    ("tailwater_topic_bytes_out_total", Rate::BytesOut),
+    ("tailwater_topic_records_in_total", Rate::RecordsIn),
+    ("tailwater_topic_records_out_total", Rate::RecordsOut),
+];
+const LAG: &str = "tailwater_consumer_lag_records";
+
+/// One broker's metrics at one time.
+#[derive(Default)]
+struct Sample {
+    at_ms: i64,
+    counters: BTreeMap<(String, Rate), f64>,
+    lag: BTreeMap<(String, String), f64>,
+    /// The produce latency at each of [`PERCENTILES`], or nothing if there were no requests.
+    latency_ns: Vec<f64>,
+}
+
+pub(crate) async fn run(console: &Console) {
+    let mut previous: Vec<Option<Sample>> = Vec::new();
+    for tick in (0..IDLE_INTERVALS).cycle() {
+        if tick == 0 || console.history.unviewed_ms() < IDLE_AFTER_MS {
+            let polls: Vec<_> = console.admin_apis.iter().map(poll).collect();
+            let results = join_all(polls).await;
+            let errors = results.iter().filter_map(|result| result.as_ref().err());
+            *lock(&console.history.admin_errors) = errors.map(ToString::to_string).collect();
+            let current: Vec<_> = results.into_iter().map(Result::ok).collect();
+            record(&console.history, &previous, &current);
+            previous = current;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn poll(api: &AdminApi) -> Result<Sample> {
+    let metrics = api.get("/metrics").await?;
+    let mut sample = parse(&String::from_utf8_lossy(&metrics), now_ms());
+    let path = format!(
+        "/v1/latency?api=Produce&last=10&percentile={}",
+        PERCENTILES.join(",")
+    );
+    let latencies: Latencies = api.json(&path).await?;
+    let percentiles = latencies.apis.iter().flat_map(|api| &api.percentiles);
+    sample.latency_ns = percentiles.map(|at| at.upper_bound_ns).collect();
+    Ok(sample)
+}
+
+/// Records the samples of all brokers. Both slices have one entry per admin API.
+fn record(history: &History, previous: &[Option<Sample>], current: &[Option<Sample>]) {
+    let at_ms = now_ms();
+    let (mut cluster, mut topics) = (BTreeMap::new(), BTreeMap::new());
+    for pair in previous.iter().zip(current) {
+        let (Some(before), Some(now)) = pair else {
+            continue;
+        };
+        let seconds = (now.at_ms - before.at_ms).max(1) as f64 / 1000.0;
+        for (key, count) in &now.counters {
+            // A counter restarts at 0 with its broker or topic.
+            let earlier = before.counters.get(key).filter(|earlier| *earlier <= count);
+            let rate = (count - earlier.unwrap_or(&0.0)) / seconds;
+            *cluster.entry(key.1).or_default() += rate;
+            // Topics that never had traffic would use up the series.
+            if *count > 0.0 {
+                *topics.entry(key.clone()).or_default() += rate;
+            }
+        }
+    }
+    history.cluster_rates.record(at_ms, cluster);
+    history.topic_rates.record(at_ms, topics.clone());
+    *lock(&history.latest_topic_rates) = topics;
+
+    let mut slowest = BTreeMap::new();
+    for sample in current.iter().flatten() {
+        history.topic_lag.record(at_ms, sample.lag.clone());
+        for (percentile, nanos) in PERCENTILES.into_iter().zip(&sample.latency_ns) {
+            let max: &mut f64 = slowest.entry(percentile).or_default();
+            *max = max.max(*nanos);
+        }
+    }
+    history.produce_latency.record(at_ms, slowest);
+}
+
+/// Extracts the metrics that the console charts from OpenMetrics text.
+fn parse(text: &str, at_ms: i64) -> Sample {
+    let mut sample = Sample {
+        at_ms,
+        ..Sample::default()
+    };
+    for (name, rest) in text.lines().filter_map(|line| line.split_once('{')) {
+        let counter = COUNTERS.iter().find(|(counter, _)| *counter == name);
+        if counter.is_none() && name != LAG {
+            continue;
+        }
+        let Some((mut labels, value)) = labels_and_value(rest) else {
+            continue;
+        };
+        match (counter, labels.remove("topic"), labels.remove("group")) {
+            (Some((_, rate)), Some(topic), _) => {
+                *sample.counters.entry((topic, *rate)).or_default() += value
+            }
+            (None, Some(topic), Some(group)) => {
+                *sample.lag.entry((group, topic)).or_default() += value
+            }
+            _ => {}
+        }
+    }
+    sample
+}
+
+/// Parses `a="x",b="y"} 1`.
+fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>, f64)> {
+    let mut labels = BTreeMap::new();
+    while !text.starts_with('}') {
+        let (name, rest) = text.split_once("=\"")?;
+        let (mut value, mut chars) = (String::new(), rest.chars());
+        loop {
+            value.push(match chars.next()? {
+                '"' => break,
+                '\\' => chars.next().map(|c| if c == 'n' { '\n' } else { c })?,
+                c => c,
+            });
+        }
+        labels.insert(name, value);
+        text = chars.as_str().trim_start_matches(',');
+    }
+    Some((labels, text[1..].split_whitespace().next()?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_escaped_labels_and_skips_malformed_lines() {
+        let text =
+            format!("{LAG}{{group=\"a\\\"}},\\\\\",topic=\"t\"}} 7\n{LAG}{{group=\"b\n{LAG}{{}}");
+        let expected = (("a\"},\\".to_owned(), "t".to_owned()), 7.0);
+        assert_eq!(parse(&text, 0).lag, BTreeMap::from([expected]));
+    }
+
+    #[test]
+    fn sums_rates_over_brokers_and_survives_a_restart() {
+        let sample = |at_ms, bytes: u32| {
+            Some(parse(
+                &format!("tailwater_topic_bytes_in_total{{topic=\"t\"}} {bytes}"),
+                at_ms,
+            ))
+        };
+        let history = History::new();
+        let previous = [sample(0, 100), sample(0, 900), None];
+        record(
+            &history,
+            &previous,
+            &[sample(5000, 150), sample(5000, 5), sample(5000, 9000)],
+        );
+        assert_eq!(history.cluster_rates.points(&Rate::BytesIn)[0].1, 11.0);
+    }
+}

@@ -1,0 +1,263 @@
+//! Sessions: a user's credentials, idle Kafka connections, and changes that await confirmation.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tailwater_client::{Client, SaslCredentials, Tokio};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use crate::changes::Change;
+use crate::history::OffsetRate;
+use crate::lock;
+
+/// Maximum sessions, in total and of one user. At a limit, the longest-idle one ends.
+const SESSIONS_MAX: usize = 256;
+const SESSIONS_PER_USER_MAX: usize = 16;
+const IDLE_MAX: Duration = Duration::from_mins(30);
+pub(crate) const LIFETIME_MAX: Duration = Duration::from_hours(12);
+/// Maximum idle Kafka clients per session. Further ones are closed after use.
+const IDLE_CLIENTS_MAX: usize = 2;
+/// The age at which a client is no longer reused. A broker checks credentials only for new connections, so this is how
+/// long a deleted user keeps access.
+const CLIENT_AGE_MAX: Duration = Duration::from_secs(60);
+/// Maximum unconfirmed changes, and maximum notices, per session. The oldest is dropped.
+const RECENT_MAX: usize = 16;
+/// How long a planned change can be confirmed.
+const RECENT_AGE_MAX: Duration = Duration::from_mins(10);
+const TAILS_PER_SESSION_MAX: usize = 8;
+
+/// Returns an unguessable identifier.
+fn random_id() -> String {
+    let bytes = tailwater_security::random_bytes::<16>();
+    format!("{:032x}", u128::from_le_bytes(bytes))
+}
+
+/// A Kafka client that is authenticated as a session's user.
+pub(crate) struct PooledClient {
+    pub(crate) client: Client<Tokio>,
+    pub(crate) opened: Instant,
+}
+
+/// A few recent values under random IDs.
+pub(crate) struct Recent<T>(Mutex<VecDeque<(String, Instant, T)>>);
+
+impl<T: Clone> Recent<T> {
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    pub(crate) fn insert(&self, value: T) -> String {
+        let (id, mut all) = (random_id(), lock(&self.0));
+        all.push_front((id.clone(), Instant::now(), value));
+        all.truncate(RECENT_MAX);
+        id
+    }
+
+    pub(crate) fn get(&self, id: &str) -> Option<T> {
+        lock(&self.0)
+            .iter()
+            .find(|entry| entry.0 == id)
+            .map(|entry| entry.2.clone())
+    }
+
+    pub(crate) fn take(&self, id: &str) -> Option<T> {
+        let mut all = lock(&self.0);
+        let index = all.iter().position(|entry| entry.0 == id)?;
+        all.remove(index).map(|entry| entry.2)
+    }
+
+    fn expire(&self, now: Instant) {
+        lock(&self.0).retain(|entry| now < entry.1 + RECENT_AGE_MAX);
+    }
+}
+
+/// One signed-in browser, or all browsers if the broker requires no authentication.
+pub(crate) struct Session {
+    /// The name with which the user signed in.
+    pub(crate) user: Option<String>,
+    pub(crate) credentials: Option<SaslCredentials>,
+    pub(crate) csrf_token: String,
+    pub(crate) planned: Recent<Change>,
+    /// The results of applied changes. URLs refer to them by ID, so a link cannot inject text.
+    pub(crate) notices: Recent<String>,
+    pub(crate) tails: Arc<Semaphore>,
+    /// The write rate of the topics that this user may describe.
+    pub(crate) offset_rate: Mutex<OffsetRate>,
+    idle_clients: Mutex<Vec<PooledClient>>,
+}
+
+impl Session {
+    pub(crate) fn new(identity: Option<(String, SaslCredentials)>) -> Self {
+        let (user, credentials) = identity.unzip();
+        Self {
+            user,
+            credentials,
+            csrf_token: random_id(),
+            planned: Recent::new(),
+            notices: Recent::new(),
+            tails: Arc::new(Semaphore::new(TAILS_PER_SESSION_MAX)),
+            offset_rate: Mutex::default(),
+            idle_clients: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn take_client(&self) -> Option<PooledClient> {
+        self.expire(Instant::now());
+        lock(&self.idle_clients).pop()
+    }
+
+    /// Keeps a client for reuse. It must have no request in flight.
+    pub(crate) fn return_client(&self, client: PooledClient) {
+        let mut idle = lock(&self.idle_clients);
+        if idle.len() < IDLE_CLIENTS_MAX {
+            idle.push(client);
+        }
+    }
+
+    fn expire(&self, now: Instant) {
+        lock(&self.idle_clients).retain(|client| now < client.opened + CLIENT_AGE_MAX);
+        self.planned.expire(now);
+        self.notices.expire(now);
+    }
+}
+
+struct SessionEntry {
+    session: Arc<Session>,
+    started: Instant,
+    last_used: Instant,
+}
+
+impl SessionEntry {
+    fn is_valid(&self, now: Instant) -> bool {
+        now < self.started + LIFETIME_MAX && now < self.last_used + IDLE_MAX
+    }
+}
+
+/// All sessions, by the ID in their cookie.
+pub(crate) struct Sessions {
+    signed_in: Mutex<BTreeMap<String, SessionEntry>>,
+    /// The only session, if the broker requires no authentication.
+    anonymous: Option<Arc<Session>>,
+}
+
+impl Sessions {
+    pub(crate) fn new(requires_sign_in: bool) -> Self {
+        let anonymous = (!requires_sign_in).then(|| Arc::new(Session::new(None)));
+        Self {
+            signed_in: Mutex::default(),
+            anonymous,
+        }
+    }
+
+    /// Adds a session and returns its ID.
+    pub(crate) fn start(&self, session: Session, now: Instant) -> String {
+        let mut all = lock(&self.signed_in);
+        let is_own = |entry: &SessionEntry| entry.session.user == session.user;
+        let is_at_user_limit =
+            all.values().filter(|entry| is_own(entry)).count() >= SESSIONS_PER_USER_MAX;
+        if is_at_user_limit || all.len() >= SESSIONS_MAX {
+            let candidates = all
+                .iter()
+                .filter(|(_, entry)| !is_at_user_limit || is_own(entry));
+            let oldest = candidates.min_by_key(|(_, entry)| entry.last_used);
+            if let Some(id) = oldest.map(|(id, _)| id.clone()) {
+                all.remove(&id);
+            }
+        }
+        let (id, session) = (random_id(), Arc::new(session));
+        all.insert(
+            id.clone(),
+            SessionEntry {
+                session,
+                started: now,
+                last_used: now,
+            },
+        );
+        id
+    }
+
+    /// Returns the session with this ID and marks it as used.
+    pub(crate) fn resume(&self, id: &str, now: Instant) -> Option<Arc<Session>> {
+        if self.anonymous.is_some() {
+            return self.anonymous.clone();
+        }
+        let mut all = lock(&self.signed_in);
+        let entry = all.get_mut(id).filter(|entry| entry.is_valid(now))?;
+        entry.last_used = now;
+        Some(Arc::clone(&entry.session))
+    }
+
+    pub(crate) fn end(&self, session: &Arc<Session>) {
+        // This also ends its live tails.
+        session.tails.close();
+        lock(&self.signed_in).retain(|_, entry| !Arc::ptr_eq(&entry.session, session));
+    }
+}
+
+/// Drops expired sessions with their credentials, and closes old connections.
+pub(crate) async fn expire_periodically(sessions: &Sessions) {
+    loop {
+        sleep(Duration::from_secs(10)).await;
+        let (now, mut all) = (Instant::now(), lock(&sessions.signed_in));
+        all.retain(|_, entry| entry.is_valid(now));
+        let signed_in = all.values().map(|entry| &entry.session);
+        signed_in
+            .chain(&sessions.anonymous)
+            .for_each(|session| session.expire(now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_security::tls::Secret;
+
+    use super::*;
+
+    fn session(user: &str) -> Session {
+        Session::new(Some((
+            user.to_owned(),
+            SaslCredentials::OAuthBearer(Secret(String::new())),
+        )))
+    }
+
+    #[test]
+    fn session_ends_when_idle_or_old() {
+        let (sessions, start) = (Sessions::new(true), Instant::now());
+        let [idle, busy] = ["a", "b"].map(|user| sessions.start(session(user), start));
+        assert!(sessions.resume("", start).is_none());
+        assert!(sessions.resume(&idle, start + IDLE_MAX).is_none());
+        let mut minutes = (0..2000).map(Duration::from_mins);
+        let ended = minutes.find(|after| sessions.resume(&busy, start + *after).is_none());
+        assert_eq!(ended, Some(LIFETIME_MAX));
+    }
+
+    #[test]
+    fn one_user_cannot_evict_the_sessions_of_others() {
+        let (sessions, now) = (Sessions::new(true), Instant::now());
+        let first = sessions.start(session("first"), now);
+        for _ in 0..SESSIONS_MAX {
+            sessions.start(session("greedy"), now + Duration::from_secs(1));
+        }
+        assert!(sessions.resume(&first, now).is_some());
+        assert_eq!(lock(&sessions.signed_in).len(), SESSIONS_PER_USER_MAX + 1);
+        for user in 0..SESSIONS_MAX {
+            sessions.start(session(&user.to_string()), now);
+        }
+        assert_eq!(lock(&sessions.signed_in).len(), SESSIONS_MAX);
+    }
+
+    #[test]
+    fn recent_values_are_limited_and_taken_once() {
+        let recent = Recent::new();
+        let ids: Vec<_> = (0..=RECENT_MAX).map(|value| recent.insert(value)).collect();
+        assert_eq!(recent.get(&ids[0]), None);
+        assert_eq!(
+            [recent.take(&ids[1]), recent.take(&ids[1])],
+            [Some(1), None]
+        );
+        recent.expire(Instant::now() + RECENT_AGE_MAX);
+        assert_eq!(recent.get(&ids[2]), None);
+    }
+}

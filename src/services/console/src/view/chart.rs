@@ -1,0 +1,141 @@
+//! Line charts with a time axis, drawn as SVG by plotters.
+//!
+//! The colours here are placeholders, which the stylesheet replaces with those of the current theme.
+
+use std::error::Error;
+use std::ops::Range;
+
+use maud::{Markup, PreEscaped, html};
+use plotters::prelude::*;
+
+use super::{empty, format, segmented};
+use crate::history::Point;
+use crate::location::Location;
+
+/// The number of distinct line colours.
+pub(crate) const LINES_MAX: usize = 8;
+const GRID: RGBColor = RGBColor(0, 1, 0);
+/// Lines are interrupted where points are further apart than this.
+const GAP_MS: i64 = 75_000;
+const HEIGHT: u32 = 200;
+const AXIS_WIDTH: u32 = 70;
+const MARGIN: u32 = 12;
+const RANGES: [(&str, &str); 3] = [("300", "5 min"), ("900", "15 min"), ("3600", "1 hour")];
+
+/// The period that a page's charts cover. It ends now.
+#[derive(Clone, Copy)]
+pub(crate) struct Period {
+    pub(crate) seconds: i64,
+    pub(crate) end_ms: i64,
+}
+
+impl Period {
+    pub(crate) fn of(location: &Location) -> Self {
+        let seconds = location
+            .get("last")
+            .and_then(|seconds| seconds.parse().ok());
+        Self {
+            seconds: seconds.unwrap_or(300).clamp(60, 3600),
+            end_ms: crate::now_ms(),
+        }
+    }
+
+    pub(crate) fn range_ms(self) -> Range<i64> {
+        self.end_ms - self.seconds * 1000..self.end_ms
+    }
+
+    /// Returns round times for the axis labels.
+    pub(crate) fn ticks_ms(self) -> Vec<i64> {
+        let step = (self.seconds / 300).clamp(1, 10) * 60_000;
+        let range = self.range_ms();
+        (range.start / step + 1..=range.end / step)
+            .map(|index| index * step)
+            .collect()
+    }
+
+    pub(crate) fn selector(self, location: &Location) -> Markup {
+        segmented(location, "last", &RANGES, &self.seconds.to_string())
+    }
+}
+
+/// A chart of up to [`LINES_MAX`] series with one unit.
+pub(crate) struct Chart {
+    pub(crate) lines: Vec<(String, Vec<Point>)>,
+    pub(crate) format: fn(f64) -> String,
+    /// Whether the chart spans the page instead of half of it.
+    pub(crate) is_wide: bool,
+}
+
+impl Chart {
+    pub(crate) fn render(mut self, period: Period, if_empty: &str) -> Markup {
+        let range = period.range_ms();
+        self.lines.truncate(LINES_MAX);
+        for (_, points) in &mut self.lines {
+            points.retain(|point| point.0 >= range.start);
+        }
+        self.lines.retain(|(_, points)| !points.is_empty());
+        let width = if self.is_wide { 1140 } else { 550 };
+        let mut svg = String::new();
+        if self.lines.is_empty() || self.draw(&mut svg, width, period).is_err() {
+            return html! { div.no-chart { (empty(if_empty)) } };
+        }
+        // The script uses these to show the values under the pointer.
+        let plot = [AXIS_WIDTH + MARGIN, width - MARGIN].map(|x| f64::from(x) / f64::from(width));
+        let axis = serde_json::json!({"left": plot[0], "right": plot[1], "start": range.start, "end": range.end});
+        html! {
+            figure.chart data-axis=(axis) {
+                // plotters escapes its text, which is only numbers and times.
+                div.plot { (PreEscaped(svg)) div.crosshair hidden {} }
+                figcaption {
+                    @for (index, (label, points)) in self.lines.iter().enumerate() {
+                        @let values: Vec<_> = points.iter().map(|(at, value)| (*at, (self.format)(*value))).collect();
+                        span.{ "line-" (index) } data-points=(serde_json::json!(values)) {
+                            (label) " " strong { @if let Some((_, last)) = values.last() { (last) } }
+                        }
+                    }
+                    time.muted {}
+                }
+            }
+        }
+    }
+
+    fn draw(&self, svg: &mut String, width: u32, period: Period) -> Result<(), Box<dyn Error>> {
+        let values = self.lines.iter().flat_map(|(_, points)| points);
+        let top = values.map(|point| point.1).fold(4.0, f64::max).min(1e18) * 1.15;
+        let area = SVGBackend::with_string(svg, (width, HEIGHT)).into_drawing_area();
+        let mut chart = ChartBuilder::on(&area)
+            .margin(MARGIN)
+            .margin_bottom(0)
+            .x_label_area_size(24)
+            .y_label_area_size(AXIS_WIDTH)
+            .build_cartesian_2d(
+                period.range_ms().with_key_points(period.ticks_ms()),
+                0.0..top,
+            )?;
+        chart
+            .configure_mesh()
+            .disable_x_mesh()
+            .y_labels(5)
+            .max_light_lines(0)
+            .bold_line_style(GRID)
+            .axis_style(TRANSPARENT)
+            .x_label_formatter(&|at| format::time(*at, "%H:%M"))
+            .y_label_formatter(&|value| (self.format)(*value))
+            .draw()?;
+        for (index, (_, points)) in (0..).zip(&self.lines) {
+            let colour = RGBColor(1, 0, index);
+            for run in points.chunk_by(|a, b| b.0 - a.0 <= GAP_MS) {
+                let fill = colour.mix(if self.lines.len() <= 2 { 0.1 } else { 0.0 });
+                chart.draw_series(
+                    AreaSeries::new(run.iter().copied(), 0.0, fill)
+                        .border_style(colour.stroke_width(2)),
+                )?;
+                chart.draw_series(
+                    run.last()
+                        .map(|last| Circle::new(*last, 2, colour.filled())),
+                )?;
+            }
+        }
+        Ok(area.present()?)
+    }
+}

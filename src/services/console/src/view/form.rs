@@ -1,0 +1,75 @@
+//! Form fields, and the buttons and dialogs that start a change.
+
+use maud::{Markup, html};
+
+use crate::location::Location;
+use crate::session::Session;
+
+pub(crate) fn hidden(name: &str, value: &str) -> Markup {
+    html! { input type="hidden" name=(name) value=(value); }
+}
+
+pub(crate) fn required(label: &str, name: &str, placeholder: &str) -> Markup {
+    html! { label { span { (label) } input name=(name) placeholder=(placeholder) autocomplete="off" required; } }
+}
+
+pub(crate) fn optional(label: &str, name: &str, placeholder: &str) -> Markup {
+    html! { label { span { (label) } input name=(name) placeholder=(placeholder) autocomplete="off"; } }
+}
+
+pub(crate) fn textarea(label: &str, name: &str, placeholder: &str, rows: u8) -> Markup {
+    html! { label { span { (label) } textarea name=(name) placeholder=(placeholder) rows=(rows) spellcheck="false" {} } }
+}
+
+/// Renders a drop-down list of values with their labels.
+pub(crate) fn select(
+    label: &str,
+    name: &str,
+    options: &[(impl AsRef<str>, impl AsRef<str>)],
+    chosen: Option<&str>,
+) -> Markup {
+    html! {
+        label {
+            span { (label) }
+            select name=(name) {
+                @for (value, text) in options {
+                    option value=(value.as_ref()) selected[Some(value.as_ref()) == chosen] { (text.as_ref()) }
+                }
+            }
+        }
+    }
+}
+
+/// Renders a dialog whose form plans the change `kind`.
+pub(crate) fn dialog(session: &Session, kind: &str, title: &str, fields: &Markup) -> Markup {
+    html! {
+        dialog id=(kind) aria-label=(title) {
+            form method="post" action={ "/changes/" (kind) } data-change {
+                h2 { (title) }
+                (hidden("csrf", &session.csrf_token))
+                (fields)
+                footer { button type="button" data-close { "Cancel" } button.primary { "Review" } }
+            }
+        }
+    }
+}
+
+/// Renders a button that opens the dialog for `kind` and fills in some of its fields.
+pub(crate) fn open_button(kind: &str, label: &str, class: &str, values: &[(&str, &str)]) -> Markup {
+    let values = serde_json::to_string(values).unwrap_or_default();
+    html! { button.(class) type="button" data-open=(kind) data-fill=(values) { (label) } }
+}
+
+/// Renders a button that plans a change which needs no further input.
+pub(crate) fn change_button(
+    kind: &str,
+    label: &str,
+    class: &str,
+    values: &[(&str, &str)],
+) -> Markup {
+    let action = Location::new(&format!("/changes/{kind}"));
+    let action = values
+        .iter()
+        .fold(action, |action, (name, value)| action.with(name, value));
+    html! { button.(class) form="change" formaction=(action) { (label) } }
+}

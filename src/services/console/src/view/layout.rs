@@ -1,0 +1,183 @@
+//! The frame of every page: navigation, heading and notices.
+
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+
+use super::{form, format, problem, prose};
+use crate::context::Console;
+use crate::error::ConsoleError;
+use crate::location::Location;
+use crate::session::Session;
+
+/// The label, paths and icon outline of each navigation entry. The first path is the link's target.
+const SECTIONS: [(&str, &[&str], &str); 7] = [
+    (
+        "Overview",
+        &["/"],
+        "M3 3h6v8H3zM13 3h6v4h-6zM13 11h6v8h-6zM3 15h6v4H3z",
+    ),
+    (
+        "Topics",
+        &["/topics", "/topic"],
+        "M3 7l8-4 8 4-8 4zM3 11l8 4 8-4M3 15l8 4 8-4",
+    ),
+    (
+        "Messages",
+        &["/messages", "/message"],
+        "M3 5h16v12H3zM3 6l8 6 8-6",
+    ),
+    (
+        "Consumer groups",
+        &["/groups", "/group"],
+        "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
+    ),
+    (
+        "Brokers",
+        &["/brokers", "/broker"],
+        "M3 4h16v6H3zM3 13h16v6H3zM6 7h1M6 16h1",
+    ),
+    ("Latency", &["/latency"], "M2 12h4l3-8 4 14 3-6h4"),
+    (
+        "Security",
+        &["/security"],
+        "M5 10h12v9H5zM8 10V6a3 3 0 0 1 6 0v4M11 13v3",
+    ),
+];
+
+/// The content of a page.
+pub(crate) struct Page {
+    title: String,
+    actions: Markup,
+    body: Markup,
+    status: StatusCode,
+    /// Whether the browser reloads the content every few seconds.
+    is_refreshed: bool,
+}
+
+impl Page {
+    pub(crate) fn new(title: &str, body: Markup) -> Self {
+        Self {
+            title: title.to_owned(),
+            actions: html! {},
+            body,
+            status: StatusCode::OK,
+            is_refreshed: true,
+        }
+    }
+
+    /// Creates an error page. If the error may be temporary, the page recovers by itself.
+    pub(crate) fn of_error(error: &ConsoleError) -> Self {
+        let status = error.explain().status;
+        let body = html! { section.card #result { (problem(error)) } };
+        Self {
+            status,
+            is_refreshed: status.is_server_error(),
+            ..Self::new("", body)
+        }
+    }
+
+    /// Sets the controls beside the heading.
+    pub(crate) fn with_actions(self, actions: Markup) -> Self {
+        Self { actions, ..self }
+    }
+
+    pub(crate) fn without_refresh(self) -> Self {
+        Self {
+            is_refreshed: false,
+            ..self
+        }
+    }
+}
+
+pub(crate) fn brand() -> Markup {
+    html! { a.brand href="/" { img src="/assets/icon.svg" alt="" width="26" height="26"; "Tailwater" } }
+}
+
+pub(crate) fn document(status: StatusCode, title: &str, body: &Markup) -> Response {
+    let document = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · Tailwater" }
+                link rel="icon" href="/assets/icon.svg";
+                link rel="stylesheet" href="/assets/console.css";
+                script src="/assets/console.js" {}
+            }
+            body { (body) }
+        }
+    };
+    (status, Html(document.into_string())).into_response()
+}
+
+pub(crate) fn render(
+    console: &Console,
+    session: &Session,
+    location: &Location,
+    page: &Page,
+) -> Response {
+    let section = SECTIONS
+        .iter()
+        .find(|(_, paths, _)| paths.contains(&location.path.as_str()));
+    let title = match page.title.as_str() {
+        "" => section.map_or("Error", |section| section.0),
+        title => title,
+    };
+    let notice = location
+        .get("notice")
+        .and_then(|id| session.notices.get(id));
+    let body = html! {
+        (sidebar(console, session, section.map(|section| section.0)))
+        div.content {
+            p.banner.bad #offline role="alert" hidden { "The console is not responding. This page may be out of date." }
+            @if let Some(notice) = notice { p.banner.good #notice role="status" { (prose(&notice)) } }
+            main data-refresh[page.is_refreshed] {
+                header.heading {
+                    h1 {
+                        @if let Some((label, paths, _)) = section.filter(|section| section.0 != title) {
+                            a href=(paths[0]) { (label) } span.muted { " / " }
+                        }
+                        (title)
+                    }
+                    div.actions { (page.actions) }
+                }
+                (page.body)
+                footer.muted { "Updated " (format::time(crate::now_ms(), "%H:%M:%S")) ". All times are in UTC." }
+            }
+        }
+        form #change method="post" data-change hidden { (form::hidden("csrf", &session.csrf_token)) }
+        dialog #review aria-label="Confirm the change" {}
+    };
+    document(page.status, title, &body)
+}
+
+fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Markup {
+    html! {
+        aside {
+            (brand())
+            nav aria-label="Main" {
+                @for (label, paths, icon) in SECTIONS {
+                    a href=(paths[0]) aria-current=[(Some(label) == current).then_some("page")] {
+                        svg viewBox="0 0 22 22" aria-hidden="true" { path d=(icon) {} }
+                        (label)
+                    }
+                }
+            }
+            footer {
+                @if let Some(user) = &session.user {
+                    form.user method="post" action="/sign-out" {
+                        (form::hidden("csrf", &session.csrf_token))
+                        strong title=(user) { (user) }
+                        button.link { "Sign out" }
+                    }
+                }
+                div.user {
+                    span.muted { "v" (console.config.version) }
+                    button.link #theme type="button" { "Switch theme" }
+                }
+            }
+        }
+    }
+}
