@@ -16,7 +16,7 @@ use kafka_protocol::protocol::{Request, StrBytes};
 
 use crate::cluster::{Cluster, Topic};
 use crate::retry::retry;
-use crate::{Address, Config, Connection, Error, Runtime};
+use crate::{Address, Config, Connection, Error, ErrorCode, Runtime};
 
 /// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
@@ -43,7 +43,16 @@ impl OffsetQuery {
     }
 }
 
-/// A client for one Kafka cluster.
+/// The kind of key that a coordinator is responsible for, with FindCoordinator's key type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CoordinatorKind {
+    Group = 0,
+    Transaction = 1,
+}
+
+/// A client for one Kafka cluster, which makes one call at a time.
+///
+/// A call may be cancelled by dropping its future. Its request may still take effect, and the next call reconnects.
 #[derive(Debug)]
 pub struct Client<R: Runtime> {
     pub(crate) runtime: R,
@@ -54,11 +63,16 @@ pub struct Client<R: Runtime> {
     /// The last address that timed out. It is tried last, because each attempt may take a whole timeout.
     silent: Option<Address>,
     cluster: Cluster,
-    coordinators: BTreeMap<Arc<str>, i32>,
+    coordinators: BTreeMap<(CoordinatorKind, String), i32>,
 }
 
 pub(crate) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
+}
+
+/// Converts a duration to the protocol's milliseconds, saturating.
+pub(crate) fn millis(duration: Duration) -> i32 {
+    i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }
 
 /// Converts a topic name to its protocol type.
@@ -66,7 +80,11 @@ pub fn topic_name(name: &str) -> TopicName {
     TopicName(text(name))
 }
 
-fn metadata_request(topics: Option<&[&str]>, may_create: bool, version: i16) -> MetadataRequest {
+pub(crate) fn metadata_request(
+    topics: Option<&[&str]>,
+    may_create: bool,
+    version: i16,
+) -> MetadataRequest {
     let requested = |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
     MetadataRequest::default()
         .with_topics(topics.map(|topics| topics.iter().map(requested).collect()))
@@ -80,7 +98,14 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker is reachable, with the error of each address.
     pub async fn connect(runtime: R, config: Config) -> Result<Self, Error> {
-        let mut client = Self {
+        let mut client = Self::unconnected(runtime, config);
+        client.any().await?;
+        Ok(client)
+    }
+
+    /// Creates a client that connects on first use.
+    pub(crate) fn unconnected(runtime: R, config: Config) -> Self {
+        Self {
             runtime,
             config,
             bootstrap: None,
@@ -88,13 +113,12 @@ impl<R: Runtime> Client<R> {
             silent: None,
             cluster: Cluster::default(),
             coordinators: BTreeMap::new(),
-        };
-        client.any().await?;
-        Ok(client)
+        }
     }
 
     /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from metadata.
     pub(crate) async fn any(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
+        self.bootstrap.take_if(|connection| !connection.is_idle());
         if self.bootstrap.is_none() {
             let mut errors = Vec::new();
             let learned = self.cluster.brokers.values().map(|broker| &broker.addr);
@@ -136,9 +160,9 @@ impl<R: Runtime> Client<R> {
         Ok(self.any().await?.supports_api(api_key, version))
     }
 
-    /// Returns the connection to broker `id`, opening it if necessary.
+    /// Returns an idle connection to broker `id`. Replaces one that a cancelled call has left in use.
     pub(crate) async fn node(&mut self, id: i32) -> Result<&mut Connection<R::Stream>, Error> {
-        if !self.connections.contains_key(&id) {
+        if !self.connections.get(&id).is_some_and(Connection::is_idle) {
             if !self.cluster.brokers.contains_key(&id) {
                 self.metadata(Some(&[]), false).await?;
             }
@@ -158,6 +182,18 @@ impl<R: Runtime> Client<R> {
             .expect("connection was opened above");
         connection.reauthenticate_if_due(now).await?;
         Ok(connection)
+    }
+
+    /// Returns the connection on which a request to broker `id` awaits its response.
+    pub(crate) fn awaited(&mut self, id: i32) -> Result<&mut Connection<R::Stream>, Error> {
+        let connection = self.connections.get_mut(&id);
+        connection.ok_or(Error::UnknownBroker(id))
+    }
+
+    /// Returns a broker's advertised address, from the cache.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn broker_address(&self, id: i32) -> Option<&Address> {
+        self.cluster.brokers.get(&id).map(|broker| &broker.addr)
     }
 
     fn misdirected(&self, node: i32, error: Error) -> Error {
@@ -188,6 +224,11 @@ impl<R: Runtime> Client<R> {
             self.connections.clear();
             self.bootstrap = None;
         }
+        self.clear_cache();
+    }
+
+    /// Forgets the cached leaders and coordinators.
+    pub(crate) fn clear_cache(&mut self) {
         self.cluster.topics.clear();
         self.coordinators.clear();
     }
@@ -269,7 +310,7 @@ impl<R: Runtime> Client<R> {
         waits: Duration,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
-        let node = self.coordinator(group).await?;
+        let node = self.find_coordinator(CoordinatorKind::Group, group).await?;
         let response = async {
             let connection = self.node(node).await?;
             let version = connection.version::<Q>(highest)?;
@@ -292,16 +333,29 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    async fn coordinator(&mut self, group: &str) -> Result<i32, Error> {
-        if let Some(node) = self.coordinators.get(group) {
+    pub(crate) async fn find_coordinator(
+        &mut self,
+        kind: CoordinatorKind,
+        key: &str,
+    ) -> Result<i32, Error> {
+        let cache_key = (kind, key.to_owned());
+        if let Some(node) = self.coordinators.get(&cache_key) {
             return Ok(*node);
         }
-        let find = |_| FindCoordinatorRequest::default().with_key(text(group));
+        let find = |_| {
+            FindCoordinatorRequest::default()
+                .with_key_type(kind as i8)
+                .with_key(text(key))
+        };
         let found = self.request_any(3, find).await?;
-        Error::check(found.error_code, found.error_message.as_deref(), || {
-            format!("finding the coordinator of group {group}")
-        })?;
-        self.coordinators.insert(Arc::from(group), found.node_id.0);
+        let what = || match kind {
+            CoordinatorKind::Group => format!("finding the coordinator of group {key}"),
+            CoordinatorKind::Transaction => {
+                format!("finding the coordinator of transactional ID {key}")
+            }
+        };
+        Error::check(found.error_code, found.error_message.as_deref(), what)?;
+        self.coordinators.insert(cache_key, found.node_id.0);
         Ok(found.node_id.0)
     }
 
@@ -322,7 +376,7 @@ impl<R: Runtime> Client<R> {
         Ok(Cluster::of(self.request_node(node, 12, request).await?))
     }
 
-    async fn metadata(
+    pub(crate) async fn metadata(
         &mut self,
         topics: Option<&[&str]>,
         may_create: bool,
@@ -341,10 +395,14 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the topic does not exist or the user is not authorized.
     pub async fn topic(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
+        self.look_up_topic(name, false).await
+    }
+
+    async fn look_up_topic(&mut self, name: &str, may_create: bool) -> Result<Arc<Topic>, Error> {
         if let Some(topic) = self.cluster.topics.get(name) {
             return Ok(Arc::clone(topic));
         }
-        let mut cluster = self.metadata(Some(&[name]), false).await?;
+        let mut cluster = self.metadata(Some(&[name]), may_create).await?;
         let topic = cluster.topics.remove(name);
         let error = topic
             .as_ref()
@@ -357,16 +415,38 @@ impl<R: Runtime> Client<R> {
     /// metadata.
     ///
     /// # Errors
-    /// Fails like [`Client::topic`].
+    /// Fails like [`Client::topic`], and without retrying if the topic is missing and the user may not create it.
     pub async fn topic_to_write(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
-        if let Some(topic) = self.cluster.topics.get(name) {
+        let cached = self.cluster.topics.get(name);
+        if let Some(topic) = cached.filter(|topic| !topic.partitions.is_empty()) {
             return Ok(Arc::clone(topic));
         }
-        retry!(self, |client| {
-            client.metadata(Some(&[name]), true).await?;
-            client.topic(name).await
-        })
-        .await
+        retry!(self, |client| client.try_topic_to_write(name).await).await
+    }
+
+    /// Makes one attempt of [`Client::topic_to_write`].
+    ///
+    /// # Errors
+    /// Also fails, with a retriable error, while the topic is being created.
+    pub async fn try_topic_to_write(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
+        match self.look_up_topic(name, true).await {
+            Ok(topic) if topic.partitions.is_empty() => {
+                Err(self.missing_from_response(&format!("the partitions of {name}")))
+            }
+            Err(Error::Broker(mut denied))
+                if denied.code == ErrorCode::TopicAuthorizationFailed.code() =>
+            {
+                // The code is the same for a missing DESCRIBE permission, which a plain lookup also runs into.
+                let code = self.topic(name).await.err().and_then(|error| error.code());
+                if code == Some(UNKNOWN_TOPIC_OR_PARTITION) {
+                    let reason =
+                        "the topic does not exist, and creating it requires the CREATE permission";
+                    denied.message = Some(reason.to_owned());
+                }
+                Err(Error::Broker(denied))
+            }
+            found => found,
+        }
     }
 
     /// Returns the ID of a partition's leader.

@@ -98,8 +98,8 @@ impl Topic {
     /// Returns the partition with this index.
     #[must_use]
     pub fn partition(&self, index: i32) -> Option<&Partition> {
-        let mut partitions = self.partitions.iter();
-        partitions.find(|partition| partition.index == index)
+        let found = self.partitions.binary_search_by_key(&index, |it| it.index);
+        self.partitions.get(found.ok()?)
     }
 }
 

@@ -32,6 +32,8 @@ pub struct Connection<S> {
     correlation: i32,
     /// The requests in flight, oldest first.
     sent: VecDeque<Sent>,
+    /// Whether a frame is partly sent or received. It stays set if that call fails or is cancelled.
+    is_mid_frame: bool,
     /// The buffer of the last large response, kept for reuse. At most [`STEP_BYTES`].
     spare: Bytes,
     /// The length prefix of the next response, and how many of its bytes have arrived.
@@ -86,7 +88,7 @@ impl<S: Stream> Connection<S> {
         let connected = runtime.connect(addr, config.connect_timeout).await;
         let stream = connected.map_err(|reason| Error::Unreachable {
             addr: addr.clone(),
-            reason,
+            reason: Arc::new(reason),
         })?;
         let stream = match &config.tls {
             None => Transport::Plain(stream),
@@ -95,7 +97,7 @@ impl<S: Stream> Connection<S> {
                     Tls::open(stream, Arc::clone(tls), &addr.host, config.connect_timeout).await;
                 let opened = opening.map_err(|reason| Error::TlsHandshake {
                     addr: addr.clone(),
-                    reason,
+                    reason: Arc::new(reason),
                 })?;
                 Transport::Tls(Box::new(opened))
             }
@@ -111,6 +113,7 @@ impl<S: Stream> Connection<S> {
             length_prefix: ([0; 4], 0),
             correlation: 0,
             sent: VecDeque::new(),
+            is_mid_frame: false,
             sasl: None,
         };
         // Every broker supports ApiVersions version 0.
@@ -145,14 +148,21 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// Fails like [`Connection::call`], or if authentication is rejected.
     pub async fn reauthenticate_if_due(&mut self, now: Duration) -> Result<(), Error> {
-        let is_due = |(_, due): &(_, Option<Duration>)| due.is_some_and(|due| now >= due);
-        match self
-            .sasl
-            .take_if(|sasl| is_due(sasl) && self.sent.is_empty())
-        {
+        let is_due = self.is_reauthentication_due(now) && self.sent.is_empty();
+        match self.sasl.as_ref().filter(|_| is_due).cloned() {
             Some((sasl, _)) => self.start_sasl_session(sasl, now).await,
             None => Ok(()),
         }
+    }
+
+    pub(crate) fn is_reauthentication_due(&self, now: Duration) -> bool {
+        let due = self.sasl.as_ref().and_then(|(_, due)| *due);
+        due.is_some_and(|due| now >= due)
+    }
+
+    /// Returns whether the next response would belong to the next request.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.sent.is_empty() && !self.is_mid_frame
     }
 
     /// Converts the error of a connection's first request to [`Error::NotKafka`] if the peer closed the connection or
@@ -229,8 +239,10 @@ impl<S: Stream> Connection<S> {
             Error::Usage(format!("cannot encode {api} version {version}: {reason}"))
         })?;
         let at_most = self.request_timeout + waits;
+        self.is_mid_frame = true;
         let sent = self.stream.send(&frame, at_most).await;
         sent.map_err(|reason| self.broken(reason, at_most))?;
+        self.is_mid_frame = false;
         self.sent.push_back(Sent {
             correlation: self.correlation,
             version,
@@ -276,7 +288,9 @@ impl<S: Stream> Connection<S> {
     pub async fn receive<Q: Request>(&mut self) -> Result<Q::Response, Error> {
         let sent = self.sent.pop_front();
         let sent = sent.expect("receive() requires a request in flight");
+        self.is_mid_frame = true;
         let frame = self.frame(self.response_bytes_max, sent.at_most).await?;
+        self.is_mid_frame = false;
         let malformed = |reason: String| Error::Malformed {
             addr: self.addr.clone(),
             reason,
@@ -340,7 +354,10 @@ impl<S: Stream> Connection<S> {
         let addr = self.addr.clone();
         match reason.kind() {
             io::ErrorKind::TimedOut => Error::TimedOut { addr, after },
-            _ => Error::Broken { addr, reason },
+            _ => Error::Broken {
+                addr,
+                reason: Arc::new(reason),
+            },
         }
     }
 

@@ -48,6 +48,17 @@ pub struct Fetched {
     pub end_offset: i64,
 }
 
+/// A position that was out of range and has been reset. If `to` is the greater, the records between were skipped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OffsetReset {
+    /// The topic and partition.
+    pub partition: Position,
+    /// The offset that was out of range.
+    pub from: i64,
+    /// The new position.
+    pub to: i64,
+}
+
 /// A consumer for manually assigned partitions. It skips aborted transactions unless
 /// [`Config::reads_uncommitted`](crate::Config::reads_uncommitted) is set.
 pub struct Consumer<R: Runtime> {
@@ -55,6 +66,7 @@ pub struct Consumer<R: Runtime> {
     positions: BTreeMap<Position, i64>,
     /// The position to reset to when an offset is out of range. With `None`, that is an error.
     pub reset: Option<Start>,
+    resets: Vec<OffsetReset>,
     /// A counter that rotates the partition order between fetches, for fairness.
     rotation: usize,
     /// When an assigned partition first became unavailable. The other partitions are still read, and polls fail only
@@ -70,6 +82,7 @@ impl<R: Runtime> Consumer<R> {
             client,
             positions: BTreeMap::new(),
             reset: None,
+            resets: Vec::new(),
             rotation: 0,
             unserved_since: None,
             workspace: Workspace::new(),
@@ -102,11 +115,17 @@ impl<R: Runtime> Consumer<R> {
         &self.positions
     }
 
-    /// Waits up to `wait` for records and returns those that were fetched.
+    /// Returns the positions that the last poll moved to [`Consumer::reset`].
+    pub fn resets(&self) -> &[OffsetReset] {
+        &self.resets
+    }
+
+    /// Waits up to `wait` for records and returns those that were fetched. No record is lost if the call is cancelled.
     ///
     /// # Errors
     /// Fails if an offset is out of range, records cannot be decoded, or a partition stays unavailable.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        self.resets.clear();
         if self.positions.is_empty() {
             self.client.runtime.sleep(wait).await;
             return Ok(Vec::new());
@@ -130,16 +149,21 @@ impl<R: Runtime> Consumer<R> {
             }
         };
         let mut all = Vec::new();
-        let mut reset_to = Vec::new();
+        let mut resets = Vec::new();
         let mut bytes_left = POLL_BYTES_MAX;
         for (topic, response) in partition_responses {
             let topic_partition = (topic, response.partition_index);
             if response.error_code == OFFSET_OUT_OF_RANGE
                 && let Some(reset) = self.reset
+                && let Some(&from) = self.positions.get(&topic_partition)
             {
                 let query = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
                 let found = self.client.offsets_or_end(&query).await?;
-                reset_to.push((topic_partition, found[0]));
+                resets.push(OffsetReset {
+                    partition: topic_partition,
+                    from,
+                    to: found[0],
+                });
                 continue;
             }
             let fetched = self.taken(topic_partition, response, &mut bytes_left)?;
@@ -151,7 +175,9 @@ impl<R: Runtime> Consumer<R> {
             let topic_partition = (Arc::clone(&one.topic), one.partition);
             (topic_partition, one.next_offset)
         });
+        let reset_to = resets.iter().map(|it| (it.partition.clone(), it.to));
         self.positions.extend(read.chain(reset_to));
+        self.resets = resets;
         Ok(all)
     }
 
@@ -260,7 +286,7 @@ async fn fetch<R: Runtime>(
     }
     let mut partition_responses = Vec::new();
     for leader in leaders {
-        let response = client.node(leader).await?.receive::<FetchRequest>().await?;
+        let response = client.awaited(leader)?.receive::<FetchRequest>().await?;
         let checked = Error::check(response.error_code, None, || {
             format!("reading from broker {leader}")
         });

@@ -2,15 +2,19 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use kafka_protocol::error::ResponseError;
 use tailwater_record::RecordError;
 
-use crate::Address;
+use crate::{Address, ErrorCode};
 
 /// An error from a client call.
-#[derive(Debug, thiserror::Error)]
+///
+/// Match on [`Error::error_code`] for a specific Kafka error, or use a classification such as [`Error::is_retriable`].
+/// Both see through the variants that wrap another error.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The connection could not be established.
     #[error("cannot connect to broker at {addr}: {reason}")]
@@ -18,7 +22,7 @@ pub enum Error {
         /// The broker's address.
         addr: Address,
         /// The underlying I/O error.
-        reason: io::Error,
+        reason: Arc<io::Error>,
     },
     /// The TLS handshake failed.
     #[error("cannot establish an encrypted connection to {addr}: {reason}")]
@@ -26,7 +30,7 @@ pub enum Error {
         /// The broker's address.
         addr: Address,
         /// The underlying TLS or I/O error.
-        reason: io::Error,
+        reason: Arc<io::Error>,
     },
     /// Several addresses were tried, and each failed. The methods of this type classify it like `last`.
     #[error("{}{last}", earlier.iter().map(|error| error.to_string() + "; ").collect::<String>())]
@@ -46,7 +50,7 @@ pub enum Error {
         /// The advertised address.
         addr: Address,
         /// The underlying I/O error.
-        reason: io::Error,
+        reason: Arc<io::Error>,
     },
     /// The metadata does not list this broker, for example because it has just been fenced.
     #[error("the cluster has no running broker {0}")]
@@ -73,7 +77,7 @@ pub enum Error {
         /// The broker's address.
         addr: Address,
         /// The underlying I/O error.
-        reason: io::Error,
+        reason: Arc<io::Error>,
     },
     /// The request timed out.
     #[error("request to {addr} timed out after {after:?}")]
@@ -114,6 +118,40 @@ pub enum Error {
         /// The decoding error.
         error: RecordError,
     },
+    /// A record was not acknowledged within [`Config::timeout`](crate::Config::timeout). It may have been written.
+    #[error("writing to {topic}-{partition} timed out after {after:?}{}", cause.as_ref().map_or(String::new(), |cause| format!(": {cause}")))]
+    DeliveryTimedOut {
+        /// The topic.
+        topic: String,
+        /// The partition.
+        partition: i32,
+        /// The timeout that elapsed.
+        after: Duration,
+        /// The error of the last attempt, if there was one.
+        cause: Option<Box<Error>>,
+    },
+    /// The transaction cannot be committed because of this error.
+    #[error("the transaction must be aborted: {0}")]
+    AbortRequired(Box<Error>),
+    /// The transactional producer cannot be used any more because of this error.
+    #[error("the transactional producer cannot continue: {0}")]
+    Fatal(Box<Error>),
+    /// The record's transaction was aborted before the record was acknowledged.
+    #[error("the transaction was aborted")]
+    Aborted,
+    /// The producer's background tasks have stopped, because their runtime has shut down.
+    #[error("the producer has stopped")]
+    Closed,
+    /// The consumer left its group because it was not polled in time. Its uncommitted records are consumed again.
+    #[error(
+        "left group {group} because poll was not called for {interval:?}; poll more often or raise max_poll_interval"
+    )]
+    MaxPollIntervalExceeded {
+        /// The group ID.
+        group: String,
+        /// The limit that was exceeded.
+        interval: Duration,
+    },
     /// The caller passed invalid arguments.
     #[error("{0}")]
     Usage(String),
@@ -143,10 +181,10 @@ impl fmt::Display for ErrorResponse {
 /// Returns Kafka's name for an error code, such as `UNKNOWN_TOPIC_OR_PARTITION`.
 #[must_use]
 pub fn code_name(code: i16) -> String {
-    let Some(error) = ResponseError::try_from_code(code) else {
+    let Some(error) = ErrorCode::try_from_code(code) else {
         return "NONE".to_owned();
     };
-    if let ResponseError::Unknown(code) = error {
+    if let ErrorCode::Unknown(code) = error {
         return format!("error {code}");
     }
     let mut name = String::new();
@@ -202,14 +240,89 @@ impl Error {
         std::iter::once(last).chain(earlier.iter().rev())
     }
 
-    /// Returns the Kafka error code, if a broker returned one.
+    /// Returns the innermost error.
+    fn cause(&self) -> &Error {
+        match self {
+            Error::AllBrokersFailed { last: cause, .. }
+            | Error::AbortRequired(cause)
+            | Error::Fatal(cause)
+            | Error::DeliveryTimedOut {
+                cause: Some(cause), ..
+            } => cause.cause(),
+            _ => self,
+        }
+    }
+
+    /// Returns the number of the Kafka error code, if a broker returned one.
     #[must_use]
     pub fn code(&self) -> Option<i16> {
-        match self {
-            Error::AllBrokersFailed { last, .. } => last.code(),
+        match self.cause() {
             Error::Broker(error_response) => Some(error_response.code),
             _ => None,
         }
+    }
+
+    /// Returns the Kafka error code, if a broker returned one.
+    #[must_use]
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        self.code().and_then(ErrorCode::try_from_code)
+    }
+
+    /// Returns whether the open transaction must be aborted. The producer remains usable.
+    #[must_use]
+    pub fn requires_abort(&self) -> bool {
+        matches!(self, Error::AbortRequired(_))
+    }
+
+    /// Returns whether the producer cannot be used any more.
+    #[must_use]
+    pub fn is_fatal(&self) -> bool {
+        matches!(self, Error::Fatal(_) | Error::Closed)
+    }
+
+    /// Returns whether a newer producer has the same transactional ID, or the transaction has timed out.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        use ErrorCode::{InvalidProducerEpoch, ProducerFenced};
+        matches!(
+            self.error_code(),
+            Some(ProducerFenced | InvalidProducerEpoch)
+        )
+    }
+
+    /// Returns whether a group has rebalanced or removed the member, which rejoins in its next poll.
+    #[must_use]
+    pub fn requires_rejoin(&self) -> bool {
+        use ErrorCode::{IllegalGeneration, RebalanceInProgress, UnknownMemberId};
+        matches!(
+            self.error_code(),
+            Some(IllegalGeneration | UnknownMemberId | RebalanceInProgress)
+        )
+    }
+
+    /// Returns whether an ACL denies the operation.
+    #[must_use]
+    pub fn is_unauthorized(&self) -> bool {
+        matches!(
+            self.error_code(),
+            Some(
+                ErrorCode::TopicAuthorizationFailed
+                    | ErrorCode::GroupAuthorizationFailed
+                    | ErrorCode::ClusterAuthorizationFailed
+                    | ErrorCode::TransactionalIdAuthorizationFailed
+                    | ErrorCode::DelegationTokenAuthorizationFailed
+            )
+        )
+    }
+
+    /// Returns whether a producer gives up on this error. It does not when a broker that it has reached before fails to
+    /// accept a connection or closes it during the handshake.
+    pub(crate) fn is_permanent(&self) -> bool {
+        let is_connecting = matches!(
+            self.cause(),
+            Error::Unreachable { .. } | Error::NotKafka { .. } | Error::TlsHandshake { .. }
+        );
+        !is_connecting && !self.is_retriable()
     }
 
     /// Returns whether the same call may succeed later or on another broker.
@@ -217,9 +330,11 @@ impl Error {
     pub fn is_retriable(&self) -> bool {
         match self {
             Error::AllBrokersFailed { last, .. } => last.is_retriable(),
-            Error::Broker(error_response) => ResponseError::try_from_code(error_response.code)
-                .is_some_and(|error| error.is_retriable()),
-            Error::Broken { .. }
+            Error::Broker(_) => self.error_code().is_some_and(|code| {
+                code.is_retriable() || code == ErrorCode::ConcurrentTransactions
+            }),
+            Error::DeliveryTimedOut { .. }
+            | Error::Broken { .. }
             | Error::TimedOut { .. }
             | Error::AdvertisedUnreachable { .. }
             | Error::UnknownBroker(_) => true,
@@ -230,6 +345,11 @@ impl Error {
             | Error::Unsupported { .. }
             | Error::Malformed { .. }
             | Error::Records { .. }
+            | Error::AbortRequired(_)
+            | Error::Fatal(_)
+            | Error::Aborted
+            | Error::Closed
+            | Error::MaxPollIntervalExceeded { .. }
             | Error::Usage(_) => false,
         }
     }
@@ -237,8 +357,7 @@ impl Error {
     /// Returns whether the error is a connection failure or a timeout.
     #[must_use]
     pub fn is_connection_failure(&self) -> bool {
-        match self {
-            Error::AllBrokersFailed { last, .. } => last.is_connection_failure(),
+        match self.cause() {
             Error::Unreachable { .. }
             | Error::AdvertisedUnreachable { .. }
             | Error::Broken { .. }

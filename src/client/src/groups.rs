@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, DescribeGroupsRequest, GroupId,
     ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
@@ -14,8 +15,9 @@ use kafka_protocol::messages::{
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
 
 use crate::client::{text, topic_name};
+use crate::replicas::indexes_by_topic;
 use crate::retry::retry;
-use crate::{Client, Error, OffsetQuery, Runtime};
+use crate::{Client, Error, OffsetQuery, Position, Runtime};
 
 /// The error code for a group that does not exist or uses the other group protocol.
 const GROUP_ID_NOT_FOUND: i16 = 69;
@@ -218,11 +220,38 @@ impl<R: Runtime> Client<R> {
         &mut self,
         group: &str,
     ) -> Result<BTreeMap<(Arc<str>, i32), Commit>, Error> {
+        self.fetch_commits(group, None).await
+    }
+
+    /// Returns the committed offsets of `partitions`, once no open transaction is about to change them (KIP-447).
+    pub(crate) async fn stable_offsets(
+        &mut self,
+        group: &str,
+        partitions: &[Position],
+    ) -> Result<Committed, Error> {
+        let commits = self.fetch_commits(group, Some(partitions)).await?;
+        let offsets = commits.into_iter().map(|(at, commit)| (at, commit.offset));
+        Ok(offsets.collect())
+    }
+
+    async fn fetch_commits(
+        &mut self,
+        group: &str,
+        stable: Option<&[Position]>,
+    ) -> Result<BTreeMap<Position, Commit>, Error> {
+        let topics: Option<Vec<_>> = stable.map(|partitions| {
+            let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
+                let topic = OffsetFetchRequestTopic::default().with_name(name);
+                topic.with_partition_indexes(indexes)
+            });
+            topics.collect()
+        });
         retry!(self, |client| {
-            let request = |_| {
+            let request = |version| {
                 OffsetFetchRequest::default()
                     .with_group_id(GroupId(text(group)))
-                    .with_topics(None)
+                    .with_topics(topics.clone())
+                    .with_require_stable(stable.is_some() && version >= 7)
             };
             let response = client.request_coordinator(group, 7, request).await?;
             let what = || format!("fetching committed offsets of group {group}");

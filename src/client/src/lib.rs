@@ -1,13 +1,52 @@
-//! A client for any Kafka-compatible broker. [`Client`] handles metadata and admin requests, [`Producer`] writes
-//! records, [`Consumer`] reads manually assigned partitions, and [`Member`] reads as part of a consumer group.
+//! A client for any Kafka-compatible broker.
 //!
-//! Every call is a future over a [`Runtime`], which provides connections and a clock. [`Thread`] is a blocking runtime
-//! whose futures complete on the first poll ([`block_on`]). The client does not depend on any other runtime, spawn
-//! tasks or take locks, and has one user at a time.
+//! | To | On tokio (feature `tokio`) | On any [`Runtime`] |
+//! |---|---|---|
+//! | read metadata and administer | [`Client`] | [`Client`] |
+//! | write records | `BackgroundProducer` | [`Producer`] |
+//! | write in transactions | `TransactionalProducer` | |
+//! | read in a consumer group | `GroupConsumer` | [`Member`] |
+//! | read assigned partitions | [`Consumer`] | [`Consumer`] |
+//!
+//! Every call is a future over a [`Runtime`], which provides connections and a clock. On `Tokio` the futures are `Send`.
+//! [`Thread`] is a blocking runtime whose futures complete on the first poll ([`block_on`]). The types for any runtime
+//! spawn no tasks, take no locks, and have one user at a time.
 //!
 //! Keys, values and headers are opaque bytes. Produce, fetch, offset and metadata requests are retried until
 //! [`Config::timeout`]. Requests that modify topics are not retried, because their outcome is unknown after a lost
 //! connection. Every failure is an [`Error`] that identifies the broker or operation and the cause.
+//!
+//! # Examples
+//! ```no_run
+//! # #[cfg(feature = "tokio")]
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::{sync::Arc, time::Duration};
+//! use tailwater_client::*;
+//!
+//! let config = Config::new(vec!["localhost:9092".parse()?]);
+//! let topic: Arc<str> = Arc::from("orders");
+//!
+//! let mut client = Client::connect(Tokio, config.clone()).await?;
+//! let new = NewTopic { name: topic.to_string(), ..NewTopic::default() };
+//! match client.create_topic(&new, false).await {
+//!     Err(error) if error.error_code() == Some(ErrorCode::TopicAlreadyExists) => {}
+//!     created => created?,
+//! }
+//!
+//! // The first await waits for room in the buffer, and the second for the broker.
+//! let producer = BackgroundProducer::start(client, ProducerConfig::default(), PipelineConfig::default())?;
+//! let delivery = producer.send(&topic, None, Record::new("2 pizzas").with_key("alice")).await?;
+//! println!("written at offset {:?}", delivery.await?.offset);
+//!
+//! let client = Client::connect(Tokio, config).await?;
+//! let mut consumer = GroupConsumer::join(client, GroupConfig::new("kitchen"), &[topic]).await?;
+//! for fetched in consumer.poll(Duration::from_secs(1)).await? {
+//!     println!("{} records from partition {}", fetched.records.len(), fetched.partition);
+//! }
+//! consumer.close().await?;
+//! # Ok(())
+//! # }
+//! ```
 
 #[cfg(feature = "shards")]
 mod on_shard;
@@ -25,9 +64,13 @@ mod connection;
 mod consumer;
 mod custom_request;
 mod error;
+#[cfg(feature = "tokio")]
+mod group_consumer;
 mod groups;
 mod member;
+mod membership;
 mod partitioner;
+mod permissions;
 mod producer;
 mod quorum;
 mod raw;
@@ -47,16 +90,25 @@ pub use client::{Client, OffsetQuery, topic_name};
 pub use cluster::{Broker, Cluster, Partition, Topic};
 pub use config::Config;
 pub use connection::{Connection, frame_of};
-pub use consumer::{Consumer, Fetched, Position, Start};
+pub use consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 pub use error::{Error, ErrorResponse, code_name};
+#[cfg(feature = "tokio")]
+pub use group_consumer::GroupConsumer;
 pub use groups::{Commit, Committed, Group, GroupMember, Lag, Listed};
 pub use kafka_protocol;
+/// A Kafka error code. New codes may be added, so a `match` needs a wildcard.
+pub use kafka_protocol::error::ResponseError as ErrorCode;
 pub use member::Member;
+pub use membership::{GroupConfig, GroupMetadata};
 #[cfg(feature = "shards")]
 pub use on_shard::OnShard;
 #[cfg(feature = "tokio")]
 pub use on_tokio::Tokio;
 pub use partitioner::partition_of_key;
+#[cfg(feature = "tokio")]
+pub use producer::background::{BackgroundProducer, Delivery, PipelineConfig, RecordMetadata};
+#[cfg(feature = "tokio")]
+pub use producer::transactional::{TransactionConfig, TransactionalProducer};
 pub use producer::{Acks, Delivered, Producer, ProducerConfig};
 pub use quorum::{Quorum, QuorumMember};
 pub use raw::Frame;

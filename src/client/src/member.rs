@@ -1,7 +1,6 @@
 //! A consumer group member, which reads the partitions that its group assigns to it.
 //!
-//! It uses the classic protocol, which every broker supports, and the range assignor. Heartbeats are sent only during
-//! polls, so a member that is polled less often than [`SESSION`] is removed from the group.
+//! It uses the classic protocol, which every broker supports, and the range assignor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,33 +8,22 @@ use std::time::Duration;
 
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
-use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
-use kafka_protocol::messages::{
-    GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
-};
+use kafka_protocol::messages::{GroupId, JoinGroupRequest, SyncGroupRequest};
 use kafka_protocol::protocol::StrBytes;
 use tailwater_codec::consumer_protocol::{
     Assignment, ElementBudget, NamedPartitions, Subscription,
 };
 
-use crate::client::text;
-use crate::consumer::{Consumer, Fetched, Start};
+use crate::client::{millis, text};
+use crate::consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 use crate::groups::{Committed, assigned};
-use crate::retry::retry;
-use crate::{Client, Error, Runtime};
+use crate::retry::{Backoff, retry};
+use crate::{Client, Error, ErrorCode, GroupConfig, GroupMetadata, Runtime};
 
-/// The session timeout.
-pub(crate) const SESSION: Duration = Duration::from_secs(45);
-const HEARTBEAT: Duration = Duration::from_secs(3);
 /// The interval at which the group leader checks for added partitions.
 const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The rebalance timeout.
-const REBALANCE: Duration = Duration::from_secs(60);
 
-const ILLEGAL_GENERATION: i16 = 22;
-const UNKNOWN_MEMBER_ID: i16 = 25;
-const REBALANCE_IN_PROGRESS: i16 = 27;
 const MEMBER_ID_REQUIRED: i16 = 79;
 
 /// The version of the subscriptions and assignments that are sent. Every client can read it.
@@ -44,45 +32,64 @@ const CONSUMER_PROTOCOL_VERSION: i16 = 0;
 /// The only supported assignor.
 const RANGE: &str = "range";
 
-/// A consumer that reads the partitions assigned to it by its group.
+/// A consumer for any [`Runtime`] that reads the partitions assigned to it by its group.
+///
+/// Heartbeats are sent only during polls, so a member that is polled less often than [`GroupConfig::session_timeout`]
+/// is removed from the group. On tokio, `GroupConsumer` adds heartbeats in the background.
 pub struct Member<R: Runtime> {
     consumer: Consumer<R>,
-    group: String,
+    config: GroupConfig,
     topics: Vec<Arc<str>>,
-    /// The start position for partitions without a committed offset.
-    start: Start,
-    id: String,
-    generation: i32,
+    identity: GroupMetadata,
+    /// Whether the assignment is void. Stays set if a join fails or is cancelled, so that the next poll repeats it.
+    must_rejoin: bool,
     last_heartbeat: Duration,
     /// The offsets known to be committed.
     committed: Committed,
+    /// The position of each partition when it was assigned.
+    initial: Committed,
     /// On the group leader, each topic's partition count at the last assignment.
     partition_counts: BTreeMap<String, usize>,
     last_metadata_check: Duration,
 }
 
 impl<R: Runtime> Member<R> {
-    /// Joins a group and waits for an assignment.
+    /// Joins a group with default settings. `start` applies without a committed offset, or with one out of range.
     ///
     /// # Errors
-    /// Fails if the group uses an incompatible protocol or has no available coordinator.
+    /// Fails like [`Member::join_with`].
     pub async fn join(
         client: Client<R>,
         group: &str,
         topics: &[Arc<str>],
         start: Start,
     ) -> Result<Self, Error> {
+        let mut config = GroupConfig::new(group);
+        (config.start, config.reset) = (start, Some(start));
+        Self::join_with(client, config, topics).await
+    }
+
+    /// Joins a group and waits for an assignment.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid, or the group uses an incompatible protocol or has no available coordinator.
+    pub async fn join_with(
+        client: Client<R>,
+        config: GroupConfig,
+        topics: &[Arc<str>],
+    ) -> Result<Self, Error> {
+        config.validate()?;
         let mut consumer = Consumer::new(client);
-        consumer.reset = Some(start);
+        consumer.reset = config.reset;
         let mut member = Self {
             consumer,
-            group: group.to_owned(),
+            identity: GroupMetadata::non_member(config.group.clone()),
+            config,
             topics: topics.to_vec(),
-            start,
-            id: String::new(),
-            generation: -1,
+            must_rejoin: true,
             last_heartbeat: Duration::ZERO,
             committed: Committed::new(),
+            initial: Committed::new(),
             partition_counts: BTreeMap::new(),
             last_metadata_check: Duration::ZERO,
         };
@@ -90,22 +97,60 @@ impl<R: Runtime> Member<R> {
         Ok(member)
     }
 
+    /// Returns the member's settings.
+    pub fn config(&self) -> &GroupConfig {
+        &self.config
+    }
+
+    /// Returns the member's identity in the current generation.
+    pub fn group_metadata(&self) -> GroupMetadata {
+        self.identity.clone()
+    }
+
     /// Returns the assigned partitions with the next offset of each.
     pub fn positions(&self) -> &BTreeMap<(Arc<str>, i32), i64> {
         self.consumer.positions()
     }
 
-    /// Waits up to `wait` for records. Commits the current positions before a rebalance.
+    /// Returns the positions that the last poll reset because they were out of range.
+    pub fn resets(&self) -> &[OffsetReset] {
+        self.consumer.resets()
+    }
+
+    /// Waits up to `wait` for records. First sends a heartbeat, commits and rejoins, as far as these are due.
     ///
     /// # Errors
-    /// Fails like [`Consumer::poll`].
+    /// Fails like [`Consumer::poll`], or if the coordinator does not respond.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        let is_due = self.now() >= self.last_heartbeat + HEARTBEAT;
-        if is_due && (!self.send_heartbeat().await? || self.has_partition_count_changed().await?) {
-            self.commit().await?;
-            self.rejoin().await?;
+        self.maintain_membership().await?;
+        self.fetch(wait).await
+    }
+
+    pub(crate) async fn maintain_membership(&mut self) -> Result<(), Error> {
+        if !self.must_rejoin && self.now() >= self.last_heartbeat + self.config.heartbeat_interval {
+            let is_stable =
+                self.send_heartbeat().await? && !self.has_partition_count_changed().await?;
+            if self.config.auto_commit {
+                self.commit().await?;
+            }
+            self.must_rejoin |= !is_stable;
         }
-        self.consumer.poll(wait.min(HEARTBEAT)).await
+        match self.must_rejoin {
+            true => self.rejoin().await,
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) async fn fetch(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        let wait = wait.min(self.config.heartbeat_interval);
+        self.consumer.poll(wait).await
+    }
+
+    /// Drops the assignment after the group has been left. Returns `false` if it was already void.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn forget_membership(&mut self) -> bool {
+        self.consumer.clear();
+        !std::mem::replace(&mut self.must_rejoin, true)
     }
 
     /// Sets the next offset of an assigned partition.
@@ -113,34 +158,70 @@ impl<R: Runtime> Member<R> {
         self.consumer.assign(topic, partition, offset);
     }
 
+    /// Moves each partition back to its committed offset, or without one, to where this member started.
+    ///
+    /// # Errors
+    /// Fails if the coordinator does not respond.
+    pub async fn rewind(&mut self) -> Result<(), Error> {
+        let partitions: Vec<_> = self.positions().keys().cloned().collect();
+        let client = self.consumer.client();
+        self.committed = client
+            .stable_offsets(&self.config.group, &partitions)
+            .await?;
+        for partition in &partitions {
+            if let Some(offset) = self
+                .committed
+                .get(partition)
+                .or(self.initial.get(partition))
+            {
+                self.consumer.assign(&partition.0, partition.1, *offset);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the positions that differ from the committed offsets.
+    pub(crate) fn uncommitted(&self) -> Committed {
+        let mut offsets = self.positions().clone();
+        offsets.retain(|partition, offset| self.committed.get(partition) != Some(offset));
+        offsets
+    }
+
     /// Commits the current positions. The commit is skipped if the group has rebalanced in the meantime.
     ///
     /// # Errors
     /// Fails if the coordinator does not respond.
     pub async fn commit(&mut self) -> Result<(), Error> {
-        let positions = self.consumer.positions().iter();
-        let changed = positions.filter(|(topic_partition, offset)| {
-            self.committed.get(*topic_partition) != Some(*offset)
-        });
-        let offsets: Committed = changed
-            .map(|(topic_partition, at)| (topic_partition.clone(), *at))
-            .collect();
+        match self.commit_offsets(&self.uncommitted()).await {
+            Err(error) if error.requires_rejoin() => Ok(()),
+            committed => committed,
+        }
+    }
+
+    /// Commits the given offsets. Each is the next offset to consume.
+    ///
+    /// # Errors
+    /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced.
+    pub async fn commit_offsets(&mut self, offsets: &Committed) -> Result<(), Error> {
         if offsets.is_empty() {
             return Ok(());
         }
-        let (group, id, generation) = (&self.group, &self.id, self.generation);
-        let client = self.consumer.client();
-        let committed = retry!(client, |client| client
-            .commit_as(group, id, generation, &offsets)
-            .await);
-        match committed.await {
-            Err(error) if requires_rejoin(&error) => Ok(()),
-            Err(error) => Err(error),
-            Ok(()) => {
-                self.committed.extend(offsets);
-                Ok(())
-            }
+        let GroupMetadata {
+            group,
+            member_id,
+            generation,
+        } = &self.identity;
+        let committed = retry!(self.consumer.client(), |client| {
+            client
+                .commit_as(group, member_id, *generation, offsets)
+                .await
+        })
+        .await;
+        match &committed {
+            Ok(()) => self.committed.extend(offsets.clone()),
+            Err(error) => self.must_rejoin |= error.requires_rejoin(),
         }
+        committed
     }
 
     /// Commits and leaves the group, which reassigns the partitions immediately.
@@ -157,22 +238,7 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond.
     pub async fn abandon(mut self) -> Result<(), Error> {
-        let (group, id) = (self.group.clone(), text(&self.id));
-        let request = |version| {
-            let request = LeaveGroupRequest::default().with_group_id(GroupId(text(&group)));
-            match version < 3 {
-                true => request.with_member_id(id.clone()),
-                false => {
-                    let member = MemberIdentity::default().with_member_id(id.clone());
-                    request.with_members(vec![member])
-                }
-            }
-        };
-        let client = self.consumer.client();
-        client
-            .request_coordinator(&group, 4, request)
-            .await
-            .map(|_| ())
+        self.identity.leave(self.consumer.client()).await
     }
 
     fn now(&mut self) -> Duration {
@@ -181,26 +247,13 @@ impl<R: Runtime> Member<R> {
 
     /// Sends a heartbeat. Returns `false` if the member must rejoin.
     async fn send_heartbeat(&mut self) -> Result<bool, Error> {
-        let (group, id, generation) = (self.group.clone(), text(&self.id), self.generation);
-        let request = |_| {
-            HeartbeatRequest::default()
-                .with_group_id(GroupId(text(&group)))
-                .with_generation_id(generation)
-                .with_member_id(id.clone())
-        };
-        let client = self.consumer.client();
-        let last_heartbeat = retry!(client, |client| {
-            let response = client.request_coordinator(&group, 3, request).await?;
-            Error::check(response.error_code, None, || {
-                format!("sending a heartbeat to group {group}")
-            })
-        });
-        match last_heartbeat.await {
+        let (identity, client) = (&self.identity, self.consumer.client());
+        match retry!(client, |client| identity.heartbeat(client).await).await {
             Ok(()) => {
                 self.last_heartbeat = self.now();
                 Ok(true)
             }
-            Err(error) if requires_rejoin(&error) => Ok(false),
+            Err(error) if error.requires_rejoin() => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -227,49 +280,53 @@ impl<R: Runtime> Member<R> {
     async fn rejoin(&mut self) -> Result<(), Error> {
         self.consumer.clear();
         self.partition_counts.clear();
-        loop {
+        let mut backoff = None;
+        let partitions = loop {
             match self.join_once().await {
-                Ok(partitions) => {
-                    self.last_heartbeat = self.now();
-                    return self.begin(partitions).await;
+                Ok(partitions) => break partitions,
+                Err(error) if error.error_code() == Some(ErrorCode::UnknownMemberId) => {
+                    self.identity.member_id.clear();
                 }
-                Err(error) if requires_rejoin(&error) => {
-                    if error.code() == Some(UNKNOWN_MEMBER_ID) {
-                        self.id.clear();
-                    }
+                Err(error) if error.requires_rejoin() => {}
+                Err(error) => {
+                    // The time limit starts here, because a rebalance may take longer.
+                    let client = self.consumer.client();
+                    let backoff = backoff.get_or_insert_with(|| Backoff::new(client));
+                    backoff.wait(client, error).await?;
                 }
-                Err(error) => return Err(error),
             }
-        }
+        };
+        self.last_heartbeat = self.now();
+        self.begin(&partitions).await?;
+        self.must_rejoin = false;
+        Ok(())
     }
 
     /// Assigns `partitions` to the consumer, starting at the group's committed offsets.
-    async fn begin(&mut self, partitions: Vec<(Arc<str>, i32)>) -> Result<(), Error> {
+    async fn begin(&mut self, partitions: &[Position]) -> Result<(), Error> {
         let client = self.consumer.client();
-        let committed = client.committed(&self.group).await?;
-        self.committed.clone_from(&committed);
-        let client = self.consumer.client();
-        let fresh = partitions
+        self.committed = client
+            .stable_offsets(&self.config.group, partitions)
+            .await?;
+        let fresh: Vec<_> = partitions
             .iter()
-            .filter(|topic_partition| !committed.contains_key(topic_partition));
-        let fresh: Vec<_> = fresh
-            .map(|(topic, index)| (Arc::clone(topic), *index, self.start))
+            .filter(|partition| !self.committed.contains_key(partition))
+            .map(|(topic, index)| (Arc::clone(topic), *index, self.config.start))
             .collect();
         let offsets = client.offsets_or_end(&fresh).await?;
-        for ((topic, index, _), offset) in fresh.iter().zip(offsets) {
-            self.consumer.assign(topic, *index, offset);
-        }
-        for topic_partition in partitions {
-            if let Some(offset) = committed.get(&topic_partition) {
-                self.consumer
-                    .assign(&topic_partition.0, topic_partition.1, *offset);
-            }
+        let fresh = fresh.into_iter().map(|(topic, index, _)| (topic, index));
+        self.initial = self.committed.clone();
+        self.initial.extend(fresh.zip(offsets));
+        for partition in partitions {
+            let offset = self.initial[partition];
+            self.consumer.assign(&partition.0, partition.1, offset);
         }
         Ok(())
     }
 
     async fn join_once(&mut self) -> Result<Vec<(Arc<str>, i32)>, Error> {
-        let group = self.group.clone();
+        let group = self.config.group.clone();
+        let (session, rebalance) = (self.config.session_timeout, self.config.max_poll_interval);
         let subscription = Subscription {
             topics: self.topics.clone(),
             ..Subscription::default()
@@ -282,32 +339,27 @@ impl<R: Runtime> Member<R> {
                     .with_metadata(metadata.clone());
                 let request = JoinGroupRequest::default()
                     .with_group_id(GroupId(text(&group)))
-                    .with_session_timeout_ms(SESSION.as_millis() as i32)
-                    .with_member_id(text(&self.id))
+                    .with_session_timeout_ms(millis(session))
+                    .with_member_id(text(&self.identity.member_id))
                     .with_protocol_type(StrBytes::from_static_str("consumer"))
                     .with_protocols(vec![protocol]);
                 match version < 1 {
                     true => request,
-                    false => request.with_rebalance_timeout_ms(REBALANCE.as_millis() as i32),
+                    false => request.with_rebalance_timeout_ms(millis(rebalance)),
                 }
             };
             let client = self.consumer.client();
-            let joined = retry!(client, |client| {
-                let requested = client.request_coordinator_with_wait(&group, 5, REBALANCE, request);
-                let joined = requested.await?;
-                match joined.error_code {
-                    MEMBER_ID_REQUIRED => Ok(joined),
-                    code => Error::check(code, None, || format!("joining group {group}"))
-                        .map(|()| joined),
-                }
-            });
+            let joined = client.request_coordinator_with_wait(&group, 5, rebalance, request);
             let joined = joined.await?;
-            self.id = joined.member_id.to_string();
+            if joined.error_code != MEMBER_ID_REQUIRED {
+                Error::check(joined.error_code, None, || format!("joining group {group}"))?;
+            }
+            self.identity.member_id = joined.member_id.to_string();
             if joined.error_code == 0 {
                 break joined;
             }
         };
-        self.generation = joined.generation_id;
+        self.identity.generation = joined.generation_id;
         let assignments = match *joined.leader == *joined.member_id {
             true => self.assign_ranges(&joined.members).await?,
             false => Vec::new(),
@@ -322,7 +374,7 @@ impl<R: Runtime> Member<R> {
         };
         let client = self.consumer.client();
         let synced = client
-            .request_coordinator_with_wait(&group, 3, REBALANCE, request)
+            .request_coordinator_with_wait(&group, 3, rebalance, request)
             .await?;
         Error::check(synced.error_code, None, || format!("joining group {group}"))?;
         Ok(assigned(&synced.assignment))
@@ -369,14 +421,6 @@ impl<R: Runtime> Member<R> {
         };
         Ok(members.iter().map(assignment).collect())
     }
-}
-
-/// Returns whether `error` requires the member to rejoin.
-fn requires_rejoin(error: &Error) -> bool {
-    matches!(
-        error.code(),
-        Some(ILLEGAL_GENERATION | UNKNOWN_MEMBER_ID | REBALANCE_IN_PROGRESS)
-    )
 }
 
 /// Splits the partitions into one range per member. The first members each get one extra if the division is uneven.

@@ -7,7 +7,7 @@
 use std::io;
 use std::panic::resume_unwind;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -20,6 +20,12 @@ use crate::{Address, Runtime, Stream};
 /// they can be passed to `tokio::spawn`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tokio;
+
+/// Returns the Unix time in milliseconds.
+pub(crate) fn wall_clock_ms() -> i64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+    i64::try_from(elapsed.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
+}
 
 impl Runtime for Tokio {
     type Stream = TcpStream;
@@ -126,6 +132,22 @@ mod tests {
             client.create_token(any(), any()).await?;
             client.tokens().await?;
             client.expire_token(any()).await?;
+            client.topic_operations(any()).await?;
+            client.cluster_operations().await?;
+            client.create_token_for(any(), any(), any()).await?;
+            let background: crate::BackgroundProducer = any();
+            background.send(any(), None, any()).await?.await?;
+            background.flush().await?;
+            let mut transactional = crate::TransactionalProducer::init(any(), any()).await?;
+            transactional.send(any(), None, any()).await?;
+            transactional.send_offsets(any(), any()).await?;
+            transactional.commit().await?;
+            transactional.abort().await?;
+            let mut group = crate::GroupConsumer::join(any(), any(), any()).await?;
+            group.poll(any()).await?;
+            group.rewind().await?;
+            group.commit().await?;
+            group.close().await?;
             let mut producer = Producer::new(client, ProducerConfig::default());
             producer.send(any(), None, any()).await?;
             producer.flush().await?;

@@ -27,6 +27,21 @@ pub struct Record {
 }
 
 impl Record {
+    /// Creates a record with this value and no key.
+    pub fn new(value: impl Into<Bytes>) -> Self {
+        Self {
+            value: Some(value.into()),
+            ..Self::default()
+        }
+    }
+
+    /// Sets the key, which selects the partition unless the caller names one.
+    #[must_use]
+    pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
     /// Returns the estimated encoded size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         const OVERHEAD: usize = 24;

@@ -40,7 +40,7 @@ pub struct Reassignment {
 }
 
 /// Groups items by topic.
-fn by_topic<'a, T>(
+pub(crate) fn by_topic<'a, T>(
     items: impl Iterator<Item = (&'a Arc<str>, T)>,
 ) -> impl Iterator<Item = (TopicName, Vec<T>)> {
     let mut topics: BTreeMap<_, Vec<T>> = BTreeMap::new();
@@ -51,7 +51,9 @@ fn by_topic<'a, T>(
     topics.map(|(topic, items)| (topic_name(topic), items))
 }
 
-fn indexes_by_topic(partitions: &[Position]) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
+pub(crate) fn indexes_by_topic(
+    partitions: &[Position],
+) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
     by_topic(partitions.iter().map(|(topic, index)| (topic, *index)))
 }
 

@@ -45,12 +45,23 @@ impl Backoff {
         }
     }
 
-    /// Invalidates the client's cache and pauses before the next attempt. Returns `error` if there is none.
+    /// Pauses before the next attempt. Returns `error` if there is none.
     pub(crate) async fn wait<R: Runtime>(
         &mut self,
         client: &mut Client<R>,
         error: Error,
     ) -> Result<(), Error> {
+        let pause = self.next_pause(client, error)?;
+        client.runtime.sleep(pause).await;
+        Ok(())
+    }
+
+    /// Invalidates the client's cache and returns the pause before the next attempt, or `error` if there is none.
+    pub(crate) fn next_pause<R: Runtime>(
+        &mut self,
+        client: &mut Client<R>,
+        error: Error,
+    ) -> Result<Duration, Error> {
         client.invalidate(&error);
         // The cluster was reachable before, so an unreachable broker may come back.
         let is_unreachable = matches!(error.attempts().next(), Some(Error::Unreachable { .. }));
@@ -58,8 +69,8 @@ impl Backoff {
         if !is_transient || client.runtime.now() + self.pause >= self.due {
             return Err(error);
         }
-        client.runtime.sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(BACKOFF_MAX);
-        Ok(())
+        let pause = self.pause;
+        self.pause = (pause * 2).min(BACKOFF_MAX);
+        Ok(pause)
     }
 }

@@ -141,6 +141,36 @@ impl<R: Runtime> Client<R> {
         renewers: &[String],
         lifetime_ms: Option<i64>,
     ) -> Result<DelegationToken, Error> {
+        self.request_token(None, renewers, lifetime_ms).await
+    }
+
+    /// Like [`Client::create_token`], but the token is owned by, and authenticates as, the user `owner` (KIP-373).
+    ///
+    /// # Errors
+    /// Also fails without the `CreateTokens` permission on that user, or if the broker is older than Kafka 3.3.
+    pub async fn create_token_for(
+        &mut self,
+        owner: &str,
+        renewers: &[String],
+        lifetime_ms: Option<i64>,
+    ) -> Result<DelegationToken, Error> {
+        // An earlier version has no owner field, and would return a token for the caller.
+        let connection = self.any().await?;
+        if connection.version::<CreateDelegationTokenRequest>(3)? < 3 {
+            return Err(Error::Unsupported {
+                addr: connection.addr().clone(),
+                api: "CreateDelegationToken with an owner".to_owned(),
+            });
+        }
+        self.request_token(Some(owner), renewers, lifetime_ms).await
+    }
+
+    async fn request_token(
+        &mut self,
+        owner: Option<&str>,
+        renewers: &[String],
+        lifetime_ms: Option<i64>,
+    ) -> Result<DelegationToken, Error> {
         let renewer = |name: &String| {
             CreatableRenewers::default()
                 .with_principal_type(text("User"))
@@ -148,9 +178,15 @@ impl<R: Runtime> Client<R> {
         };
         let renewers: Vec<_> = renewers.iter().map(renewer).collect();
         let request = |_| {
-            CreateDelegationTokenRequest::default()
+            let request = CreateDelegationTokenRequest::default()
                 .with_renewers(renewers.clone())
-                .with_max_lifetime_ms(lifetime_ms.unwrap_or(-1))
+                .with_max_lifetime_ms(lifetime_ms.unwrap_or(-1));
+            match owner {
+                Some(owner) => request
+                    .with_owner_principal_type(Some(text("User")))
+                    .with_owner_principal_name(Some(text(owner))),
+                None => request,
+            }
         };
         let made = self.request_controller(3, request).await?;
         Error::check(made.error_code, None, || {

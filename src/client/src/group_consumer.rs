@@ -1,0 +1,205 @@
+//! A group member on tokio whose session is kept alive by a background task.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::{
+    Client, Committed, Error, Fetched, GroupConfig, GroupMetadata, Member, OffsetReset, Position,
+    Runtime, Tokio,
+};
+
+/// A consumer group member whose heartbeats do not depend on [`poll`](Self::poll).
+///
+/// The application may take up to [`GroupConfig::max_poll_interval`] between polls. After that the background task
+/// leaves the group, so that other members take over the partitions. Rebalances happen only during polls. The task
+/// needs a runtime thread: do not block the only one.
+///
+/// Dropping the consumer stops the heartbeats, and the group reassigns its partitions after the session timeout.
+/// [`close`](Self::close) hands them over immediately. The [crate documentation](crate) has an example.
+pub struct GroupConsumer {
+    member: Member<Tokio>,
+    heartbeats: Heartbeats,
+}
+
+/// The state that the consumer shares with its heartbeat task.
+struct Liveness {
+    /// The membership to keep alive, or `None` once the task has left the group.
+    member: Option<GroupMetadata>,
+    /// The end of the last poll, or `None` during a poll.
+    idle_since: Option<Duration>,
+}
+
+fn lock(liveness: &Mutex<Liveness>) -> MutexGuard<'_, Liveness> {
+    liveness.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The heartbeat task, which is stopped on drop.
+struct Heartbeats {
+    liveness: Arc<Mutex<Liveness>>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Heartbeats {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A poll in progress. Records its end on drop, so that a cancelled poll counts too.
+struct Polling<'a>(&'a Mutex<Liveness>);
+
+impl Drop for Polling<'_> {
+    fn drop(&mut self) {
+        lock(self.0).idle_since = Some(Tokio.now());
+    }
+}
+
+async fn send_heartbeats(
+    mut client: Client<Tokio>,
+    config: GroupConfig,
+    liveness: Arc<Mutex<Liveness>>,
+) {
+    loop {
+        sleep(config.heartbeat_interval).await;
+        let (member, is_stalled) = {
+            let mut liveness = lock(&liveness);
+            let idle = liveness.idle_since.map(|since| Tokio.now() - since);
+            match idle > Some(config.max_poll_interval) {
+                true => (liveness.member.take(), true),
+                false => (liveness.member.clone(), false),
+            }
+        };
+        let sent = match member {
+            Some(member) if is_stalled => member.leave(&mut client).await,
+            Some(member) => member.heartbeat(&mut client).await,
+            None => Ok(()),
+        };
+        // The next poll sends a heartbeat of its own, and acts on a rebalance or reports an error that persists.
+        if let Err(error) = sent {
+            client.invalidate(&error);
+        }
+    }
+}
+
+impl GroupConsumer {
+    /// Joins a group, waits for an assignment, and starts the heartbeat task on the current tokio runtime.
+    ///
+    /// # Errors
+    /// Fails like [`Member::join_with`].
+    pub async fn join(
+        client: Client<Tokio>,
+        config: GroupConfig,
+        topics: &[Arc<str>],
+    ) -> Result<Self, Error> {
+        // Heartbeats need connections of their own: a broker responds in order, and a fetch can wait.
+        let mut heartbeat_client = Client::unconnected(Tokio, client.config.clone());
+        // An unresponsive coordinator must be given up while there is time to reach its successor.
+        let timeout = &mut heartbeat_client.config.request_timeout;
+        *timeout = (config.session_timeout / 3).min(*timeout);
+        let member = Member::join_with(client, config.clone(), topics).await?;
+        let liveness = Arc::new(Mutex::new(Liveness {
+            member: Some(member.group_metadata()),
+            idle_since: Some(Tokio.now()),
+        }));
+        let heartbeats = send_heartbeats(heartbeat_client, config, Arc::clone(&liveness));
+        let task = tokio::spawn(heartbeats);
+        Ok(Self {
+            member,
+            heartbeats: Heartbeats { liveness, task },
+        })
+    }
+
+    /// Waits up to `wait` for records, or longer during a rebalance. No record is lost if the call is cancelled.
+    ///
+    /// # Errors
+    /// Fails like [`Member::poll`], or once with [`Error::MaxPollIntervalExceeded`], after which the next poll rejoins.
+    pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        let liveness = &*self.heartbeats.liveness;
+        let _polling = Polling(liveness);
+        let has_left = {
+            let mut liveness = lock(liveness);
+            liveness.idle_since = None;
+            liveness.member.is_none()
+        };
+        if has_left && self.member.forget_membership() {
+            let config = self.member.config();
+            return Err(Error::MaxPollIntervalExceeded {
+                group: config.group.clone(),
+                interval: config.max_poll_interval,
+            });
+        }
+        self.member.maintain_membership().await?;
+        lock(liveness).member = Some(self.member.group_metadata());
+        self.member.fetch(wait).await
+    }
+
+    /// Returns the assigned partitions with the next offset of each.
+    pub fn positions(&self) -> &BTreeMap<Position, i64> {
+        self.member.positions()
+    }
+
+    /// Returns the positions that the last poll reset because they were out of range.
+    pub fn resets(&self) -> &[OffsetReset] {
+        self.member.resets()
+    }
+
+    /// Returns the current membership, for [`TransactionalProducer::send_offsets`](crate::TransactionalProducer::send_offsets).
+    pub fn group_metadata(&self) -> GroupMetadata {
+        self.member.group_metadata()
+    }
+
+    /// Sets the next offset of an assigned partition.
+    ///
+    /// # Errors
+    /// Fails if the partition is not assigned to this member.
+    pub fn seek(&mut self, topic: &Arc<str>, partition: i32, offset: i64) -> Result<(), Error> {
+        let assigned = self.positions();
+        if !assigned.contains_key(&(Arc::clone(topic), partition)) {
+            return Err(Error::Usage(format!(
+                "cannot seek in {topic}-{partition}: it is not assigned to this member"
+            )));
+        }
+        self.member.seek(topic, partition, offset);
+        Ok(())
+    }
+
+    /// Moves back to the committed offsets, for example after an aborted transaction.
+    ///
+    /// # Errors
+    /// Fails if the coordinator does not respond.
+    pub async fn rewind(&mut self) -> Result<(), Error> {
+        self.member.rewind().await
+    }
+
+    /// Commits the current positions, which covers all records that have been polled.
+    ///
+    /// # Errors
+    /// Fails like [`GroupConsumer::commit_offsets`].
+    pub async fn commit(&mut self) -> Result<(), Error> {
+        self.commit_offsets(&self.member.uncommitted()).await
+    }
+
+    /// Commits the given offsets. Each is the next offset to consume.
+    ///
+    /// # Errors
+    /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced. The
+    /// next poll then rejoins, and the records are consumed again.
+    pub async fn commit_offsets(&mut self, offsets: &Committed) -> Result<(), Error> {
+        self.member.commit_offsets(offsets).await
+    }
+
+    /// Leaves the group, after committing the current positions if [`GroupConfig::auto_commit`] is set.
+    ///
+    /// # Errors
+    /// Fails if the coordinator does not respond.
+    pub async fn close(self) -> Result<(), Error> {
+        match self.member.config().auto_commit {
+            true => self.member.leave().await,
+            false => self.member.abandon().await,
+        }
+    }
+}

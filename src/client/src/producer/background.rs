@@ -1,0 +1,239 @@
+//! The handle of a producer that runs in background tasks on tokio.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+
+use super::accumulator::Accumulator;
+use super::coordinator::TransactionSession;
+use super::request::ProduceParams;
+use super::shared::{Shared, State, Waiter, retry_shared};
+use super::tasks::Control;
+use super::{Acks, ProducerConfig};
+use crate::on_tokio::wall_clock_ms;
+use crate::{Client, Error, Record, Runtime, Tokio};
+
+/// The approximate memory for the delivery of one record, which counts against the buffer.
+const DELIVERY_BYTES: usize = 256;
+const BUFFER_BYTES_MAX: usize = 1 << 30;
+
+/// The settings of a producer that sends in the background.
+#[derive(Debug, Clone)]
+pub struct PipelineConfig {
+    /// How long a batch that is not full waits for more records (`linger.ms`). The default is 5 ms.
+    pub linger: Duration,
+    /// The memory for unacknowledged records, at most 1 GiB (`buffer.memory`). When it is used up, `send` waits. The
+    /// default is 32 MiB.
+    pub buffer_bytes_max: usize,
+    /// The number of requests in flight per broker (`max.in.flight.requests.per.connection`). The default is 5. To
+    /// preserve order, one partition has at most five batches in flight, and only one without idempotence.
+    pub in_flight_max: usize,
+}
+
+impl Default for PipelineConfig {
+    fn default() -> Self {
+        Self {
+            linger: Duration::from_millis(5),
+            buffer_bytes_max: 32 << 20,
+            in_flight_max: 5,
+        }
+    }
+}
+
+/// The place where a record was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordMetadata {
+    /// The partition.
+    pub partition: i32,
+    /// The offset, or `None` if the broker did not report it, as with [`Acks::None`].
+    pub offset: Option<i64>,
+}
+
+/// The future outcome of a buffered record. Dropping it does not cancel the record.
+///
+/// After an error the record may still have been written. When a batch fails, the batches of the same partition that
+/// were in flight behind it fail with the same error; later ones are sent as usual.
+#[derive(Debug)]
+pub struct Delivery(oneshot::Receiver<Result<RecordMetadata, Error>>);
+
+impl Future for Delivery {
+    type Output = Result<RecordMetadata, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let received = Pin::new(&mut self.0).poll(cx);
+        received.map(|received| received.unwrap_or(Err(Error::Closed)))
+    }
+}
+
+/// A producer that batches and sends records in background tasks, with several requests in flight per broker.
+///
+/// Records for one partition are written in the order in which their `send` calls returned. An idempotent producer,
+/// which is the default, writes each once, also across retries and leader changes. A record is retried for
+/// [`Config::timeout`](crate::Config::timeout).
+///
+/// Clones share the buffer and the connections. When the last is dropped, the tasks deliver what is buffered and end.
+/// Call [`BackgroundProducer::flush`] before the runtime shuts down. The [crate documentation](crate) has an example.
+#[derive(Clone)]
+pub struct BackgroundProducer(Arc<Handle>);
+
+/// The reference to the shared state that closes the producer when it is dropped.
+struct Handle(Arc<Shared>);
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.update(|state| {
+            state.is_closed = true;
+            state.accumulator.flush();
+        });
+    }
+}
+
+impl BackgroundProducer {
+    /// Starts a producer on the current tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid.
+    ///
+    /// # Panics
+    /// Panics outside of a tokio runtime.
+    pub fn start(
+        client: Client<Tokio>,
+        config: ProducerConfig,
+        pipeline: PipelineConfig,
+    ) -> Result<Self, Error> {
+        Self::with_session(client, &config, pipeline, None)
+    }
+
+    pub(super) fn with_session(
+        client: Client<Tokio>,
+        config: &ProducerConfig,
+        pipeline: PipelineConfig,
+        session: Option<TransactionSession>,
+    ) -> Result<Self, Error> {
+        let problem = match () {
+            () if config.is_idempotent && config.acks != Acks::All => {
+                Some("idempotence requires Acks::All; set is_idempotent to false")
+            }
+            () if session.is_some() && !config.is_idempotent => {
+                Some("transactions require is_idempotent")
+            }
+            () if pipeline.in_flight_max == 0 => Some("in_flight_max must be at least 1"),
+            () if pipeline.buffer_bytes_max > BUFFER_BYTES_MAX => {
+                Some("buffer_bytes_max must be at most 1 GiB")
+            }
+            () => None,
+        };
+        if let Some(problem) = problem {
+            return Err(Error::Usage(problem.to_owned()));
+        }
+        let shared = Arc::new(Shared {
+            config: client.config.clone(),
+            params: ProduceParams {
+                acks: config.acks,
+                timeout: client.config.request_timeout,
+                transactional_id: session.as_ref().map(|session| session.id.clone()),
+            },
+            client: tokio::sync::Mutex::new(client),
+            buffer: Arc::new(Semaphore::new(pipeline.buffer_bytes_max)),
+            pipeline,
+            changed: Notify::new(),
+            state: Mutex::new(State {
+                accumulator: Accumulator::new(config, session.is_some()),
+                senders: BTreeSet::new(),
+                failure: None,
+                session,
+                is_transaction_started: false,
+                is_closed: false,
+            }),
+        });
+        tokio::spawn(Control::new(Arc::clone(&shared)).run());
+        Ok(Self(Arc::new(Handle(shared))))
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        &self.0.0
+    }
+
+    /// Buffers a record for the given partition, or else its key's partition, or else the sticky partition. A timestamp
+    /// of 0, the default, is replaced with the current time.
+    ///
+    /// Waits while the buffer is full, and for the metadata of a topic on its first use. If the call is cancelled or
+    /// fails, the record has not been buffered.
+    ///
+    /// # Errors
+    /// Fails if the topic or partition does not exist, the user is not authorized, or the record exceeds the buffer.
+    pub async fn send(
+        &self,
+        topic: &Arc<str>,
+        partition: Option<i32>,
+        mut record: Record,
+    ) -> Result<Delivery, Error> {
+        let shared = self.shared();
+        if !shared.state().accumulator.has_topic(topic) {
+            // Boxed because it is rare, and would enlarge the future of every record.
+            Box::pin(self.look_up(topic)).await?;
+        }
+        let permit = self.reserve(record.bytes() + DELIVERY_BYTES).await?;
+        if record.timestamp == 0 {
+            record.timestamp = wall_clock_ms();
+        }
+        let mut state = shared.state();
+        if state.is_closed {
+            return Err(Error::Closed);
+        }
+        if let (Some(_), Some(failure)) = (&state.session, &state.failure) {
+            return Err(failure.clone());
+        }
+        let accumulator = &mut state.accumulator;
+        let partition = accumulator.choose_partition(topic, partition, &record)?;
+        let (outcome, delivery) = oneshot::channel();
+        let waiter = Waiter { outcome, permit };
+        if accumulator.append(partition, &record, waiter, Tokio.now()) {
+            drop(state);
+            shared.changed.notify_waiters();
+        }
+        Ok(Delivery(delivery))
+    }
+
+    async fn look_up(&self, topic: &Arc<str>) -> Result<(), Error> {
+        let shared = self.shared();
+        let found = retry_shared!(shared, |client| client.try_topic_to_write(topic).await).await?;
+        let count = found.partitions.len();
+        shared.state().accumulator.set_partition_count(topic, count);
+        Ok(())
+    }
+
+    /// Waits for room in the buffer. Every buffered record completes or expires, so the wait ends.
+    async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Error> {
+        let shared = self.shared();
+        let limit = shared.pipeline.buffer_bytes_max;
+        let permits = u32::try_from(bytes).ok().filter(|_| bytes <= limit);
+        let permits = permits.ok_or_else(|| {
+            Error::Usage(format!(
+                "the record needs {bytes} bytes of buffer and buffer_bytes_max is {limit}"
+            ))
+        })?;
+        if let Ok(permit) = Arc::clone(&shared.buffer).try_acquire_many_owned(permits) {
+            return Ok(permit);
+        }
+        // Lingering batches cannot grow while the buffer is full.
+        shared.update(|state| state.accumulator.flush());
+        let acquired = Arc::clone(&shared.buffer).acquire_many_owned(permits).await;
+        acquired.map_err(|_| Error::Closed)
+    }
+
+    /// Sends the buffered records without lingering, and waits until each has been acknowledged or has failed.
+    ///
+    /// # Errors
+    /// Returns the first failure of any record since the previous flush, through this handle or a clone.
+    pub async fn flush(&self) -> Result<(), Error> {
+        self.shared().flush().await;
+        let failure = self.shared().state().failure.take();
+        failure.map_or(Ok(()), Err)
+    }
+}

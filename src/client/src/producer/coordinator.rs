@@ -1,0 +1,182 @@
+//! Requests for producer IDs and to transaction coordinators. Each function makes one attempt.
+
+use std::time::Duration;
+
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, GroupId,
+    InitProducerIdRequest, TransactionalId, TxnOffsetCommitRequest,
+};
+use kafka_protocol::protocol::Request;
+
+use super::ProducerId;
+use crate::client::{CoordinatorKind, millis, text};
+use crate::replicas::{by_topic, indexes_by_topic};
+use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Position, Runtime};
+
+/// Gets a producer ID for idempotence without transactions.
+pub(super) async fn new_producer_id<R: Runtime>(
+    client: &mut Client<R>,
+) -> Result<ProducerId, Error> {
+    let request = |_| {
+        InitProducerIdRequest::default()
+            .with_transactional_id(None)
+            .with_transaction_timeout_ms(i32::MAX)
+    };
+    let granted = client.request_any(4, request).await?;
+    Error::check(granted.error_code, None, || {
+        "initializing the producer ID".to_owned()
+    })?;
+    Ok(ProducerId {
+        id: granted.producer_id.0,
+        epoch: granted.producer_epoch,
+    })
+}
+
+/// A transactional ID with the producer ID and epoch that currently own it.
+#[derive(Debug, Clone)]
+pub(super) struct TransactionSession {
+    pub(super) id: String,
+    pub(super) timeout: Duration,
+    pub(super) producer: ProducerId,
+}
+
+impl TransactionSession {
+    fn transactional_id(&self) -> TransactionalId {
+        TransactionalId(text(&self.id))
+    }
+
+    async fn call<R: Runtime, Q: Request + Clone>(
+        &self,
+        client: &mut Client<R>,
+        highest: i16,
+        request: Q,
+    ) -> Result<Q::Response, Error> {
+        let kind = CoordinatorKind::Transaction;
+        let node = client.find_coordinator(kind, &self.id).await?;
+        client
+            .request_node(node, highest, |_| request.clone())
+            .await
+    }
+
+    fn check(&self, code: i16, what: &str) -> Result<(), Error> {
+        Error::check(code, None, || {
+            format!("{what} (transactional ID {})", self.id)
+        })
+    }
+
+    /// Gets the next epoch. Without a producer ID this fences the previous owner; with one, it fails if this session
+    /// has been fenced itself (KIP-360).
+    pub(super) async fn next_epoch<R: Runtime>(
+        &self,
+        client: &mut Client<R>,
+    ) -> Result<ProducerId, Error> {
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(self.transactional_id()))
+            .with_transaction_timeout_ms(millis(self.timeout))
+            .with_producer_id(self.producer.id.into())
+            .with_producer_epoch(self.producer.epoch);
+        let granted = self.call(client, 4, request).await?;
+        self.check(granted.error_code, "initializing the producer")?;
+        Ok(ProducerId {
+            id: granted.producer_id.0,
+            epoch: granted.producer_epoch,
+        })
+    }
+
+    pub(super) async fn add_partitions<R: Runtime>(
+        &self,
+        client: &mut Client<R>,
+        partitions: &[Position],
+    ) -> Result<(), Error> {
+        let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
+            let topic = AddPartitionsToTxnTopic::default().with_name(name);
+            topic.with_partitions(indexes)
+        });
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(self.transactional_id())
+            .with_v3_and_below_producer_id(self.producer.id.into())
+            .with_v3_and_below_producer_epoch(self.producer.epoch)
+            .with_v3_and_below_topics(topics.collect());
+        let response = self.call(client, 3, request).await?;
+        let mut result = Ok(());
+        for topic in &response.results_by_topic_v3_and_below {
+            for partition in &topic.results_by_partition {
+                let (index, code) = (partition.partition_index, partition.partition_error_code);
+                let what = format!("adding {}-{index} to the transaction", topic.name.0);
+                // This code only says that another partition has failed.
+                match code == ErrorCode::OperationNotAttempted.code() {
+                    true => result = self.check(code, &what),
+                    false => self.check(code, &what)?,
+                }
+            }
+        }
+        result
+    }
+
+    pub(super) async fn add_group<R: Runtime>(
+        &self,
+        client: &mut Client<R>,
+        group: &str,
+    ) -> Result<(), Error> {
+        let request = AddOffsetsToTxnRequest::default()
+            .with_transactional_id(self.transactional_id())
+            .with_producer_id(self.producer.id.into())
+            .with_producer_epoch(self.producer.epoch)
+            .with_group_id(GroupId(text(group)));
+        let code = self.call(client, 3, request).await?.error_code;
+        self.check(code, &format!("adding group {group} to the transaction"))
+    }
+
+    pub(super) async fn commit_offsets<R: Runtime>(
+        &self,
+        client: &mut Client<R>,
+        member: &GroupMetadata,
+        offsets: &Committed,
+    ) -> Result<(), Error> {
+        let partitions = offsets.iter().map(|((topic, index), offset)| {
+            let partition = TxnOffsetCommitRequestPartition::default()
+                .with_partition_index(*index)
+                .with_committed_offset(*offset);
+            (topic, partition)
+        });
+        let topics = by_topic(partitions).map(|(name, partitions)| {
+            let topic = TxnOffsetCommitRequestTopic::default().with_name(name);
+            topic.with_partitions(partitions)
+        });
+        let group = &member.group;
+        let request = TxnOffsetCommitRequest::default()
+            .with_transactional_id(self.transactional_id())
+            .with_producer_id(self.producer.id.into())
+            .with_producer_epoch(self.producer.epoch)
+            .with_group_id(GroupId(text(group)))
+            .with_generation_id(member.generation)
+            .with_member_id(text(&member.member_id))
+            .with_topics(topics.collect());
+        let response = client.request_coordinator(group, 3, |_| request.clone());
+        let response = response.await?;
+        let what = format!("committing offsets of group {group}");
+        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+        partitions.try_for_each(|partition| self.check(partition.error_code, &what))
+    }
+
+    pub(super) async fn end<R: Runtime>(
+        &self,
+        client: &mut Client<R>,
+        commits: bool,
+    ) -> Result<(), Error> {
+        let request = EndTxnRequest::default()
+            .with_transactional_id(self.transactional_id())
+            .with_producer_id(self.producer.id.into())
+            .with_producer_epoch(self.producer.epoch)
+            .with_committed(commits);
+        let code = self.call(client, 3, request).await?.error_code;
+        match commits {
+            true => self.check(code, "committing the transaction"),
+            false => self.check(code, "aborting the transaction"),
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! The producers.
+//!
+//! `accumulator.rs` and `queue.rs` hold the protocol state without I/O: batching, sequence numbers and retries.
+//! [`Producer`] drives it from its caller's task. With the `tokio` feature, `tasks.rs` drives it in the background for
+//! the handles in `background.rs` and `transactional.rs`.
+#![cfg_attr(
+    not(feature = "tokio"),
+    allow(
+        dead_code,
+        reason = "only the background producer uses all of the state"
+    )
+)]
+
+mod accumulator;
+#[cfg(feature = "tokio")]
+pub(crate) mod background;
+mod coordinator;
+mod queue;
+mod request;
+#[cfg(feature = "tokio")]
+mod shared;
+#[cfg(feature = "tokio")]
+mod tasks;
+#[cfg(feature = "tokio")]
+pub(crate) mod transactional;
+
+use std::sync::Arc;
+
+use tailwater_record::{Codec, Compression};
+
+use crate::retry::retry;
+use crate::{Client, Error, Record, Runtime};
+use accumulator::Accumulator;
+use request::ProduceParams;
+
+/// The number of bytes buffered across all partitions that triggers a flush.
+const BUFFERED_BYTES_MAX: usize = 16 << 20;
+
+/// The producer's `acks` setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Acks {
+    /// `acks=0`: the broker sends no acknowledgement.
+    None,
+    /// `acks=1`: the leader has written the record.
+    Leader,
+    /// `acks=all`: all in-sync replicas have the record.
+    All,
+}
+
+/// The producer's configuration.
+#[derive(Debug, Clone)]
+pub struct ProducerConfig {
+    /// The required acknowledgement.
+    pub acks: Acks,
+    /// The batch compression.
+    pub compression: Compression,
+    /// The maximum uncompressed batch size in bytes. A larger record gets its own batch.
+    pub batch_bytes_max: usize,
+    /// Whether to enable idempotence, so that retries write no duplicates. Requires [`Acks::All`].
+    pub is_idempotent: bool,
+}
+
+impl Default for ProducerConfig {
+    fn default() -> Self {
+        Self {
+            acks: Acks::All,
+            compression: Compression::of(Codec::None),
+            // With the batch header, this stays below Kafka's default `max.message.bytes`.
+            batch_bytes_max: 1_000_000,
+            is_idempotent: true,
+        }
+    }
+}
+
+/// A batch that was acknowledged, or sent with `acks=0`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivered {
+    /// The topic.
+    pub topic: Arc<str>,
+    /// The partition.
+    pub partition: i32,
+    /// The offset of the batch's first record, or -1 with [`Acks::None`].
+    pub base_offset: i64,
+    /// The number of records in the batch.
+    pub records: u32,
+}
+
+/// A producer ID with its epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ProducerId {
+    id: i64,
+    epoch: i16,
+}
+
+/// A producer for any [`Runtime`], which does I/O only during its calls.
+///
+/// [`Producer::send`] buffers a record until a batch is full or [`Producer::flush`] is called. Both return once
+/// everything they sent is acknowledged according to [`Acks`]. Order within a partition is preserved, and an idempotent
+/// producer writes no duplicates. On tokio, `BackgroundProducer` keeps several requests in flight instead.
+pub struct Producer<R: Runtime> {
+    client: Client<R>,
+    params: ProduceParams,
+    accumulator: Accumulator<()>,
+    buffered_bytes: usize,
+}
+
+impl<R: Runtime> Producer<R> {
+    /// Creates a producer.
+    pub fn new(client: Client<R>, config: ProducerConfig) -> Self {
+        Self {
+            params: ProduceParams {
+                acks: config.acks,
+                timeout: client.config.request_timeout,
+                transactional_id: None,
+            },
+            client,
+            accumulator: Accumulator::new(&config, false),
+            buffered_bytes: 0,
+        }
+    }
+
+    /// Returns the underlying client.
+    pub fn client(&mut self) -> &mut Client<R> {
+        &mut self.client
+    }
+
+    /// Buffers a record for the given partition, or else its key's partition, or else the sticky partition. Returns the
+    /// batches that were flushed because a buffer was full.
+    ///
+    /// # Errors
+    /// Fails if the partition is invalid or a flush fails. A failed flush discards all buffered records.
+    pub async fn send(
+        &mut self,
+        topic: &Arc<str>,
+        partition: Option<i32>,
+        record: &Record,
+    ) -> Result<Vec<Delivered>, Error> {
+        let partitions = self.client.topic_to_write(topic).await?.partitions.len();
+        self.accumulator.set_partition_count(topic, partitions);
+        let partition = self
+            .accumulator
+            .choose_partition(topic, partition, record)?;
+        let is_full = self.accumulator.is_full(&partition, record)
+            || self.buffered_bytes + record.bytes() > BUFFERED_BYTES_MAX;
+        let delivered = match is_full {
+            true => self.flush().await?,
+            false => Vec::new(),
+        };
+        let now = self.client.runtime.now();
+        self.accumulator.append(partition, record, (), now);
+        self.buffered_bytes += record.bytes();
+        Ok(delivered)
+    }
+
+    /// Sends all buffered records and waits for their acknowledgement.
+    ///
+    /// # Errors
+    /// Returns the first error. Other batches may have been written, and all buffered records are discarded.
+    pub async fn flush(&mut self) -> Result<Vec<Delivered>, Error> {
+        let (params, accumulator) = (&self.params, &mut self.accumulator);
+        let written = retry!(&mut self.client, |client| {
+            while !accumulator.is_empty() {
+                write(client, params, accumulator).await?;
+            }
+            Ok(())
+        })
+        .await;
+        if let Err(error) = &written {
+            self.accumulator.fail_all(error);
+        }
+        self.buffered_bytes = 0;
+        let completions = std::mem::take(&mut self.accumulator.completions);
+        written?;
+        let delivered = completions.into_iter().map(|completion| {
+            Ok(Delivered {
+                topic: completion.partition.0,
+                partition: completion.partition.1,
+                base_offset: completion.result?,
+                records: u32::try_from(completion.waiters.len()).unwrap_or(u32::MAX),
+            })
+        });
+        delivered.collect()
+    }
+}
+
+/// Sends one request to each leader and then reads the responses. Returns an error after all leaders have responded,
+/// and prefers a permanent one.
+async fn write<R: Runtime>(
+    client: &mut Client<R>,
+    params: &ProduceParams,
+    accumulator: &mut Accumulator<()>,
+) -> Result<(), Error> {
+    accumulator.reset();
+    if accumulator.lacks_producer_id() {
+        accumulator.set_producer_id(coordinator::new_producer_id(client).await?);
+    }
+    let mut errors = Vec::new();
+    for partition in accumulator.without_leader() {
+        match client.leader(&partition.0, partition.1).await {
+            Ok(leader) => accumulator.set_leader(&partition, leader),
+            // A partition without a leader must not block the others.
+            Err(error @ Error::Broker(_)) => errors.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+    let mut requests = Vec::new();
+    for leader in accumulator.leaders() {
+        let connection = client.node(leader).await?;
+        let batches = accumulator.take_request(leader, usize::MAX);
+        params.send(connection, &batches).await?;
+        requests.push((leader, batches));
+    }
+    for (leader, batches) in requests {
+        let results = params.receive(client.awaited(leader)?, &batches).await?;
+        for (partition, result) in batches.keys().zip(results) {
+            errors.extend(result.as_ref().err().cloned());
+            accumulator.handle_response(partition, result);
+        }
+    }
+    let error = errors.into_iter().min_by_key(|error| !error.is_permanent());
+    error.map_or(Ok(()), Err)
+}

@@ -1,0 +1,94 @@
+//! Sending of Produce requests and interpretation of their responses.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{ProduceRequest, TransactionalId};
+
+use super::Acks;
+use crate::client::{millis, text};
+use crate::replicas::by_topic;
+use crate::{Connection, Error, ErrorCode, Position, Stream};
+
+/// The encoded batches of one request.
+pub(super) type Batches = BTreeMap<Position, Bytes>;
+
+/// The fields that are the same in all Produce requests of a producer.
+pub(super) struct ProduceParams {
+    pub(super) acks: Acks,
+    pub(super) timeout: Duration,
+    pub(super) transactional_id: Option<String>,
+}
+
+impl ProduceParams {
+    pub(super) async fn send<S: Stream>(
+        &self,
+        connection: &mut Connection<S>,
+        batches: &Batches,
+    ) -> Result<(), Error> {
+        // From version 12 on, a transactional request selects transaction protocol version 2 (KIP-890).
+        let version = connection.version::<ProduceRequest>(11)?;
+        let request = self.request(batches);
+        connection.send(version, &request, Duration::ZERO).await?;
+        if self.acks == Acks::None {
+            connection.expect_no_response();
+        }
+        Ok(())
+    }
+
+    fn request(&self, batches: &Batches) -> ProduceRequest {
+        let partitions = batches.iter().map(|((topic, index), batch)| {
+            let data = PartitionProduceData::default().with_index(*index);
+            (topic, data.with_records(Some(batch.clone())))
+        });
+        let topics = by_topic(partitions).map(|(name, partitions)| {
+            let topic = TopicProduceData::default().with_name(name);
+            topic.with_partition_data(partitions)
+        });
+        let id = self.transactional_id.as_deref();
+        ProduceRequest::default()
+            .with_transactional_id(id.map(|id| TransactionalId(text(id))))
+            .with_acks(match self.acks {
+                Acks::None => 0,
+                Acks::Leader => 1,
+                Acks::All => -1,
+            })
+            .with_timeout_ms(millis(self.timeout))
+            .with_topic_data(topics.collect())
+    }
+
+    /// Reads the response to `batches` and returns the base offset of each, in order. With `acks=0` there is no
+    /// response, and the offsets are -1.
+    pub(super) async fn receive<S: Stream>(
+        &self,
+        connection: &mut Connection<S>,
+        batches: &Batches,
+    ) -> Result<Vec<Result<i64, Error>>, Error> {
+        if self.acks == Acks::None {
+            return Ok(vec![Ok(-1); batches.len()]);
+        }
+        let response = connection.receive::<ProduceRequest>().await?;
+        let mut found = BTreeMap::new();
+        for topic in &response.responses {
+            let partitions = topic.partition_responses.iter();
+            found.extend(partitions.map(|it| ((&*topic.name.0, it.index), it)));
+        }
+        let outcome = |(topic, index): &Position| {
+            let found = found.get(&(&**topic, *index));
+            let found = found.ok_or_else(|| Error::Malformed {
+                addr: connection.addr().clone(),
+                reason: format!("missing {topic}-{index}"),
+            })?;
+            // A duplicate has already been written.
+            if found.error_code != ErrorCode::DuplicateSequenceNumber.code() {
+                Error::check(found.error_code, found.error_message.as_deref(), || {
+                    format!("writing to {topic}-{index}")
+                })?;
+            }
+            Ok(found.base_offset)
+        };
+        Ok(batches.keys().map(outcome).collect())
+    }
+}

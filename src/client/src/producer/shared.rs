@@ -1,0 +1,121 @@
+//! The state that a background producer's handles share with its tasks.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+
+use super::accumulator::Accumulator;
+use super::background::{PipelineConfig, RecordMetadata};
+use super::coordinator::TransactionSession;
+use super::request::ProduceParams;
+use crate::{Client, Config, Error, Tokio};
+
+/// Like `retry!`, for the client of a [`Shared`]. Others can use the client between attempts.
+macro_rules! retry_shared {
+    ($shared:expr, |$client:ident| $attempt:expr) => {
+        async {
+            let mut backoff = $crate::retry::Backoff::new(&*$shared.client.lock().await);
+            loop {
+                let mut guard = $shared.client.lock().await;
+                let $client = &mut *guard;
+                let attempt = async { $attempt };
+                let error: $crate::Error = match attempt.await {
+                    Ok(done) => break Ok::<_, $crate::Error>(done),
+                    Err(error) => error,
+                };
+                let pause = backoff.next_pause($client, error)?;
+                drop(guard);
+                tokio::time::sleep(pause).await;
+            }
+        }
+    };
+}
+pub(super) use retry_shared;
+
+/// The recipient of a record's outcome, and the record's part of the buffer.
+pub(super) struct Waiter {
+    pub(super) outcome: oneshot::Sender<Result<RecordMetadata, Error>>,
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+pub(super) struct Shared {
+    pub(super) config: Config,
+    pub(super) pipeline: PipelineConfig,
+    pub(super) params: ProduceParams,
+    /// The client for all requests except Produce.
+    pub(super) client: tokio::sync::Mutex<Client<Tokio>>,
+    /// One permit for each free byte of the buffer.
+    pub(super) buffer: Arc<Semaphore>,
+    /// Wakes all tasks after a change of `state`. To miss none, call `notified` before reading the state.
+    pub(super) changed: Notify,
+    pub(super) state: Mutex<State>,
+}
+
+pub(super) struct State {
+    pub(super) accumulator: Accumulator<Waiter>,
+    /// The brokers that have a sender task.
+    pub(super) senders: BTreeSet<i32>,
+    /// The first failure since the last flush, or of the current transaction.
+    pub(super) failure: Option<Error>,
+    pub(super) session: Option<TransactionSession>,
+    /// Whether the coordinator may know of the current transaction.
+    pub(super) is_transaction_started: bool,
+    /// Whether no more records are accepted, because the handles or the tasks are gone.
+    pub(super) is_closed: bool,
+}
+
+impl State {
+    /// Passes the outcomes of completed batches to their waiters. Returns whether there were any.
+    pub(super) fn report_completions(&mut self) -> bool {
+        let has_any = !self.accumulator.completions.is_empty();
+        for completion in self.accumulator.completions.drain(..) {
+            if let Err(error) = &completion.result {
+                self.failure.get_or_insert_with(|| error.clone());
+            }
+            for (index, waiter) in (0..).zip(completion.waiters) {
+                let result = completion.result.clone().map(|base| RecordMetadata {
+                    partition: completion.partition.1,
+                    offset: base.checked_add(index).filter(|_| base >= 0),
+                });
+                drop(waiter.permit);
+                // The application may have dropped the delivery future.
+                let _ = waiter.outcome.send(result);
+            }
+        }
+        has_any
+    }
+}
+
+impl Shared {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, reports the batches that this completes, and wakes the tasks.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state();
+        let output = change(&mut state);
+        state.report_completions();
+        drop(state);
+        self.changed.notify_waiters();
+        output
+    }
+
+    pub(super) async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if condition(&self.state()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Sends the buffered records without lingering, and waits until each has been acknowledged or has failed.
+    pub(super) async fn flush(&self) {
+        let mark = self.update(|state| state.accumulator.flush());
+        self.wait_until(|state| state.accumulator.is_flushed(mark))
+            .await;
+    }
+}
