@@ -4,15 +4,31 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Consumer, Fetched, OffsetQuery, Thread, block_on};
+use tailwater_client::{Consumer, Fetched, OffsetQuery, OffsetReset, Thread, block_on};
 
 use super::Usage;
 use super::offsets::{OffsetSpec, Range};
 use super::target::BlockingClient;
+use crate::escape::notice;
 use crate::plural::counted;
 
 /// Maximum wait of one fetch.
 pub(super) const WAIT: Duration = Duration::from_millis(500);
+
+/// Tells the user that reading continues at another offset.
+pub(super) fn report_reset(reset: &OffsetReset) {
+    let ((topic, index), from, to) = (&reset.partition, reset.from, reset.to);
+    match from < to {
+        true => notice!(
+            "{topic}-{index}: skipped offsets {from} to {}, which have been deleted; the log now starts at {to}",
+            to - 1
+        ),
+        false => notice!(
+            "{topic}-{index}: offset {from} is past the end of the log, which was truncated or recreated; \
+             continuing at {to}"
+        ),
+    }
+}
 
 /// A consumer that reads a topic's partitions up to their stop offsets.
 pub(super) struct RangeReader {
@@ -84,6 +100,11 @@ impl RangeReader {
         })
     }
 
+    /// Continues at the log start, instead of failing, when records are deleted before they are read.
+    pub(super) fn skip_deleted(&mut self) {
+        self.consumer.reset = Some(OffsetQuery::Earliest);
+    }
+
     /// Continues reading each partition from its stop offset.
     pub(super) fn resume_at_end(&mut self) {
         for (index, stop) in &self.stops {
@@ -122,6 +143,16 @@ impl RangeReader {
             if let OffsetSpec::AfterStart(count) = range.from {
                 self.skips.insert(index, count);
             }
+            let topic = &self.topic;
+            if from > end && matches!(range.from, OffsetSpec::Offset(_)) {
+                notice!(
+                    "{topic}-{index}: offset {from} is past the end; starting at the end offset, {end}"
+                );
+            } else if from < first && matches!(range.from, OffsetSpec::Offset(_)) {
+                notice!(
+                    "{topic}-{index}: offset {from} has been deleted; starting at the log start offset, {first}"
+                );
+            }
             self.stops.insert(index, stop);
             begins.push((index, from.clamp(first, end)));
         }
@@ -157,7 +188,7 @@ impl RangeReader {
             let mut found: VecDeque<i64> = VecDeque::new();
             self.consumer.assign(&self.topic, index, from);
             while count > 0 && self.position(index) < end {
-                for fetched in block_on(self.consumer.poll(WAIT))? {
+                for fetched in self.poll()? {
                     let offsets = fetched.records.iter().map(|record| record.offset);
                     for offset in offsets.filter(|offset| *offset < end) {
                         if found.len() == count {
@@ -186,7 +217,18 @@ impl RangeReader {
 
     /// Fetches records, waiting briefly if there are none.
     pub(super) fn poll(&mut self) -> anyhow::Result<Vec<Fetched>> {
-        Ok(block_on(self.consumer.poll(WAIT))?)
+        let fetched = block_on(self.consumer.poll(WAIT))?;
+        for reset in self.consumer.resets() {
+            let (topic, index) = &reset.partition;
+            // The stop offset might never be reached again.
+            anyhow::ensure!(
+                reset.from < reset.to || self.follows,
+                "{topic}-{index} was truncated or recreated while it was being read, and no longer has offset {}",
+                reset.from
+            );
+            report_reset(reset);
+        }
+        Ok(fetched)
     }
 
     /// Drops the records that are still to be skipped.

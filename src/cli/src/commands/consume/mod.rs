@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use jiff::Zoned;
 use signal_hook::consts::SIGINT;
-use tailwater_client::{Fetched, Member, OffsetQuery, Record, Thread, block_on};
+use tailwater_client::{Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on};
 
-use super::offset_range::{RangeReader, WAIT};
+use super::offset_range::{RangeReader, WAIT, report_reset};
 use super::offsets::{OffsetSpec, Range};
 use super::output::Column;
 use super::target::Target;
@@ -235,6 +235,7 @@ impl Consume {
     fn reader(&self, range: Range) -> anyhow::Result<RangeReader> {
         let client = self.target.connect()?;
         let mut reader = RangeReader::begin(client, &self.topic, &self.partition, self.follow)?;
+        reader.skip_deleted();
         reader.limit_to(range)?;
         Ok(reader)
     }
@@ -310,7 +311,9 @@ impl Consume {
         let reader = RangeReader::begin(self.target.connect()?, &self.topic, &[], true)?;
         let topics = [Arc::from(self.topic.as_str())];
         let client = self.target.connect()?;
-        let mut member = block_on(Member::join(client, group, &topics, start))?;
+        let mut config = GroupConfig::new(group);
+        config.start = start;
+        let mut member = block_on(Member::join_with(client, config, &topics))?;
         interrupted.store(false, Ordering::Relaxed);
         let read = self.poll_as_member(&mut member, &reader, &interrupted, printer);
         if let Err(error) = read {
@@ -345,6 +348,7 @@ impl Consume {
                     keep_going = false;
                 }
             }
+            member.resets().iter().for_each(report_reset);
             printer.out.flush()?;
             if committed.elapsed() > COMMIT_EVERY {
                 block_on(member.commit())?;

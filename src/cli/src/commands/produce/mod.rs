@@ -230,6 +230,9 @@ impl Produce {
             let Some((partition, record)) = next else {
                 break;
             };
+            if limiter.sent == 0 {
+                look_up_topic(producer.client(), &topic)?;
+            }
             let partition = partition.or(self.partition);
             summary.add(block_on(producer.send(&topic, partition, &record))?);
             limiter.sent += 1;
@@ -274,6 +277,19 @@ impl Produce {
         let mut partitions = topic.partitions.iter();
         partitions.find(|it| it.index == partition)?.leader
     }
+}
+
+/// Requests the topic's metadata, which may create it, and says so if the producer is going to wait for it.
+fn look_up_topic(client: &mut Client<Thread>, topic: &str) -> anyhow::Result<()> {
+    match block_on(client.try_topic_to_write(topic)) {
+        Err(error) if error.code() == Some(super::TOPIC_UNKNOWN) => notice!(
+            "topic {topic} does not exist; waiting in case the broker creates it (or use `tailwater topics create`)"
+        ),
+        Err(error) if error.is_unauthorized() => return Err(error.into()),
+        // The producer retries after any other error, or reports it.
+        _ => {}
+    }
+    Ok(())
 }
 
 /// A summary of the delivered records.
