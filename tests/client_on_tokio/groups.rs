@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Error, GroupConfig, GroupConsumer, Member};
+use tailwater_client::{Error, ErrorCode, GroupConfig, GroupConsumer, Member};
 use tokio::time::{sleep, timeout};
 
 use crate::fixture::{Fixture, WAIT, numbers, run};
@@ -31,7 +31,12 @@ async fn read(consumer: &mut GroupConsumer, count: usize) -> Vec<usize> {
 
 async fn wait_until_empty(fixture: &Fixture, group: &str) {
     let mut client = fixture.client().await;
-    while client.describe_group(group).await.unwrap().state != "Empty" {
+    loop {
+        match client.describe_group(group).await {
+            Err(error) if error.error_code() == Some(ErrorCode::GroupIdNotFound) => return,
+            Ok(group) if group.members.is_empty() => return,
+            described => drop(described.unwrap()),
+        }
         sleep(WAIT).await;
     }
 }

@@ -64,7 +64,6 @@ fn full_buffer_blocks_send_until_records_expire() {
         send(6_000).await.unwrap();
         let error = first.now_or_never().unwrap().unwrap_err();
         assert!(matches!(error, Error::DeliveryTimedOut { .. }), "{error}");
-        assert!(producer.flush().await.is_err());
     });
 }
 

@@ -233,15 +233,6 @@ impl<R: Runtime> Client<R> {
         self.coordinators.clear();
     }
 
-    /// Like `retry!`, but the future is not `Send`. Use the macro.
-    #[allow(dead_code)]
-    pub(crate) async fn retry<T>(
-        &mut self,
-        mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        retry!(self, |client| attempt(client).await).await
-    }
-
     /// Sends a request to any broker, using the highest supported version up to `highest`.
     pub(crate) async fn request_any<Q: Request>(
         &mut self,
