@@ -24,7 +24,7 @@ pub(super) struct ReadLimits {
 }
 
 impl ReadLimits {
-    /// Returns whether a batch or extent of `len` bytes that ends at offset `end` may be added to `read`.
+    /// Returns whether a batch of `len` bytes that ends at offset `end` may be added to `read`.
     pub(super) fn admits(&self, read: &Read, end: i64, len: usize) -> bool {
         let first = self.at_least_one && read.bytes == 0;
         end <= self.upto && (first || read.bytes + len <= self.max_bytes)
@@ -303,7 +303,9 @@ impl Log {
         mem: &Bytes,
         limits: &ReadLimits,
     ) -> Result<bool, ReadError> {
-        if extent.span.base >= *at && limits.admits(read, extent.span.end, mem.len()) {
+        // An extent can hold several batches, and only the first of them may exceed the limit.
+        let fits = extent.span.end <= limits.upto && read.bytes + mem.len() <= limits.max_bytes;
+        if extent.span.base >= *at && fits {
             read.push(mem.clone());
             *at = extent.span.end;
             return Ok(true);

@@ -120,6 +120,21 @@ fn consecutive_batches_are_read_as_one_slice() {
 }
 
 #[test]
+fn only_first_batch_of_an_extent_exceeds_the_limit() {
+    let mut sim = Simulation::new(3);
+    solo(&mut sim, &small(), |started| async move {
+        let log = started.log(0);
+        sleep(Duration::from_millis(50)).await;
+        for _ in 0..10 {
+            append(&log, one(100, 0), Durability::Durable).unwrap();
+        }
+        log.wait_durable(10).await.unwrap();
+        assert_eq!(log.try_read(0, 10, 1, true).unwrap().unwrap().next, 1);
+        assert_eq!(log.read(0, 10, 1, true).await.unwrap().next, 1);
+    });
+}
+
+#[test]
 fn finds_offsets_by_timestamp() {
     let mut sim = Simulation::new(4);
     let check = |started: Started| async move {
