@@ -21,7 +21,7 @@ pub struct AdminAuth {
     pub is_mutual: bool,
 }
 
-const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+const PUBLIC_PATHS: [&str; 3] = ["/healthz", "/readyz", "/readyz/in-sync"];
 
 const UNAUTHORIZED_MESSAGE: &str = "authentication required: remote clients must present a token (--admin-token) or a client certificate (--admin-client-ca); /healthz and /readyz need no authentication\n";
 

@@ -48,6 +48,8 @@ pub struct BrokerViews {
     pub metrics: Box<dyn Fn() -> Vec<MetricFamily> + Send + Sync>,
     /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced. Must not block.
     pub is_fenced: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Returns the number of replicas that are not yet back in sync since the node started or was fenced. Must not block.
+    pub replicas_catching_up: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
 impl std::fmt::Debug for BrokerViews {
@@ -297,6 +299,7 @@ mod tests {
             metrics: Box::new(Vec::new),
             cluster_gauges: Box::new(Value::default),
             is_fenced: Box::new(move || flag.load(Ordering::Relaxed)),
+            replicas_catching_up: Box::new(|| 0),
         });
         assert_eq!(state.readiness(), Readiness::Fenced);
         is_fenced.store(false, Ordering::Relaxed);

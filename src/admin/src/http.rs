@@ -177,6 +177,7 @@ fn router(state: Arc<BrokerState>) -> Router {
         .route("/metrics", get(metrics_text))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
+        .route("/readyz/in-sync", get(readyz_in_sync))
         .route("/v1/latency", get(latency_json))
         .route("/v1/slow", get(slow_json))
         .route("/v1/shards", get(shards_json))
@@ -263,6 +264,20 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
         Readiness::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         Readiness::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping\n").into_response(),
     }
+}
+
+/// Responds like [`readyz`], but also fails until the node's replicas are back in sync. A rolling restart waits for it.
+async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
+    let response = readyz(State(Arc::clone(&state))).await;
+    if response.status() != StatusCode::OK {
+        return response;
+    }
+    let message = match state.views().map(|views| (views.replicas_catching_up)()) {
+        Some(0) => return response,
+        Some(count) => format!("replicas not yet in sync: {count}\n"),
+        None => "starting\n".to_owned(),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
 }
 
 async fn slow_json(State(state): State<Arc<BrokerState>>) -> Response {

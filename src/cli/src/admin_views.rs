@@ -24,6 +24,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     let collector = running.metrics_collector();
     let topics_max = collector.limits().topics_max;
     let collector = Mutex::new(collector);
+    let joining = node.clone();
     BrokerViews {
         metrics: Box::new(move || {
             let mut collector = collector.lock().unwrap_or_else(PoisonError::into_inner);
@@ -33,6 +34,11 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
             json!(measured.as_ref().map(|node| cluster_gauges(&node.gauges)))
         }),
         is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
+        replicas_catching_up: Box::new(move || {
+            joining
+                .as_ref()
+                .map_or(0, |node| node.replicas_catching_up())
+        }),
         shadows: Box::new(move || {
             let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
             let mut topics: Vec<_> = topics

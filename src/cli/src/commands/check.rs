@@ -49,6 +49,9 @@ pub(crate) enum Check {
     },
     /// Check that the broker is ready to serve clients
     Ready {
+        /// Also require that the node's replicas are back in sync, so that the next node can be restarted
+        #[arg(long)]
+        in_sync: bool,
         #[command(flatten)]
         admin_api: AdminApiClient,
     },
@@ -165,8 +168,13 @@ impl Check {
                     format!("disk of broker {broker} is {percent}% full | used={percent}%"),
                 ))
             }
-            Check::Ready { admin_api } => {
-                let (status, text) = admin_api.get("/readyz")?;
+            Check::Ready { in_sync, admin_api } => {
+                let path = if *in_sync {
+                    "/readyz/in-sync"
+                } else {
+                    "/readyz"
+                };
+                let (status, text) = admin_api.get(path)?;
                 let code = match status {
                     200 => OK,
                     // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.

@@ -10,7 +10,7 @@
 
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 
@@ -23,6 +23,7 @@ use tailwater_metadata::Endpoint;
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
 
 use super::acceptor::bind;
+use super::catch_up::CatchUp;
 use super::server::{ClusterInfo, ListenerInfo, StartInfo};
 use super::shard_main::{Message, ShardMain, ShardResponse};
 use super::startup::Booted;
@@ -40,6 +41,7 @@ use crate::shard::Shard;
 #[derive(Debug, Default)]
 pub struct NodeStatus {
     is_ready: AtomicBool,
+    replicas_catching_up: AtomicUsize,
     failure: OnceLock<String>,
     /// The node's gauges for the metrics.
     pub gauges: ClusterGauges,
@@ -48,7 +50,13 @@ pub struct NodeStatus {
 impl NodeStatus {
     /// Returns whether the node accepts clients and, as far as it knows, is not fenced.
     pub fn is_ready(&self) -> bool {
-        self.is_ready.load(Ordering::Relaxed)
+        self.is_ready.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of replicas that are not yet back in sync since the node started or was fenced. It is
+    /// meaningful once [`is_ready`](Self::is_ready) has returned true.
+    pub fn replicas_catching_up(&self) -> usize {
+        self.replicas_catching_up.load(Ordering::Relaxed)
     }
 
     /// Returns the reason why the node could not continue, if it has shut down for that.
@@ -285,18 +293,25 @@ impl ShardMain {
         Ok(())
     }
 
-    /// Keeps [`NodeStatus::is_ready`] current. Never returns.
+    /// Keeps [`NodeStatus::is_ready`] and [`NodeStatus::replicas_catching_up`] current. Never returns.
     async fn track_readiness(&self, broker: &Broker) {
-        let is_unfenced = || {
-            let (image, id) = (broker.image(), self.context.config.node_id);
+        let (status, id) = (&self.cluster().status, self.context.config.node_id);
+        let (mut catch_up, mut version) = (CatchUp::new(id), None);
+        let mut update = || {
+            let image = broker.image();
+            if version.replace(image.version()) == Some(image.version()) {
+                return;
+            }
             let registration = image.cluster().and_then(|cluster| cluster.broker(id));
-            registration.is_some_and(|own| !own.is_fenced)
+            let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
+            let states = image.topics().flat_map(|topic| &topic.states);
+            let count = catch_up.update(is_unfenced, states);
+            status.replicas_catching_up.store(count, Ordering::Relaxed);
+            // A thread that sees the node as ready must also see the count.
+            status.is_ready.store(is_unfenced, Ordering::Release);
         };
         loop {
-            self.cluster()
-                .status
-                .is_ready
-                .store(is_unfenced(), Ordering::Relaxed);
+            update();
             sleep(FENCED_CHECK_INTERVAL).await;
         }
     }

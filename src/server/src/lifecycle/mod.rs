@@ -5,6 +5,7 @@
 
 mod acceptor;
 mod barrier;
+mod catch_up;
 pub(crate) mod cluster_node;
 mod per_shard;
 pub(crate) mod server;
