@@ -1,6 +1,8 @@
 """Renders the Helm chart, and checks it, the compose file and the alert rules without starting a broker."""
+import http.server
 import json
 import re
+import threading
 import tomllib
 
 import kubernetes_validate
@@ -48,9 +50,9 @@ def helm(*arguments, values):
     return run(tool("helm"), *arguments, CHART, "--namespace", NAMESPACE, "--values", "-", input=json.dumps(values))
 
 
-def render(values):
+def render(values, *options):
     """Returns the chart's resources by kind and name."""
-    resources = filter(None, yaml.safe_load_all(helm("template", "tailwater", values=values)))
+    resources = filter(None, yaml.safe_load_all(helm("template", "tailwater", *options, values=values)))
     return {(each["kind"], each["metadata"]["name"]): each for each in resources}
 
 
@@ -93,6 +95,37 @@ def only_changed_settings_restart_pods(_work):
     default = pod({})
     assert pod({"replicas": 4}) == default
     assert pod({"config": {"num.partitions": 6}}) != default
+
+
+def installed_secret_is_kept(work):
+    installed = render({"replicas": 1})["Secret", "tailwater"]
+    kinds = {"v1": ["Secret", "ConfigMap", "Service"], "apps/v1": ["StatefulSet"]}
+    responses = {
+        "/version": {"major": "1", "minor": "32", "gitVersion": "v1.32.0"},
+        "/api": {"versions": ["v1"]},
+        "/apis": {"groups": [{"name": "apps", "versions": [{"groupVersion": "apps/v1", "version": "v1"}]}]},
+        f"/api/v1/namespaces/{NAMESPACE}/secrets/tailwater": installed,
+    }
+    for path, version in (("/api/v1", "v1"), ("/apis/apps/v1", "apps/v1")):
+        resources = [{"name": f"{kind.lower()}s", "kind": kind, "namespaced": True} for kind in kinds[version]]
+        responses[path] = {"groupVersion": version, "resources": resources}
+
+    class ApiServer(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            response = responses.get(self.path.split("?")[0])
+            self.send_response_only(200 if response else 404)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(response).encode())
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), ApiServer) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        (work / "kubeconfig").touch(0o600)
+        api = [f"--kubeconfig={work}/kubeconfig", f"--kube-apiserver=http://127.0.0.1:{server.server_port}"]
+        upgraded = render({"replicas": 1}, "--dry-run=server", "--is-upgrade", "--disable-openapi-validation", *api)
+        server.shutdown()
+    assert upgraded["Secret", "tailwater"] == installed
+    assert render({"replicas": 1})["Secret", "tailwater"] != installed
 
 
 def options_reach_their_resources(work):
@@ -138,6 +171,7 @@ CASES = [
     chart_matches_kubernetes_schema,
     chart_rejects_bad_values,
     only_changed_settings_restart_pods,
+    installed_secret_is_kept,
     options_reach_their_resources,
     versions_match_the_crate,
     alerts_pass_unit_tests,
