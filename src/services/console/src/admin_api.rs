@@ -21,7 +21,7 @@ use crate::AdminEndpoint;
 use crate::error::{ConsoleError, Result};
 
 /// Time allowed for one request, including the wait for one of [`CONNECTIONS_MAX`].
-const TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum connections to one broker, which leaves most of its admin connections to others.
 const CONNECTIONS_MAX: usize = 4;
 const RESPONSE_BYTES_MAX: usize = 32 << 20;

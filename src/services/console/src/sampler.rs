@@ -16,6 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Once no page has been viewed for [`IDLE_AFTER_MS`], the brokers are polled only in one of this many intervals.
 const IDLE_INTERVALS: u32 = 6;
 const IDLE_AFTER_MS: i64 = 300_000;
+/// A counter may be missing or too low for one scrape, if a shard is stalled. After this time it counts as reset.
+const BASELINE_AGE_MAX_MS: i64 = 45_000;
 
 pub(crate) const PERCENTILES: [&str; 3] = ["50", "99", "99.9"];
 const COUNTERS: [(&str, Rate); 4] = [
@@ -36,8 +38,11 @@ struct Sample {
     latency_ns: Vec<f64>,
 }
 
+/// The time and value of the last usable sample of each of a broker's counters.
+type Baselines = BTreeMap<(String, Rate), (i64, f64)>;
+
 pub(crate) async fn run(console: &Console) {
-    let mut previous: Vec<Option<Sample>> = Vec::new();
+    let mut baselines = vec![Baselines::new(); console.admin_apis.len()];
     for tick in (0..IDLE_INTERVALS).cycle() {
         if tick == 0 || console.history.unviewed_ms() < IDLE_AFTER_MS {
             let polls: Vec<_> = console.admin_apis.iter().map(poll).collect();
@@ -45,8 +50,7 @@ pub(crate) async fn run(console: &Console) {
             let errors = results.iter().filter_map(|result| result.as_ref().err());
             *lock(&console.history.admin_errors) = errors.map(ToString::to_string).collect();
             let current: Vec<_> = results.into_iter().map(Result::ok).collect();
-            record(&console.history, &previous, &current);
-            previous = current;
+            record(&console.history, &mut baselines, &current);
         }
         sleep(INTERVAL).await;
     }
@@ -66,18 +70,22 @@ async fn poll(api: &AdminApi) -> Result<Sample> {
 }
 
 /// Records the samples of all brokers. Both slices have one entry per admin API.
-fn record(history: &History, previous: &[Option<Sample>], current: &[Option<Sample>]) {
+fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Sample>]) {
     let at_ms = now_ms();
     let (mut cluster, mut topics) = (BTreeMap::new(), BTreeMap::new());
-    for pair in previous.iter().zip(current) {
-        let (Some(before), Some(now)) = pair else {
+    for (baselines, sample) in baselines.iter_mut().zip(current) {
+        let Some(now) = sample else {
             continue;
         };
-        let seconds = (now.at_ms - before.at_ms).max(1) as f64 / 1000.0;
+        baselines.retain(|_, (then_ms, _)| now.at_ms < *then_ms + BASELINE_AGE_MAX_MS);
         for (key, count) in &now.counters {
-            // A counter restarts at 0 with its broker or topic.
-            let earlier = before.counters.get(key).filter(|earlier| *earlier <= count);
-            let rate = (count - earlier.unwrap_or(&0.0)) / seconds;
+            let baseline = baselines.entry(key.clone()).or_insert((now.at_ms, *count));
+            let (then_ms, earlier) = *baseline;
+            if then_ms >= now.at_ms || *count < earlier {
+                continue;
+            }
+            *baseline = (now.at_ms, *count);
+            let rate = (count - earlier) * 1000.0 / (now.at_ms - then_ms) as f64;
             *cluster.entry(key.1).or_default() += rate;
             // Topics that never had traffic would use up the series.
             if *count > 0.0 {
@@ -159,20 +167,25 @@ mod tests {
     }
 
     #[test]
-    fn sums_rates_over_brokers_and_survives_a_restart() {
-        let sample = |at_ms, bytes: u32| {
-            Some(parse(
-                &format!("tailwater_topic_bytes_in_total{{topic=\"t\"}} {bytes}"),
-                at_ms,
-            ))
+    fn sums_rates_over_brokers_without_a_spike_after_an_incomplete_scrape() {
+        let mut baselines = vec![Baselines::new(); 2];
+        let mut rate_at = |at_ms: i64, counts: [u32; 2]| {
+            let line =
+                |bytes: u32| format!("tailwater_topic_bytes_in_total{{topic=\"t\"}} {bytes}");
+            let history = History::new();
+            record(
+                &history,
+                &mut baselines,
+                &counts.map(|bytes| Some(parse(&line(bytes), at_ms))),
+            );
+            history
+                .cluster_rates
+                .points(&Rate::BytesIn)
+                .pop()
+                .map(|point| point.1)
         };
-        let history = History::new();
-        let previous = [sample(0, 100), sample(0, 900), None];
-        record(
-            &history,
-            &previous,
-            &[sample(5000, 150), sample(5000, 5), sample(5000, 9000)],
-        );
-        assert_eq!(history.cluster_rates.points(&Rate::BytesIn)[0].1, 11.0);
+        assert_eq!(rate_at(0, [100, 900]), None);
+        assert_eq!(rate_at(5000, [150, 0]), Some(10.0));
+        assert_eq!(rate_at(10_000, [200, 910]), Some(11.0));
     }
 }

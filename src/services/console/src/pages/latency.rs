@@ -46,7 +46,7 @@ const STAGES: [(&str, &str); 12] = [
     ),
     (
         "append",
-        "Assigning offsets, including any wait for space in the write-ahead log (WAL)",
+        "Assigning offsets, or waiting for write-ahead log (WAL) space",
     ),
     ("wal_queue", "Waiting for the next WAL write to start"),
     ("wal_write", "Writing to the WAL on disk"),
@@ -120,7 +120,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     let body = html! {
         (stats(&summary))
         section.card {
-            header { h2 { "Where a " (api) " request spends its time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }
+            header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }
             (at(percentile).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
         }
         (card("Latency over time", "select a column of the last two minutes to list its slowest requests", &heat_map::render(&history.intervals, period, location)))
