@@ -1,0 +1,285 @@
+"""The cases of tests/clients/console. They share one broker, which enforces ACLs on its SASL listener."""
+import contextlib
+import html
+import http.client
+import re
+import signal
+import subprocess
+from pathlib import Path
+from urllib.parse import urlencode
+
+import brokers
+from browser import Browser
+from cli import BINARY, Cli
+from waiting import wait_until
+
+MARKUP = "<img id=injected src=x>"
+
+
+class Visitor:
+    """An HTTP client with a cookie, which follows no redirects."""
+
+    def __init__(self, address):
+        self.address, self.cookie = address, ""
+
+    def send(self, path, fields=None, **headers):
+        connection = http.client.HTTPConnection(self.address, timeout=60)
+        headers = {"Cookie": self.cookie, "Origin": f"http://{self.address}", **headers}
+        connection.request("GET" if fields is None else "POST", path, urlencode(fields or {}), headers)
+        return connection.getresponse()
+
+    def get(self, path, status=200, fields=None, **headers):
+        """Returns the body, and keeps the headers."""
+        response = self.send(path, fields, **headers)
+        self.headers, body = response.headers, response.read().decode()
+        assert status in (None, response.status), (path, response.status, body)
+        return body
+
+    def sign_in(self, user, status=303, password="secret"):
+        self.get("/sign-in", status, {"mechanism": "SCRAM-SHA-512", "user": user, "password": password})
+        self.cookie = self.headers.get("Set-Cookie", "").partition(";")[0]
+        return self
+
+    def plan(self, kind, **fields):
+        """Returns the fields of the confirmation form."""
+        page = self.get(f"/changes/{kind}", 200, {"csrf": field(self.get("/brokers"), "csrf"), **fields})
+        return {name: field(page, name) for name in ("csrf", "id")}
+
+    def change(self, kind, status=303, **fields):
+        return self.get("/confirm", status, self.plan(kind, **fields))
+
+    def shows(self, path, text):
+        """Waits for `text`, because Kafka's brokers learn of a change after its controller has responded."""
+        wait_until(f"{path} shows {text}", lambda: text in self.get(path, None))
+
+
+def field(page, name):
+    return re.search(f'name="{name}" value="(\\w+)"', page)[1]
+
+
+def console_command(address, broker, admin, is_secured):
+    words = [BINARY, "services", "--console", address, "-b", broker, *(["--console-admin", admin] if admin else [])]
+    return [*words, "--console-messages", *(["-X", "security.protocol=SASL_PLAINTEXT"] if is_secured else [])]
+
+
+class Site:
+    """A broker, a console without sign-in (`open`), one with (`secured`), and a browser."""
+
+    def __init__(self, stack, work, is_kafka, screenshots):
+        self.stack, self.screenshots, self.log = stack, screenshots, Path(work) / "console.log"
+        self.admin = None if is_kafka else f"127.0.0.1:{brokers.free_port()}"
+        if is_kafka:
+            self.broker, plain, sasl = brokers.start_with_acls(brokers.start_kafka, work)
+        else:
+            plain, sasl = (f"127.0.0.1:{brokers.free_port()}" for _ in range(2))
+            settings = [*brokers.ACL_CONFIGS, f"listeners=PLAINTEXT://{plain},SASL_PLAINTEXT://{sasl}"]
+            self.broker, _ = brokers.start_ours(work, ["--admin", self.admin, *(word for line in settings for word in ("--set", line))])
+        self.stop_at_exit(self.broker)
+        brokers.wait_port(self.broker, plain, 180)
+        self.cli = Cli("broker", plain, work)
+        wait_until("the broker has started", lambda: self.cli.start("topics", "list").wait() == 0)
+        self.open, self.secured = Visitor(self.start_console(plain, False)), self.start_console(sasl, True)
+        self.browser = stack.enter_context(Browser())
+        self.create("orders", 3)
+        self.cli.run("produce", "orders", "-f", "%k %v", stdin="".join(f'k{n} {{"n":{n},"odd":{n % 2}}}\n' for n in range(300)).encode())
+        self.cli.run("consume", "orders", "-G", "billing")
+
+    def stop_at_exit(self, process):
+        self.stack.callback(process.wait)
+        self.stack.callback(process.kill)
+
+    def start_console(self, broker, is_secured):
+        address = f"127.0.0.1:{brokers.free_port()}"
+        with self.log.open("a") as log:
+            process = subprocess.Popen(console_command(address, broker, self.admin, is_secured), stdout=subprocess.DEVNULL, stderr=log)
+        self.stop_at_exit(process)
+        brokers.wait_port(process, address)
+        return address
+
+    def create(self, topic, partitions):
+        self.open.change("create-topic", topic=topic, partitions=partitions)
+        self.open.shows(f"/messages?topic={topic}", "There are no messages")
+
+    def add_user(self, user):
+        self.open.change("set-password", user=user, password="secret")
+        self.open.shows("/security", f">{user}</td>")
+
+    def visit(self, path):
+        return self.browser.open(f"http://{self.open.address}{path}")
+
+
+def every_page_renders(site):
+    latency = "Waiting for the disk to make the write durable" if site.admin else "started without an admin address"
+    site.browser.call("Emulation.setDeviceMetricsOverride", width=1440, height=900, deviceScaleFactor=1, mobile=False)
+    for name, path, text in (
+        ("overview", "/", "Disk used"),
+        ("topics", "/topics?topics.q=orders", "300"),
+        ("topic", "/topic?name=orders", "End offset"),
+        ("consumers", "/topic?name=orders&tab=consumers", "billing"),
+        ("configs", "/topic?name=orders&tab=configs", "retention.ms"),
+        ("messages", "/messages?topic=orders", '"odd":1'),
+        ("message", "/message?topic=orders&partition=0&offset=0", '"odd": '),
+        ("groups", "/groups", "orders"),
+        ("group", "/group?name=billing", "orders-2"),
+        ("brokers", "/brokers", "Stalls since startup" if site.admin else "No partitions are being moved"),
+        ("broker", "/broker?id=1", "Source"),
+        ("latency", "/latency?percentile=50&last=3600", latency),
+        ("security", "/security?tab=quotas", "Set quota"),
+        ("missing", "/topic?name=missing", "Not found"),
+    ):
+        assert text in site.visit(path), (path, site.browser.text())
+        for theme in ("light", "dark") if site.screenshots else ():
+            site.browser.evaluate(f"document.documentElement.dataset.theme = '{theme}'")
+            site.browser.screenshot(site.screenshots / f"{name}-{theme}.png")
+    if site.admin:
+        site.visit("/latency?api=Produce")
+        site.browser.evaluate("document.querySelector('.heat-map a').dispatchEvent(new MouseEvent('click'))")
+        site.browser.wait_for("Slowest Produce requests from", "#slow")
+
+
+def topic_is_created_searched_and_deleted_after_confirmation(site):
+    browser = site.browser
+    site.visit("/topic?name=orders&tab=configs")
+    browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 'cleanup'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
+    wait_until("the search is applied", lambda: "retention.ms" not in browser.text("[data-rows]"))
+    assert "cleanup.policy" in browser.text("[data-rows]") and "configs.q=cleanup" in browser.evaluate("location.search")
+    site.visit("/topics")
+    browser.click("[data-open=create-topic]")
+    browser.submit("#create-topic form", topic="fresh", configs="no.such=1")
+    browser.wait_for("INVALID_CONFIG", "#review")
+    browser.click("#review [data-close]")
+    browser.submit("#create-topic form", configs="retention.ms=60000")
+    browser.wait_for("Create topic fresh?", "#review")
+    site.open.get("/topic?name=fresh", 404)
+    browser.submit("#review form")
+    browser.wait_for("Created topic fresh.")
+    site.open.shows("/topic?name=fresh&tab=configs", "(1 min)")
+    site.open.get("/confirm", 400, {**site.open.plan("delete-topic", topic="fresh"), "challenge": "other"})
+    site.visit("/topic?name=fresh")
+    browser.click("[formaction*=delete-topic]")
+    browser.submit("#review form", challenge="fresh")
+    browser.wait_for("Deleted topic fresh.")
+
+
+def records_are_text_and_tailed_live(site):
+    site.create("untrusted", 2)
+    site.visit("/messages?topic=untrusted&from=live")
+    site.browser.wait_for("Live.", "#tail-status")
+    site.open.change("produce", topic="untrusted", key=MARKUP, value=f'{{"{MARKUP}":1}}', headers=f"h={MARKUP}")
+    site.browser.wait_for(MARKUP, "#tail")
+    assert site.browser.evaluate("document.querySelector('#injected') === null")
+    assert MARKUP in site.visit("/messages?topic=untrusted") and site.browser.evaluate("document.querySelector('#injected') === null")
+    with contextlib.ExitStack() as streams:
+        first_lines = [streams.enter_context(site.open.send("/messages/tail?topic=untrusted")).readline() for _ in range(9)]
+    assert first_lines[-1] == b"event: problem\n" and first_lines[0].startswith(b"id:"), first_lines
+
+
+def pages_contain_every_match_once(site):
+    def walk(**query):
+        path, found = "/messages?" + urlencode({"topic": "orders", **query}), []
+        while path:
+            page = site.open.get(path)
+            found += map(int, re.findall(r'class="mono">k(\d+)<', page))
+            path = (link := re.search(r'rel="next" href="([^"]+)"', page)) and html.unescape(link[1])
+        return sorted(found)
+
+    for start in ({"from": "newest"}, {"from": "oldest"}, {"from": "time", "at": "-1h"}):
+        assert walk(**start) == list(range(300)), start
+        assert walk(**start, match="json", filter="odd=1") == list(range(1, 300, 2)), start
+    assert walk(match="regex", filter="^k7.?$") == [7, *range(70, 80)]
+    assert walk(partition=1) == walk(partition=1, at=0, **{"from": "offset"}) != []
+
+
+def settings_and_offsets_are_changed(site):
+    visitor = site.open
+    visitor.change("reset-offsets", group="billing", to="earliest")
+    visitor.shows("/group?name=billing", "<dd>300</dd>")
+    site.cli.run("consume", "orders", "-G", "obsolete")
+    visitor.change("delete-group", group="obsolete")
+    visitor.get("/group?name=obsolete", 404)
+    site.create("grown", 1)
+    visitor.change("add-partitions", topic="grown", total=7)
+    visitor.shows("/topic?name=grown", "<dd>7</dd>")
+    visitor.change("set-config", topic="grown", key="retention.ms", value=7_200_000)
+    visitor.shows("/topic?name=grown&tab=configs", "(2 h)")
+    visitor.change("set-quota", user="(default)", key="producer_byte_rate", value=9_000_000)
+    visitor.shows("/security?tab=quotas", "9 MB/s")
+    visitor.change("remove-quota", user="(default)", key="producer_byte_rate")
+    visitor.shows("/security?tab=quotas", "There are no quotas")
+    site.add_user("leaver")
+    visitor.change("delete-user", user="leaver")
+    wait_until("the user is gone", lambda: "leaver" not in visitor.get("/security"))
+
+
+def forged_requests_are_rejected(site):
+    visitor = site.open
+    planned = visitor.plan("create-topic", topic="forged")
+    assert "CSRF" in visitor.get("/confirm", 403, {"id": planned["id"]})
+    assert "CSRF" in visitor.get("/changes/delete-topic", 403, {"topic": "orders", "csrf": "0"})
+    assert "Cross-origin" in visitor.get("/confirm", 403, planned, Origin="http://attacker.example")
+    assert "DNS rebinding" in visitor.get("/topics", 403, Host="attacker.example")
+    visitor.get(f"/confirm?{urlencode(planned)}", 405)
+    visitor.get("/changes/produce", 413, {"value": "x" * 270_000})
+    visitor.get("/topic?name=forged", 404)
+    assert "default-src 'none'" in visitor.headers["Content-Security-Policy"]
+    visitor.get("/confirm", 303, planned)
+    assert "already submitted" in visitor.get("/confirm", 404, planned)
+
+
+def broker_authorizes_each_user(site):
+    site.add_user("alice")
+    browser = site.browser
+    assert "Sign in" in browser.open(f"http://{site.secured}/topics")
+    browser.submit("form", mechanism="SCRAM-SHA-512", user="alice", password="wrong")
+    browser.wait_for("rejected these credentials")
+    browser.submit("form", password="secret")
+    browser.wait_for("There are no topics that you may see")
+    assert browser.evaluate("document.cookie") == ""
+
+    alice = Visitor(site.secured).sign_in("alice")
+    for path in ("/topic?name=orders", "/group?name=billing", "/latency", "/message?topic=orders&partition=0&offset=0"):
+        alice.get(path, 403)
+    assert all(name not in alice.get(path) for path in ("/", "/groups", "/brokers") for name in ("orders", "billing", "Stalls", "p99"))
+    assert "Not authorized" in alice.get("/security")
+    assert "Not authorized" in alice.change("set-password", 403, user="alice", password="other")
+    acl = {"principal": "alice", "permission": "ALLOW", "operation": "WRITE", "resource": "TOPIC", "pattern": "LITERAL", "name": "inbox"}
+    site.create("inbox", 1)
+    site.open.change("create-acl", **acl)
+    alice.shows("/topics", "inbox")
+    alice.change("produce", topic="inbox", value="confidential")
+    assert "Not authorized" in alice.get("/messages?topic=inbox")
+    site.open.change("delete-acl", **acl)
+    alice.shows("/topics", "There are no topics")
+    alice.get("/sign-out", 303, {"csrf": field(alice.get("/topics"), "csrf")})
+    alice.get("/topics", 303)
+    log = site.log.read_text()
+    [applied] = [line for line in log.splitlines() if "Produce a message to `inbox`" in line]
+    assert "alice" in applied and "127.0.0.1" in applied and "confidential" not in log and "secret" not in log, log
+
+
+def password_guessing_is_limited(site):
+    site.add_user("bob")
+    for _ in range(5):
+        Visitor(site.secured).sign_in("bob", 401, "guess")
+    Visitor(site.secured).sign_in("bob", 429)
+
+
+def dead_broker_gives_an_error_page(site):
+    site.visit("/topics")
+    site.broker.send_signal(signal.SIGKILL)
+    site.broker.wait()
+    assert "Cannot reach the cluster" in site.open.get("/", 502)
+    site.browser.wait_for("Cannot reach the cluster")
+
+
+CASES = [
+    every_page_renders,
+    topic_is_created_searched_and_deleted_after_confirmation,
+    records_are_text_and_tailed_live,
+    pages_contain_every_match_once,
+    settings_and_offsets_are_changed,
+    forged_requests_are_rejected,
+    broker_authorizes_each_user,
+    password_guessing_is_limited,
+    dead_broker_gives_an_error_page,
+]
