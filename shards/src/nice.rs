@@ -5,8 +5,12 @@ use std::io;
 /// The nice value that gives a thread about a tenth of a shard's scheduler weight.
 const NICE: i32 = 10;
 
-/// Lowers the calling thread's priority, so that it gets little time on a CPU that a shard needs.
+/// Lowers the calling thread's priority, so that it gets little time on a CPU that a shard needs. A priority that
+/// is already lower stays as it is.
 pub fn lower_thread_priority() -> io::Result<()> {
+    if rustix::process::getpriority_process(None)? >= NICE {
+        return Ok(());
+    }
     // On Linux the nice value is per thread, so this affects only the caller.
     Ok(rustix::process::setpriority_process(None, NICE)?)
 }
@@ -23,7 +27,7 @@ mod tests {
             lower_thread_priority().unwrap();
             of_process()
         });
-        assert_eq!(thread.join().unwrap(), NICE);
+        assert_eq!(thread.join().unwrap(), before.max(NICE));
         assert_eq!(of_process(), before);
     }
 }

@@ -164,9 +164,8 @@ fn reap(child: &mut Child) -> io::Result<ExitStatus> {
 /// Lowers this thread's priority and moves it off the shards' CPUs. Its children inherit both from their first
 /// instruction.
 fn lower_priority(shard_cpus: &[usize]) {
-    // This is not permitted if the priority is already lower.
     if let Err(error) = tailwater_shards::lower_thread_priority() {
-        tracing::debug!(%error, "cannot lower the priority of the services process");
+        tracing::warn!(%error, "cannot lower the priority of the services process");
     }
     let mut free = CpuSet::new();
     for cpu in machine::usable_cpus() {
