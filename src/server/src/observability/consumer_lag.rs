@@ -13,7 +13,7 @@ use tailwater_broker::metrics::{LAG_QUERIES_MAX, LagQuery, PartitionLag};
 use tailwater_cluster::LagClient;
 use tailwater_group::TopicOffsets;
 use tailwater_partition::BatchTime;
-use tailwater_shards::{Instant, YieldBudget, now, timeout, wall_clock_ms};
+use tailwater_shards::{YieldBudget, now, timeout, wall_clock_ms};
 use tailwater_storage::TopicPartition;
 
 /// The most committed offsets in one round. The lag of further groups and topics is unknown.
@@ -99,10 +99,9 @@ impl LagCollector {
     pub(crate) async fn collect(&self) -> LagReport {
         let committed = self.broker.committed_offsets(OFFSETS_MAX).await;
         let (mut groups, by_leader) = self.plan(committed.topics).await;
-        let started = now();
         let lookups = by_leader
             .iter()
-            .map(|(leader, queries)| self.ask_leader(*leader, queries, started));
+            .map(|(leader, queries)| self.ask_leader(*leader, queries));
         let results = join_all(lookups).await;
         let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
         for (queries, lags) in by_leader.values().zip(results) {
@@ -154,22 +153,29 @@ impl LagCollector {
         &self,
         leader: i32,
         queries: &[(usize, LagQuery)],
-        started: Instant,
     ) -> Vec<Option<PartitionLag>> {
-        let mut lags = Vec::new();
+        let (mut lags, mut read_time) = (Vec::new(), READ_TIME_MAX);
+        let client = self.client.as_ref().filter(|_| leader != self.node_id);
         let ask = async {
             for chunk in queries.chunks(LAG_QUERIES_MAX) {
                 let chunk: Vec<_> = chunk.iter().map(|(_, query)| *query).collect();
-                let read_time = READ_TIME_MAX.saturating_sub(now() - started);
-                let Some(client) = self.client.as_ref().filter(|_| leader != self.node_id) else {
-                    lags.extend(self.broker.partition_lags(chunk, read_time).await);
-                    continue;
+                let (broker, started) = (&self.broker, now());
+                let found = match client {
+                    Some(client) => {
+                        Box::pin(client.partition_lags(broker, leader, &chunk, read_time)).await
+                    }
+                    None => Ok(broker.partition_lags(chunk.clone(), read_time).await),
                 };
-                let call = client.partition_lags(&self.broker, leader, &chunk, read_time);
-                match Box::pin(call).await {
-                    Ok(found) => lags.extend(found),
+                let found = match found {
+                    Ok(found) => found,
                     Err(error) => return tracing::debug!(leader, %error, "lag query failed"),
+                };
+                // Chunks without reads take none of the time, or the last chunks might never get any.
+                let mut results = chunk.iter().zip(&found);
+                if results.any(|(query, lag)| needed_read(query, *lag)) {
+                    read_time = read_time.saturating_sub(now() - started);
                 }
+                lags.extend(found);
             }
         };
         if timeout(LOOKUP_TIME_MAX, ask).await.is_err() {
@@ -177,6 +183,11 @@ impl LagCollector {
         }
         lags
     }
+}
+
+/// Returns whether the leader had to read the oldest unread batch, because the query did not have it.
+fn needed_read(query: &LagQuery, lag: Option<PartitionLag>) -> bool {
+    lag.is_some_and(|lag| !lag.is_caught_up && (lag.oldest.is_none() || lag.oldest != query.oldest))
 }
 
 #[cfg(test)]
