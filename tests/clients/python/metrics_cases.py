@@ -157,7 +157,9 @@ def check_limits(node):
 
 def standalone_and_shadow(stack, work):
     limits = ["--metrics-max-topics", 2, "--metrics-max-partitions", 7, "--metrics-max-groups", 3]
-    node = Node(stack, work, ["--latency-target", "1s", *limits])
+    # These flags add metrics. Nothing listens at the endpoint.
+    optional = ["--latency-target", "1s", "--otlp-endpoint", f"http://127.0.0.1:{brokers.free_port()}"]
+    node = Node(stack, work, [*optional, *limits])
     node.wait_until_ready()
     scrape = check_traffic_lag_and_errors(node)
     shadow = Node(stack, work, ["--from", node.address, "--topics", "orders"], "shadow")
