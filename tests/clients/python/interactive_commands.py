@@ -166,6 +166,10 @@ def quickstart_commands(cli, *words):
     return printed_commands(out.decode())
 
 
+def answers(work, name):
+    return ["-o", f"{work}/{name}.toml", "--data-dir", f"{work}/{name}", "--address", free_address()]
+
+
 def printed_commands(text):
     commands = [shlex.split(line) for line in re.findall(r"(?m)^  tailwater (.*)", text.partition("Wrote")[2])]
     return {words[0]: words for words in commands}
@@ -179,7 +183,7 @@ def try_commands(cli, commands):
 
 
 def quickstart(cli):
-    """The printed commands work, for answers on a terminal, a secured node and a secured cluster."""
+    """The printed commands work, for answers on a terminal and for a secured node."""
     with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
         serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))  # noqa: E731
         file = Path(work) / "trial.toml"
@@ -199,14 +203,18 @@ def quickstart(cli):
             cli.run("quickstart", "-o", f"{work}/none", *wrong, status=2)
         assert not Path(f"{work}/none").exists()
 
-        answers = lambda name: ["-o", f"{work}/{name}.toml", "--data-dir", f"{work}/{name}", "--address", free_address()]  # noqa: E731
-        commands = quickstart_commands(cli, "--setup", "node", *answers("node"))
+        commands = quickstart_commands(cli, "--setup", "node", *answers(work, "node"))
         cli.run("serve", "--config", f"{work}/node.toml", status=1)
         serve(commands)
         try_commands(cli, commands)
 
+
+def quickstart_cluster(cli):
+    """The printed commands form a secured cluster."""
+    with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
+        serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))  # noqa: E731
         voters = ",".join(f"{node}@{free_address()}" for node in (1, 2, 3))
-        nodes = [quickstart_commands(cli, "--setup", "cluster", "--voters", voters, "--node-id", node, *answers(node)) for node in (1, 2, 3)]
+        nodes = [quickstart_commands(cli, "--setup", "cluster", "--voters", voters, "--node-id", node, *answers(work, node)) for node in (1, 2, 3)]
         serve(nodes[0])
         wait_until("node 1 has written its secrets", Path(f"{work}/1/secure/client.json").exists)
         for node in (2, 3):

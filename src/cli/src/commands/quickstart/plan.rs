@@ -181,7 +181,7 @@ impl Plan {
         let file = quoted(&file.to_string_lossy());
         let _ = writeln!(
             text,
-            "Start the broker:\n  tailwater serve --config {file}{secure}\n"
+            "Start the broker (add `--services console` for the web console):\n  tailwater serve --config {file}{secure}\n"
         );
         if let Some(Membership { voters, .. }) = &self.membership {
             let (voters, security) = (quoted(voters), if self.is_secure { "tls" } else { "none" });
