@@ -33,7 +33,8 @@ pub(crate) fn register_again(cluster: &mut SimCluster, node: i32) {
 
 pub(crate) fn require_a_is_not_eligible(cluster: &mut SimCluster) {
     let state = cluster.partition_state(TOPIC, 0).unwrap();
-    cluster.require(state.elr[..] == [B], "only B is in the ELR");
+    let is_only_b = state.elr[..] == [B] && state.isr.is_empty();
+    cluster.require(is_only_b, "only B is in the ELR");
     cluster.require_for(ms(1000), "A is not elected", |cluster| {
         cluster.partition_state(TOPIC, 0).unwrap().leader == NO_LEADER
     });
