@@ -14,6 +14,8 @@ use crate::clock::now_ns;
 const FROZEN_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 /// The time that a cluster gets to finish its recovery from the previous fault.
 const SETTLE: Duration = Duration::from_millis(500);
+/// The time after a leader change in which Tailwater does not remove a stalled follower from the ISR.
+const NEW_LEADER_GRACE: Duration = Duration::from_secs(1);
 
 /// A way for a node to fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,7 +71,7 @@ pub(super) fn disk_hang_ms(cluster: &mut LocalCluster) -> anyhow::Result<f64> {
     let replicas = [[1, 2, FREEZABLE_NODE], [2, 1, FREEZABLE_NODE]];
     cluster.move_controller_from(FREEZABLE_NODE)?;
     cluster.prepare_topic(TOPIC, &replicas, &[])?;
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(NEW_LEADER_GRACE + SETTLE);
     let prober = Prober::start(&cluster.brokers(), TOPIC, replicas.len())?;
     let before = in_sync_partitions(cluster, TOPIC)?;
     ensure!(
