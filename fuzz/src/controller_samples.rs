@@ -100,6 +100,7 @@ fn register(id: i32, generation: u64) -> Step {
     request(RegisterBrokerRequest {
         identity,
         may_have_lost_records: false,
+        cached_topics: Default::default(),
     })
 }
 

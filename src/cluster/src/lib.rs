@@ -12,6 +12,7 @@
 //!
 //! Both reach other nodes through their cluster listeners ([`PeerConnector`]). The control plane's messages are in `rpc`.
 
+mod cached_topics;
 mod cluster_id;
 mod config;
 mod controller_client;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::{select, try_join};
 use tailwater_broker::Broker;
-use tailwater_metadata::cluster_request::{BrokerHeartbeatRequest, RegisterBrokerRequest};
+use tailwater_metadata::cluster_request::BrokerHeartbeatRequest;
 use tailwater_metadata::{BrokerIdentity, MetadataError};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, now, sleep, sleep_until, timeout};
@@ -96,8 +96,7 @@ impl BrokerLifecycle {
         self.last_response.set(now());
         self.set_phase(Phase::Running);
         let publish = async {
-            // The controller has now committed that this broker may have lost records.
-            self.publisher.set_loss_mark(false).await?;
+            self.publisher.clear_reported_losses().await?;
             self.publisher.run(&self.identity, broker_epoch).await
         };
         try_join(publish, self.send_heartbeats(broker_epoch))
@@ -107,10 +106,7 @@ impl BrokerLifecycle {
 
     /// Returns the broker epoch.
     async fn register(&self) -> Result<i64, ClusterError> {
-        let request = RegisterBrokerRequest {
-            identity: self.identity.clone(),
-            may_have_lost_records: self.publisher.has_loss_mark(),
-        };
+        let request = self.publisher.registration(self.identity.clone());
         let mut give_up_at = None;
         loop {
             let reason = match self

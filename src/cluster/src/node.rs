@@ -18,6 +18,7 @@ use tailwater_shards::{Task, dir, now, random_uuid, shard_count, spawn, timeout}
 use tailwater_storage::{CLUSTER_DIR_NAME, Generation, Storage};
 use uuid::Uuid;
 
+use crate::cached_topics::CachedTopics;
 use crate::controller_client::{ControllerClient, NoResponse};
 use crate::error::Failure;
 use crate::lifecycle::BrokerLifecycle;
@@ -104,11 +105,13 @@ impl Node {
             data_dir,
             ..
         } = params;
+        let cached_topics = CachedTopics::load(&data_dir.join(CLUSTER_DIR_NAME)).await?;
         let publisher = Rc::new(MetadataPublisher::new(
             Rc::clone(&quorum),
             broker.clone(),
             storage,
             data_dir,
+            cached_topics,
         ));
         if config.restored_from_backup {
             publisher.set_loss_mark(true).await?;
@@ -227,7 +230,7 @@ impl Node {
         drop(self.tasks);
         self.services.quorum.deactivate();
         if is_synced {
-            self.services.publisher.clear_mark_after_sync().await;
+            self.services.publisher.record_synced_shutdown().await;
         }
         self.services.quorum.raft.shutdown().await;
     }

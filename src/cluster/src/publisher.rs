@@ -6,12 +6,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_metadata::{BrokerIdentity, MetadataImage, MetadataRecord, Topic};
+use tailwater_metadata::BrokerIdentity;
+use tailwater_metadata::cluster_request::RegisterBrokerRequest;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notified, Notify};
 use tailwater_storage::Storage;
 
 use crate::ClusterError;
+use crate::cached_topics::CachedTopics;
 use crate::quorum::Quorum;
 
 /// The task that publishes metadata, and its progress.
@@ -20,6 +22,7 @@ pub(crate) struct MetadataPublisher {
     broker: Broker,
     storage: Storage,
     data_dir: PathBuf,
+    cached_topics: CachedTopics,
     /// The version that all shards have applied, or 0 before the first image.
     version: Cell<u64>,
     /// Whether the broker is unfenced in that version.
@@ -33,12 +36,14 @@ impl MetadataPublisher {
         broker: Broker,
         storage: Storage,
         data_dir: PathBuf,
+        cached_topics: CachedTopics,
     ) -> Self {
         Self {
             quorum,
             broker,
             storage,
             data_dir,
+            cached_topics,
             version: Cell::new(0),
             is_unfenced: Cell::new(false),
             published: Notify::new(),
@@ -74,15 +79,26 @@ impl MetadataPublisher {
         Ok(())
     }
 
-    pub(crate) fn has_loss_mark(&self) -> bool {
-        self.storage.has_loss_mark()
+    /// Returns a registration that reports which records earlier incarnations may have lost.
+    pub(crate) fn registration(&self, identity: BrokerIdentity) -> RegisterBrokerRequest {
+        RegisterBrokerRequest {
+            identity,
+            may_have_lost_records: self.storage.has_loss_mark(),
+            cached_topics: self.cached_topics.ids(),
+        }
     }
 
-    /// Clears the loss mark after a shutdown that has synced all write-cached records, unless the mark is older than this
-    /// process's registration.
-    pub(crate) async fn clear_mark_after_sync(&self) {
+    /// Forgets what the [registration](Self::registration) reported, once the controller has committed it.
+    pub(crate) async fn clear_reported_losses(&self) -> Result<(), ClusterError> {
+        self.set_loss_mark(false).await?;
+        self.cached_topics.clear().await
+    }
+
+    /// Records that a shutdown has synced all write-cached records. Does nothing if the cached topics are still those of
+    /// an earlier incarnation.
+    pub(crate) async fn record_synced_shutdown(&self) {
         if self.version() > 0
-            && let Err(error) = self.set_loss_mark(false).await
+            && let Err(error) = self.cached_topics.clear().await
         {
             tracing::warn!(%error, "failed to record a clean shutdown");
         }
@@ -120,11 +136,11 @@ impl MetadataPublisher {
             if self.version() == 0 {
                 self.quorum.cluster_id.join(cluster.id()).await?;
             }
-            if !self.has_loss_mark()
-                && has_cached_replica(&image, changes.as_deref(), identity.id)
-                && !mutant::is(Mutant::WriteCachingNotMarked)
-            {
-                self.set_loss_mark(true).await?;
+            if !mutant::is(Mutant::WriteCachingNotMarked) {
+                let cached = &self.cached_topics;
+                cached
+                    .add_assigned(&image, changes.as_deref(), identity.id)
+                    .await?;
             }
             self.broker.publish_metadata(Arc::new(image), changes).await;
             self.version.set(version);
@@ -142,33 +158,4 @@ impl MetadataPublisher {
             self.published.notify_all();
         }
     }
-}
-
-/// Returns whether `changes` may give the broker a replica that acknowledges records before they are durable.
-fn has_cached_replica(
-    image: &MetadataImage,
-    changes: Option<&[MetadataRecord]>,
-    broker_id: i32,
-) -> bool {
-    let is_cached = |topic: &Arc<Topic>| {
-        topic.config.write_caching
-            && topic
-                .states
-                .iter()
-                .any(|state| state.replicas.contains(&broker_id))
-    };
-    let in_any_topic = || image.topics().any(is_cached);
-    let Some(changes) = changes else {
-        return in_any_topic();
-    };
-    changes.iter().any(|change| match change {
-        MetadataRecord::SetPartitionStates { id, .. }
-        | MetadataRecord::SetTopicOverrides { id, .. } => {
-            image.topic_by_id(*id).is_some_and(is_cached)
-        }
-        MetadataRecord::SetBrokerValues { .. } | MetadataRecord::SetBrokerConfigs { .. } => {
-            in_any_topic()
-        }
-        _ => false,
-    })
 }

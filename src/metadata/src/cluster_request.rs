@@ -1,6 +1,6 @@
 //! Controller requests about brokers, replicas and the metadata quorum. Names and fields follow Kafka's requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -15,6 +15,9 @@ pub struct RegisterBrokerRequest {
     /// Whether the data directory may lack records that an earlier incarnation acknowledged. The broker then loses its
     /// place among the eligible leader replicas (KIP-966).
     pub may_have_lost_records: bool,
+    /// The topics to which the same applies because an earlier incarnation served them with `write.caching`.
+    #[serde(default)]
+    pub cached_topics: BTreeSet<Uuid>,
 }
 
 /// A broker's periodic report, which extends its session (KIP-631).

@@ -1,6 +1,9 @@
 //! What a `write.caching` topic keeps across power cuts and shutdowns.
 
-use tailwater_sim::cluster::SimCluster;
+use tailwater_client::kafka_protocol::messages::{
+    IncrementalAlterConfigsRequest, incremental_alter_configs_request as alter,
+};
+use tailwater_sim::cluster::{KafkaClient, RequestError, SimCluster, text};
 
 use crate::coordinators::{OTHER, Producer, move_coordinators_to_a, wait_for_markers};
 use crate::isr::{WRITE_CACHING, isolate_followers, register_again, require_a_is_not_eligible};
@@ -8,6 +11,7 @@ use crate::scenario::*;
 
 /// So many writes that a power cut loses at least one of them, unless they are synced.
 const WRITES: usize = 20;
+const TOPIC_RESOURCE: i8 = 2;
 
 /// Commits [`WRITES`] records that no replica syncs. Returns the log end offset.
 fn produce_cached(cluster: &mut SimCluster) -> i64 {
@@ -62,7 +66,7 @@ fn start_with_unsynced_last_member() -> (SimCluster, i64) {
 
 /// Safety rule 9.
 #[test]
-fn clean_shutdown_syncs_cached_records_and_clears_the_loss_mark() {
+fn clean_shutdown_syncs_cached_records_and_keeps_the_node_eligible() {
     let (mut cluster, end) = start_with_unsynced_last_member();
     cluster.stop(A);
     cluster.power_off(A);
@@ -80,7 +84,7 @@ fn clean_shutdown_syncs_cached_records_and_clears_the_loss_mark() {
 
 /// Safety rule 9.
 #[test]
-fn clean_shutdown_keeps_a_loss_mark_that_was_not_reported() {
+fn clean_shutdown_keeps_cached_topics_that_were_not_reported() {
     let (mut cluster, end) = start_with_unsynced_last_member();
     cluster.power_off(A);
     cluster.isolate(A);
@@ -92,4 +96,38 @@ fn clean_shutdown_keeps_a_loss_mark_that_was_not_reported() {
     register_again(&mut cluster, A);
     require_a_is_not_eligible(&mut cluster);
     assert!(cluster.view(A).log_end < end, "the tail is lost");
+}
+
+/// Safety rule 9. Found by cluster history 1798306619090.
+#[test]
+fn cached_topic_does_not_make_a_node_ineligible_for_other_topics() {
+    let mut cluster = start();
+    cluster.create_topic(OTHER.0, &[&[A]], WRITE_CACHING);
+    isolate_followers(&mut cluster);
+    cluster.power_off(A);
+    register_again(&mut cluster, A);
+    assert_eq!(cluster.wait_for_leader(TOPIC, 0, &[]), A);
+    cluster.check_log(&["first"]);
+}
+
+/// Safety rule 9.
+#[test]
+fn node_is_ineligible_after_a_power_cut_although_caching_was_turned_off_meanwhile() {
+    let (mut cluster, _) = start_with_unsynced_last_member();
+    cluster.power_off(A);
+    let turn_off = async |client: &mut KafkaClient| {
+        let config = alter::AlterableConfig::default()
+            .with_name(text("write.caching"))
+            .with_value(Some(text("false")));
+        let resource = alter::AlterConfigsResource::default()
+            .with_resource_type(TOPIC_RESOURCE)
+            .with_resource_name(text(TOPIC))
+            .with_configs(vec![config]);
+        let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+        let response = client.call(CONTROLLER, 1, &request).await?;
+        RequestError::check(response.responses[0].error_code)
+    };
+    cluster.retry("turn write.caching off", turn_off);
+    register_again(&mut cluster, A);
+    require_a_is_not_eligible(&mut cluster);
 }

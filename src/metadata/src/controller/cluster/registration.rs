@@ -10,7 +10,7 @@ use crate::cluster_request::{
 };
 use crate::{
     BrokerIdentity, BrokerRegistration, Controller, Endpoint, MetadataError, MetadataRecord,
-    NO_LEADER,
+    NO_LEADER, Topic,
 };
 
 /// The most listeners, and the most features, in a registration.
@@ -64,13 +64,20 @@ impl Controller {
         sessions.renew(id);
         if is_lost {
             self.remove_lost_broker(id, records);
-        } else if is_unclean && !mutant::is(Mutant::ElrKeptAfterUncleanRegistration) {
-            self.change_partitions(
-                |_, state| state.isr.contains(&id) || state.elr.contains(&id),
-                |change| change.remove_incomplete(id),
-                records,
-            );
-        } else if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
+            return Ok(epoch);
+        }
+        let is_incomplete = |topic: &Topic| {
+            (is_unclean || request.cached_topics.contains(&topic.id))
+                && !mutant::is(Mutant::ElrKeptAfterUncleanRegistration)
+        };
+        self.change_partitions(
+            |topic, state| {
+                is_incomplete(topic) && (state.isr.contains(&id) || state.elr.contains(&id))
+            },
+            |change| change.remove_incomplete(id),
+            records,
+        );
+        if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
             self.remove_from_isrs(id, records);
         }
         Ok(epoch)

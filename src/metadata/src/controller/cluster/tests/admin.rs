@@ -304,6 +304,7 @@ fn standalone_controller_responds_like_single_broker() {
         RegisterBrokerRequest {
             identity: identity(2),
             may_have_lost_records: false,
+            cached_topics: Default::default(),
         },
     )
     .unwrap_err();

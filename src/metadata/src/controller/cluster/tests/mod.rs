@@ -157,6 +157,7 @@ impl Cluster {
         self.call(RegisterBrokerRequest {
             identity,
             may_have_lost_records,
+            cached_topics: Default::default(),
         })
     }
 
