@@ -19,11 +19,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::NO_LEADER;
 use tailwater_shards::mutant::{self, Mutant};
 
 use self::ledger::Ledger;
+use self::topics::CACHED;
 use super::fixture::panic_message;
-use super::{ClusterSpec, SimCluster, WAIT_MAX};
+use super::{ClusterSpec, Election, SimCluster, WAIT_MAX};
 use crate::choices::Rng;
 
 /// The number of operations that must succeed in each history.
@@ -175,10 +177,24 @@ impl Run {
                 .all(|node| !cluster.node(node).is_stopping)
                 && cluster.is_in_sync()
         };
-        if !self.wait_restarting(is_stable) {
-            self.cluster
-                .fail("liveness: the ISRs are not full after the faults");
+        // A lost disk and crashes of all other replicas leave no replica that is known to have the cached records.
+        let is_damaged = self.damaged.is_some();
+        let needs_election = |cluster: &SimCluster| {
+            let state = cluster.partition_state(CACHED.0, CACHED.1);
+            let has_no_candidate = state.is_some_and(|of| {
+                of.isr.is_empty() && of.elr.is_empty() && of.last_known_leader == NO_LEADER
+            });
+            is_damaged && has_no_candidate && cluster.are_all_ready()
+        };
+        while self.wait_restarting(|cluster| is_stable(cluster) || needs_election(cluster)) {
+            if is_stable(&self.cluster) {
+                return;
+            }
+            self.cluster.elect(CACHED.0, CACHED.1, Election::Unclean);
+            self.cluster.wait_for_leader(CACHED.0, CACHED.1, &[]);
         }
+        self.cluster
+            .fail("liveness: the ISRs are not full after the faults");
     }
 
     /// Reads all replicas of the damaged node, so that it finds corruption in records that nobody has read.
