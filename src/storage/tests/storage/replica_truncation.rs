@@ -120,24 +120,33 @@ fn shortened_segment_keeps_its_index_and_aborted_transactions() {
 }
 
 #[test]
-fn truncation_during_shutdown_leaves_a_log_that_recovers() {
-    for delay_us in (0..6_000).step_by(100) {
-        let mut sim = Simulation::new(delay_us);
-        node(&mut sim, &large_wal(), move |started| async move {
-            let log = started.log(0);
-            fill(&started, &log, 20, 1_000).await;
-            let truncate = async {
-                sleep(Duration::from_micros(delay_us)).await;
-                // This fails if the shutdown is too far along.
-                let _ = log.truncate_to(10, drop).await;
+fn truncations_during_shutdown_leave_logs_that_recover() {
+    const LOGS: i32 = 8;
+    for seed in 0..20 {
+        let mut sim = Simulation::new(seed);
+        node(&mut sim, &small(), move |started| async move {
+            let logs: Vec<_> = (0..LOGS).map(|partition| started.log(partition)).collect();
+            // Each log gets a flushed part, whose index a truncation rewrites, and an unflushed tail.
+            for batches in [12, 2] {
+                for log in &logs {
+                    fill(&started, log, batches, 3_000).await;
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+            let truncations = join_all(logs.iter().map(|log| log.truncate_to(5, drop)));
+            let shutdown = async {
+                sleep(Duration::from_micros(seed * 100)).await;
+                started.storage.shutdown().await;
             };
-            join(started.storage.shutdown(), truncate).await;
+            // A truncation may fail because of the shutdown.
+            let _ = join(truncations, shutdown).await;
         });
-        node(&mut sim, &large_wal(), move |started| async move {
-            let log = open(&started, 0);
-            let end = log.log_end_offset().0;
-            assert!([10, 20].contains(&end), "{end}");
-            assert_eq!(log.read(0, end, usize::MAX, true).await.unwrap().next, end);
+        node(&mut sim, &small(), move |started| async move {
+            for log in (0..LOGS).map(|partition| open(&started, partition)) {
+                let end = log.log_end_offset().0;
+                assert!([5, 14].contains(&end), "{end}");
+                assert_eq!(log.read(4, 5, usize::MAX, true).await.unwrap().next, 5);
+            }
         });
         assert_verifies(&mut sim);
     }
