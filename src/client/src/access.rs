@@ -5,7 +5,7 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest,
-    DescribeClientQuotasRequest,
+    DescribeClientQuotasRequest, DescribeClusterRequest,
 };
 use tailwater_security::{Acl, NamePattern, Numbered, Operation, Permission, ResourceType};
 
@@ -65,6 +65,22 @@ impl<R: Runtime> Client<R> {
             }));
         }
         Ok(all)
+    }
+
+    /// Returns whether the user may alter the cluster, which changing ACLs requires.
+    ///
+    /// # Errors
+    /// Fails if no broker responds.
+    pub async fn may_alter_cluster(&mut self) -> Result<bool, Error> {
+        let request =
+            |_| DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+        let response = self.request_any(0, request).await?;
+        Error::check(
+            response.error_code,
+            response.error_message.as_deref(),
+            || "describing the cluster".to_owned(),
+        )?;
+        Ok(response.cluster_authorized_operations & (1 << Operation::Alter.code()) != 0)
     }
 
     /// Creates ACLs.
@@ -160,6 +176,19 @@ impl<R: Runtime> Client<R> {
         entity: &QuotaEntity,
         quotas: &[(String, Option<f64>)],
     ) -> Result<(), Error> {
+        self.alter_quotas(entity, quotas, false).await
+    }
+
+    /// Like [`Client::set_quotas`], but only validates the change if `only_validate` is set.
+    ///
+    /// # Errors
+    /// Fails if the user is not authorized or a quota is invalid.
+    pub async fn alter_quotas(
+        &mut self,
+        entity: &QuotaEntity,
+        quotas: &[(String, Option<f64>)],
+        only_validate: bool,
+    ) -> Result<(), Error> {
         let part = |(kind, name): &(String, Option<String>)| {
             EntityData::default()
                 .with_entity_type(text(kind))
@@ -174,7 +203,11 @@ impl<R: Runtime> Client<R> {
         let entry = EntryData::default()
             .with_entity(entity.iter().map(part).collect())
             .with_ops(quotas.iter().map(operation).collect());
-        let request = |_| AlterClientQuotasRequest::default().with_entries(vec![entry.clone()]);
+        let request = |_| {
+            AlterClientQuotasRequest::default()
+                .with_entries(vec![entry.clone()])
+                .with_validate_only(only_validate)
+        };
         let response = self.request_controller(1, request).await?;
         response.entries.iter().try_for_each(|altered| {
             Error::check(altered.error_code, altered.error_message.as_deref(), || {

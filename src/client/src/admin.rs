@@ -23,8 +23,8 @@ use crate::client::{text, topic_name};
 use crate::retry::retry;
 use crate::{Client, Error, Runtime};
 
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
+pub(crate) const TOPIC: i8 = 2;
+pub(crate) const BROKER: i8 = 4;
 
 /// The config source `DYNAMIC_TOPIC_CONFIG`.
 const OF_TOPIC: i8 = 1;
@@ -69,7 +69,11 @@ pub enum ConfigChange {
     Reset(String),
 }
 
-fn alter_request(kind: i8, name: &str, changes: &[ConfigChange]) -> IncrementalAlterConfigsRequest {
+pub(crate) fn alter_request(
+    kind: i8,
+    name: &str,
+    changes: &[ConfigChange],
+) -> IncrementalAlterConfigsRequest {
     const SET: i8 = 0;
     const DELETE: i8 = 1;
     let changes = changes.iter().map(|change| {
@@ -89,7 +93,10 @@ fn alter_request(kind: i8, name: &str, changes: &[ConfigChange]) -> IncrementalA
     IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
 
-fn check_altered(response: &IncrementalAlterConfigsResponse, what: &str) -> Result<(), Error> {
+pub(crate) fn check_altered(
+    response: &IncrementalAlterConfigsResponse,
+    what: &str,
+) -> Result<(), Error> {
     response.responses.iter().try_for_each(|changed| {
         Error::check(changed.error_code, changed.error_message.as_deref(), || {
             format!("changing configurations of {what}")

@@ -1,0 +1,225 @@
+//! Admin operations for the configurations of topics and brokers, with the source of each value (KIP-226).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use kafka_protocol::messages::DescribeConfigsRequest;
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
+
+use crate::admin::{BROKER, TOPIC, alter_request, check_altered};
+use crate::client::text;
+use crate::retry::retry;
+use crate::{Client, ConfigChange, Error, Runtime};
+
+/// The most topics in one request, which keeps the response well within a broker's limits.
+const REQUEST_TOPICS_MAX: usize = 200;
+
+/// A resource that has a configuration.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConfigResource {
+    /// The dynamic defaults of all brokers.
+    ClusterDefault,
+    /// One broker.
+    Broker(i32),
+    /// One topic.
+    Topic(String),
+}
+
+/// The place where a configuration value is set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConfigSource {
+    /// The topic's configuration.
+    Topic,
+    /// The dynamic configuration of one broker.
+    Broker,
+    /// The dynamic defaults of all brokers.
+    ClusterDefault,
+    /// The broker's startup configuration.
+    Static,
+    /// The built-in default, or a source that this client does not know.
+    Default,
+}
+
+/// One configuration entry of a [`ConfigResource`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DescribedConfig {
+    /// The effective value, or `None` if there is none or it is sensitive.
+    pub value: Option<String>,
+    /// The source of the effective value.
+    pub source: ConfigSource,
+    /// Whether the key is set on the described resource itself.
+    pub is_override: bool,
+    /// The value that is set on the resource itself, unless it is sensitive. A broker may limit the effective value.
+    pub override_value: Option<String>,
+    /// Whether a change needs a restart.
+    pub is_read_only: bool,
+    /// Whether the broker hides the value.
+    pub is_sensitive: bool,
+}
+
+/// The configuration entries of one resource, by key.
+pub type DescribedConfigs = BTreeMap<String, DescribedConfig>;
+
+impl fmt::Display for ConfigResource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ClusterDefault => f.write_str("the cluster default"),
+            Self::Broker(id) => write!(f, "broker {id}"),
+            Self::Topic(name) => write!(f, "topic {name}"),
+        }
+    }
+}
+
+impl ConfigResource {
+    /// Returns the resource's type code and name in requests.
+    fn encoded(&self) -> (i8, String) {
+        match self {
+            Self::ClusterDefault => (BROKER, String::new()),
+            Self::Broker(id) => (BROKER, id.to_string()),
+            Self::Topic(name) => (TOPIC, name.clone()),
+        }
+    }
+
+    fn source(&self) -> ConfigSource {
+        match self {
+            Self::ClusterDefault => ConfigSource::ClusterDefault,
+            Self::Broker(_) => ConfigSource::Broker,
+            Self::Topic(_) => ConfigSource::Topic,
+        }
+    }
+}
+
+impl ConfigSource {
+    fn from_code(code: i8) -> Self {
+        match code {
+            1 => Self::Topic,
+            2 => Self::Broker,
+            3 => Self::ClusterDefault,
+            4 => Self::Static,
+            _ => Self::Default,
+        }
+    }
+}
+
+impl DescribedConfig {
+    fn new(entry: &DescribeConfigsResourceResult, own_source: ConfigSource) -> Self {
+        let source = ConfigSource::from_code(entry.config_source);
+        // Kafka gives `log.retention.hours` the source of `log.retention.ms`. Only the synonyms say which key is set.
+        let own_value = match entry.synonyms.as_slice() {
+            [] => (source == own_source).then_some(&entry.value),
+            synonyms => synonyms
+                .iter()
+                .find(|it| {
+                    it.name == entry.name && ConfigSource::from_code(it.source) == own_source
+                })
+                .map(|it| &it.value),
+        };
+        Self {
+            value: entry.value.as_deref().map(str::to_owned),
+            source,
+            is_override: own_value.is_some(),
+            override_value: own_value.and_then(|value| value.as_deref().map(str::to_owned)),
+            is_read_only: entry.read_only,
+            is_sensitive: entry.is_sensitive,
+        }
+    }
+}
+
+impl<R: Runtime> Client<R> {
+    /// Describes a resource's configuration. The cluster default has only the keys that are set.
+    ///
+    /// # Errors
+    /// Fails if the resource does not exist, a described broker does not respond, or the user is not authorized.
+    pub async fn resource_configs(
+        &mut self,
+        resource: &ConfigResource,
+    ) -> Result<DescribedConfigs, Error> {
+        let mut all = self
+            .describe_resources(std::slice::from_ref(resource))
+            .await?;
+        let found = all.remove(&resource.encoded().1);
+        found.ok_or_else(|| self.missing_from_response(&resource.to_string()))
+    }
+
+    /// Like [`Client::resource_configs`], for many topics. Returns their entries by topic name.
+    ///
+    /// # Errors
+    /// Returns the first error of any topic.
+    pub async fn topic_resource_configs(
+        &mut self,
+        topics: &[&str],
+    ) -> Result<BTreeMap<String, DescribedConfigs>, Error> {
+        let mut all = BTreeMap::new();
+        for topics in topics.chunks(REQUEST_TOPICS_MAX) {
+            let resource = |name: &&str| ConfigResource::Topic((*name).to_owned());
+            let resources: Vec<_> = topics.iter().map(resource).collect();
+            all.append(&mut self.describe_resources(&resources).await?);
+        }
+        Ok(all)
+    }
+
+    /// Describes one resource or several topics, by resource name.
+    async fn describe_resources(
+        &mut self,
+        resources: &[ConfigResource],
+    ) -> Result<BTreeMap<String, DescribedConfigs>, Error> {
+        let first = &resources[0];
+        let requested = resources.iter().map(|resource| {
+            let (kind, name) = resource.encoded();
+            DescribeConfigsResource::default()
+                .with_resource_type(kind)
+                .with_resource_name(text(&name))
+                .with_configuration_keys(None)
+        });
+        let request = DescribeConfigsRequest::default()
+            .with_resources(requested.collect())
+            .with_include_synonyms(true);
+        let response = retry!(self, |client| match first {
+            ConfigResource::Broker(id) => client.request_node(*id, 4, |_| request.clone()).await,
+            _ => client.request_any(4, |_| request.clone()).await,
+        });
+        let mut all = BTreeMap::new();
+        for found in response.await?.results {
+            let name = found.resource_name.to_string();
+            Error::check(
+                found.error_code,
+                found.error_message.as_deref(),
+                || match first {
+                    ConfigResource::Topic(_) => {
+                        format!("describing configurations of topic {name}")
+                    }
+                    _ => format!("describing configurations of {first}"),
+                },
+            )?;
+            let entries = found.configs.iter().map(|entry| {
+                let described = DescribedConfig::new(entry, first.source());
+                (entry.name.to_string(), described)
+            });
+            all.insert(name, entries.collect());
+        }
+        Ok(all)
+    }
+
+    /// Changes a resource's configuration atomically, or only validates the change if `only_validate` is set.
+    ///
+    /// # Errors
+    /// Fails if a key cannot be changed, a value is invalid, or the user is not authorized.
+    pub async fn alter_resource_configs(
+        &mut self,
+        resource: &ConfigResource,
+        changes: &[ConfigChange],
+        only_validate: bool,
+    ) -> Result<(), Error> {
+        let (kind, name) = resource.encoded();
+        let request = alter_request(kind, &name, changes).with_validate_only(only_validate);
+        let response = match resource {
+            // Kafka lets only the broker itself validate its configuration.
+            ConfigResource::Broker(id) if self.brokers().await?.contains(id) => {
+                self.request_node(*id, 1, |_| request.clone()).await?
+            }
+            _ => self.request_controller(1, |_| request.clone()).await?,
+        };
+        check_altered(&response, &resource.to_string())
+    }
+}
