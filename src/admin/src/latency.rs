@@ -69,7 +69,7 @@ impl LatencyQuery {
 
 pub(crate) fn api(name: &str) -> Result<ApiKey, String> {
     let mut all = ApiKey::ALL.iter().copied();
-    all.find(|api| name_of(*api) == name)
+    all.find(|api| name_of(*api).eq_ignore_ascii_case(name))
         .ok_or_else(|| format!("unknown API `{name}`: use a Kafka API name such as Produce"))
 }
 

@@ -69,7 +69,10 @@ pub(crate) enum Action {
 
 /// Parses the arguments. `--help`, `--version` and usage errors are returned as clap errors.
 pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action, clap::Error> {
-    let matches = command().try_get_matches_from(arguments)?;
+    let command = command();
+    #[cfg(feature = "tools")]
+    let arguments = crate::commands::canonical_arguments(&command, arguments.collect());
+    let matches = command.try_get_matches_from(arguments)?;
     Ok(match matches.subcommand() {
         Some(("config", _)) => Action::ConfigExample,
         Some(("verify", of)) => Action::Verify {
@@ -115,6 +118,13 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
         Some((other, _)) => unreachable!("clap accepted the unknown subcommand {other}"),
         None => unreachable!("clap requires a subcommand"),
     })
+}
+
+/// Returns whether the arguments select the `check` command.
+#[cfg(feature = "tools")]
+pub(crate) fn is_check(arguments: impl Iterator<Item = OsString>) -> bool {
+    let arguments = crate::commands::canonical_arguments(&command(), arguments.collect());
+    arguments.get(1).is_some_and(|name| name == "check")
 }
 
 pub(crate) fn command() -> Command {

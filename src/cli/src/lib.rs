@@ -59,7 +59,7 @@ pub fn run() -> ExitCode {
         Ok(action) => action,
         // Monitoring systems would read clap's exit status 2 as CRITICAL.
         #[cfg(feature = "tools")]
-        Err(error) if error.use_stderr() && std::env::args().nth(1).as_deref() == Some("check") => {
+        Err(error) if error.use_stderr() && arguments::is_check(std::env::args_os()) => {
             let _ = error.print();
             return ExitCode::from(commands::UNKNOWN);
         }

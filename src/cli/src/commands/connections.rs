@@ -1,4 +1,4 @@
-//! `connections`: lists client connections with their traffic and memory use.
+//! `connections`: lists client connections with their principal, traffic and memory use.
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
@@ -29,9 +29,13 @@ pub(crate) struct Connections {
     output: Output,
 }
 
-const COLUMNS: [Column; 12] = [
+const COLUMNS: [Column; 13] = [
     Column("peer", "client address"),
     Column("client", "client ID"),
+    Column(
+        "principal",
+        "authenticated principal; empty before authentication",
+    ),
     Column("shard", "shard that serves the connection"),
     Column("open_s", "seconds since the connection was opened"),
     Column(
@@ -67,6 +71,7 @@ impl Connections {
         };
         for one in &mut all {
             one["requests_per_s"] = one["per_second"]["requests"].take();
+            one["principal"] = one["user"].take();
             one["client_slow_requests"] = one["slow_requests"].take();
             one["client_max_us"] = us(&one["max_duration_ns"]);
         }

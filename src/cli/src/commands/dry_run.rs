@@ -8,14 +8,28 @@ use crate::escape::notice;
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Execute {
     /// Apply the change. Without this flag, only show what would change
-    #[arg(long, short = 'y', alias = "yes")]
+    #[arg(long, short = 'y', aliases = ["yes", "no-confirm"])]
     execute: bool,
+    /// Only show what would change, which is the default
+    #[arg(long, conflicts_with = "execute")]
+    dry_run: bool,
+}
+
+/// Reports a change that was made, or that was only validated because of `--dry-run`. Returns whether it was made.
+pub(super) fn report_change(is_dry_run: bool, done: &str) -> bool {
+    match is_dry_run {
+        true => notice!("dry run, nothing was changed: would have {done}"),
+        false => notice!("{done}"),
+    }
+    !is_dry_run
 }
 
 impl Execute {
     /// Returns whether `--execute` was given. If not, prints a hint.
     pub(super) fn is_confirmed(self) -> bool {
-        if !self.execute {
+        if self.dry_run {
+            notice!("dry run, nothing was changed");
+        } else if !self.execute {
             notice!("dry run, nothing was changed: add --execute (-y) to apply");
         }
         self.execute

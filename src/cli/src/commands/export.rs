@@ -170,7 +170,11 @@ impl Export {
             writeln!(out, "{}", json!({ "exported": exported }))?;
             Ok(())
         })?;
-        if std::io::stderr().is_terminal() {
+        let is_to_file = self
+            .output
+            .as_ref()
+            .is_some_and(|path| path.as_os_str() != "-");
+        if is_to_file || std::io::stderr().is_terminal() {
             notice!("exported {}", counted(exported, "record"));
         }
         Ok(())

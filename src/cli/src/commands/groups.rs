@@ -5,42 +5,87 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
-use tailwater_client::{Committed, Consumer, Lag, OffsetQuery, block_on};
+use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, block_on};
 
 use super::dry_run::Execute;
 use super::offsets::{OffsetSpec, Range};
-use super::output::{ClusterArgs, Column};
+use super::output::{ClusterArgs, Column, Row};
 use super::target::BlockingClient;
-use super::{Usage, completions};
+use super::{Usage, completions, times};
 use crate::escape::notice;
+use crate::plural::counted;
 
 /// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Groups {
     /// List consumer groups
+    #[command(alias = "ls")]
     List {
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
-    /// Show a group's members and their assigned partitions
-    Describe(GroupArgs),
-    /// Show a group's lag per partition, in offsets and seconds
-    Lag(GroupArgs),
+    /// Show the state, offsets, lag and members of groups
+    Describe(Describe),
+    /// Show the lag per partition of one group or all, in offsets and seconds
+    Lag(ShowLag),
     /// Reset the committed offsets of an inactive consumer group
+    #[command(aliases = ["seek", "reset-offsets"])]
     Reset(Reset),
     /// Delete inactive consumer groups and their committed offsets
     Delete(Delete),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct GroupArgs {
-    /// Consumer group
-    #[arg(add = completions::groups())]
-    group: String,
+pub(crate) struct Describe {
+    /// Consumer groups
+    #[arg(required_unless_present = "all_groups", add = completions::groups())]
+    groups: Vec<String>,
+    /// Describe all groups
+    #[arg(long, conflicts_with = "groups")]
+    all_groups: bool,
+    /// Show one row per member instead of one per partition
+    #[arg(long)]
+    members: bool,
     #[command(flatten)]
     cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShowLag {
+    /// Consumer group [default: all]
+    #[arg(add = completions::groups())]
+    group: Option<String>,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+/// The new position of `groups reset`. All flags but `--to` are those of kafka-consumer-groups.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct ResetTarget {
+    /// New position: start, end, an offset, -5 or +5 (relative to the committed offset), or @TIME
+    #[arg(
+        long,
+        alias = "to-offset",
+        value_name = "OFFSET",
+        allow_hyphen_values = true
+    )]
+    to: Option<String>,
+    /// Same as --to start
+    #[arg(long)]
+    to_earliest: bool,
+    /// Same as --to end
+    #[arg(long)]
+    to_latest: bool,
+    /// Same as --to @TIME, but a time without an offset is in UTC
+    #[arg(long, value_name = "TIME")]
+    to_datetime: Option<String>,
+    /// Same as --to +N or --to -N
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    shift_by: Option<i64>,
 }
 
 #[derive(Debug, Args)]
@@ -48,12 +93,14 @@ pub(crate) struct Reset {
     /// Consumer group
     #[arg(add = completions::groups())]
     group: String,
-    /// New position: start, end, an offset, -5 or +5 (relative to the committed offset), or @TIME
-    #[arg(long, value_name = "OFFSET", allow_hyphen_values = true)]
-    to: String,
-    /// Reset all partitions of this topic; may be repeated [default: all partitions with committed offsets]
-    #[arg(long, add = completions::topics())]
+    #[command(flatten)]
+    position: ResetTarget,
+    /// Reset all partitions of these topics [default: all partitions with committed offsets]
+    #[arg(long, alias = "topics", value_delimiter = ',', add = completions::topics())]
     topic: Vec<String>,
+    /// Reset all partitions with committed offsets, which is the default
+    #[arg(long, hide = true, conflicts_with = "topic")]
+    all_topics: bool,
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
@@ -77,7 +124,25 @@ const LIST: [Column; 3] = [
     Column("protocol", "group protocol: classic or consumer"),
 ];
 
-const MEMBERS: [Column; 6] = [
+const GROUP: Column = Column("group", "group ID");
+
+const DESCRIBED: [Column; 9] = [
+    GROUP,
+    Column("state", "group state: Stable, Empty, ..."),
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("committed_offset", "offset at which the group resumes"),
+    Column("log_end_offset", "offset of the next record to be written"),
+    Column("lag", "log end offset minus committed offset"),
+    Column(
+        "client",
+        "client ID of the member that is assigned the partition",
+    ),
+    Column("host", "host of that member"),
+];
+
+const MEMBERS: [Column; 7] = [
+    GROUP,
     Column("member", "member ID"),
     Column("client", "client ID"),
     Column("host", "client host"),
@@ -161,56 +226,169 @@ impl Groups {
                 };
                 cluster_args.show(&LIST, rows)
             }
-            Groups::Describe(one) => one.members(),
-            Groups::Lag(one) => one.lag(),
+            Groups::Describe(describe) => describe.run(),
+            Groups::Lag(lag) => lag.run(),
             Groups::Reset(reset) => reset.run(),
             Groups::Delete(delete) => delete.run(),
         }
     }
 }
 
-impl GroupArgs {
-    fn members(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut BlockingClient| {
-            let group = block_on(client.describe_group(&self.group))?;
-            let rows = group.members.iter().map(|member| {
-                let partitions = member.assigned.iter();
-                let partitions = partitions.map(|(topic, index)| format!("{topic}-{index}"));
-                vec![
-                    json!(member.id),
-                    json!(member.client_id),
-                    json!(member.host),
-                    json!(partitions.collect::<Vec<_>>()),
-                    json!(group.state),
-                    json!(group.assignor),
-                ]
-            });
-            Ok(rows.collect())
-        };
-        self.cluster_args.show(&MEMBERS, rows)
+/// Returns the rows of every group. Skips the groups that are not consumer groups, or that were just deleted.
+fn rows_of_all_groups(
+    client: &mut BlockingClient,
+    rows_of: impl Fn(&mut BlockingClient, &str) -> anyhow::Result<Vec<Row>>,
+) -> anyhow::Result<Vec<Row>> {
+    const GROUP_ID_NOT_FOUND: i16 = 69;
+    let code = |error: &anyhow::Error| error.downcast_ref::<tailwater_client::Error>()?.code();
+    let mut rows = Vec::new();
+    for listed in block_on(client.list_groups())? {
+        match rows_of(client, &listed.group) {
+            Err(error) if code(&error) == Some(GROUP_ID_NOT_FOUND) => {}
+            found => rows.extend(found?),
+        }
+    }
+    Ok(rows)
+}
+
+fn member_rows(group: &Group) -> Vec<Row> {
+    let rows = group.members.iter().map(|member| {
+        let partitions = member.assigned.iter();
+        let partitions = partitions.map(|(topic, index)| format!("{topic}-{index}"));
+        vec![
+            json!(group.group),
+            json!(member.id),
+            json!(member.client_id),
+            json!(member.host),
+            json!(partitions.collect::<Vec<_>>()),
+            json!(group.state),
+            json!(group.assignor),
+        ]
+    });
+    rows.collect()
+}
+
+/// Returns one row for each partition that is assigned or has a committed offset. A group without any gets one row
+/// with only its state.
+fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<Vec<Row>> {
+    let committed = block_on(client.committed(&group.group))?;
+    let mut owners = BTreeMap::new();
+    for member in &group.members {
+        owners.extend(member.assigned.iter().map(|partition| (partition, member)));
+    }
+    let mut partitions = committed.clone();
+    partitions.extend(owners.keys().map(|partition| ((*partition).clone(), -1)));
+    let mut rows = Vec::new();
+    for (partition, end) in offsets(client, &partitions, OffsetQuery::Latest)? {
+        let (committed, owner) = (committed.get(&partition).copied(), owners.get(&partition));
+        rows.push(vec![
+            json!(group.group),
+            json!(group.state),
+            json!(&*partition.0),
+            json!(partition.1),
+            json!(committed),
+            json!(end),
+            json!(committed.map(|committed| Lag { committed, end }.offsets())),
+            json!(owner.map(|member| &member.client_id)),
+            json!(owner.map(|member| member.host.trim_start_matches('/'))),
+        ]);
+    }
+    if rows.is_empty() {
+        let mut row = vec![json!(group.group), json!(group.state)];
+        row.resize(DESCRIBED.len(), json!(null));
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+impl Describe {
+    fn rows(&self, client: &mut BlockingClient, name: &str) -> anyhow::Result<Vec<Row>> {
+        let group = block_on(client.describe_group(name))?;
+        if !self.members {
+            return partition_rows(client, &group);
+        }
+        if group.members.is_empty() {
+            notice!("group {name} has no members; its state is {}", group.state);
+        }
+        Ok(member_rows(&group))
     }
 
-    fn lag(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut BlockingClient| {
-            let lag = block_on(client.lag(&self.group))?;
-            if lag.is_empty() {
-                // This fails if the group does not exist.
-                block_on(client.describe_group(&self.group))?;
+    fn run(&self) -> anyhow::Result<()> {
+        let columns: &[Column] = if self.members { &MEMBERS } else { &DESCRIBED };
+        self.cluster_args.show(columns, |client| {
+            if self.all_groups {
+                return rows_of_all_groups(client, |client, name| self.rows(client, name));
             }
-            let lag_seconds = lag_seconds(self.cluster_args.target.connect()?, &lag)?;
-            let rows = lag.iter().map(|(topic_partition, lag)| {
-                vec![
-                    json!(&*topic_partition.0),
-                    json!(topic_partition.1),
-                    json!(lag.committed),
-                    json!(lag.end),
-                    json!(lag.offsets()),
-                    json!(lag_seconds.get(topic_partition)),
-                ]
-            });
-            Ok(rows.collect())
+            let mut rows = Vec::new();
+            for name in &self.groups {
+                rows.extend(self.rows(client, name)?);
+            }
+            Ok(rows)
+        })
+    }
+}
+
+impl ShowLag {
+    /// Returns a group's rows. They start with its name if all groups are shown.
+    fn rows(&self, client: &mut BlockingClient, name: &str) -> anyhow::Result<Vec<Row>> {
+        let lag = block_on(client.lag(name))?;
+        if lag.is_empty() {
+            // This fails if the group does not exist.
+            block_on(client.describe_group(name))?;
+        }
+        let lag_seconds = match lag.values().any(|lag| lag.offsets() > 0) {
+            true => lag_seconds(self.cluster_args.target.connect()?, &lag)?,
+            false => BTreeMap::new(),
         };
-        self.cluster_args.show(&LAG, rows)
+        let rows = lag.iter().map(|(topic_partition, lag)| {
+            let group = self.group.is_none().then(|| json!(name));
+            let cells = [
+                json!(&*topic_partition.0),
+                json!(topic_partition.1),
+                json!(lag.committed),
+                json!(lag.end),
+                json!(lag.offsets()),
+                json!(lag_seconds.get(topic_partition)),
+            ];
+            group.into_iter().chain(cells).collect()
+        });
+        Ok(rows.collect())
+    }
+
+    fn run(&self) -> anyhow::Result<()> {
+        if let Some(name) = &self.group {
+            return self
+                .cluster_args
+                .show(&LAG, |client| self.rows(client, name));
+        }
+        let columns: Vec<Column> = [GROUP].into_iter().chain(LAG).collect();
+        self.cluster_args.show(&columns, |client| {
+            rows_of_all_groups(client, |client, name| self.rows(client, name))
+        })
+    }
+}
+
+impl ResetTarget {
+    fn parse(&self) -> Result<OffsetSpec, Usage> {
+        if let Some(to) = &self.to {
+            return match Range::parse(to, &Zoned::now())? {
+                Range { from, to: None } => Ok(from),
+                _ => Err(Usage(
+                    "--to takes a single offset or time, not a range".to_owned(),
+                )),
+            };
+        }
+        if let Some(time) = &self.to_datetime {
+            let now = Timestamp::now().to_zoned(TimeZone::UTC);
+            return times::parse_time(time, &now).map(OffsetSpec::At);
+        }
+        Ok(match self.shift_by {
+            Some(count @ ..0) => OffsetSpec::BeforeEnd(count.unsigned_abs()),
+            Some(count) => OffsetSpec::AfterStart(count.unsigned_abs()),
+            None if self.to_earliest => OffsetSpec::Start,
+            None if self.to_latest => OffsetSpec::End,
+            None => unreachable!("clap requires one of the flags"),
+        })
     }
 }
 
@@ -218,7 +396,7 @@ impl Reset {
     /// Returns the committed offsets of the selected partitions, with -1 where there is none.
     fn current_offsets(&self, client: &mut BlockingClient) -> anyhow::Result<Committed> {
         let mut committed = block_on(client.committed(&self.group))?;
-        if self.topic.is_empty() {
+        if self.all_topics || self.topic.is_empty() {
             return Ok(committed);
         }
         committed.retain(|(topic, _), _| self.topic.iter().any(|wanted| **wanted == **topic));
@@ -234,9 +412,7 @@ impl Reset {
 
     /// Returns each selected partition with its current and new offset.
     fn changes(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<OffsetChange>> {
-        let Range { from: to, to: None } = Range::parse(&self.to, &Zoned::now())? else {
-            return Err(Usage("--to takes a single offset or time, not a range".to_owned()).into());
-        };
+        let to = self.position.parse()?;
         let now = self.current_offsets(client)?;
         if now.is_empty() {
             let group = &self.group;
@@ -289,6 +465,8 @@ impl Reset {
                 .map(|(topic_partition, _, to)| (topic_partition, to))
                 .collect();
             block_on(client.commit(&self.group, &offsets))?;
+            let partitions = counted(offsets.len(), "partition");
+            notice!("reset the offsets of group {} in {partitions}", self.group);
         }
         Ok(())
     }
@@ -328,6 +506,7 @@ impl Delete {
         if self.execute.is_confirmed() {
             for name in &self.groups {
                 block_on(client.delete_group(name))?;
+                notice!("deleted group {name}");
             }
         }
         Ok(())

@@ -208,7 +208,11 @@ impl Latency {
         let response = self.admin_api.json("/v1/slow")?;
         let slowest = response["slowest"].as_array().into_iter().flatten();
         let is_wanted = |slow: &&Value| {
-            let is_requested = |api: &String| slow["api"] == api.as_str();
+            let is_requested = |api: &String| {
+                slow["api"]
+                    .as_str()
+                    .is_some_and(|name| name.eq_ignore_ascii_case(api))
+            };
             self.shard.is_none_or(|shard| slow["shard"] == shard)
                 && self.api.as_ref().is_none_or(is_requested)
         };

@@ -1,20 +1,22 @@
 //! The client commands. They work with any broker that implements the Kafka protocol.
 //!
 //! Results go to standard output and everything else to standard error. Exit codes: 0 success, 1 request rejected or
-//! problem found, 2 usage error, 3 no response in time. An interrupted command terminates by the signal, which shells
-//! report as 130.
+//! problem found, 2 usage error, 3 no response in time, 4 differences found by `apply --diff`. An interrupted command
+//! terminates by the signal, which shells report as 130.
 
 // Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which escape it.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod acls;
 mod admin_api;
+mod apply;
 mod bench;
 mod bundle;
 mod check;
 mod client_file;
 mod cluster;
 mod completions;
+mod configs;
 mod connections;
 mod consume;
 mod credentials;
@@ -37,12 +39,14 @@ mod quotas;
 mod service_client;
 mod shadow;
 mod shell;
+mod spellings;
 mod target;
 mod terminal;
 mod times;
 mod tokens;
 mod top;
 mod topics;
+mod transactions;
 mod users;
 
 use std::io::ErrorKind;
@@ -57,6 +61,7 @@ pub(crate) use completions::complete;
 pub(crate) use demo_data::produce_demo_orders;
 pub(crate) use service_client::service_client;
 pub(crate) use shadow::Source;
+pub(crate) use spellings::canonical_arguments;
 pub(crate) use target::Target;
 pub(crate) use terminal::shell_word;
 
@@ -67,6 +72,8 @@ const TOPIC_UNKNOWN: i16 = 3;
 const FAILURE: u8 = 1;
 const USAGE_ERROR: u8 = 2;
 const NO_RESPONSE: u8 = 3;
+/// Exit code of `apply --diff` when the cluster differs from the file.
+const DIFFERS: u8 = 4;
 /// The exit status that shells report after SIGINT.
 const INTERRUPTED: i32 = 130;
 
@@ -79,11 +86,19 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Cluster(cluster::Cluster),
     /// List, describe, create, alter, delete, export and import topics
-    #[command(subcommand)]
+    #[command(subcommand, alias = "topic")]
     Topics(topics::Topics),
     /// List, describe, reset and delete consumer groups
-    #[command(subcommand)]
+    #[command(subcommand, aliases = ["group", "consumer-groups"])]
     Groups(groups::Groups),
+    /// Describe and change the configuration of brokers and topics
+    #[command(subcommand)]
+    Configs(configs::Configs),
+    /// List, describe and abort transactions, and find hanging ones
+    #[command(subcommand, aliases = ["transaction", "txn"])]
+    Transactions(transactions::Transactions),
+    /// Make topics, configurations, ACLs and quotas match a YAML file, or export such a file
+    Apply(apply::Apply),
     /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
     /// Consume and print records from a topic
@@ -108,16 +123,16 @@ pub(crate) enum Command {
         output: output::Output,
     },
     /// List, add and remove SASL users
-    #[command(subcommand)]
+    #[command(subcommand, alias = "user")]
     Users(users::Users),
     /// List, add and remove ACLs
-    #[command(subcommand)]
+    #[command(subcommand, alias = "acl")]
     Acls(acls::Acls),
     /// List and set quotas for users, client IDs and IP addresses
-    #[command(subcommand)]
+    #[command(subcommand, alias = "quota")]
     Quotas(quotas::Quotas),
     /// List, create and expire delegation tokens
-    #[command(subcommand)]
+    #[command(subcommand, alias = "token")]
     Tokens(tokens::Tokens),
     /// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
     #[command(subcommand)]
@@ -170,6 +185,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         Some(_) => FAILURE,
         None if error.downcast_ref::<Usage>().is_some() => USAGE_ERROR,
         None if error.downcast_ref::<NoResponse>().is_some() => NO_RESPONSE,
+        None if error.downcast_ref::<apply::Differs>().is_some() => DIFFERS,
         None => FAILURE,
     }
 }
@@ -181,6 +197,9 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Cluster(cluster) => cluster.run(),
         Command::Topics(topics) => topics.run(),
         Command::Groups(groups) => groups.run(),
+        Command::Configs(configs) => configs.run(),
+        Command::Transactions(transactions) => transactions.run(),
+        Command::Apply(apply) => apply.run(),
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
         Command::Top(top) => top.run(),

@@ -109,6 +109,11 @@ impl ClusterArgs {
         self.output.check_repeatable()
     }
 
+    /// Returns whether a format other than the default table was selected.
+    pub(super) fn has_non_default_format(&self) -> bool {
+        self.output.is_non_default()
+    }
+
     /// Prints additional rows.
     pub(super) fn print(&self, columns: &[Column], rows: Vec<Row>) -> anyhow::Result<()> {
         self.output.print(columns, rows)

@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 
 use super::output::{Column, Output, Row};
 use super::{Usage, credentials, target};
+use crate::escape::notice;
 
 /// The `profile` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Profile {
     /// Save bootstrap servers and client settings as a profile
+    #[command(alias = "create")]
     Add(Add),
     /// Make a profile the active one
     Use {
@@ -29,6 +31,7 @@ pub(crate) enum Profile {
         name: Option<String>,
     },
     /// Remove a profile
+    #[command(alias = "delete")]
     Remove {
         /// Profile name
         name: String,
@@ -41,7 +44,7 @@ pub(crate) struct Add {
     /// Profile name
     name: String,
     /// Bootstrap servers
-    #[arg(short = 'b', long, value_name = "HOST:PORT,...")]
+    #[arg(short = 'b', long, aliases = ["bootstrap-server", "brokers"], value_name = "HOST:PORT,...")]
     bootstrap: String,
     /// Kafka client property; may be repeated
     #[arg(short = 'X', value_name = "KEY=VALUE")]
@@ -155,7 +158,7 @@ impl Profile {
             true => Ok(()),
             false => Err(Usage(format!("profile {name} does not exist"))),
         };
-        let name = match self {
+        let (name, done) = match self {
             Profile::Add(add) => {
                 // Validate the settings before saving them.
                 add.setting
@@ -168,18 +171,26 @@ impl Profile {
                 };
                 store.profiles.insert(add.name.clone(), cluster);
                 store.used.get_or_insert_with(|| add.name.clone());
-                &add.name
+                let is_active = store.used.as_ref() == Some(&add.name);
+                (
+                    &add.name,
+                    if is_active {
+                        "was saved and is active"
+                    } else {
+                        "was saved"
+                    },
+                )
             }
             Profile::Use { name } => {
                 known(&store, name)?;
                 store.used = Some(name.clone());
-                name
+                (name, "is now active")
             }
             Profile::Remove { name } => {
                 known(&store, name)?;
                 store.profiles.remove(name);
                 store.used = store.used.filter(|used| used != name);
-                name
+                (name, "was removed")
             }
             Profile::List => return output.print(&COLUMNS, store.rows()),
             Profile::Show { name } => {
@@ -194,7 +205,11 @@ impl Profile {
                 return output.print(&COLUMNS, store.rows());
             }
         };
-        output.change(name, || write(&store).map(|()| true))
+        output.change(name, || {
+            write(&store)?;
+            notice!("profile {name} {done}");
+            Ok(true)
+        })
     }
 }
 

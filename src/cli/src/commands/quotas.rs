@@ -7,11 +7,13 @@ use tailwater_client::{QuotaEntity, block_on};
 
 use super::Usage;
 use super::output::{ClusterArgs, Column};
+use crate::escape::notice;
 
 /// The `quotas` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quotas {
     /// List quotas
+    #[command(aliases = ["ls", "describe"])]
     List {
         #[command(flatten)]
         cluster_args: ClusterArgs,
@@ -58,14 +60,15 @@ const COLUMNS: [Column; 4] = [
     Column("kafka_name", "Kafka's name for the quota"),
 ];
 
-fn format_entity(entity: &QuotaEntity) -> String {
+pub(super) fn format_entity(entity: &QuotaEntity) -> String {
     let part = |(kind, name): &(String, Option<String>)| {
         format!("{kind}={}", name.as_deref().unwrap_or("default"))
     };
     entity.iter().map(part).collect::<Vec<_>>().join(" ")
 }
 
-fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
+/// Parses `NAME=VALUE` into Kafka's name for the quota and its value, which is `None` to remove it.
+pub(super) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let invalid = || {
         Usage(format!(
             "invalid quota `{text}`: expected NAME=VALUE, such as produce=10MB or fetch=none"
@@ -90,6 +93,12 @@ fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
         }
     };
     Ok((name.name().to_owned(), value))
+}
+
+/// Returns the short name of a quota, given Kafka's name.
+pub(super) fn short_name(kafka_name: &str) -> &str {
+    let known = NAMES.iter().find(|(_, key)| key.name() == kafka_name);
+    known.map_or(kafka_name, |(short_name, _)| short_name)
 }
 
 impl Set {
@@ -124,6 +133,11 @@ impl Quotas {
                 let quotas = quotas?;
                 set.cluster_args.change(&format_entity(&entity), |target| {
                     block_on(target.connect()?.set_quotas(&entity, &quotas))?;
+                    notice!(
+                        "set the quotas of {}: {}",
+                        format_entity(&entity),
+                        set.quotas.join(", ")
+                    );
                     Ok(true)
                 })
             }
@@ -131,13 +145,9 @@ impl Quotas {
                 let mut rows = Vec::new();
                 for (entity, quotas) in block_on(client.quotas())? {
                     for (name, value) in quotas {
-                        let short_name =
-                            NAMES.iter().find(|(_, quota_key)| quota_key.name() == name);
-                        let short_name =
-                            short_name.map_or(name.as_str(), |(short_name, _)| short_name);
                         rows.push(vec![
                             json!(format_entity(&entity)),
-                            json!(short_name),
+                            json!(short_name(&name)),
                             json!(value),
                             json!(name),
                         ]);

@@ -21,19 +21,20 @@ pub(super) type BlockingClient = Client<Thread>;
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Target {
     /// Bootstrap servers [default: from --profile, $TAILWATER_BOOTSTRAP, the active profile, or localhost:9092]
-    #[arg(short = 'b', long, global = true, value_name = "HOST:PORT,...")]
+    #[arg(short = 'b', long, visible_aliases = ["bootstrap-server", "brokers"], alias = "broker-list", global = true, value_name = "HOST:PORT,...")]
     bootstrap: Option<String>,
     /// Client properties file, as used by Kafka's tools
     #[arg(
         id = "command-config",
         short = 'F',
-        long,
+        long = "command-config",
+        aliases = ["consumer.config", "producer.config"],
         global = true,
         value_name = "FILE"
     )]
     file: Option<PathBuf>,
     /// Kafka client property, e.g. client.id, security.protocol, sasl.username, sasl.password=file:PATH
-    #[arg(short = 'X', global = true, value_name = "KEY=VALUE")]
+    #[arg(short = 'X', long = "command-property", aliases = ["consumer-property", "producer-property"], global = true, value_name = "KEY=VALUE")]
     setting: Vec<String>,
     /// Connection profile to use
     #[arg(long, global = true, value_name = "NAME")]
@@ -65,7 +66,10 @@ impl Target {
         let is_named = self.profile.is_some();
         // An explicit `--profile` overrides the environment variable.
         let variable = std::env::var(BOOTSTRAP).ok().filter(|_| !is_named);
-        if let Some(other) = self.bootstrap.clone().or(variable) {
+        let mut settings = self.setting.iter().rev();
+        let from_setting = settings.find_map(|setting| servers_of(setting));
+        let given = self.bootstrap.as_deref().or(from_setting);
+        if let Some(other) = given.map(str::to_owned).or(variable) {
             profile.bootstrap = other;
             if !is_named {
                 // The active profile's settings apply only to its own brokers.
@@ -85,7 +89,7 @@ impl Target {
             }
             for (key, value) in pairs {
                 match key.as_str() {
-                    "bootstrap.servers" | "metadata.broker.list" if self.bootstrap.is_none() => {
+                    "bootstrap.servers" | "metadata.broker.list" if given.is_none() => {
                         profile.bootstrap = value;
                     }
                     "bootstrap.servers" | "metadata.broker.list" => {}
@@ -93,7 +97,8 @@ impl Target {
                 }
             }
         }
-        profile.settings.extend_from_slice(&self.setting);
+        let settings = self.setting.iter().filter(|it| servers_of(it).is_none());
+        profile.settings.extend(settings.cloned());
         self.warn_once(&ignored_keys);
         Ok((profile.bootstrap, profile.settings))
     }
@@ -136,6 +141,12 @@ impl Target {
         let config = self.config()?;
         Ok(block_on(Client::connect(Thread::default(), config))?)
     }
+}
+
+/// Returns the value of a `-X` setting that names the bootstrap servers, in Kafka's or rpk's spelling.
+fn servers_of(setting: &str) -> Option<&str> {
+    let (key, value) = setting.split_once('=')?;
+    matches!(key, "bootstrap.servers" | "brokers").then_some(value)
 }
 
 pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {

@@ -129,6 +129,7 @@ impl Tokens {
             }
             Tokens::Expire { id, cluster_args } => cluster_args.change(id, |target| {
                 block_on(target.connect()?.expire_token(id))?;
+                notice!("expired token {id}");
                 Ok(true)
             }),
             Tokens::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {

@@ -7,31 +7,36 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::Zoned;
 use serde_json::json;
-use tailwater_client::{ConfigChange, NewTopic, Topic, block_on};
+use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, block_on};
 
-use super::dry_run::Execute;
+use super::dry_run::{Execute, report_change};
 use super::offset_range::RangeReader;
 use super::offsets::{OffsetSpec, Range};
 use super::output::{ClusterArgs, Column, Row};
 use super::target::BlockingClient;
-use super::{Usage, completions, export};
+use super::{Usage, completions, configs, export};
+use crate::escape::notice;
+use crate::plural::counted;
 
 /// The `topics` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Topics {
     /// List topics
+    #[command(alias = "ls")]
     List(List),
     /// Show a topic's partitions or configuration
     Describe(Describe),
     /// Create a topic
     Create(Create),
     /// Change a topic's configuration
+    #[command(alias = "alter-config")]
     Alter(Alter),
     /// Delete topics and all their records
     Delete(Delete),
     /// Add partitions to a topic
     AddPartitions(AddPartitions),
     /// Delete the records before an offset or a time
+    #[command(alias = "trim-prefix")]
     Trim(Trim),
     /// Show the number of records produced to each topic every second
     Watch(Watch),
@@ -44,8 +49,11 @@ pub(crate) enum Topics {
 #[derive(Debug, Args)]
 pub(crate) struct List {
     /// Include internal topics
-    #[arg(long)]
+    #[arg(short, long)]
     internal: bool,
+    /// Omit internal topics, which is the default
+    #[arg(long, hide = true, overrides_with = "internal")]
+    exclude_internal: bool,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
@@ -56,7 +64,7 @@ pub(crate) struct Describe {
     #[arg(add = completions::topics())]
     topic: String,
     /// Show the topic's configuration overrides instead of its partitions
-    #[arg(long)]
+    #[arg(short, long, alias = "print-configs")]
     configs: bool,
     /// Include default values
     #[arg(long, requires = "configs")]
@@ -73,10 +81,10 @@ pub(crate) struct Create {
     #[arg(short, long)]
     partitions: Option<i32>,
     /// Replication factor [default: the broker's setting]
-    #[arg(short, long)]
+    #[arg(short, long, visible_alias = "replication-factor")]
     replicas: Option<i16>,
     /// Topic configuration, such as retention.ms=3600000; may be repeated
-    #[arg(short, long, value_name = "KEY=VALUE")]
+    #[arg(short, long, alias = "topic-config", value_name = "KEY=VALUE")]
     config: Vec<String>,
     /// Do not fail if the topic already exists
     #[arg(long)]
@@ -98,12 +106,17 @@ pub(crate) struct Alter {
         short,
         long,
         value_name = "KEY=VALUE",
-        required_unless_present = "reset"
+        alias = "set",
+        short_alias = 's',
+        required_unless_present_any = ["reset", "partitions"]
     )]
     config: Vec<String>,
     /// Reset a configuration to its default; may be repeated
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, aliases = ["delete", "delete-config"], value_name = "KEY")]
     reset: Vec<String>,
+    /// Increase the partition count to N
+    #[arg(long, value_name = "N", conflicts_with_all = ["config", "reset"])]
+    partitions: Option<i32>,
     /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
@@ -128,7 +141,11 @@ pub(crate) struct AddPartitions {
     #[arg(add = completions::topics())]
     topic: String,
     /// Number of partitions to add
-    count: i32,
+    #[arg(required_unless_present = "num")]
+    count: Option<i32>,
+    /// Number of partitions to add, as rpk spells it
+    #[arg(short, long, hide = true, conflicts_with = "count")]
+    num: Option<i32>,
     /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
@@ -142,10 +159,16 @@ pub(crate) struct Trim {
     #[arg(add = completions::topics())]
     topic: String,
     /// Delete records before this position: end, an offset, -5 (keep the last five), @-7d or @2026-01-15
-    #[arg(long, value_name = "OFFSET", allow_hyphen_values = true)]
+    #[arg(
+        short = 'o',
+        long,
+        alias = "offset",
+        value_name = "OFFSET",
+        allow_hyphen_values = true
+    )]
     before: String,
     /// Only trim this partition
-    #[arg(short, long)]
+    #[arg(short, long, alias = "partitions")]
     partition: Option<i32>,
     #[command(flatten)]
     execute: Execute,
@@ -218,7 +241,7 @@ const RATES: [Column; 3] = [
 ];
 
 /// Parses `KEY=VALUE` arguments.
-fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
+pub(super) fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
     let pair = |pair: &String| {
         let (key, value) = pair.split_once('=').ok_or_else(|| {
             Usage(format!(
@@ -252,7 +275,8 @@ impl List {
         let rows = |client: &mut BlockingClient| {
             let cluster = block_on(client.describe(None))?;
             let shown = cluster.topics.values();
-            let shown = shown.filter(|topic| self.internal || !topic.is_internal);
+            let shown = shown
+                .filter(|topic| (self.internal && !self.exclude_internal) || !topic.is_internal);
             Ok(shown.map(|topic| listed(topic)).collect())
         };
         self.cluster_args.show(&LIST, rows)
@@ -331,9 +355,21 @@ impl Create {
         self.cluster_args.change(&self.topic, |target| {
             match block_on(target.connect()?.create_topic(&topic, self.dry_run)) {
                 Err(error) if self.if_not_exists && error.code() == Some(ALREADY_EXISTS) => {
+                    notice!("topic {} already exists, nothing was changed", self.topic);
                     Ok(false)
                 }
-                done => Ok(done.map(|()| !self.dry_run)?),
+                done => {
+                    done?;
+                    let partitions = self
+                        .partitions
+                        .map(|count| format!(" with {}", counted(count, "partition")));
+                    let done = format!(
+                        "created topic {}{}",
+                        self.topic,
+                        partitions.unwrap_or_default()
+                    );
+                    Ok(report_change(self.dry_run, &done))
+                }
             }
         })
     }
@@ -347,8 +383,13 @@ impl Alter {
         let changes: Vec<_> = set.chain(reset).collect();
         self.cluster_args.change(&self.topic, |target| {
             let mut client = target.connect()?;
-            block_on(client.alter_configs(&self.topic, &changes, self.dry_run))?;
-            Ok(!self.dry_run)
+            match self.partitions {
+                Some(count) => grow(&mut client, &self.topic, count, self.dry_run),
+                None => {
+                    let topic = ConfigResource::Topic(self.topic.clone());
+                    configs::alter(&mut client, &topic, &changes, self.dry_run)
+                }
+            }
         })
     }
 }
@@ -374,15 +415,29 @@ impl Delete {
         if self.execute.is_confirmed() {
             for name in &self.topics {
                 block_on(client.delete_topic(name))?;
+                notice!("deleted topic {name}");
             }
         }
         Ok(())
     }
 }
 
+/// Increases a topic's partition count to `count`. Returns whether it was changed.
+fn grow(
+    client: &mut BlockingClient,
+    topic: &str,
+    count: i32,
+    is_dry_run: bool,
+) -> anyhow::Result<bool> {
+    block_on(client.add_partitions(topic, count, is_dry_run))?;
+    let done = format!("increased the partition count of topic {topic} to {count}");
+    Ok(report_change(is_dry_run, &done))
+}
+
 impl AddPartitions {
     fn run(&self) -> anyhow::Result<()> {
-        if self.count < 1 {
+        let added = self.count.or(self.num).unwrap_or(0);
+        if added < 1 {
             return Err(
                 Usage("the number of partitions to add must be at least 1".to_owned()).into(),
             );
@@ -390,11 +445,8 @@ impl AddPartitions {
         self.cluster_args.change(&self.topic, |target| {
             let mut client = target.connect()?;
             let now = block_on(client.topic(&self.topic))?.partitions.len();
-            let count = i32::try_from(now)
-                .unwrap_or(i32::MAX)
-                .saturating_add(self.count);
-            block_on(client.add_partitions(&self.topic, count, self.dry_run))?;
-            Ok(!self.dry_run)
+            let count = i32::try_from(now).unwrap_or(i32::MAX).saturating_add(added);
+            grow(&mut client, &self.topic, count, self.dry_run)
         })
     }
 }
@@ -441,9 +493,15 @@ impl Trim {
         let Some(mut client) = self.cluster_args.query(&TRIMMED, rows)? else {
             return Ok(());
         };
-        if !changes.is_empty() && self.execute.is_confirmed() {
+        if changes.is_empty() {
+            notice!("no records are before that position, nothing was changed");
+        } else if self.execute.is_confirmed() {
             for (partition, _, below) in changes {
                 block_on(client.trim(&self.topic, partition, below))?;
+                notice!(
+                    "deleted the records of {}-{partition} before offset {below}",
+                    self.topic
+                );
             }
         }
         Ok(())

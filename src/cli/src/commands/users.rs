@@ -14,18 +14,22 @@ use super::dry_run::Execute;
 use super::output::{ClusterArgs, Column};
 
 use super::{Usage, credentials};
+use crate::escape::notice;
 
 /// The `users` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Users {
     /// List users
+    #[command(alias = "ls")]
     List {
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
     /// Create a user, or change a user's password
+    #[command(alias = "create")]
     Add(Add),
     /// Remove a user's credentials
+    #[command(alias = "delete")]
     Remove {
         /// User name
         name: String,
@@ -41,7 +45,7 @@ pub(crate) struct Add {
     /// User name
     name: String,
     /// Source of the password [default: a prompt, or the first line of standard input]
-    #[arg(long, value_name = "file:PATH|env:NAME|command:WORDS")]
+    #[arg(short, long, value_name = "file:PATH|env:NAME|command:WORDS")]
     password: Option<String>,
     /// SCRAM iteration count. Higher values make stolen credentials harder to crack
     #[arg(long, default_value_t = ITERATIONS_DEFAULT)]
@@ -89,6 +93,7 @@ impl Users {
                 let mut client = target.connect()?;
                 let set = client.set_password(&add.name, &password, &Scram::ALL, add.iterations);
                 block_on(set)?;
+                notice!("saved the credentials of user {}", add.name);
                 Ok(true)
             }),
             Users::Remove {
@@ -106,6 +111,7 @@ impl Users {
                 let is_confirmed = execute.is_confirmed();
                 if is_confirmed {
                     block_on(client.delete_credentials(name, &existing))?;
+                    notice!("removed user {name}");
                 }
                 Ok(is_confirmed)
             }),

@@ -290,6 +290,10 @@ impl VoterChange {
                 true => block_on(client.add_voter(member))?,
                 false => block_on(client.remove_voter(member))?,
             }
+            match is_added {
+                true => notice!("node {id} is now a voter"),
+                false => notice!("node {id} is no longer a voter"),
+            }
             notice!("{UPDATE_VOTERS}");
             Ok(true)
         })

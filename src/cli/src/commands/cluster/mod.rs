@@ -22,6 +22,7 @@ use crate::escape::notice;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cluster {
     /// Show brokers, the controller, unhealthy partitions and reassignments
+    #[command(alias = "health")]
     Status(status::Status),
     /// Spread replicas and leaders evenly over brokers and racks
     Rebalance(Rebalance),

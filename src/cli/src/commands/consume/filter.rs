@@ -1,7 +1,7 @@
 //! Record filters for `consume`: regular expressions, jq expressions and sampling.
 
 use clap::Args;
-use jaq_core::load::{Arena, File, Loader};
+use jaq_core::load::{Arena, Error as LoadError, File, Loader};
 use jaq_core::{Compiler, Ctx, Vars, data, unwrap_valr};
 use jaq_json::{Val, read, write};
 use regex::bytes::{Regex, RegexBuilder};
@@ -72,7 +72,6 @@ fn threshold(text: &str) -> Result<u64, Usage> {
 }
 
 fn program(code: &str) -> Result<Program, Usage> {
-    let invalid = || Usage(format!("invalid jq expression `{code}`"));
     let defs = jaq_core::defs()
         .chain(jaq_std::defs())
         .chain(jaq_json::defs());
@@ -81,9 +80,44 @@ fn program(code: &str) -> Result<Program, Usage> {
         .chain(jaq_json::funs());
     let arena = Arena::default();
     let modules = Loader::new(defs).load(&arena, File { code, path: () });
-    let modules = modules.map_err(|_| invalid())?;
+    let modules = modules.map_err(|errors| {
+        let first = errors.first().and_then(|(_, error)| match error {
+            LoadError::Io(all) => all.first().map(|(at, reason)| (*at, reason.clone())),
+            LoadError::Lex(all) => all
+                .first()
+                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
+            LoadError::Parse(all) => all
+                .first()
+                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
+        });
+        syntax_error(code, first)
+    })?;
     let compiled = Compiler::default().with_funs(funs).compile(modules);
-    compiled.map_err(|_| invalid())
+    compiled.map_err(|errors| {
+        let first = errors.first().and_then(|(_, all)| all.first());
+        syntax_error(
+            code,
+            first.map(|(name, kind)| (*name, format!("undefined {} `{name}`", kind.as_str()))),
+        )
+    })
+}
+
+/// Describes an error in the jq expression `code`, given the part of it at which the error is and the reason.
+fn syntax_error(code: &str, found: Option<(&str, String)>) -> Usage {
+    let Some((part, reason)) = found else {
+        return Usage(format!("invalid jq expression `{code}`"));
+    };
+    let offset = part.as_ptr().addr().checked_sub(code.as_ptr().addr());
+    let before = offset.and_then(|offset| code.get(..offset)).unwrap_or(code);
+    let line = before.matches('\n').count();
+    let column = before.chars().rev().take_while(|c| *c != '\n').count();
+    Usage(format!(
+        "invalid jq expression at line {}, column {}: {reason}\n{}\n{}^",
+        line + 1,
+        column + 1,
+        code.lines().nth(line).unwrap_or_default(),
+        " ".repeat(column)
+    ))
 }
 
 impl Filter {
@@ -207,6 +241,21 @@ mod tests {
         assert_eq!(pass(r#"{"n": 1}"#), None);
         by.jq = Some("{".to_owned());
         assert!(by.compile().is_err());
+    }
+
+    #[test]
+    fn jq_errors_give_their_position() {
+        for (code, expected) in [
+            (".a | (.b", "line 1, column 9: expected closing"),
+            (
+                ".a |\n  nothing",
+                "line 2, column 3: undefined filter `nothing`",
+            ),
+            (".a | | .b", "line 1, column 6: expected term"),
+        ] {
+            let message = program(code).err().unwrap().0;
+            assert!(message.contains(expected), "{message}");
+        }
     }
 
     #[test]

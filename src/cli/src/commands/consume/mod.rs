@@ -58,8 +58,17 @@ pub(crate) struct Consume {
     #[arg(add = completions::topics())]
     topic: String,
     /// Start offset or range: start, end, -5 (last five), +5 (skip five), 100:200, @-1m:end, @2026-01-15T14:30
-    #[arg(short, long, value_name = "OFFSETS", allow_hyphen_values = true)]
+    #[arg(
+        short,
+        long,
+        alias = "offset",
+        value_name = "OFFSETS",
+        allow_hyphen_values = true
+    )]
     offsets: Option<String>,
+    /// Start at the beginning, also with --follow. Same as -o start
+    #[arg(long, conflicts_with_all = ["offsets", "last", "at", "tail"])]
+    from_beginning: bool,
     /// Read records from this recent period, such as 5m, 1h30m or "2 days". Same as -o @-TIME
     #[arg(long, value_name = "TIME", conflicts_with = "offsets")]
     last: Option<String>,
@@ -70,16 +79,22 @@ pub(crate) struct Consume {
     #[arg(long, value_name = "N", conflicts_with_all = ["offsets", "last", "at", "group"])]
     tail: Option<usize>,
     /// Only read these partitions
-    #[arg(short, long, value_name = "N,...", value_delimiter = ',')]
+    #[arg(
+        short,
+        long,
+        alias = "partitions",
+        value_name = "N,...",
+        value_delimiter = ','
+    )]
     partition: Vec<i32>,
     /// Exit after N records
-    #[arg(short = 'n', long, value_name = "N")]
+    #[arg(short = 'n', long, aliases = ["num", "max-messages"], value_name = "N")]
     count: Option<u64>,
     /// Keep waiting for new records
     #[arg(long)]
     follow: bool,
     /// Join this consumer group and commit the offsets of printed records
-    #[arg(short = 'G', long, value_name = "GROUP", add = completions::groups(), conflicts_with = "partition")]
+    #[arg(short = 'G', short_alias = 'g', long, value_name = "GROUP", add = completions::groups(), conflicts_with = "partition")]
     group: Option<String>,
     #[command(flatten)]
     filters: Filters,
@@ -225,7 +240,11 @@ impl Consume {
             return Ok(at(times::parse_time(time, &now)?));
         }
         // By default `--follow` starts at the end; without it, start at the beginning.
-        let default_offset = if self.follow { "end" } else { "start" };
+        let default_offset = if self.follow && !self.from_beginning {
+            "end"
+        } else {
+            "start"
+        };
         Ok(Range::parse(
             self.offsets.as_deref().unwrap_or(default_offset),
             &now,

@@ -77,10 +77,21 @@ pub(crate) struct Produce {
     #[arg(long, value_name = "N")]
     rate: Option<f64>,
     /// Compression codec: none, gzip, snappy, lz4 or zstd
-    #[arg(short = 'z', long, value_name = "CODEC", default_value = "none")]
+    #[arg(
+        short = 'z',
+        long,
+        alias = "compression-codec",
+        value_name = "CODEC",
+        default_value = "none"
+    )]
     compression: String,
     /// Required acknowledgements: all, 1 or 0
-    #[arg(long, default_value = "all")]
+    #[arg(
+        long,
+        alias = "request-required-acks",
+        default_value = "all",
+        allow_negative_numbers = true
+    )]
     acks: String,
     /// Show the latency of the last request by stage (requires a Tailwater broker started with --admin)
     #[arg(long)]

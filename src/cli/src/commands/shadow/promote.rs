@@ -71,6 +71,7 @@ impl Promote {
                 &[ConfigChange::Reset(SOURCE_CONFIG.to_owned())],
                 false,
             ))?;
+            notice!("promoted topic {}", of.topic);
             if of.state == TopicState::Paused {
                 notice!(
                     "promoted although {} and its committed offsets were not being copied",

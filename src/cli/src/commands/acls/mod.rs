@@ -1,0 +1,382 @@
+//! `acls`: lists, adds and removes ACLs. A resource is written as `topic:orders` (literal), `topic:orders-*` (prefix)
+//! or `topic:*` (wildcard).
+
+mod kafka_flags;
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use tailwater_client::block_on;
+use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType};
+
+use self::kafka_flags::{EntryFlags, ResourceFlags};
+use super::Usage;
+use super::dry_run::Execute;
+use super::output::{ClusterArgs, Column};
+use super::target::BlockingClient;
+use crate::escape::notice;
+
+/// The `acls` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Acls {
+    /// List ACLs
+    #[command(aliases = ["ls", "describe"])]
+    List(List),
+    /// Add ACLs that allow operations on a resource
+    Allow(Entry),
+    /// Add ACLs that deny operations on a resource, overriding any that allow them
+    Deny(Entry),
+    /// Add ACLs, with the flags of kafka-acls and rpk
+    #[command(alias = "create")]
+    Add(Add),
+    /// Remove a principal's ACLs, both allow and deny: all of them, or those of some operations or of one resource
+    #[command(alias = "delete")]
+    Remove(Remove),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Only list ACLs of this user or role
+    #[arg(long = "principal", value_name = "NAME")]
+    of: Option<String>,
+    /// Only list ACLs on this resource, such as topic:orders
+    #[arg(long = "resource", value_name = "TYPE:NAME")]
+    on: Option<String>,
+    #[command(flatten)]
+    resources: ResourceFlags,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Entry {
+    /// User name, User:* for all users, or Role:NAME
+    #[arg(value_name = "PRINCIPAL")]
+    principal_name: String,
+    /// Comma-separated operations: read, write, create, delete, alter, describe, all, ...
+    operations: String,
+    /// Resource: topic:orders, topic:orders-*, group:*, cluster or transactional-id:NAME
+    resource: String,
+    /// Client IP address that the ACLs apply to
+    #[arg(long, default_value = "*")]
+    host: String,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Add {
+    #[command(flatten)]
+    flags: EntryFlags,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Remove {
+    /// User name, User:* or Role:NAME
+    #[arg(value_name = "PRINCIPAL", required_unless_present_any = ["allow_principal", "deny_principal"])]
+    principal_name: Option<String>,
+    /// Only remove ACLs of these comma-separated operations, or on this resource, or both: write topic:orders
+    #[arg(value_name = "OPERATIONS|RESOURCE")]
+    selectors: Vec<String>,
+    #[command(flatten)]
+    flags: EntryFlags,
+    #[command(flatten)]
+    execute: Execute,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const COLUMNS: [Column; 6] = [
+    Column("principal", "user or role"),
+    Column("permission", "allow or deny"),
+    Column("operation", "operation that is allowed or denied"),
+    Column("resource", "resource type and name"),
+    Column("host", "client IP address, or * for any"),
+    Column("pattern", "literal or prefixed"),
+];
+
+/// Adds the `User:` prefix to a name without a principal type.
+pub(super) fn principal(principal_name: &str) -> String {
+    match principal_name.contains(':') {
+        true => principal_name.to_owned(),
+        false => format!("User:{principal_name}"),
+    }
+}
+
+/// The resource type, pattern type and name of an ACL.
+pub(super) type Resource = (ResourceType, NamePattern, String);
+
+/// Makes `DescribeConfigs`, `describe-configs` and `DESCRIBE_CONFIGS` equal.
+fn normalize(word: &str) -> String {
+    word.trim().to_uppercase().replace(['-', '_'], "")
+}
+
+/// Parses the name of an operation, in any case.
+pub(super) fn operation(word: &str) -> Result<Operation, Usage> {
+    let all = || Operation::ALL.iter().copied();
+    let found = all().find(|of| normalize(of.name()) == normalize(word));
+    found.ok_or_else(|| {
+        let names: Vec<_> = all().map(|of| of.name().to_lowercase()).collect();
+        Usage(format!(
+            "unknown operation `{word}`: expected one of {}",
+            names.join(", ")
+        ))
+    })
+}
+
+/// Builds an ACL for a principal that connects from `host`.
+pub(super) fn new_acl(
+    (principal_name, host): (&str, &str),
+    permission: Permission,
+    operation: Operation,
+    (kind, pattern, name): &Resource,
+) -> Acl {
+    Acl {
+        resource: *kind,
+        pattern: *pattern,
+        name: name.as_str().into(),
+        principal: principal(principal_name).into(),
+        host: host.into(),
+        operation,
+        permission,
+    }
+}
+
+/// Formats an ACL like the arguments of `acls allow`: `allow User:alice read topic:orders`.
+pub(super) fn format_acl(acl: &Acl) -> String {
+    let [permission, operation] =
+        [acl.permission.name(), acl.operation.name()].map(str::to_lowercase);
+    let text = format!(
+        "{permission} {} {operation} {}",
+        acl.principal,
+        format_resource(acl)
+    );
+    match &*acl.host {
+        "*" => text,
+        host => format!("{text} from {host}"),
+    }
+}
+
+/// Parses a resource such as `topic:orders-*`.
+pub(super) fn resource(text: &str) -> Result<Resource, Usage> {
+    let (kind, name) = text.split_once(':').unwrap_or((text, ""));
+    let found = ResourceType::ALL
+        .iter()
+        .find(|of| normalize(of.name()) == normalize(kind));
+    let kind = *found.ok_or_else(|| {
+        Usage(format!("invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or cluster"))
+    })?;
+    let (pattern, name) = match (kind, name) {
+        (ResourceType::Cluster, _) => (NamePattern::Literal, "kafka-cluster"),
+        (_, "") => {
+            return Err(Usage(format!(
+                "resource `{text}` needs a name; use {text}:* for all"
+            )));
+        }
+        (_, "*") => (NamePattern::Literal, "*"),
+        (_, name) => match name.strip_suffix('*') {
+            Some(prefix) => (NamePattern::Prefixed, prefix),
+            None => (NamePattern::Literal, name),
+        },
+    };
+    Ok((kind, pattern, name.to_owned()))
+}
+
+/// Formats an ACL's resource in the syntax that [`resource`] parses.
+pub(super) fn format_resource(acl: &Acl) -> String {
+    let kind = acl.resource.name().to_lowercase().replace('_', "-");
+    match (acl.resource, acl.pattern) {
+        (ResourceType::Cluster, _) => kind,
+        (_, NamePattern::Prefixed) => format!("{kind}:{}*", acl.name),
+        (_, NamePattern::Literal) => format!("{kind}:{}", acl.name),
+    }
+}
+
+fn add(cluster_args: &ClusterArgs, name: &str, acls: &[Acl]) -> anyhow::Result<()> {
+    cluster_args.change(name, |target| {
+        block_on(target.connect()?.add_acls(acls))?;
+        for acl in acls {
+            notice!("added ACL: {}", format_acl(acl));
+        }
+        Ok(true)
+    })
+}
+
+impl Entry {
+    fn add(&self, permission: Permission) -> anyhow::Result<()> {
+        let resource = resource(&self.resource)?;
+        let who = (&*self.principal_name, &*self.host);
+        let acl = |word| Ok(new_acl(who, permission, operation(word)?, &resource));
+        let acls: Result<Vec<Acl>, Usage> = self.operations.split(',').map(acl).collect();
+        add(&self.cluster_args, &self.resource, &acls?)
+    }
+}
+
+/// A selection of ACLs. An empty field matches any value.
+#[derive(Default)]
+struct Selection {
+    principal: Option<String>,
+    operations: Vec<Operation>,
+    resources: Vec<Resource>,
+}
+
+impl Selection {
+    fn matches(&self, acl: &Acl) -> bool {
+        let is_on = |(kind, pattern, name): &Resource| {
+            (acl.resource, acl.pattern, &*acl.name) == (*kind, *pattern, name.as_str())
+        };
+        self.principal
+            .as_deref()
+            .is_none_or(|name| name == &*acl.principal)
+            && (self.operations.is_empty() || self.operations.contains(&acl.operation))
+            && (self.resources.is_empty() || self.resources.iter().any(is_on))
+    }
+}
+
+impl List {
+    fn run(&self) -> anyhow::Result<()> {
+        let mut selection = Selection {
+            principal: self.of.as_deref().map(principal),
+            resources: self.resources.resources(),
+            ..Selection::default()
+        };
+        selection
+            .resources
+            .extend(self.on.as_deref().map(resource).transpose()?);
+        self.cluster_args.show(&COLUMNS, |client| {
+            let mut acls = block_on(client.acls())?;
+            acls.retain(|acl| selection.matches(acl));
+            Ok(rows(&acls))
+        })
+    }
+}
+
+impl Remove {
+    /// Splits the cluster's ACLs into those to remove and the others.
+    fn select(&self, client: &mut BlockingClient) -> anyhow::Result<(Vec<Acl>, Vec<Acl>)> {
+        let Some(name) = &self.principal_name else {
+            let exact = self.flags.acls()?;
+            let all = block_on(client.acls())?.into_iter();
+            return Ok(all.partition(|acl| exact.contains(acl)));
+        };
+        let (operations, resources) = self.flags.filters()?;
+        let mut selection = Selection {
+            principal: Some(principal(name)),
+            operations,
+            resources,
+        };
+        for selector in &self.selectors {
+            if selector.contains(':') || normalize(selector) == "CLUSTER" {
+                selection.resources.push(resource(selector)?);
+            } else {
+                for word in selector.split(',') {
+                    selection.operations.push(operation(word)?);
+                }
+            }
+        }
+        let all = block_on(client.acls())?.into_iter();
+        Ok(all.partition(|acl| selection.matches(acl)))
+    }
+
+    fn run(&self) -> anyhow::Result<()> {
+        let (mut removed, mut kept) = (Vec::new(), Vec::new());
+        let client = self.cluster_args.query(&COLUMNS, |client| {
+            (removed, kept) = self.select(client)?;
+            anyhow::ensure!(
+                !removed.is_empty(),
+                "no matching ACLs: see `tailwater acls list`. An ACL for `all` operations can only be removed as a whole"
+            );
+            Ok(rows(&removed))
+        })?;
+        let Some(mut client) = client else {
+            return Ok(());
+        };
+        for acl in kept.iter().filter(|acl| acl.operation == Operation::All) {
+            let is_included = |other: &Acl| {
+                Acl {
+                    operation: Operation::All,
+                    ..other.clone()
+                } == *acl
+            };
+            if removed.iter().any(is_included) {
+                notice!(
+                    "warning: this ACL remains, and includes every operation: {}",
+                    format_acl(acl)
+                );
+            }
+        }
+        if self.execute.is_confirmed() {
+            block_on(client.remove_acls(&removed))?;
+            for acl in &removed {
+                notice!("removed ACL: {}", format_acl(acl));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn rows(acls: &[Acl]) -> Vec<Vec<serde_json::Value>> {
+    let row = |acl: &Acl| {
+        let lower = |name: &str| json!(name.to_lowercase());
+        vec![
+            json!(&*acl.principal),
+            lower(acl.permission.name()),
+            lower(acl.operation.name()),
+            json!(format_resource(acl)),
+            json!(&*acl.host),
+            lower(acl.pattern.name()),
+        ]
+    };
+    acls.iter().map(row).collect()
+}
+
+impl Acls {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self {
+            Acls::Allow(entry) => entry.add(Permission::Allow),
+            Acls::Deny(entry) => entry.add(Permission::Deny),
+            Acls::Add(Add {
+                flags,
+                cluster_args,
+            }) => {
+                let acls = flags.acls()?;
+                let name = acls.first().map(format_resource).unwrap_or_default();
+                add(cluster_args, &name, &acls)
+            }
+            Acls::List(list) => list.run(),
+            Acls::Remove(remove) => remove.run(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resource_syntax_round_trips() {
+        for text in [
+            "topic:orders",
+            "topic:orders-*",
+            "topic:*",
+            "cluster",
+            "transactional-id:t",
+        ] {
+            let (resource, pattern, name) = resource(text).unwrap();
+            let acl = Acl {
+                resource,
+                pattern,
+                name: name.as_str().into(),
+                principal: principal("a").into(),
+                host: "*".into(),
+                operation: Operation::Read,
+                permission: Permission::Allow,
+            };
+            assert_eq!(format_resource(&acl), text);
+        }
+        for invalid in ["", "topic", "topic:", "table:t"] {
+            assert!(resource(invalid).is_err(), "{invalid}");
+        }
+    }
+}

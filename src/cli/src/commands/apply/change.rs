@@ -1,0 +1,156 @@
+//! One step of a plan, which is one request to the cluster.
+
+use std::fmt;
+
+use tailwater_client::security::Acl;
+use tailwater_client::{ConfigChange, ConfigResource, Error, NewTopic, QuotaEntity, block_on};
+
+use super::spec::Problem;
+use crate::commands::acls::format_acl;
+use crate::commands::quotas::format_entity;
+use crate::commands::target::BlockingClient;
+
+#[derive(Debug)]
+pub(super) enum Action {
+    CreateTopic(NewTopic),
+    /// A topic and its new partition count.
+    AddPartitions(String, i32),
+    DeleteTopic(String),
+    AlterConfigs(ConfigResource, Vec<ConfigChange>),
+    /// An entity and its new values. `None` removes a quota.
+    AlterQuotas(QuotaEntity, Vec<(String, Option<f64>)>),
+    AddAcl(Acl),
+    RemoveAcl(Acl),
+}
+
+/// An action with its description.
+#[derive(Debug)]
+pub(super) struct Change {
+    pub(super) action: Action,
+    /// The values that change, such as `retention.ms: 1000 -> 2000`.
+    pub(super) details: Vec<String>,
+    /// The reason why the change needs `--allow-destructive`.
+    pub(super) destructive: Option<&'static str>,
+    /// The entry in the file that causes the change, as in [`Problem::path`].
+    pub(super) path: Vec<String>,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.verb(), self.resource())?;
+        match self.details.is_empty() {
+            true => Ok(()),
+            false => write!(f, " ({})", self.details.join(", ")),
+        }
+    }
+}
+
+impl Change {
+    pub(super) fn new(action: Action, details: Vec<String>, path: Vec<String>) -> Self {
+        let destructive = match action {
+            Action::DeleteTopic(_) => Some("this deletes all its records"),
+            Action::RemoveAcl(_) => Some("this changes what clients may do"),
+            _ => None,
+        };
+        Self {
+            action,
+            details,
+            destructive,
+            path,
+        }
+    }
+
+    pub(super) fn verb(&self) -> &'static str {
+        match self.action {
+            Action::CreateTopic(_) | Action::AddAcl(_) => "create",
+            Action::DeleteTopic(_) | Action::RemoveAcl(_) => "delete",
+            Action::AddPartitions(..) | Action::AlterConfigs(..) | Action::AlterQuotas(..) => {
+                "update"
+            }
+        }
+    }
+
+    pub(super) fn resource(&self) -> String {
+        match &self.action {
+            Action::CreateTopic(NewTopic { name, .. })
+            | Action::AddPartitions(name, _)
+            | Action::DeleteTopic(name) => {
+                format!("topic {name}")
+            }
+            Action::AlterConfigs(ConfigResource::ClusterDefault, _) => "broker default".to_owned(),
+            Action::AlterConfigs(resource, _) => resource.to_string(),
+            Action::AlterQuotas(entity, _) => format!("quotas {}", format_entity(entity)),
+            Action::AddAcl(acl) | Action::RemoveAcl(acl) => format!("ACL {}", format_acl(acl)),
+        }
+    }
+
+    /// Returns the lines that show the change in a diff.
+    pub(super) fn diff_lines(&self) -> Vec<String> {
+        let sign = match self.verb() {
+            "create" => '+',
+            "delete" => '-',
+            _ => '~',
+        };
+        let warning = if self.destructive.is_some() {
+            " (destructive)"
+        } else {
+            ""
+        };
+        let heading = format!("{sign} {}{warning}", self.resource());
+        let details = self.details.iter().map(|detail| format!("    {detail}"));
+        [heading].into_iter().chain(details).collect()
+    }
+
+    /// Returns a problem with this change. It points at a configuration key if the message names exactly one.
+    pub(super) fn problem(&self, message: String) -> Problem {
+        let (keys, is_topic): (Vec<&String>, bool) = match &self.action {
+            Action::CreateTopic(topic) => {
+                (topic.configs.iter().map(|(key, _)| key).collect(), true)
+            }
+            Action::AlterConfigs(resource, changes) => {
+                let keys = changes.iter().filter_map(|change| match change {
+                    ConfigChange::Set(key, _) => Some(key),
+                    ConfigChange::Reset(_) => None,
+                });
+                (keys.collect(), matches!(resource, ConfigResource::Topic(_)))
+            }
+            _ => (Vec::new(), false),
+        };
+        let words = || message.split(|c: char| c.is_whitespace() || "[](),:=".contains(c));
+        let mut named = keys
+            .into_iter()
+            .filter(|key| words().any(|word| word == key.as_str()));
+        let mut path = self.path.clone();
+        if let (Some(key), None) = (named.next(), named.next()) {
+            path.extend(is_topic.then(|| "configs".to_owned()));
+            path.push(key.clone());
+        }
+        Problem { path, message }
+    }
+
+    /// Sends the change, or only validates it. Kafka's protocol cannot validate deletions and ACLs.
+    pub(super) fn send(
+        &self,
+        client: &mut BlockingClient,
+        only_validate: bool,
+    ) -> Result<(), Error> {
+        match &self.action {
+            Action::CreateTopic(topic) => block_on(client.create_topic(topic, only_validate)),
+            Action::AddPartitions(name, count) => {
+                block_on(client.add_partitions(name, *count, only_validate))
+            }
+            Action::AlterConfigs(resource, changes) => {
+                block_on(client.alter_resource_configs(resource, changes, only_validate))
+            }
+            Action::AlterQuotas(entity, limits) => {
+                block_on(client.alter_quotas(entity, limits, only_validate))
+            }
+            Action::DeleteTopic(_) | Action::AddAcl(_) | Action::RemoveAcl(_) if only_validate => {
+                Ok(())
+            }
+            Action::DeleteTopic(name) => block_on(client.delete_topic(name)),
+            Action::AddAcl(acl) => block_on(client.add_acls(std::slice::from_ref(acl))),
+            Action::RemoveAcl(acl) => block_on(client.remove_acls(std::slice::from_ref(acl))),
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! `apply export`: prints a file that matches the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+
+use tailwater_client::security::{Acl, NamePattern, Permission};
+use tailwater_client::{ConfigResource, DescribedConfigs, QuotaEntity};
+
+use super::file::{
+    AclEntry, ClusterFile, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
+};
+use super::spec::Limits;
+use super::state::{ClusterState, is_secret, managed_values, warn_of_fenced_brokers};
+use crate::commands::target::BlockingClient;
+use crate::commands::terminal::TerminalSafe;
+use crate::commands::{acls, quotas};
+use crate::escape::notice;
+
+pub(super) fn run(client: &mut BlockingClient) -> anyhow::Result<()> {
+    let state = ClusterState::read(client, None)?;
+    warn_of_fenced_brokers(client)?;
+    let topics = state.topics.iter().map(|(name, topic)| {
+        let entry = TopicEntry {
+            partitions: Some(topic.partitions),
+            replication_factor: Some(topic.replication_factor),
+            configs: values(&ConfigResource::Topic(name.clone()), &topic.configs),
+        };
+        (name.clone(), entry)
+    });
+    let brokers = state.brokers.iter().map(|(resource, entries)| {
+        let name = match resource {
+            ConfigResource::Broker(id) => id.to_string(),
+            _ => DEFAULT.to_owned(),
+        };
+        (Scalar(name), values(resource, entries))
+    });
+    let quotas = state
+        .quotas
+        .iter()
+        .map(|(entity, limits)| quota_entry(entity, limits));
+    let file = ClusterFile {
+        topics: Some(topics.collect()),
+        brokers: Some(brokers.filter(|(_, values)| !values.is_empty()).collect()),
+        acls: state.acls.as_ref().map(acl_entries),
+        quotas: Some(quotas.collect()),
+    };
+    let text = serde_yaml_ng::to_string(&file)?;
+    Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
+}
+
+fn values(resource: &ConfigResource, entries: &DescribedConfigs) -> Values {
+    for (key, entry) in entries {
+        if entry.is_override && is_secret(resource, key, entry) {
+            notice!("omitted the secret {key} of {resource}");
+        }
+    }
+    let managed = managed_values(resource, entries).into_iter();
+    managed
+        .map(|(key, value)| (key.to_owned(), Scalar(value.to_owned())))
+        .collect()
+}
+
+/// Groups ACLs by principal, resource and host.
+fn acl_entries(all: &BTreeSet<Acl>) -> Vec<AclEntry> {
+    let mut entries = BTreeMap::new();
+    for acl in all {
+        let key = (
+            &acl.principal,
+            acl.resource,
+            &acl.name,
+            acl.pattern,
+            &acl.host,
+        );
+        let entry = entries.entry(key).or_insert_with(|| acl_entry(acl));
+        let operations = match acl.permission {
+            Permission::Allow => &mut entry.allow,
+            Permission::Deny => &mut entry.deny,
+        };
+        operations.push(acl.operation.name().to_lowercase());
+    }
+    entries.into_values().collect()
+}
+
+/// Returns an entry for an ACL's principal, resource and host, without operations.
+fn acl_entry(acl: &Acl) -> AclEntry {
+    let resource = acls::format_resource(acl);
+    // The short form cannot express, for example, a literal name that ends with `*`.
+    let is_exact = acls::resource(&resource).is_ok_and(|(_, pattern, _)| pattern == acl.pattern);
+    let pattern = match acl.pattern {
+        NamePattern::Literal => Pattern::Literal,
+        NamePattern::Prefixed => Pattern::Prefixed,
+    };
+    AclEntry {
+        principal: acl.principal.to_string(),
+        resource,
+        pattern: (!is_exact).then_some(pattern),
+        host: (&*acl.host != "*").then(|| acl.host.to_string()),
+        allow: Vec::new(),
+        deny: Vec::new(),
+    }
+}
+
+fn quota_entry(entity: &QuotaEntity, limits: &Limits) -> QuotaEntry {
+    let name = |kind: &str| {
+        let (_, name) = entity.iter().find(|(other, _)| other == kind)?;
+        Some(match name {
+            None => DEFAULT.to_owned(),
+            Some(name) if name == DEFAULT || name.starts_with('=') => format!("={name}"),
+            Some(name) => name.clone(),
+        })
+    };
+    let limits = limits.iter().map(|(key, value)| {
+        (
+            quotas::short_name(key).to_owned(),
+            Scalar(value.to_string()),
+        )
+    });
+    QuotaEntry {
+        user: name("user"),
+        client_id: name("client-id"),
+        ip: name("ip"),
+        limits: limits.collect(),
+    }
+}

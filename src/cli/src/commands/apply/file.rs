@@ -1,0 +1,146 @@
+//! The YAML format that `apply` reads and `apply export` writes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+/// The key of the cluster default in `brokers`, and the name of a default quota entity.
+pub(super) const DEFAULT: &str = "default";
+
+/// A whole file. A section that is absent is not managed.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a mapping with topics, brokers, acls or quotas"
+)]
+pub(super) struct ClusterFile {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) topics: Option<BTreeMap<String, TopicEntry>>,
+    /// Configurations by broker ID or [`DEFAULT`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) brokers: Option<BTreeMap<Scalar, Values>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) acls: Option<Vec<AclEntry>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) quotas: Option<Vec<QuotaEntry>>,
+}
+
+/// Configuration values by key.
+pub(super) type Values = BTreeMap<String, Scalar>;
+
+/// A topic. A count that is absent is not managed, and is the broker's default for a new topic.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a mapping with partitions, replication_factor or configs"
+)]
+pub(super) struct TopicEntry {
+    pub(super) partitions: Option<i32>,
+    pub(super) replication_factor: Option<i16>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) configs: Values,
+}
+
+/// The ACLs of one principal on one resource.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a mapping with principal, resource, and allow or deny"
+)]
+pub(super) struct AclEntry {
+    pub(super) principal: String,
+    pub(super) resource: String,
+    /// If present, a `*` at the end of the resource is part of its name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pattern: Option<Pattern>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) host: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) allow: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) deny: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Pattern {
+    Literal,
+    Prefixed,
+}
+
+/// The quotas of one entity. A name is [`DEFAULT`], or a literal name with an optional `=` before it.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a mapping with limits, and user, client_id or ip"
+)]
+pub(super) struct QuotaEntry {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) client_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ip: Option<String>,
+    /// Values by quota name, as in `quotas set`.
+    pub(super) limits: Values,
+}
+
+/// A YAML scalar of any type, as its text. Integers and booleans are written without quotes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Scalar(pub(super) String);
+
+impl Serialize for Scalar {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match (self.0.parse::<i64>(), self.0.parse::<bool>()) {
+            (Ok(number), _) if number.to_string() == self.0 => serializer.serialize_i64(number),
+            (_, Ok(flag)) => serializer.serialize_bool(flag),
+            _ => serializer.serialize_str(&self.0),
+        }
+    }
+}
+
+/// Parses a file. The error names the line and column.
+pub(super) fn parse(text: &str) -> Result<ClusterFile, serde_yaml_ng::Error> {
+    // Unlike a `BTreeMap`, a `Value` rejects duplicate keys.
+    serde_yaml_ng::from_str::<serde_yaml_ng::Value>(text)?;
+    serde_yaml_ng::from_str(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_the_key_and_its_line() {
+        for (text, expected) in [
+            (
+                "topics:\n  a:\n    partitions: 1\n    replicas: 3\n",
+                ["unknown field `replicas`", "line 4"],
+            ),
+            ("acls: []\ntopic: {}\n", ["unknown field `topic`", "line 2"]),
+            ("topics:\n  a: {}\n  a: {}\n", ["duplicate entry", "line 2"]),
+            (
+                "topics:\n  a:\n    partitions: many\n",
+                ["topics.a.partitions", "line 3"],
+            ),
+        ] {
+            let message = parse(text).unwrap_err().to_string();
+            assert!(
+                expected.iter().all(|part| message.contains(part)),
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn scalars_keep_their_text() {
+        let texts = ["1", "-1", "007", "0.50", "true", "", "a,b", "null", "*"];
+        let values = texts.map(|text| Scalar(text.to_owned()));
+        let yaml = serde_yaml_ng::to_string(&values).unwrap();
+        assert_eq!(
+            serde_yaml_ng::from_str::<Vec<Scalar>>(&yaml).unwrap(),
+            values
+        );
+    }
+}

@@ -1,0 +1,228 @@
+//! The desired state: a file's contents, checked as far as that is possible without a cluster.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use tailwater_client::security::{Acl, NamePattern, Operation, Permission};
+use tailwater_client::{ConfigResource, QuotaEntity};
+
+use super::file::{
+    AclEntry, ClusterFile, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
+};
+use crate::commands::{Usage, acls, configs, quotas};
+
+/// A reason why the file cannot be applied.
+#[derive(Debug)]
+pub(super) struct Problem {
+    /// The keys and indexes that lead to the entry in the file. Empty if the file has no such entry.
+    pub(super) path: Vec<String>,
+    pub(super) message: String,
+}
+
+impl Problem {
+    pub(super) fn new(path: &[&str], message: String) -> Self {
+        Self {
+            path: to_path(path),
+            message,
+        }
+    }
+}
+
+pub(super) fn to_path(parts: &[&str]) -> Vec<String> {
+    parts.iter().map(|part| (*part).to_owned()).collect()
+}
+
+/// Quota values by Kafka's name for the quota.
+pub(super) type Limits = BTreeMap<String, f64>;
+
+/// The desired state. A section that is `None` is not managed.
+#[derive(Debug, Default)]
+pub(super) struct Spec {
+    pub(super) topics: Option<BTreeMap<String, TopicEntry>>,
+    pub(super) brokers: Option<BTreeMap<ConfigResource, Values>>,
+    pub(super) acls: Option<Vec<Acl>>,
+    /// The entities in the order of the file. The parts of an entity are sorted.
+    pub(super) quotas: Option<Vec<(QuotaEntity, Limits)>>,
+}
+
+/// Returns whether the brokers own the topic, so that a file cannot manage it.
+pub(super) fn is_broker_topic(name: &str) -> bool {
+    name.starts_with("__")
+}
+
+impl Spec {
+    /// Checks a file. Returns all of its problems, if there are any.
+    pub(super) fn new(file: ClusterFile) -> Result<Self, Vec<Problem>> {
+        let mut problems = Vec::new();
+        for (name, topic) in file.topics.iter().flatten() {
+            if is_broker_topic(name) {
+                let message = format!("topic {name} is internal: remove it from the file");
+                problems.push(Problem::new(&["topics", name], message));
+            }
+            let counts = [
+                ("partitions", topic.partitions),
+                (
+                    "replication_factor",
+                    topic.replication_factor.map(i32::from),
+                ),
+            ];
+            for (key, _) in counts
+                .iter()
+                .filter(|(_, count)| count.is_some_and(|count| count < 1))
+            {
+                problems.push(Problem::new(
+                    &["topics", name, key],
+                    format!("{key} must be at least 1"),
+                ));
+            }
+        }
+        let spec = Self {
+            topics: file.topics,
+            brokers: file.brokers.map(|all| parse_brokers(all, &mut problems)),
+            acls: file.acls.map(|all| parse_acls(&all, &mut problems)),
+            quotas: file.quotas.map(|all| parse_quotas(&all, &mut problems)),
+        };
+        if spec.topics.is_none()
+            && spec.brokers.is_none()
+            && spec.acls.is_none()
+            && spec.quotas.is_none()
+        {
+            let message = "the file has no topics, brokers, acls or quotas: start with `tailwater apply export`";
+            problems.push(Problem::new(&[], message.to_owned()));
+        }
+        if problems.is_empty() {
+            Ok(spec)
+        } else {
+            Err(problems)
+        }
+    }
+}
+
+fn parse_brokers(
+    all: BTreeMap<Scalar, Values>,
+    problems: &mut Vec<Problem>,
+) -> BTreeMap<ConfigResource, Values> {
+    let mut brokers = BTreeMap::new();
+    for (Scalar(name), values) in all {
+        for key in values.keys().filter(|key| configs::is_secret(key)) {
+            let message = format!(
+                "{key} is a secret, which cannot be compared: use `tailwater configs set {key}=file:PATH`"
+            );
+            problems.push(Problem::new(&["brokers", &name, key], message));
+        }
+        let resource = match name.parse::<i32>() {
+            Ok(id) if id.to_string() == name => ConfigResource::Broker(id),
+            _ if name == DEFAULT => ConfigResource::ClusterDefault,
+            _ => {
+                let message =
+                    format!("invalid broker `{name}`: expected a broker ID or `{DEFAULT}`");
+                problems.push(Problem::new(&["brokers", &name], message));
+                continue;
+            }
+        };
+        brokers.insert(resource, values);
+    }
+    brokers
+}
+
+fn parse_acls(entries: &[AclEntry], problems: &mut Vec<Problem>) -> Vec<Acl> {
+    let mut all = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        match parse_acl_entry(entry) {
+            Ok(acls) => all.extend(acls),
+            Err(Usage(message)) => {
+                problems.push(Problem::new(&["acls", &index.to_string()], message))
+            }
+        }
+    }
+    all
+}
+
+fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
+    let mut resource = acls::resource(&entry.resource)?;
+    if let Some(pattern) = entry.pattern {
+        resource.1 = match pattern {
+            Pattern::Literal => NamePattern::Literal,
+            Pattern::Prefixed => NamePattern::Prefixed,
+        };
+        if let Some((_, name)) = entry.resource.split_once(':') {
+            name.clone_into(&mut resource.2);
+        }
+    }
+    if entry.principal.is_empty() || entry.allow.len() + entry.deny.len() == 0 {
+        return Err(Usage(
+            "an ACL needs a principal, and operations in `allow` or `deny`".to_owned(),
+        ));
+    }
+    let who = (&*entry.principal, entry.host.as_deref().unwrap_or("*"));
+    let mut all = Vec::new();
+    for (permission, words) in [
+        (Permission::Allow, &entry.allow),
+        (Permission::Deny, &entry.deny),
+    ] {
+        for word in words {
+            all.push(acls::new_acl(
+                who,
+                permission,
+                acls::operation(word)?,
+                &resource,
+            ));
+        }
+    }
+    Ok(all)
+}
+
+/// Returns why an ACL can never match a request. Brokers store such ACLs, so only new ones are rejected.
+pub(super) fn why_ineffective(acl: &Acl) -> Option<&'static str> {
+    if acl.operation != Operation::All && !acl.resource.operations().contains(&acl.operation) {
+        return Some("this resource type has no such operation");
+    }
+    // Newer Kafka versions accept CIDR blocks.
+    let address = acl.host.split('/').next().unwrap_or_default();
+    (&*acl.host != "*" && address.parse::<IpAddr>().is_err())
+        .then_some("the host must be an IP address or *")
+}
+
+fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(QuotaEntity, Limits)> {
+    let mut all: Vec<(QuotaEntity, Limits)> = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        let index = index.to_string();
+        let parts = [
+            ("client-id", &entry.client_id),
+            ("ip", &entry.ip),
+            ("user", &entry.user),
+        ];
+        let entity = parts.into_iter().filter_map(|(kind, name)| {
+            let name = name.as_deref()?;
+            let literal =
+                (name != DEFAULT).then(|| name.strip_prefix('=').unwrap_or(name).to_owned());
+            Some((kind.to_owned(), literal))
+        });
+        let entity: QuotaEntity = entity.collect();
+        if entity.is_empty() {
+            problems.push(Problem::new(
+                &["quotas", &index],
+                "a quota needs a user, client_id or ip".to_owned(),
+            ));
+        } else if all.iter().any(|(earlier, _)| *earlier == entity) {
+            let message = format!("{} is listed twice", quotas::format_entity(&entity));
+            problems.push(Problem::new(&["quotas", &index], message));
+        }
+        let mut limits = Limits::new();
+        for (name, Scalar(value)) in &entry.limits {
+            let message = match quotas::quota(&format!("{name}={value}")) {
+                Ok((key, Some(value))) if value > 0.0 => match limits.insert(key, value) {
+                    None => continue,
+                    Some(_) => format!("quota {name} is also listed under its other name"),
+                },
+                Ok(_) => format!(
+                    "quota {name} must be greater than 0; to remove it, delete the line and use --prune"
+                ),
+                Err(Usage(message)) => message,
+            };
+            problems.push(Problem::new(&["quotas", &index, "limits", name], message));
+        }
+        all.push((entity, limits));
+    }
+    all
+}

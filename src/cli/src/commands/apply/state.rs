@@ -1,0 +1,129 @@
+//! The current state of a cluster, as far as a file can manage it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context as _;
+use tailwater_client::security::Acl;
+use tailwater_client::{ConfigResource, DescribedConfig, DescribedConfigs, QuotaEntity, block_on};
+use tailwater_metadata::SOURCE_CONFIG;
+use tailwater_metadata::config::{CORDON_CONFIG, MAINTENANCE_CONFIG};
+
+use super::spec::{Limits, Spec, is_broker_topic};
+use crate::commands::configs;
+use crate::commands::target::BlockingClient;
+use crate::escape::notice;
+
+const SECURITY_DISABLED: i16 = 54;
+
+#[derive(Debug, Default)]
+pub(super) struct TopicState {
+    pub(super) partitions: i32,
+    /// The smallest replica count, since a partition that is being moved has more.
+    pub(super) replication_factor: i16,
+    /// Empty if the file does not list the topic.
+    pub(super) configs: DescribedConfigs,
+}
+
+/// The state of a cluster. The sections that were not read are empty.
+#[derive(Debug, Default)]
+pub(super) struct ClusterState {
+    /// All topics but the brokers' own.
+    pub(super) topics: BTreeMap<String, TopicState>,
+    /// The cluster default and the running brokers.
+    pub(super) brokers: BTreeMap<ConfigResource, DescribedConfigs>,
+    /// `None` if the cluster has no authorizer.
+    pub(super) acls: Option<BTreeSet<Acl>>,
+    /// The parts of each entity are sorted.
+    pub(super) quotas: BTreeMap<QuotaEntity, Limits>,
+}
+
+/// Returns whether an entry holds a secret.
+pub(super) fn is_secret(resource: &ConfigResource, key: &str, entry: &DescribedConfig) -> bool {
+    entry.is_sensitive || (!matches!(resource, ConfigResource::Topic(_)) && configs::is_secret(key))
+}
+
+/// Returns the values set on a resource that are exported and pruned. That excludes secrets, and the keys that
+/// reassignments, maintenance and shadowing set while they run.
+pub(super) fn managed_values<'a>(
+    resource: &ConfigResource,
+    entries: &'a DescribedConfigs,
+) -> BTreeMap<&'a str, &'a str> {
+    let is_temporary = |key: &str| {
+        key.contains(".replication.throttled.")
+            || [CORDON_CONFIG, MAINTENANCE_CONFIG, SOURCE_CONFIG].contains(&key)
+    };
+    let managed = entries
+        .iter()
+        .filter(|(key, entry)| !is_temporary(key) && !is_secret(resource, key, entry));
+    managed
+        .filter_map(|(key, entry)| Some((key.as_str(), entry.override_value.as_deref()?)))
+        .collect()
+}
+
+/// Warns of each fenced broker, because only a running broker can describe its own configuration.
+pub(super) fn warn_of_fenced_brokers(client: &mut BlockingClient) -> anyhow::Result<()> {
+    for id in block_on(client.fenced_brokers())?.into_keys() {
+        notice!("warning: broker {id} is not running, so its own configuration is unknown");
+    }
+    Ok(())
+}
+
+impl ClusterState {
+    /// Reads the sections that `spec` manages, or everything if it is `None`.
+    pub(super) fn read(client: &mut BlockingClient, spec: Option<&Spec>) -> anyhow::Result<Self> {
+        let mut state = Self::default();
+        if spec.is_none_or(|spec| spec.topics.is_some()) {
+            let listed = spec.and_then(|spec| spec.topics.as_ref());
+            state.read_topics(client, |name| {
+                listed.is_none_or(|listed| listed.contains_key(name))
+            })?;
+        }
+        if spec.is_none_or(|spec| spec.brokers.is_some()) {
+            let running = block_on(client.describe(Some(&[])))?.brokers.into_keys();
+            for resource in running
+                .map(ConfigResource::Broker)
+                .chain([ConfigResource::ClusterDefault])
+            {
+                let entries = block_on(client.resource_configs(&resource))?;
+                state.brokers.insert(resource, entries);
+            }
+        }
+        if spec.is_none_or(|spec| spec.acls.is_some()) {
+            state.acls = match block_on(client.acls()) {
+                Err(error) if error.code() == Some(SECURITY_DISABLED) => None,
+                acls => Some(acls?.into_iter().collect()),
+            };
+        }
+        if spec.is_none_or(|spec| spec.quotas.is_some()) {
+            for (mut entity, limits) in block_on(client.quotas())? {
+                entity.sort_unstable();
+                state.quotas.insert(entity, limits.into_iter().collect());
+            }
+        }
+        Ok(state)
+    }
+
+    fn read_topics(
+        &mut self,
+        client: &mut BlockingClient,
+        is_listed: impl Fn(&str) -> bool,
+    ) -> anyhow::Result<()> {
+        let mut topics = block_on(client.describe(None))?.topics;
+        topics.retain(|name, topic| !topic.is_internal && !is_broker_topic(name));
+        let names = topics.keys().map(|name| &**name);
+        let listed: Vec<&str> = names.filter(|name| is_listed(name)).collect();
+        let mut configs = block_on(client.topic_resource_configs(&listed))?;
+        for (name, topic) in &topics {
+            let replicas = topic.partitions.iter().map(|it| it.replicas.len()).min();
+            let replicas = replicas
+                .with_context(|| format!("topic {name} has no partitions yet: try again"))?;
+            let state = TopicState {
+                partitions: i32::try_from(topic.partitions.len())?,
+                replication_factor: i16::try_from(replicas)?,
+                configs: configs.remove(&**name).unwrap_or_default(),
+            };
+            self.topics.insert(name.to_string(), state);
+        }
+        Ok(())
+    }
+}

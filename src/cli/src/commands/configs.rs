@@ -1,0 +1,329 @@
+//! `configs`: describes and changes the dynamic configuration of one broker, of all brokers, or of a topic.
+
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+use tailwater_client::{ConfigChange, ConfigResource, ConfigSource, DescribedConfigs, block_on};
+use tailwater_metadata::config::BrokerSettings;
+
+use super::dry_run::report_change;
+use super::output::{ClusterArgs, Column, Row};
+use super::target::BlockingClient;
+use super::topics::pairs;
+use super::{Usage, completions, credentials};
+use crate::escape::notice;
+
+/// The `configs` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Configs {
+    /// Show the values that are set, with their sources
+    #[command(aliases = ["get", "list"])]
+    Describe(Describe),
+    /// Set configuration values, without a restart
+    Set {
+        /// Values to set. A broker's secret may be given as file:PATH, env:NAME or command:WORDS
+        #[arg(required = true, value_name = "KEY=VALUE")]
+        values: Vec<String>,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Remove configuration values, so that their defaults apply
+    Unset {
+        /// Keys to remove
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Set and remove values atomically, with the flags of kafka-configs
+    Alter {
+        /// Values to set, such as retention.ms=1000,cleanup.policy=[compact,delete]
+        #[arg(
+            long,
+            value_name = "KEY=VALUE,...",
+            required_unless_present = "delete_config"
+        )]
+        add_config: Vec<String>,
+        /// Keys to remove
+        #[arg(long, value_name = "KEY,...", value_delimiter = ',')]
+        delete_config: Vec<String>,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Describe {
+    /// Only show these keys, even if they are not set
+    #[arg(value_name = "KEY")]
+    keys: Vec<String>,
+    /// Include the keys that are not set
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ChangeOptions {
+    #[command(flatten)]
+    scope: Scope,
+    /// Validate the request without applying it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum EntityType {
+    Brokers,
+    Topics,
+}
+
+/// The flags that select a resource.
+#[derive(Debug, Args)]
+struct Scope {
+    /// Broker ID [default: the cluster default, which applies to every broker without its own value]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["topic", "entity_type"])]
+    broker: Option<i32>,
+    /// Topic name
+    #[arg(long, conflicts_with = "entity_type", add = completions::topics())]
+    topic: Option<String>,
+    /// Resource type, as in kafka-configs. For users and clients, see `tailwater users` and `tailwater quotas`
+    #[arg(long, value_enum, value_name = "TYPE")]
+    entity_type: Option<EntityType>,
+    /// Broker ID or topic name, with --entity-type
+    #[arg(long, value_name = "NAME", requires = "entity_type")]
+    entity_name: Option<String>,
+    /// The cluster default, with --entity-type brokers
+    #[arg(long, requires = "entity_type", conflicts_with = "entity_name")]
+    entity_default: bool,
+}
+
+const COLUMNS: [Column; 4] = [
+    Column("config", "configuration name"),
+    Column(
+        "value",
+        "effective value; (sensitive) if the broker hides it",
+    ),
+    Column(
+        "source",
+        "where the value is set: topic, broker, cluster-default, static (at startup) or default",
+    ),
+    Column("read_only", "whether a change needs a restart"),
+];
+
+/// Returns whether the value of a broker configuration key is a secret. Keys of plug-ins are judged by their names.
+pub(super) fn is_secret(key: &str) -> bool {
+    match BrokerSettings::base_name(key) {
+        Some(_) => BrokerSettings::is_secret(key),
+        None => ["password", "secret", "jaas", "token", "key"]
+            .iter()
+            .any(|word| key.contains(word)),
+    }
+}
+
+/// Returns whether a broker configuration key exists, given the entries of a broker. Kafka stores a misspelled key
+/// without an error.
+pub(super) fn is_broker_key(key: &str, described: &DescribedConfigs) -> bool {
+    BrokerSettings::is_known_key(key) || described.contains_key(key)
+}
+
+/// Changes a resource's configuration and reports it. Returns whether it was changed.
+pub(super) fn alter(
+    client: &mut BlockingClient,
+    resource: &ConfigResource,
+    changes: &[ConfigChange],
+    is_dry_run: bool,
+) -> anyhow::Result<bool> {
+    block_on(client.alter_resource_configs(resource, changes, is_dry_run))?;
+    let is_topic = matches!(resource, ConfigResource::Topic(_));
+    let changes = changes.iter().map(|change| match change {
+        ConfigChange::Set(key, _) if !is_topic && is_secret(key) => format!("set {key}"),
+        ConfigChange::Set(key, value) => format!("set {key}={value}"),
+        ConfigChange::Reset(key) => format!("unset {key}"),
+    });
+    let done = format!(
+        "changed {resource}: {}",
+        changes.collect::<Vec<_>>().join(", ")
+    );
+    Ok(report_change(is_dry_run, &done))
+}
+
+/// Splits `a=1,b=[x,y]` into `a=1` and `b=x,y`.
+fn split_config_list(list: &str) -> Vec<String> {
+    let mut is_in_brackets = false;
+    let items = list.split(|c| {
+        is_in_brackets = c == '[' || (is_in_brackets && c != ']');
+        c == ',' && !is_in_brackets
+    });
+    let without_brackets =
+        |item: &str| match item.strip_suffix(']').and_then(|it| it.split_once("=[")) {
+            Some((key, value)) => format!("{key}={value}"),
+            None => item.to_owned(),
+        };
+    items.map(str::trim).map(without_brackets).collect()
+}
+
+impl Scope {
+    fn resource(&self) -> Result<ConfigResource, Usage> {
+        let invalid = |text: &str| Usage(text.to_owned());
+        match (self.entity_type, &self.entity_name) {
+            (Some(EntityType::Topics), Some(name)) => Ok(ConfigResource::Topic(name.clone())),
+            (Some(EntityType::Topics), None) => Err(invalid("select a topic with --entity-name")),
+            (Some(EntityType::Brokers), Some(id)) => {
+                let id = id
+                    .parse()
+                    .map_err(|_| invalid("--entity-name must be a broker ID"))?;
+                Ok(ConfigResource::Broker(id))
+            }
+            (Some(EntityType::Brokers), None) if self.entity_default => {
+                Ok(ConfigResource::ClusterDefault)
+            }
+            (Some(EntityType::Brokers), None) => Err(invalid(
+                "select a broker with --entity-name, or the cluster default with --entity-default",
+            )),
+            (None, _) => {
+                let topic = self.topic.clone().map(ConfigResource::Topic);
+                let named = self.broker.map(ConfigResource::Broker).or(topic);
+                Ok(named.unwrap_or(ConfigResource::ClusterDefault))
+            }
+        }
+    }
+}
+
+/// Returns `broker` if it is running, or else without one the running broker with the lowest ID.
+fn running_broker(client: &mut BlockingClient, broker: Option<i32>) -> anyhow::Result<i32> {
+    let mut running = block_on(client.describe(Some(&[])))?.brokers.into_keys();
+    running
+        .find(|id| broker.is_none_or(|broker| broker == *id))
+        .ok_or_else(|| {
+            let id = broker.map_or(String::new(), |id| format!(" {id}"));
+            anyhow::anyhow!("the cluster has no running broker{id}: see `tailwater info`")
+        })
+}
+
+impl Describe {
+    fn rows(
+        &self,
+        client: &mut BlockingClient,
+        mut resource: ConfigResource,
+    ) -> anyhow::Result<Vec<Row>> {
+        let includes_defaults = self.all || !self.keys.is_empty();
+        match &resource {
+            ConfigResource::Broker(id) => {
+                running_broker(client, Some(*id))?;
+            }
+            ConfigResource::Topic(name) => {
+                block_on(client.topic(name))?;
+            }
+            // Only a broker knows the values that are not set dynamically.
+            ConfigResource::ClusterDefault if includes_defaults => {
+                resource = ConfigResource::Broker(running_broker(client, None)?);
+                notice!("showing the values of {resource}; select another with --broker");
+            }
+            ConfigResource::ClusterDefault => {}
+        }
+        let mut entries = block_on(client.resource_configs(&resource))?;
+        if let Some(key) = self.keys.iter().find(|key| !entries.contains_key(*key)) {
+            anyhow::bail!("{resource} has no configuration `{key}`: list the keys with --all");
+        }
+        entries.retain(|key, entry| match self.keys.is_empty() {
+            true => self.all || entry.source != ConfigSource::Default,
+            false => self.keys.contains(key),
+        });
+        if entries.is_empty() {
+            notice!("nothing is set for {resource}: add --all to see the effective values");
+        }
+        let rows = entries.into_iter().map(|(key, entry)| {
+            let source = match entry.source {
+                ConfigSource::Topic => "topic",
+                ConfigSource::Broker => "broker",
+                ConfigSource::ClusterDefault => "cluster-default",
+                ConfigSource::Static => "static",
+                ConfigSource::Default => "default",
+            };
+            let is_hidden = entry.is_sensitive && entry.source != ConfigSource::Default;
+            let value = if is_hidden {
+                json!("(sensitive)")
+            } else {
+                json!(entry.value)
+            };
+            vec![json!(key), value, json!(source), json!(entry.is_read_only)]
+        });
+        Ok(rows.collect())
+    }
+}
+
+impl ChangeOptions {
+    fn run(&self, values: &[String], unset: &[String]) -> anyhow::Result<()> {
+        let resource = self.scope.resource()?;
+        let is_topic = matches!(resource, ConfigResource::Topic(_));
+        let mut changes = Vec::new();
+        for (key, mut value) in pairs(values)? {
+            if !is_topic && is_secret(&key) {
+                if !credentials::is_reference(&value) {
+                    credentials::warn_of_command_line_secret(&key);
+                }
+                value = credentials::secret(&value)?.0.clone();
+            }
+            changes.push(ConfigChange::Set(key, value));
+        }
+        changes.extend(unset.iter().cloned().map(ConfigChange::Reset));
+        self.cluster_args.change(&resource.to_string(), |target| {
+            let mut client = target.connect()?;
+            let is_changed = alter(&mut client, &resource, &changes, self.dry_run)?;
+            for change in &changes { let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = change;
+                if !is_topic && !BrokerSettings::is_known_key(key) {
+                    notice!("warning: `{key}` is not a broker configuration of Kafka 4: check its spelling");
+                }
+            }
+            Ok(is_changed)
+        })
+    }
+}
+
+impl Configs {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self {
+            Configs::Describe(describe) => {
+                let resource = describe.scope.resource()?;
+                describe
+                    .cluster_args
+                    .show(&COLUMNS, |client| describe.rows(client, resource))
+            }
+            Configs::Set { values, options } => match values.as_slice() {
+                // rpk's form: `set KEY VALUE`.
+                [key, value] if !key.contains('=') => options.run(&[format!("{key}={value}")], &[]),
+                _ => options.run(values, &[]),
+            },
+            Configs::Unset { keys, options } => options.run(&[], keys),
+            Configs::Alter {
+                add_config,
+                delete_config,
+                options,
+            } => {
+                let values = add_config.iter().flat_map(|list| split_config_list(list));
+                options.run(&values.collect::<Vec<_>>(), delete_config)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn config_list_keeps_commas_in_brackets() {
+        assert_eq!(split_config_list("a=1, b=[x,y],c="), ["a=1", "b=x,y", "c="]);
+    }
+
+    #[test]
+    fn recognizes_secrets_of_listeners_and_plugins() {
+        assert!(is_secret("listener.name.a.ssl.key.password") && is_secret("rsm.config.s3.secret"));
+        assert!(!is_secret("ssl.keystore.location") && !is_secret("log.retention.ms"));
+    }
+}

@@ -1,0 +1,374 @@
+//! `transactions`: lists, describes and aborts transactions, and finds hanging ones (KIP-664).
+//!
+//! A transaction is hanging if it is open in a partition but no coordinator includes that partition in it. Nothing
+//! ends it, so it blocks `read_committed` consumers and compaction until it is aborted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand};
+use jiff::{Timestamp, Zoned};
+use serde_json::json;
+use tailwater_client::{OpenTransaction, Position, TransactionDescription, block_on};
+
+use super::dry_run::Execute;
+use super::output::{ClusterArgs, Column, Row};
+use super::target::BlockingClient;
+use super::terminal::shell_word;
+use super::{Usage, completions, times};
+use crate::escape::notice;
+use crate::plural::counted;
+
+/// The `transactions` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Transactions {
+    /// List transactional IDs and the state of their latest transactions
+    #[command(alias = "ls")]
+    List {
+        /// Only list transactions in this state, such as Ongoing
+        #[arg(long, ignore_case = true, value_parser = STATES)]
+        state: Option<String>,
+        #[command(flatten)]
+        cluster_args: ClusterArgs,
+    },
+    /// Show the latest transaction of a transactional ID
+    Describe {
+        /// Transactional ID
+        transactional_id: String,
+        #[command(flatten)]
+        cluster_args: ClusterArgs,
+    },
+    /// Find transactions that are open in a partition although no coordinator will end them. Exits with 1 if there are any
+    FindHanging(FindHanging),
+    /// Abort the ongoing transaction of a transactional ID, or a hanging transaction in one partition
+    Abort(Abort),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct FindHanging {
+    /// Only search this topic [default: all, including internal topics]
+    #[arg(long, add = completions::topics())]
+    topic: Option<String>,
+    /// Only consider producers that have not written for this long
+    #[arg(long, value_name = "TIME", default_value = "15m")]
+    older_than: String,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Abort {
+    /// Transactional ID. Its producer is fenced and must be restarted
+    #[arg(required_unless_present = "topic", conflicts_with_all = ["topic", "partition", "start_offset", "force"])]
+    transactional_id: Option<String>,
+    /// Topic of a hanging transaction
+    #[arg(long, requires_all = ["partition", "start_offset"], add = completions::topics())]
+    topic: Option<String>,
+    /// Partition of a hanging transaction
+    #[arg(long, value_name = "N")]
+    partition: Option<i32>,
+    /// Offset of a hanging transaction's first record
+    #[arg(long, value_name = "OFFSET")]
+    start_offset: Option<i64>,
+    /// Do not check that the transaction is hanging. If it is not, it may still commit in its other partitions
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    execute: Execute,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const ONGOING: &str = "Ongoing";
+const STATES: [&str; 7] = [
+    "Empty",
+    ONGOING,
+    "PrepareCommit",
+    "PrepareAbort",
+    "CompleteCommit",
+    "CompleteAbort",
+    "PrepareEpochFence",
+];
+
+const ID: Column = Column("transactional_id", "transactional ID");
+const STATE: Column = Column(
+    "state",
+    "state of the latest transaction: Ongoing, CompleteCommit, ...",
+);
+const PRODUCER_ID: Column = Column("producer_id", "producer ID");
+const PRODUCER_EPOCH: Column = Column("producer_epoch", "producer epoch");
+
+const LIST: [Column; 4] = [
+    ID,
+    STATE,
+    PRODUCER_ID,
+    Column("coordinator", "coordinator's broker ID"),
+];
+
+const DESCRIBED: [Column; 7] = [
+    ID,
+    STATE,
+    PRODUCER_ID,
+    PRODUCER_EPOCH,
+    Column(
+        "timeout_ms",
+        "time after which the coordinator aborts a transaction",
+    ),
+    Column("open_s", "seconds since an ongoing transaction began"),
+    Column("partitions", "partitions in the transaction"),
+];
+
+const OPEN: [Column; 6] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("start_offset", "offset of the transaction's first record"),
+    PRODUCER_ID,
+    PRODUCER_EPOCH,
+    Column("idle_s", "seconds since the producer's last write"),
+];
+
+fn seconds_since(unix_ms: i64) -> i64 {
+    Timestamp::now()
+        .as_millisecond()
+        .saturating_sub(unix_ms)
+        .max(0)
+        / 1_000
+}
+
+fn described_row(id: &str, found: &TransactionDescription) -> Row {
+    let partitions = found.partitions.iter();
+    let partitions = partitions.map(|(topic, index)| format!("{topic}-{index}"));
+    let started_ms = found.started_ms.filter(|_| found.state == ONGOING);
+    vec![
+        json!(id),
+        json!(found.state),
+        json!(found.producer_id),
+        json!(found.producer_epoch),
+        json!(found.timeout_ms),
+        json!(started_ms.map(seconds_since)),
+        json!(partitions.collect::<Vec<_>>()),
+    ]
+}
+
+fn open_row(open: &OpenTransaction) -> Row {
+    vec![
+        json!(&*open.partition.0),
+        json!(open.partition.1),
+        json!(open.start_offset),
+        json!(open.producer_id),
+        json!(open.producer_epoch),
+        json!(seconds_since(open.last_write_ms)),
+    ]
+}
+
+/// Returns the transactional ID whose coordinator will end each of the transactions, or `None` for a hanging one.
+fn owners(
+    client: &mut BlockingClient,
+    open: &[OpenTransaction],
+) -> anyhow::Result<Vec<Option<String>>> {
+    let listed = block_on(client.list_transactions())?.into_iter();
+    let ids: BTreeMap<i64, String> = listed.map(|it| (it.producer_id, it.id)).collect();
+    let owner = |open: &OpenTransaction| {
+        let Some(id) = ids.get(&open.producer_id) else {
+            return Ok(None);
+        };
+        let partitions = block_on(client.describe_transaction(id))?.partitions;
+        Ok(partitions.contains(&open.partition).then(|| id.clone()))
+    };
+    open.iter().map(owner).collect()
+}
+
+/// Returns those of the transactions that are still open. One that ended during [`owners`] would look hanging.
+fn still_open(
+    client: &mut BlockingClient,
+    mut open: Vec<OpenTransaction>,
+) -> anyhow::Result<Vec<OpenTransaction>> {
+    let mut partitions: Vec<Position> = open.iter().map(|it| it.partition.clone()).collect();
+    partitions.dedup();
+    let now = block_on(client.open_transactions(&partitions))?;
+    open.retain(|it| now.contains(it));
+    Ok(open)
+}
+
+impl Transactions {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self {
+            Transactions::List {
+                state,
+                cluster_args,
+            } => cluster_args.show(&LIST, |client| {
+                let mut all = block_on(client.list_transactions())?;
+                all.retain(|it| {
+                    state
+                        .as_ref()
+                        .is_none_or(|state| state.eq_ignore_ascii_case(&it.state))
+                });
+                let rows = all.iter().map(|it| {
+                    vec![
+                        json!(it.id),
+                        json!(it.state),
+                        json!(it.producer_id),
+                        json!(it.coordinator),
+                    ]
+                });
+                Ok(rows.collect())
+            }),
+            Transactions::Describe {
+                transactional_id: id,
+                cluster_args,
+            } => cluster_args.show(&DESCRIBED, |client| {
+                Ok(vec![described_row(
+                    id,
+                    &block_on(client.describe_transaction(id))?,
+                )])
+            }),
+            Transactions::FindHanging(find) => find.run(),
+            Transactions::Abort(abort) => {
+                match (&abort.transactional_id, &abort.topic, abort.partition) {
+                    (Some(id), ..) => abort.fence(id),
+                    (None, Some(topic), Some(index)) => {
+                        abort.write_marker(&(Arc::from(&**topic), index))
+                    }
+                    _ => unreachable!("clap requires an ID, or a topic and a partition"),
+                }
+            }
+        }
+    }
+}
+
+impl FindHanging {
+    fn find(
+        &self,
+        client: &mut BlockingClient,
+        before_ms: i64,
+    ) -> anyhow::Result<Vec<OpenTransaction>> {
+        let topics = match &self.topic {
+            Some(name) => vec![block_on(client.topic(name))?],
+            None => block_on(client.describe(None))?
+                .topics
+                .into_values()
+                .collect(),
+        };
+        let mut partitions = Vec::new();
+        for topic in &topics {
+            for partition in &topic.partitions {
+                match partition.leader {
+                    Some(_) => partitions.push((Arc::clone(&topic.name), partition.index)),
+                    None => notice!(
+                        "warning: skipping {}-{}, which has no leader",
+                        topic.name,
+                        partition.index
+                    ),
+                }
+            }
+        }
+        let mut open = block_on(client.open_transactions(&partitions))?;
+        open.retain(|it| it.last_write_ms <= before_ms);
+        let owners = owners(client, &open)?;
+        let unowned = open
+            .into_iter()
+            .zip(owners)
+            .filter(|(_, owner)| owner.is_none());
+        still_open(client, unowned.map(|(open, _)| open).collect())
+    }
+
+    fn run(&self) -> anyhow::Result<()> {
+        let age = &self.older_than;
+        let before_ms = times::time_before(age, &Zoned::now()).ok_or_else(|| {
+            Usage(format!(
+                "invalid duration `{age}`: expected a value such as 15m or 2h"
+            ))
+        })?;
+        let mut hanging = Vec::new();
+        let client = self.cluster_args.query(&OPEN, |client| {
+            hanging = self.find(client, before_ms)?;
+            Ok(hanging.iter().map(open_row).collect())
+        })?;
+        if let Some(first) = hanging.first() {
+            bail!(
+                "found {}; abort the first with `tailwater transactions abort --topic {} --partition {} --start-offset {}`",
+                counted(hanging.len(), "hanging transaction"),
+                shell_word(&first.partition.0),
+                first.partition.1,
+                first.start_offset
+            );
+        }
+        if client.is_some() {
+            notice!("no hanging transaction is older than {age}");
+        }
+        Ok(())
+    }
+}
+
+impl Abort {
+    fn fence(&self, id: &str) -> anyhow::Result<()> {
+        let mut timeout_ms = 0;
+        let client = self.cluster_args.query(&DESCRIBED, |client| {
+            let found = block_on(client.describe_transaction(id))?;
+            if found.state != ONGOING {
+                bail!(
+                    "transactional ID {id} has no ongoing transaction: its state is {}",
+                    found.state
+                );
+            }
+            timeout_ms = found.timeout_ms;
+            Ok(vec![described_row(id, &found)])
+        })?;
+        if let Some(mut client) = client
+            && self.execute.is_confirmed()
+        {
+            block_on(client.fence_producer(id, timeout_ms))?;
+            // The producer may have committed just before.
+            match &*block_on(client.describe_transaction(id))?.state {
+                ONGOING | "PrepareCommit" | "CompleteCommit" => {
+                    bail!(
+                        "the producer of {id} ended the transaction first: run the command again to abort its next one"
+                    )
+                }
+                _ => notice!("fenced the producer of {id}, which aborts its open transaction"),
+            }
+        }
+        Ok(())
+    }
+
+    fn find(
+        &self,
+        client: &mut BlockingClient,
+        partition: &Position,
+    ) -> anyhow::Result<OpenTransaction> {
+        let (topic, index) = partition;
+        if block_on(client.topic(topic))?.partition(*index).is_none() {
+            bail!("topic {topic} has no partition {index}");
+        }
+        let mut open = block_on(client.open_transactions(std::slice::from_ref(partition)))?;
+        open.retain(|it| Some(it.start_offset) == self.start_offset);
+        if !self.force {
+            if let Some(id) = owners(client, &open)?.into_iter().flatten().next() {
+                bail!(
+                    "the transaction is not hanging: its coordinator will end it. To abort it now, run `tailwater transactions abort {}`",
+                    shell_word(&id)
+                );
+            }
+            open = still_open(client, open)?;
+        }
+        open.pop().with_context(|| {
+            format!("no open transaction starts at that offset of {topic}-{index}: see `tailwater transactions find-hanging`")
+        })
+    }
+
+    fn write_marker(&self, partition: &Position) -> anyhow::Result<()> {
+        let mut found = None;
+        let client = self.cluster_args.query(&OPEN, |client| {
+            Ok(vec![open_row(found.insert(self.find(client, partition)?))])
+        })?;
+        if let Some((mut client, open)) = client.zip(found)
+            && self.execute.is_confirmed()
+        {
+            block_on(client.write_abort_marker(&open))?;
+            let ((topic, index), offset) = (partition, open.start_offset);
+            notice!("aborted the transaction that starts at offset {offset} of {topic}-{index}");
+        }
+        Ok(())
+    }
+}
