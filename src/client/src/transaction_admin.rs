@@ -8,18 +8,15 @@ use kafka_protocol::messages::write_txn_markers_request::{
     WritableTxnMarker, WritableTxnMarkerTopic,
 };
 use kafka_protocol::messages::{
-    DescribeProducersRequest, DescribeTransactionsRequest, FindCoordinatorRequest,
-    InitProducerIdRequest, ListTransactionsRequest, ProducerId, TransactionalId,
-    WriteTxnMarkersRequest,
+    DescribeProducersRequest, DescribeTransactionsRequest, InitProducerIdRequest,
+    ListTransactionsRequest, ProducerId, TransactionalId, WriteTxnMarkersRequest,
 };
 use kafka_protocol::protocol::Request;
 
-use crate::client::{text, topic_name};
+use crate::client::{CoordinatorKind, text, topic_name};
 use crate::retry::retry;
 use crate::{Client, Error, Position, Runtime};
 
-/// The FindCoordinator key type of a transactional ID.
-const TRANSACTION_KEY: i8 = 1;
 const CONCURRENT_TRANSACTIONS: i16 = 51;
 /// The most partitions in one request, which is well within a broker's limits.
 const REQUEST_PARTITIONS_MAX: usize = 1_000;
@@ -107,15 +104,10 @@ impl<R: Runtime> Client<R> {
         highest: i16,
         request: &Q,
     ) -> Result<Q::Response, Error> {
-        let find = FindCoordinatorRequest::default()
-            .with_key(text(id))
-            .with_key_type(TRANSACTION_KEY);
-        let found = self.request_any(3, |_| find.clone()).await?;
-        Error::check(found.error_code, found.error_message.as_deref(), || {
-            format!("finding the coordinator of transactional ID {id}")
-        })?;
-        self.request_node(found.node_id.0, highest, |_| request.clone())
-            .await
+        let node = self
+            .find_coordinator(CoordinatorKind::Transaction, id)
+            .await?;
+        self.request_node(node, highest, |_| request.clone()).await
     }
 
     /// Describes a transactional ID.
