@@ -159,10 +159,15 @@ impl Context {
                 "This data comes from the admin API of Tailwater brokers, and the console was started without an admin address.",
             ));
         }
+        self.check_may_describe_cluster()?;
+        Ok(&self.console.admin_apis)
+    }
+
+    pub(crate) fn check_may_describe_cluster(&self) -> Result<()> {
         match self.may_describe_cluster {
-            true => Ok(&self.console.admin_apis),
+            true => Ok(()),
             false => Err(ConsoleError::Forbidden(
-                "Broker metrics require the DESCRIBE permission on the cluster.".to_owned(),
+                "This requires the DESCRIBE permission on the cluster.".to_owned(),
             )),
         }
     }

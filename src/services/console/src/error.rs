@@ -62,6 +62,11 @@ impl ConsoleError {
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::Kafka(error) if error.is_connection_failure() => true,
+            Self::Kafka(error)
+                if matches!(**error, tailwater_client::Error::DeliveryTimedOut { .. }) =>
+            {
+                true
+            }
             Self::TimedOut => true,
             _ => self.response_error() == Some(ResponseError::RequestTimedOut),
         }

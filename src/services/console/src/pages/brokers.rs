@@ -35,6 +35,11 @@ impl Brokers {
         })
     }
 
+    /// Returns whether a broker failed to describe its disks although others did, as happens until it is fenced.
+    pub(super) fn is_unresponsive(&self, id: i32) -> bool {
+        !self.disks.is_empty() && !self.disks.contains_key(&id)
+    }
+
     pub(super) fn table(&self, location: &Location) -> Markup {
         let partitions = || {
             self.cluster
@@ -42,11 +47,14 @@ impl Brokers {
                 .values()
                 .flat_map(|topic| &topic.partitions)
         };
-        let running = self
-            .cluster
-            .brokers
-            .iter()
-            .map(|broker| (broker, "Running", Tone::Good));
+        let running =
+            self.cluster
+                .brokers
+                .iter()
+                .map(|broker| match self.is_unresponsive(*broker.0) {
+                    true => (broker, "Not responding", Tone::Warning),
+                    false => (broker, "Running", Tone::Good),
+                });
         let fenced = self
             .fenced
             .iter()

@@ -66,7 +66,18 @@ const STAGES: [(&str, &str); 12] = [
     ("response_send", "Sending the response to the client"),
 ];
 
-pub(super) async fn page(cx: &mut Context) -> Result<Page> {
+pub(super) async fn page(cx: &Context) -> Result<Page> {
+    let apis = cx.admin_apis()?;
+    match broker_page(cx).await {
+        Err(error) if apis.len() > 1 => {
+            let links = html! { @for api in apis { a.button href=(cx.location.clone().with("broker", api.address())) { (api.address()) } } };
+            Ok(Page::of_error(&error).with_actions(links))
+        }
+        page => page,
+    }
+}
+
+async fn broker_page(cx: &Context) -> Result<Page> {
     let (apis, location) = (cx.admin_apis()?, &cx.location);
     let admin = match location.get("broker") {
         None => &apis[0],

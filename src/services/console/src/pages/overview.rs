@@ -14,7 +14,7 @@ use crate::view::layout::Page;
 use crate::view::{Tone, card, format, problem, stats};
 use crate::{kafka, lock};
 
-const COLLECTING: &str = "Collecting data. The first points appear within ten seconds.";
+const NO_TRAFFIC: &str = "No traffic was sampled in this period.";
 const DISK_WARNING_RATIO: f64 = 0.85;
 
 pub(super) async fn page(cx: &mut Context) -> Result<Page> {
@@ -74,7 +74,10 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
     let (offline, under_replicated) = topics.fold((0, 0), |sum, one| {
         (sum.0 + one.offline, sum.1 + one.under_replicated)
     });
+    let ids = brokers.cluster.brokers.keys();
+    let unresponsive = ids.filter(|id| brokers.is_unresponsive(**id)).count();
     let counts = [
+        (Tone::Warning, unresponsive, "unresponsive broker"),
         (Tone::Bad, offline, "offline partition"),
         (
             Tone::Warning,
@@ -161,7 +164,7 @@ fn broker_charts(cx: &Context, period: Period) -> Markup {
         "measured in the broker"
     };
     html! {
-        div.grid { (throughput_charts(|rate| history.cluster_rates.points(&rate), period, COLLECTING)) }
+        div.grid { (throughput_charts(|rate| history.cluster_rates.points(&rate), period, NO_TRAFFIC)) }
         (card("Produce latency", note, &latency.render(period, "No produce requests were sampled in this period.")))
     }
 }
@@ -189,5 +192,5 @@ async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) 
         format: format::rate,
         is_wide: false,
     }
-    .render(period, COLLECTING)
+    .render(period, NO_TRAFFIC)
 }

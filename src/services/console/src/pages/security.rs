@@ -36,6 +36,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
 }
 
 async fn users(cx: &mut Context) -> Result<Markup> {
+    // Apache Kafka does not reject an unauthorized listing with an authorization error.
+    cx.check_may_describe_cluster()?;
     let mut users: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for credential in cx.client.credentials().await? {
         users
