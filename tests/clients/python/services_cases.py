@@ -128,7 +128,14 @@ def playground_console_outlives_node_1(work):
         console, child = playground.url("console"), services_process(playground)
         os.kill(int(playground.shown(r"kill -9 (\d+) ")), signal.SIGKILL)
         playground.shown(r"(node 1 exited)")
-        assert "Tailwater" in get(console)
+
+        def shows_topics():
+            # The console reports an error until the other nodes have taken over.
+            with contextlib.suppress(OSError):
+                return "orders" in get(f"{console}/topics")
+            return False
+
+        wait_until("the console shows the topics", shows_topics)
         playground.stop()
         assert has_exited(child)
 
