@@ -11,9 +11,11 @@ use std::time::Duration;
 
 use crate::context::ShardId;
 use crate::counters::Counters;
+use crate::embedded::Failure;
 use crate::engine::glommio::boot::Glommio;
 use crate::engine::native::boot::{Epoll, Uring};
 use crate::engine::threads::{self, Main};
+use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
 
 /// The I/O engine that the shards run on.
@@ -79,6 +81,14 @@ pub struct RunConfig {
     pub engine: Option<Engine>,
     /// The CPU that each shard is pinned to. The length is the number of shards.
     pub cpus: Vec<usize>,
+    /// Whether to pin the shards to `cpus`. Otherwise they inherit the calling thread's affinity.
+    pub is_pinned: bool,
+    /// Whether the process belongs to another program. Embedded shards change neither its allocator nor its resource
+    /// limits, and a fatal error or a panic in any task stops these shards only.
+    pub is_embedded: bool,
+    /// The directory that holds all files, if it is on tmpfs. Files are then opened without O_DIRECT, which tmpfs
+    /// rejects before Linux 6.6.
+    pub tmpfs: Option<TmpfsQuota>,
     /// Whether an idle shard sleeps or busy-polls.
     pub poll: PollMode,
     /// Existing directories, one on each device that will hold files. Startup fails if any lacks direct I/O. Probing
@@ -92,6 +102,9 @@ impl RunConfig {
         RunConfig {
             engine: None,
             cpus,
+            is_pinned: true,
+            is_embedded: false,
+            tmpfs: None,
             poll: PollMode::Park,
             probe_dirs: Vec::new(),
         }
@@ -161,7 +174,7 @@ pub enum BootError {
          required: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
     )]
     LockedMemory {
-        /// The hard RLIMIT_MEMLOCK, in bytes.
+        /// The hard RLIMIT_MEMLOCK in bytes, or the soft one for embedded shards.
         hard_bytes: u64,
         /// The lowest RLIMIT_MEMLOCK that the shards need, in bytes.
         needed_bytes: u64,
@@ -245,13 +258,13 @@ impl BootError {
     }
 }
 
-/// The error for a shard whose main future panicked, or that never started.
+/// The error for a shard whose main future panicked, that never started, or that is embedded and had a [`Failure`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{shard} failed: {message}")]
 pub struct ShardPanicked {
     /// The shard that failed.
     pub shard: ShardId,
-    /// The panic message.
+    /// The panic message, or the reason of a fatal error.
     pub message: String,
 }
 
@@ -284,8 +297,13 @@ impl Running {
         self.inner.metrics.clone()
     }
 
+    /// Returns the handle that reports a fatal error or a panic, if the shards are embedded.
+    pub fn failure(&self) -> Option<Failure> {
+        self.inner.failure.clone()
+    }
+
     /// Waits for `main` to finish on every shard. Returns as soon as one shard panics; the others may still be running,
-    /// so the caller should exit the process.
+    /// so the caller should exit the process. Embedded shards have always exited when this returns.
     pub fn join(self) -> Result<(), ShardPanicked> {
         self.inner.join()
     }
@@ -302,7 +320,9 @@ where
     if cfg.cpus.is_empty() || cfg.cpus.len() > usize::from(u16::MAX) {
         return Err(BootError::ShardCount(cfg.cpus.len()));
     }
-    crate::allocator::set_malloc_thresholds();
+    if !cfg.is_embedded {
+        crate::allocator::set_malloc_thresholds();
+    }
     let main: Main = Arc::new(move |id| Box::pin(main(id)));
     let candidates = match &cfg.engine {
         Some(engine) => std::slice::from_ref(engine),

@@ -3,13 +3,14 @@
 //! The context is a thread-local. Invariant: it is set exactly while that shard's code runs, so no other shard ever
 //! sees anything reached through it. This module is independent of the engines' internals.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
 use crate::engine::EngineHandle;
 use crate::io_class::ClassBudget;
+use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
 
 /// The zero-based id of a shard. A shard is one core's executor and the state it owns.
@@ -33,6 +34,8 @@ pub(crate) struct ShardContext {
     pub(crate) caught_panics: Cell<u64>,
     /// The metrics of all shards in the process.
     pub(crate) metrics: ShardMetrics,
+    /// See [`crate::RunConfig::tmpfs`].
+    pub(crate) tmpfs: OnceCell<TmpfsQuota>,
 }
 
 impl ShardContext {
@@ -51,6 +54,7 @@ impl ShardContext {
             io: ClassBudget::new(shard_count),
             caught_panics: Cell::new(0),
             metrics,
+            tmpfs: OnceCell::new(),
         })
     }
 }

@@ -76,7 +76,8 @@ pub fn identity(path: &Path) -> LocalBoxFuture<'_, io::Result<u128>> {
     Box::pin(async move { dispatch!(identity(path)) })
 }
 
-/// Returns the bytes available to this process and the total bytes of the file system that holds `path`.
+/// Returns the bytes available to this process and the total bytes of the file system that holds `path`, within
+/// the shards' [`TmpfsQuota`](crate::TmpfsQuota) if they have one.
 pub fn free_bytes(path: &Path) -> LocalBoxFuture<'_, io::Result<(u64, u64)>> {
     Box::pin(async move { dispatch!(free_bytes(path)) })
 }

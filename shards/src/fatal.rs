@@ -24,7 +24,8 @@ impl ProcessEnds {
 }
 
 /// Logs `reason` and exits the process immediately with a nonzero code and no cleanup. In the simulator, terminates the
-/// simulated process instead. No acknowledged data depends on code that would run afterwards.
+/// simulated process instead, and on [embedded](crate::RunConfig::is_embedded) shards stops only those shards. No
+/// acknowledged data depends on code that would run afterwards.
 pub fn fatal(reason: &str) -> ! {
     let context = context::current();
     match &context.engine {

@@ -22,11 +22,13 @@ mod context;
 mod counters;
 mod cpus;
 pub mod dir;
+mod embedded;
 mod engine;
 mod fatal;
 mod file;
 mod io_class;
 mod latency;
+mod memory_dir;
 mod mesh;
 mod metrics;
 pub mod mutant;
@@ -54,6 +56,7 @@ pub use busy_time::BusyTime;
 pub use context::{ShardId, in_shard, shard, shard_count};
 pub use counters::{Counter, Counters, count, count_many, counters};
 pub use cpus::{default_shards, usable_cpus};
+pub use embedded::Failure;
 pub use fatal::fatal;
 pub use file::{File, OpenOptions};
 pub use io_class::{ClassStats, FULL_SHARE, IoClass, IoStats, io_stats, set_background_share};
@@ -61,11 +64,12 @@ pub use latency::{
     Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES, Snapshot, Stage,
     StageTimes, record_latency,
 };
+pub use memory_dir::{MemoryDir, TmpfsQuota};
 pub use mesh::*;
 pub use metrics::{ShardMetrics, metrics};
 pub use net::{Accepted, Listener, Stream, resolve};
 pub use nice::lower_thread_priority;
-pub use open_files::raise_open_files;
+pub use open_files::{open_files_limit, raise_open_files};
 pub use probe::{
     Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
 };

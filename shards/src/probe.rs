@@ -19,8 +19,8 @@ pub struct Space {
 /// Checks that `engine` would start on this host with `shards` shards.
 pub fn probe_engine(engine: Engine, shards: usize) -> Result<(), BootError> {
     match engine {
-        Engine::Glommio => probe::rings(shards),
-        Engine::Uring => probe::rings(shards).and_then(|()| probe_ring()),
+        Engine::Glommio => probe::rings(shards, false),
+        Engine::Uring => probe::rings(shards, false).and_then(|()| probe_ring()),
         Engine::Epoll => Ok(()),
         Engine::Sim => Err(BootError::SimEngine),
     }

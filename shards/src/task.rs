@@ -1,7 +1,7 @@
 //! Spawning and controlling tasks on the current shard.
 //!
 //! Invariant: a panic never propagates out of its task. It is caught, logged with the task's name, counted, and
-//! returned to whoever awaits the task.
+//! returned to whoever awaits the task. On embedded shards it also stops all tasks.
 
 use std::any::Any;
 use std::fmt;
@@ -16,6 +16,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::context;
 use crate::counters::{Counter, count};
+use crate::embedded::{self, Embedded, Failure, ShardStops};
 use crate::engine::{EngineHandle, glommio, native};
 use crate::fatal::ProcessEnds;
 use crate::sim::engine as sim;
@@ -190,6 +191,8 @@ pub fn caught_panics() -> u64 {
 pub(crate) struct CatchPanic<T> {
     name: &'static str,
     future: Option<LocalBoxFuture<'static, T>>,
+    /// On an embedded shard, the failure after which the future must not be polled.
+    failure: Option<Failure>,
 }
 
 impl<T> CatchPanic<T> {
@@ -200,6 +203,7 @@ impl<T> CatchPanic<T> {
         CatchPanic {
             name,
             future: Some(Box::pin(future)),
+            failure: Embedded::current().map(|embedded| embedded.failure),
         }
     }
 }
@@ -209,6 +213,9 @@ impl<T> Future for CatchPanic<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
+        if this.failure.as_ref().and_then(Failure::get).is_some() {
+            return Poll::Pending;
+        }
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let future = this.future.as_mut();
             let polled = future.expect("polled after completion").as_mut().poll(cx);
@@ -221,6 +228,8 @@ impl<T> Future for CatchPanic<T> {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(output)) => Ok(output),
             Err(payload) => {
+                // Stop the other shards before they can see what the future's destructors do.
+                fail_if_embedded(this.name, &*payload);
                 // Drop the panicked future here, catching any second panic.
                 drop_caught(this.name, &mut this.future);
                 Err(caught(this.name, payload))
@@ -244,12 +253,20 @@ fn drop_caught<T>(name: &'static str, future: &mut Option<LocalBoxFuture<'static
     }
 }
 
+fn fail_if_embedded(task: &str, payload: &(dyn Any + Send)) {
+    embedded::fail(|| format!("task {task} panicked: {}", panic_message(payload)));
+}
+
 /// Logs and counts a caught panic. Rethrows the payload that terminates a simulated process.
 pub(crate) fn caught(task: &'static str, payload: Box<dyn Any + Send>) -> TaskPanicked {
     if payload.is::<ProcessEnds>() {
         resume_unwind(payload);
     }
     let message = panic_message(&*payload);
+    if payload.is::<ShardStops>() {
+        return TaskPanicked { task, message };
+    }
+    fail_if_embedded(task, &*payload);
     // A panic in the payload's destructor would otherwise unwind into the executor.
     if let Err(second) = catch_unwind(AssertUnwindSafe(move || drop(payload))) {
         std::mem::forget(second);

@@ -6,17 +6,34 @@
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::task::{Poll, Waker};
 use std::thread;
 
 use crate::context;
+use crate::embedded::Embedded;
 use crate::engine::EngineHandle;
 
 /// Threads per pool. More threads would take CPU time away from the shards.
 const THREADS_MAX: usize = 2;
 
 type Job = Box<dyn FnOnce() + Send>;
+
+/// The job queues of a set of shards. A pool's threads start on first use, and exit when its queue is dropped.
+#[derive(Default)]
+pub(crate) struct WorkerPools {
+    worker: OnceLock<Sender<Job>>,
+    offload: OnceLock<Sender<Job>>,
+}
+
+/// Calls `f` with the current shard's pools: those of the process, unless the shard is embedded.
+fn with_pools(f: impl FnOnce(&WorkerPools)) {
+    static OF_PROCESS: LazyLock<WorkerPools> = LazyLock::new(WorkerPools::default);
+    match Embedded::current() {
+        Some(embedded) => f(&embedded.pools),
+        None => f(&OF_PROCESS),
+    }
+}
 
 struct Slot<T> {
     done: Option<thread::Result<T>>,
@@ -26,15 +43,19 @@ struct Slot<T> {
 /// Runs `work` on a worker thread and returns its result. A panic in `work` resumes in the caller. In a
 /// simulation, `work` runs in a task named `worker thread`.
 pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    static POOL: OnceLock<Sender<Job>> = OnceLock::new();
-    run_job(work, |job| submit(&POOL, "worker", job)).await
+    run_job(work, |job| {
+        with_pools(|pools| submit(&pools.worker, "worker", job))
+    })
+    .await
 }
 
 /// Like [`spawn_blocking`], for work that a client can make last for seconds, such as decompressing a record batch. It has
 /// its own threads, so that it never delays TLS handshakes or authentication.
 pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    static POOL: OnceLock<Sender<Job>> = OnceLock::new();
-    run_job(work, |job| submit(&POOL, "offload", job)).await
+    run_job(work, |job| {
+        with_pools(|pools| submit(&pools.offload, "offload", job))
+    })
+    .await
 }
 
 /// Like [`spawn_blocking`], for work that blocks on the network or a disk. Runs on a new thread, so that it delays no other job.
@@ -114,5 +135,5 @@ fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
         sender
     });
     let sent = sender.send(job);
-    sent.unwrap_or_else(|_| unreachable!("worker threads never exit"));
+    sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
 }

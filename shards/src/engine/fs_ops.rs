@@ -98,13 +98,18 @@ pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
 
 pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
     let path = path.to_owned();
+    let quota = context::with(|context| context.tmpfs.get().cloned());
     run_blocking(move || {
         let stat = rustix::fs::statvfs(path)?;
         // Block counts are in units of `f_frsize`. `f_bavail` excludes the space reserved for root.
-        Ok((
-            stat.f_bavail.saturating_mul(stat.f_frsize),
-            stat.f_blocks.saturating_mul(stat.f_frsize),
-        ))
+        let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+        let total = stat.f_blocks.saturating_mul(stat.f_frsize);
+        Ok(match quota {
+            // A tmpfs without a size limit reports no blocks at all.
+            Some(quota) if total == 0 => (quota.free_bytes(), quota.bytes_max),
+            Some(quota) => (quota.free_bytes().min(free), quota.bytes_max),
+            None => (free, total),
+        })
     })
     .await
 }

@@ -28,6 +28,7 @@ use glommio::timer::Timer;
 
 use super::host;
 use crate::buf::remote_free::RemoteFreeList;
+use crate::embedded::Embedded;
 
 mod barrier;
 pub(crate) mod boot;
@@ -39,6 +40,9 @@ use wake::{RemoteWakeQueue, Tasks, WithWaker};
 
 /// The maximum time that shard shutdown waits for abandoned calls on the blocking thread.
 const BLOCKING_END_MAX: Duration = Duration::from_millis(100);
+
+/// The maximum time that shard shutdown waits for in-flight file operations.
+const DRAIN_MAX: Duration = Duration::from_secs(2);
 
 /// A glommio shard's handle.
 #[derive(Clone)]
@@ -57,6 +61,7 @@ struct Inner {
     abandoned: Cell<u64>,
     /// File operations in flight.
     in_flight: Cell<u64>,
+    is_embedded: bool,
 }
 
 impl Shard {
@@ -74,6 +79,7 @@ impl Shard {
                 poll,
                 abandoned: Cell::new(0),
                 in_flight: Cell::new(0),
+                is_embedded: Embedded::current().is_some(),
             }),
         }
     }
@@ -162,6 +168,7 @@ impl Shard {
             }
             crate::task::yield_now().await;
         }
+        self.drain_file_operations().await;
         self.end_blocking_calls().await;
         self.inner.io_poll_waker.end();
         self.inner.tasks.close();
@@ -169,6 +176,14 @@ impl Shard {
         // Cancellations are submitted in the executor's next iteration.
         Timer::new(Duration::from_millis(1)).await;
         self.inner.free_list.free();
+    }
+
+    /// Waits up to [`DRAIN_MAX`] for the file operations that have outlived their tasks; see [`Shard::file_operation`].
+    async fn drain_file_operations(&self) {
+        let until = crate::now() + DRAIN_MAX;
+        while self.inner.in_flight.get() > 0 && crate::now() < until {
+            Timer::new(Duration::from_millis(1)).await;
+        }
     }
 
     /// Waits for glommio's blocking thread to finish its calls, because that thread panics if a call finishes after the
@@ -184,7 +199,24 @@ impl Shard {
     /// Returns whether the executor may be dropped: the kernel holds none of its buffers, and the blocking thread is
     /// done.
     fn kernel_is_done(&self) -> bool {
-        self.inner.abandoned.get() == 0
+        self.inner.abandoned.get() == 0 && self.inner.in_flight.get() == 0
+    }
+
+    /// Runs a file operation. On an embedded shard it gets its own task, which cannot be cancelled: an abandoned
+    /// operation leaks the executor, which is acceptable only if the process exits with its shards.
+    async fn file_operation<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
+        let in_flight = self.in_flight();
+        if !self.inner.is_embedded {
+            let output = operation.await;
+            in_flight.completed();
+            return output;
+        }
+        let task = glommio::spawn_local(async move {
+            let output = operation.await;
+            in_flight.completed();
+            output
+        });
+        task.detach().await.expect("nothing cancels the task")
     }
 
     /// Returns a guard that tracks one file operation; see [`InFlight`].

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::embedded::{self, Embedded};
+
 /// The exit code of a process ended by `fatal` (EX_IOERR).
 const FATAL_EXIT_CODE: i32 = 74;
 
@@ -57,6 +59,11 @@ pub(crate) fn random_u64() -> u64 {
 }
 
 pub(crate) fn fatal(reason: &str) -> ! {
+    if Embedded::current().is_some() {
+        embedded::fail(|| reason.to_owned());
+        tracing::error!(reason, "fatal error; stopping the embedded shards");
+        embedded::unwind_if_failed();
+    }
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!(reason, "fatal error; exiting");
     } else {

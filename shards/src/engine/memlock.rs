@@ -20,6 +20,13 @@ pub(crate) fn ensure(shards: usize) -> Result<(), BootError> {
     })
 }
 
+/// Like [`ensure`], but never changes the limit.
+pub(crate) fn check(shards: usize) -> Result<(), BootError> {
+    let current = getrlimit(Resource::Memlock).current;
+    let maximum = current;
+    ensure_with(shards, Rlimit { current, maximum }, |_| false)
+}
+
 /// Returns the limit required for `shards` shards.
 pub(crate) fn needed_bytes(shards: usize) -> u64 {
     FLOOR_BYTES.max(SHARD_BYTES.saturating_mul(shards as u64))

@@ -19,9 +19,13 @@ const PROBE_NAME: &str = ".probe";
 /// The minimum kernel version that glommio supports.
 const KERNEL_MIN: (u32, u32) = (5, 8);
 
-/// Checks that this process can create io_uring instances for `shards` shards.
-pub(crate) fn rings(shards: usize) -> Result<(), BootError> {
-    memlock::ensure(shards)?;
+/// Checks that this process can create io_uring instances for `shards` shards. Raises the locked memory limit if
+/// necessary, unless the shards are embedded.
+pub(crate) fn rings(shards: usize, is_embedded: bool) -> Result<(), BootError> {
+    match is_embedded {
+        true => memlock::check(shards)?,
+        false => memlock::ensure(shards)?,
+    }
     let mut params = io_uring_params::default();
     // SAFETY: `params` is valid and zeroed but for what the call sets; no memory is mapped.
     let ring = unsafe { io_uring_setup(8, &mut params) };

@@ -4,15 +4,18 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use futures_util::future::LocalBoxFuture;
 
-use super::probe;
+use super::{EngineHandle, probe};
 use crate::boot::{BootError, PollMode, RunConfig, ShardPanicked};
-use crate::context::ShardId;
+use crate::context::{ShardContext, ShardId};
+use crate::embedded::{self, Embedded, Failure};
+use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
 use crate::task::panic_message;
 
@@ -42,6 +45,8 @@ pub(crate) struct Running {
     threads: Vec<JoinHandle<()>>,
     ends: Receiver<Result<(), ShardPanicked>>,
     pub(crate) metrics: ShardMetrics,
+    /// `None` unless the shards are embedded.
+    pub(crate) failure: Option<Failure>,
 }
 
 impl Running {
@@ -58,13 +63,16 @@ impl Running {
         let mut rejected = None;
         let shard_count = u16::try_from(cfg.cpus.len()).expect("checked by `run`");
         let metrics = ShardMetrics::new(shard_count, cfg.poll);
+        let embedded = cfg.is_embedded.then(Embedded::default);
         for (index, &cpu) in cfg.cpus.iter().enumerate() {
             let id = ShardId(u16::try_from(index).expect("checked by `run`"));
             let shard = ShardThread {
                 id,
                 shard_count,
                 metrics: metrics.clone(),
-                cpu,
+                cpu: cfg.is_pinned.then_some(cpu),
+                embedded: embedded.clone(),
+                tmpfs: cfg.tmpfs.clone(),
                 poll: cfg.poll,
                 started: StartReporter::new(id, started_tx.clone()),
                 gate: Arc::clone(&gate),
@@ -95,6 +103,7 @@ impl Running {
                 threads,
                 ends,
                 metrics,
+                failure: embedded.map(|embedded| embedded.failure),
             });
         };
         gate.decide(false);
@@ -105,15 +114,19 @@ impl Running {
     }
 
     pub(crate) fn join(self) -> Result<(), ShardPanicked> {
-        for _ in 0..self.threads.len() {
-            self.ends
-                .recv()
-                .expect("every shard thread reports its exit")?;
+        // Embedded shards all exit when one of them fails.
+        if self.failure.is_none() {
+            for _ in 0..self.threads.len() {
+                self.ends
+                    .recv()
+                    .expect("every shard thread reports its exit")?;
+            }
         }
         for thread in self.threads {
             drop(thread.join());
         }
-        Ok(())
+        let failed = self.failure.as_ref().and_then(Failure::get);
+        failed.cloned().map_or(Ok(()), Err)
     }
 }
 
@@ -158,9 +171,12 @@ impl StartBarrier {
 /// The parameters and startup channels of one shard thread.
 pub(crate) struct ShardThread {
     pub(crate) id: ShardId,
-    pub(crate) shard_count: u16,
+    shard_count: u16,
     pub(crate) metrics: ShardMetrics,
-    pub(crate) cpu: usize,
+    /// The CPU to pin the thread to, if any.
+    pub(crate) cpu: Option<usize>,
+    embedded: Option<Embedded>,
+    tmpfs: Option<TmpfsQuota>,
     pub(crate) poll: PollMode,
     started: StartReporter,
     gate: Arc<StartBarrier>,
@@ -194,6 +210,15 @@ impl Drop for StartReporter {
 }
 
 impl ShardThread {
+    /// Creates the shard's context.
+    pub(crate) fn context(&self, engine: EngineHandle) -> Rc<ShardContext> {
+        let context = ShardContext::new(self.id, self.shard_count, engine, self.metrics.clone());
+        if let Some(tmpfs) = &self.tmpfs {
+            context.tmpfs.get_or_init(|| tmpfs.clone());
+        }
+        context
+    }
+
     /// Reports that the shard is ready, and blocks until all are. Returns false if another shard failed and this one
     /// must exit.
     pub(crate) fn wait_until_all_ready(&self) -> bool {
@@ -220,6 +245,9 @@ impl ShardThread {
         end: &Sender<Result<(), ShardPanicked>>,
     ) {
         let _keeps = crate::allocator::enable_thread_cache();
+        if let Some(embedded) = self.embedded.clone() {
+            embedded.enter(self.id);
+        }
         let busy_time = self.metrics.busy_time.clone();
         busy_time.begin(self.id);
         let lived = catch_unwind(AssertUnwindSafe(|| E::run_shard(&self, prepared, main)));
@@ -228,6 +256,7 @@ impl ShardThread {
             Err(payload) => Err(panic_message(&*payload)),
         };
         if let Err(message) = &result {
+            embedded::fail(|| message.clone());
             self.report_failure(self.startup_error(message.clone()));
         }
         let shard = self.id;

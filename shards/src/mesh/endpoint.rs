@@ -249,7 +249,10 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
                 spawn(TASK_NAME, async move { guard.send_reply(future.await) }).detach()
             }
             // Log and count the panic. The guard's destructor sends the caller an error.
-            Err(payload) => drop(task::caught(TASK_NAME, payload)),
+            Err(payload) => {
+                drop(task::caught(TASK_NAME, payload));
+                crate::embedded::unwind_if_failed();
+            }
         }
     }
 

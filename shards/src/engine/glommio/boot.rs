@@ -10,11 +10,11 @@ use glommio::{CpuLocation, CpuSet, LocalExecutor, LocalExecutorBuilder, Placemen
 
 use super::{Shard, barrier};
 use crate::boot::{BootError, PollMode, RunConfig};
-use crate::context::{self, ShardContext};
+use crate::context;
+use crate::embedded::run_main;
 use crate::engine::EngineHandle;
 use crate::engine::probe::{self, ProbeFile};
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
-use crate::task::CatchPanic;
 
 /// Memory registered with each io_uring, for small reads. Larger reads and all writes use heap buffers. This is
 /// glommio's minimum.
@@ -31,7 +31,7 @@ impl ThreadEngine for Glommio {
     type Prepared = Vec<ProbeFile>;
 
     fn prepare(cfg: &RunConfig) -> Result<Vec<ProbeFile>, BootError> {
-        probe::rings(cfg.cpus.len())?;
+        probe::rings(cfg.cpus.len(), cfg.is_embedded)?;
         let files = cfg.probe_dirs.iter().map(|dir| ProbeFile::make(dir));
         let files = files.collect::<Result<_, _>>()?;
         barrier::register();
@@ -55,10 +55,7 @@ impl ThreadEngine for Glommio {
         };
         let shard =
             Shard::for_current_thread(thread.poll, thread.metrics.busy_time.poll_accounting());
-        let engine = EngineHandle::Glommio(shard.clone());
-        let metrics = thread.metrics.clone();
-        let context = ShardContext::new(thread.id, thread.shard_count, engine, metrics);
-        let _entered = context::enter(context);
+        let _entered = context::enter(thread.context(EngineHandle::Glommio(shard.clone())));
         // Leak the executor on a panic, because the kernel may still write to its buffers.
         let executor = std::mem::ManuallyDrop::new(executor);
         let paths = prepared.iter().map(ProbeFile::path).collect();
@@ -97,22 +94,23 @@ async fn run(
     let forwarder = shard.begin();
     let id = thread.id;
     let main = Arc::clone(main);
-    let main = CatchPanic::new("main", async move { main(id).await });
+    let main = run_main(async move { main(id).await });
     let result = shard.spawn("main", main).await;
     shard.end(forwarder).await;
-    result.map_err(|panicked| panicked.message)
+    result
 }
 
-fn make_executor(cpu: usize, poll: PollMode) -> io::Result<LocalExecutor> {
+fn make_executor(cpu: Option<usize>, poll: PollMode) -> io::Result<LocalExecutor> {
     // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in part. `Fenced` with one
     // CPU also pins the thread, and reads nothing.
-    let location = CpuLocation {
+    let location = |cpu| CpuLocation {
         cpu,
         core: 0,
         package: 0,
         numa_node: 0,
     };
-    let builder = LocalExecutorBuilder::new(Placement::Fenced(CpuSet::from_iter([location])))
+    let fenced = |cpu| Placement::Fenced(CpuSet::from_iter([location(cpu)]));
+    let builder = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, fenced))
         .io_memory(IO_MEMORY_BYTES)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1));
     let builder = match poll {

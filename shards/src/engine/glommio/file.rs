@@ -25,16 +25,13 @@ pub(crate) struct File {
 impl File {
     pub(crate) async fn open(path: &Path, create_new: bool, write: bool) -> io::Result<File> {
         let shard = Shard::current();
-        let in_flight = shard.in_flight();
-        let opened = OpenOptions::new()
-            .read(true)
-            .write(write)
-            .create_new(create_new)
-            .mode(FILE_MODE)
-            .dma_open(path)
-            .await;
-        in_flight.completed();
-        let file = Rc::new(opened?);
+        let path = path.to_owned();
+        let open = async move {
+            let mut options = OpenOptions::new();
+            options.read(true).write(write).create_new(create_new);
+            options.mode(FILE_MODE).dma_open(path).await
+        };
+        let file = Rc::new(shard.file_operation(Box::pin(open)).await?);
         Ok(File { file, shard })
     }
 
@@ -44,18 +41,16 @@ impl File {
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
-        let source = buf.write_source();
-        let in_flight = self.shard.in_flight();
-        let written = self.file.write_rc_at(source, pos).await;
-        in_flight.completed();
+        let (file, source) = (Rc::clone(&self.file), buf.write_source());
+        let write = async move { file.write_rc_at(source, pos).await };
+        let written = self.shard.file_operation(write).await;
         check_full_write(written?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
-        let in_flight = self.shard.in_flight();
-        let synced = self.file.fdatasync().await;
-        in_flight.completed();
-        Ok(synced?)
+        let file = Rc::clone(&self.file);
+        let sync = async move { file.fdatasync().await };
+        Ok(self.shard.file_operation(sync).await?)
     }
 
     /// Writes and then syncs. glommio supports neither linked operations nor per-write flags.
@@ -75,14 +70,14 @@ impl File {
     }
 
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
-        let in_flight = self.shard.in_flight();
-        let result = self.file.read_at_aligned(pos, len).await;
-        in_flight.completed();
-        Ok(ReadBytes::share(result?))
+        let file = Rc::clone(&self.file);
+        let read = async move { file.read_at_aligned(pos, len).await };
+        Ok(ReadBytes::share(self.shard.file_operation(read).await?))
     }
 
     pub(crate) async fn close(self) {
-        if let Err(error) = self.file.close_rc().await {
+        let File { file, shard } = self;
+        if let Err(error) = shard.file_operation(file.close_rc()).await {
             // A failed close is only logged: important data was synced earlier, and the descriptor is released either
             // way.
             tracing::warn!(%error, "closing a file failed");

@@ -19,12 +19,12 @@ use super::timers::Timers;
 use super::{Inner, Shard};
 use crate::boot::{BootError, PollMode, RunConfig};
 use crate::buf::remote_free::RemoteFreeList;
-use crate::context::{self, ShardContext, ShardId};
+use crate::context::{self, ShardId};
 use crate::cpus::{pin, usable_cpus};
+use crate::embedded::run_main;
 use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::{EngineHandle, host, probe};
-use crate::task::CatchPanic;
 
 /// Size of the io_uring submission queue. Further operations wait for the next I/O poll.
 const SUBMISSIONS: u32 = 256;
@@ -56,7 +56,7 @@ impl ThreadEngine for Uring {
     type Prepared = Prepared;
 
     fn prepare(cfg: &RunConfig) -> Result<Prepared, BootError> {
-        probe::rings(cfg.cpus.len())?;
+        probe::rings(cfg.cpus.len(), cfg.is_embedded)?;
         probe_ring()?;
         Prepared::for_current_thread()
     }
@@ -64,7 +64,8 @@ impl ThreadEngine for Uring {
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let uring = make_ring().map_err(|rejected| rejected.error)?;
-            let shares = thread.poll != PollMode::Park && bind_workers(&uring, thread.cpu);
+            let shares = thread.poll != PollMode::Park
+                && thread.cpu.is_some_and(|cpu| bind_workers(&uring, cpu));
             Ok((Kernel::Uring(Ring::new(uring, Arc::clone(queue))), shares))
         });
         let shard = shard.map_err(|error| match error.raw_os_error() {
@@ -85,9 +86,9 @@ impl ThreadEngine for Epoll {
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's CPU, as `bind_workers`
         // does for io_uring's workers.
-        let shares = thread.poll != PollMode::Park;
+        let shares = thread.poll != PollMode::Park && thread.cpu.is_some();
         let cpus = match shares {
-            true => cpu_set([thread.cpu]),
+            true => cpu_set(thread.cpu),
             false => cpu_set(prepared.usable.iter().copied()),
         };
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
@@ -112,9 +113,7 @@ fn run_shard(
             return Ok(());
         }
     };
-    let engine = EngineHandle::Native(shard.clone());
-    let metrics = thread.metrics.clone();
-    let context = ShardContext::new(thread.id, thread.shard_count, engine, metrics);
+    let context = thread.context(EngineHandle::Native(shard.clone()));
     // If the event loop panics, leak the shard, because the kernel may still write to its buffers.
     let kept = ManuallyDrop::new(shard.clone());
     let _entered = context::enter(context);
@@ -130,15 +129,15 @@ fn run_shard(
 }
 
 impl Shard {
-    /// Pins the calling thread and creates its shard. `kernel` creates the I/O backend and returns whether the file I/O
-    /// workers share the shard's CPU.
+    /// Pins the calling thread if configured, and creates its shard. `kernel` creates the I/O backend and returns
+    /// whether the file I/O workers share the shard's CPU.
     fn for_current_thread(
         thread: &ShardThread,
         prepared: &Prepared,
         kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<(Kernel, bool)>,
     ) -> io::Result<Shard> {
         host::begin();
-        pin(thread.cpu)?;
+        thread.cpu.map_or(Ok(()), pin)?;
         let queue = RunQueue::for_current_thread()?;
         let (kernel, shares_with_workers) = kernel(&queue)?;
         Ok(Shard {
@@ -173,7 +172,7 @@ impl Shard {
         let ended = Rc::new(Cell::new(None));
         let result_slot = Rc::clone(&ended);
         let main = Arc::clone(main);
-        let main = CatchPanic::new("main", async move { main(id).await });
+        let main = run_main(async move { main(id).await });
         self.spawn(
             "main",
             None,
@@ -187,8 +186,7 @@ impl Shard {
             is_some
         };
         self.run_until(is_over);
-        let result = ended.take().expect("the loop runs until main has a result");
-        result.map_err(|panicked| panicked.message)
+        ended.take().expect("the loop runs until main has a result")
     }
 }
 

@@ -77,7 +77,9 @@ impl File {
         } else {
             0
         };
-        let flags = access | create | libc::O_DIRECT | libc::O_CLOEXEC;
+        let is_on_tmpfs = crate::context::with(|context| context.tmpfs.get().is_some());
+        let direct = if is_on_tmpfs { 0 } else { libc::O_DIRECT };
+        let flags = access | create | direct | libc::O_CLOEXEC;
         let operations = Rc::clone(&shard.inner.operations);
         let blocking = Rc::clone(&shard.inner.blocking);
         let (result, _op) = run(&operations, Op::Open { path, flags }).await;

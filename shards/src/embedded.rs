@@ -1,0 +1,110 @@
+//! Shards that run inside another program, where a failure must stop them instead of the process.
+//!
+//! Invariant: once a [`Failure`] is recorded, no task of those shards is polled again. Each shard then drops its tasks,
+//! which closes their sockets and files, and its thread exits. See docs/decisions/panics.md.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::panic::resume_unwind;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+
+use futures_util::future::select;
+
+use crate::boot::ShardPanicked;
+use crate::context::ShardId;
+use crate::shutdown::Shutdown;
+use crate::task::CatchPanic;
+use crate::worker_pool::WorkerPools;
+
+/// The first fatal error or panic among a set of embedded shards. Clones share it, and any thread may read it.
+#[derive(Clone, Default, Debug)]
+pub struct Failure(Arc<FailureState>);
+
+#[derive(Default, Debug)]
+struct FailureState {
+    first: OnceLock<ShardPanicked>,
+    recorded: Shutdown,
+}
+
+impl Failure {
+    /// Returns what stopped the shards, if anything has.
+    #[inline]
+    pub fn get(&self) -> Option<&ShardPanicked> {
+        self.0.first.get()
+    }
+}
+
+/// The state that one set of embedded shards shares in place of the process's.
+#[derive(Clone, Default)]
+pub(crate) struct Embedded {
+    pub(crate) failure: Failure,
+    pub(crate) pools: Arc<WorkerPools>,
+}
+
+thread_local! {
+    /// Set on the thread of an embedded shard.
+    static CURRENT: RefCell<Option<(ShardId, Embedded)>> = const { RefCell::new(None) };
+}
+
+impl Embedded {
+    /// Makes the calling thread the embedded shard `id`, until it exits.
+    pub(crate) fn enter(self, id: ShardId) {
+        block_sigpipe();
+        CURRENT.set(Some((id, self)));
+    }
+
+    /// Returns the shared state if the calling thread is an embedded shard.
+    pub(crate) fn current() -> Option<Embedded> {
+        CURRENT.with_borrow(|current| Some(current.as_ref()?.1.clone()))
+    }
+}
+
+/// Blocks SIGPIPE on the calling thread. glommio sends without MSG_NOSIGNAL, and a C host need not ignore the signal.
+fn block_sigpipe() {
+    // SAFETY: `sigset_t` is a bit array, and all zeros is the empty set.
+    let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
+    // SAFETY: `set` is a valid signal set.
+    unsafe { libc::sigaddset(&mut set, libc::SIGPIPE) };
+    // SAFETY: `set` is a valid signal set, and a null pointer discards the previous mask.
+    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()) };
+}
+
+/// Stops the calling shard and its peers if they are embedded, and does nothing otherwise. Only the first `message` is
+/// kept.
+pub(crate) fn fail(message: impl FnOnce() -> String) {
+    let Some((shard, Embedded { failure, .. })) = CURRENT.with_borrow(Clone::clone) else {
+        return;
+    };
+    let message = message();
+    if failure
+        .0
+        .first
+        .set(ShardPanicked { shard, message })
+        .is_ok()
+    {
+        failure.0.recorded.trigger();
+    }
+}
+
+/// The unwind payload that ends the current task of a failed shard.
+pub(crate) struct ShardStops;
+
+/// Ends the current task, without running the panic hook, if the calling shard is embedded and has failed.
+pub(crate) fn unwind_if_failed() {
+    if Embedded::current().is_some_and(|embedded| embedded.failure.get().is_some()) {
+        resume_unwind(Box::new(ShardStops));
+    }
+}
+
+/// Runs a shard's main future, and returns the panic message if it panics. On embedded shards, returns `Ok` as soon as
+/// any of them fails, so that the engine shuts down as usual; the [`Failure`] has the reason.
+pub(crate) async fn run_main(main: impl Future<Output = ()> + 'static) -> Result<(), String> {
+    let main = CatchPanic::new("main", main);
+    let Some(Embedded { failure, .. }) = Embedded::current() else {
+        return main.await.map_err(|panicked| panicked.message);
+    };
+    let failed = pin!(failure.0.recorded.triggered());
+    drop(select(main, failed).await);
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! Private directories on tmpfs, for data that must never reach a disk, and their size limit.
+//!
+//! An unprivileged process cannot mount its own tmpfs, so the directories are in `/dev/shm`. The owner holds a lock on
+//! its directory, which the kernel releases however the process ends. An unlocked directory is therefore stale.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use crate::engine::host;
+
+/// Prefix of the directory names, which end with a random number.
+const PREFIX: &str = "tailwater-in-memory-";
+
+/// Attempts to create a directory. One fails if another process removes the directory before it is locked.
+const ATTEMPTS_MAX: usize = 8;
+
+/// A directory on tmpfs that only this user can read, deleted on drop.
+#[derive(Debug)]
+pub struct MemoryDir {
+    path: PathBuf,
+    /// Declared last, so that the directory stays locked while it is deleted.
+    _lock: File,
+}
+
+impl MemoryDir {
+    /// The tmpfs that holds the directories.
+    pub const PARENT: &str = "/dev/shm";
+
+    /// Deletes the directories of processes that were killed, and creates a new one.
+    ///
+    /// # Errors
+    /// [`MemoryDir::PARENT`] is not a writable tmpfs.
+    pub fn create() -> io::Result<MemoryDir> {
+        let parent = Path::new(Self::PARENT);
+        if rustix::fs::statfs(parent)?.f_type != libc::TMPFS_MAGIC as rustix::fs::FsWord {
+            return Err(io::Error::other("it is not a tmpfs"));
+        }
+        remove_stale(parent);
+        for _ in 0..ATTEMPTS_MAX {
+            let path = parent.join(format!("{PREFIX}{:016x}", host::random_u64()));
+            DirBuilder::new().mode(0o700).create(&path)?;
+            match try_lock(&path) {
+                Ok(Some(_lock)) if fs::exists(&path)? => return Ok(MemoryDir { path, _lock }),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Err(io::Error::other(
+            "another process keeps deleting the new directory",
+        ))
+    }
+
+    /// Returns the directory's path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for MemoryDir {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.path) {
+            tracing::warn!(%error, path = %self.path.display(), "failed to remove directory");
+        }
+    }
+}
+
+/// Opens and locks a directory. Returns `None` if it is already locked.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    // Anyone can create entries in the parent, such as links or named pipes.
+    let flags = libc::O_DIRECTORY | libc::O_NOFOLLOW;
+    let dir = File::options().read(true).custom_flags(flags).open(path)?;
+    match dir.try_lock() {
+        Ok(()) => Ok(Some(dir)),
+        Err(fs::TryLockError::WouldBlock) => Ok(None),
+        Err(fs::TryLockError::Error(error)) => Err(error),
+    }
+}
+
+fn remove_stale(parent: &Path) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(PREFIX)
+            && let Ok(Some(_lock)) = try_lock(&entry.path())
+        {
+            // Another user's directory cannot be deleted.
+            let _removed = fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+/// The size limit of a directory on tmpfs, which [`crate::dir::free_bytes`] reports as the size of the file system.
+/// Writes beyond it do not fail, so the caller must watch the free space.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TmpfsQuota {
+    /// The directory.
+    pub dir: PathBuf,
+    /// The limit on the total size of its files.
+    pub bytes_max: u64,
+    /// A subdirectory that always counts as `reserved_bytes`, so that it can grow to that size at any time.
+    pub reserved_dir: PathBuf,
+    /// The maximum size of `reserved_dir`.
+    pub reserved_bytes: u64,
+}
+
+impl TmpfsQuota {
+    /// Returns the bytes left below the limit. Blocks while it visits every file.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        let mut used = self.reserved_bytes;
+        let mut pending = vec![self.dir.clone()];
+        while let Some(dir) = pending.pop() {
+            // Entries may be deleted concurrently, and then use no space.
+            for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+                let Ok(found) = entry.metadata() else {
+                    continue;
+                };
+                if !found.is_dir() {
+                    used += found.blocks() * 512;
+                } else if entry.path() != self.reserved_dir {
+                    pending.push(entry.path());
+                }
+            }
+        }
+        self.bytes_max.saturating_sub(used)
+    }
+}
