@@ -143,6 +143,9 @@ pub enum BrokerError {
         /// The storage error, for logs.
         detail: String,
     },
+    /// An in-memory broker is at its size limit.
+    #[error("{0}")]
+    MemoryFull(String),
     /// The broker or the target shard is shutting down.
     #[error("The server is shutting down.")]
     ShuttingDown,
@@ -209,7 +212,7 @@ impl BrokerError {
             Self::NotVerified(_) => code::NOT_ENOUGH_REPLICAS,
             Self::TransactionalIdDenied => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             Self::RequestTimedOut => code::REQUEST_TIMED_OUT,
-            Self::Storage { .. } => code::KAFKA_STORAGE_ERROR,
+            Self::Storage { .. } | Self::MemoryFull(_) => code::KAFKA_STORAGE_ERROR,
             Self::FetchSessionIdNotFound { .. } => code::FETCH_SESSION_ID_NOT_FOUND,
             Self::InvalidFetchSessionEpoch { .. } => code::INVALID_FETCH_SESSION_EPOCH,
             Self::FetchSessionTopicId => code::FETCH_SESSION_TOPIC_ID_ERROR,
@@ -271,6 +274,7 @@ impl From<PartitionError> for BrokerError {
             PartitionError::BatchTooLarge(message) => Self::BatchTooLarge(message),
             PartitionError::OutOfOrderAppend(message) => Self::CorruptMessage(message),
             PartitionError::Storage(detail) => Self::Storage { detail },
+            PartitionError::MemoryFull(message) => Self::MemoryFull(message),
             PartitionError::CorruptProducerState(detail) => {
                 MetadataError::StoredMetadata(detail).into()
             }

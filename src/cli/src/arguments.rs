@@ -195,7 +195,7 @@ fn serve() -> Command {
         Arg::new("playground")
             .long("playground")
             .action(ArgAction::SetTrue)
-            .conflicts_with_all(["data-dir", "secure"])
+            .conflicts_with_all(["data-dir", "in-memory", "secure"])
             .help("Run with generated demo data in a temporary directory that is deleted on exit"),
     );
     #[cfg(feature = "tools")]

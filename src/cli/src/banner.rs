@@ -44,6 +44,9 @@ pub(crate) fn startup_banner(
         .shadow()
         .map(|mirror| shadow(&mirror))
         .unwrap_or_default();
+    let in_memory = info.in_memory_bytes.map_or_else(String::new, |bytes| {
+        format!(", in memory, at most {} MiB, deleted on exit", bytes >> 20)
+    });
     let mut listeners = info.listeners.iter();
     let first = listeners.next().map(listener).unwrap_or_default();
     let others = listeners.map(|info| format!("  listener  on {}", listener(info)));
@@ -55,7 +58,7 @@ pub(crate) fn startup_banner(
          engine    {engine}, poll {poll}\n  \
          {fallback_reason}\
          memory    {}\n  \
-         data      {} (cluster {})\n  \
+         data      {}{in_memory} (cluster {})\n  \
          staging   {}\n\
          {admin}{console}{without_effect}  recovered {}\n{shadow}",
         version(),

@@ -11,6 +11,7 @@ mod broker_metrics;
 #[cfg(feature = "tools")]
 mod commands;
 mod doctor;
+pub mod embedded;
 mod escape;
 mod logging;
 mod machine;
@@ -128,6 +129,7 @@ fn serve(
     #[cfg(feature = "tools")]
     playground_cluster::exit_with_parent();
     let mut settings = boot::settings(&line).map_err(to_message)?;
+    let _memory_dir = boot::in_memory::create_dir(&mut settings)?;
     let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
     let mut config = boot::server_config(&settings).map_err(to_message)?;
     boot::follow(&mut config, shadow);

@@ -54,10 +54,14 @@ const SHARD_RESERVED_FILES: u64 = 192;
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.
 const WAL_FILE_BYTES: u64 = 64 << 20;
 
-/// Raises the open file limit as far as permitted. Returns the number of connections that the new limit allows, and the
-/// limit itself. That number leaves enough file descriptors for the logs.
-pub(crate) fn connections_max(shards: usize, wal_bytes: u64) -> (usize, u64) {
-    let limit = shards::raise_open_files().unwrap_or(u64::MAX);
+/// Raises the open file limit as far as permitted, unless the broker is embedded. Returns the number of connections that
+/// the limit allows, and the limit itself. That number leaves enough file descriptors for the logs.
+pub(crate) fn connections_max(shards: usize, wal_bytes: u64, is_embedded: bool) -> (usize, u64) {
+    let limit = match is_embedded {
+        true => shards::open_files_limit(),
+        false => shards::raise_open_files(),
+    };
+    let limit = limit.unwrap_or(u64::MAX);
     (connections_within(limit, shards, wal_bytes), limit)
 }
 

@@ -87,7 +87,10 @@ impl Partition {
         let appended = self
             .append_to_log(batch, header, durability, now_ms)
             .inspect_err(|error| {
-                if matches!(error, StorageError::DiskFull) {
+                if matches!(
+                    error,
+                    StorageError::DiskFull | StorageError::MemoryFull { .. }
+                ) {
                     self.expect_retry(header);
                 }
             })?;

@@ -66,6 +66,9 @@ pub enum PartitionError {
     /// and not for clients.
     #[error("{0}")]
     Storage(String),
+    /// An in-memory broker is at its size limit. The message is for clients.
+    #[error("{0}")]
+    MemoryFull(String),
     /// The producer state in the checkpoint cannot be decoded.
     #[error("the stored producer state cannot be read: {0}")]
     CorruptProducerState(String),
@@ -130,6 +133,7 @@ impl From<StorageError> for PartitionError {
                 end,
             },
             StorageError::BatchTooLarge { .. } => Self::BatchTooLarge(error.to_string()),
+            StorageError::MemoryFull { .. } => Self::MemoryFull(error.to_string()),
             StorageError::Io { .. }
             | StorageError::Locked { .. }
             | StorageError::Foreign { .. }

@@ -65,6 +65,9 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             let full = free < reserve || (short && shared.wal.is_starved()) || stays;
             if full != was_full {
                 match full {
+                    true if shared.config.in_memory_bytes.is_some() => {
+                        tracing::warn!("--in-memory-size is used up; rejecting produce requests");
+                    }
                     true => tracing::warn!(
                         free,
                         reserve,

@@ -46,6 +46,8 @@ pub struct StorageConfig {
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
+    /// The size limit of a data directory on tmpfs, which the shards report as the size of the disk. `None` on a disk.
+    pub in_memory_bytes: Option<u64>,
     /// Per-shard memory budget for the tail cache (recently appended records), the read cache and the staging buffer.
     pub memory_bytes: usize,
     /// Unflushed bytes at which a partition's data is flushed from the WAL to its segment in the background.
@@ -81,6 +83,7 @@ impl StorageConfig {
             wal_in_flight_max: 2,
             pending_bytes_max: 8 << 20,
             disk_reserve_bytes: 256 << 20,
+            in_memory_bytes: None,
             memory_bytes: 64 << 20,
             segment_flush_bytes: 1 << 20,
             relocate_below_bytes: 64 << 10,

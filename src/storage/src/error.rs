@@ -61,6 +61,15 @@ pub enum StorageError {
     /// Free disk space is below the reserve. Appends are rejected until space is freed.
     #[error("free space on the disk is below the reserve; delete data or lower --disk-reserve")]
     DiskFull,
+    /// Like `DiskFull`, for a data directory on tmpfs.
+    #[error(
+        "in-memory storage is full (the limit is {} MiB); delete topics or records, shorten their retention, or raise --in-memory-size",
+        .limit_bytes >> 20
+    )]
+    MemoryFull {
+        /// The size limit of the data directory.
+        limit_bytes: u64,
+    },
     /// The record batch does not fit in a WAL file.
     #[error(
         "record batch of {bytes} bytes exceeds the limit of {limit} bytes that fit in a WAL file"

@@ -87,12 +87,15 @@ pub struct ProduceRejection {
 }
 
 impl From<BrokerError> for Box<ProduceRejection> {
-    /// Omits the error message, as Kafka does except for record-level errors. Only the shadow topic error keeps its
-    /// message, which names the source cluster.
+    /// Omits the error message, as Kafka does except for record-level errors. Only the errors that Kafka lacks keep
+    /// theirs: a shadow topic's names the source cluster, and a full in-memory broker's names the limit.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
-            message: matches!(error, BrokerError::Metadata(MetadataError::Shadowed { .. }))
-                .then(|| error.to_string()),
+            message: matches!(
+                error,
+                BrokerError::Metadata(MetadataError::Shadowed { .. }) | BrokerError::MemoryFull(_)
+            )
+            .then(|| error.to_string()),
             error,
             record_errors: Vec::new(),
             log_start_offset: -1,

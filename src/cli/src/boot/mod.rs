@@ -4,6 +4,7 @@
 mod clamp;
 mod cluster;
 mod from_kafka;
+pub(crate) mod in_memory;
 mod listener_keys;
 mod listener_security;
 mod listeners;
@@ -66,10 +67,18 @@ fn settings_of(
     line: &CommandLine,
     environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Settings, SettingsError> {
-    let mut settings = Settings::load(line, environment, &KafkaKeys)?;
+    normalize(Settings::load(line, environment, &KafkaKeys)?)
+}
+
+/// Translates Kafka's keys, and applies the defaults that depend on other settings.
+///
+/// # Errors
+/// Same as [`settings`].
+pub(crate) fn normalize(mut settings: Settings) -> Result<Settings, SettingsError> {
     clamp::clamp_values(&mut settings);
     from_kafka::translate(&mut settings)?;
     cluster::default_client_addresses(&mut settings)?;
+    in_memory::apply_defaults(&mut settings)?;
     Ok(settings)
 }
 
@@ -150,6 +159,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
             number(text, 1, WAL_IN_FLIGHT_MAX)
         })?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
+        in_memory_bytes: in_memory::size_limit(settings, wal_bytes, cpus.len())?,
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
         poll,
@@ -410,7 +420,7 @@ fn connections_max(
     is_cluster_node: bool,
 ) -> Result<usize, SettingsError> {
     let requested = limits.connections_max;
-    let (mut capacity, files) = machine::connections_max(shards, wal_bytes);
+    let (mut capacity, files) = machine::connections_max(shards, wal_bytes, settings.is_embedded);
     if is_cluster_node {
         capacity = capacity.saturating_sub(tailwater_server::cluster_file_descriptors(shards));
     }

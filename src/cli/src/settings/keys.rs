@@ -209,6 +209,18 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Data directory, created if it does not exist. Its file system must support O_DIRECT.",
     },
     Key {
+        name: "in-memory",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Keep all data in memory (a private directory in /dev/shm) and delete it on exit. Changes some defaults: one shard, a 32MiB WAL, 8 MiB segments and a retention check every second.",
+    },
+    Key {
+        name: "in-memory-size",
+        shape: "SIZE",
+        default: None,
+        doc: "With in-memory, the limit on stored data, including the WALs, in addition to `memory`. At the limit, produce requests fail with KAFKA_STORAGE_ERROR until deletion or retention frees space. Default: 1GiB, or the free space of /dev/shm if that is less.",
+    },
+    Key {
         name: "wal-dir",
         shape: "DIR",
         default: None,

@@ -33,6 +33,8 @@ pub(crate) enum Source {
     Environment(String),
     /// A flag, or `--set`.
     Flag(String),
+    /// The builder of an embedded broker.
+    Builder,
     /// The key's default.
     Default,
 }
@@ -44,7 +46,7 @@ impl Source {
             Self::Default => 0,
             Self::File(_) => 1,
             Self::Environment(_) => 2,
-            Self::Flag(_) => 3,
+            Self::Flag(_) | Self::Builder => 3,
         }
     }
 }
@@ -55,6 +57,7 @@ impl fmt::Display for Source {
             Self::File(path) => write!(f, "{}", path.display()),
             Self::Environment(name) => write!(f, "environment variable {name}"),
             Self::Flag(name) => write!(f, "{name}"),
+            Self::Builder => write!(f, "the embedded broker's settings"),
             Self::Default => write!(f, "the default configuration"),
         }
     }
@@ -119,6 +122,8 @@ pub(crate) struct CommandLine {
 pub(crate) struct Settings {
     values: BTreeMap<String, (String, Source)>,
     warnings: RefCell<BTreeSet<Warning>>,
+    /// Whether the broker runs in another program's process, whose resource limits it must not change.
+    pub(crate) is_embedded: bool,
 }
 
 impl fmt::Debug for Settings {
@@ -162,6 +167,7 @@ impl Settings {
         let mut settings = Self {
             values: BTreeMap::new(),
             warnings: RefCell::default(),
+            is_embedded: false,
         };
         for key in KEYS {
             if let Some(default) = key.default {
@@ -190,6 +196,37 @@ impl Settings {
         }
         settings.resolve_secrets()?;
         Ok(settings)
+    }
+
+    /// Loads the settings of an embedded broker from `pairs` alone. A later pair overrides an earlier one.
+    ///
+    /// # Errors
+    /// A key is unknown.
+    pub(crate) fn load_embedded(
+        pairs: &[(String, String)],
+        broker_keys: &dyn BrokerKeys,
+    ) -> Result<Self, SettingsError> {
+        let known = KnownKeys::new(broker_keys);
+        let mut settings = Self::load(&CommandLine::default(), std::iter::empty(), broker_keys)?;
+        settings.is_embedded = true;
+        for (name, value) in pairs {
+            settings.put_checked(name, value.clone(), Source::Builder, &known)?;
+        }
+        settings.resolve_secrets()?;
+        Ok(settings)
+    }
+
+    /// Returns whether the user has set a key.
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.value(name)
+            .is_some_and(|(_, source)| *source != Source::Default)
+    }
+
+    /// Replaces a key's default.
+    pub(crate) fn put_default(&mut self, name: &str, value: &str) {
+        if !self.is_set(name) {
+            self.put(name, value.to_owned(), Source::Default);
+        }
     }
 
     /// Sets a key that a user wrote. A key that Kafka 4 has removed is ignored, as Kafka ignores it.

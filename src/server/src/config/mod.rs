@@ -143,6 +143,8 @@ pub struct ServerConfig {
     pub wal_in_flight_max: usize,
     /// Appends are rejected while free disk space is below this many bytes.
     pub disk_reserve_bytes: u64,
+    /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a disk.
+    pub in_memory_bytes: Option<u64>,
     /// This broker's id.
     pub node_id: i32,
     /// The CPUs to pin shards to, one per shard. The length is the number of shards.
@@ -268,6 +270,7 @@ pub(crate) mod tests {
             wal_batch_bytes_max: 512 << 10,
             wal_in_flight_max: 2,
             disk_reserve_bytes: 0,
+            in_memory_bytes: None,
             node_id: 1,
             cpus: vec![0, 1],
             poll: PollMode::Park,

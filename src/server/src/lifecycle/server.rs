@@ -7,8 +7,10 @@ use std::sync::Arc;
 use tailwater_cluster::Voter;
 use tailwater_shadow::Shadow;
 use tailwater_shards::{
-    BootError, Counters, Engine, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
+    BootError, Counters, Engine, Failure, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
+    TmpfsQuota,
 };
+use tailwater_storage::StorageConfig;
 
 use crate::config::advertised_brokers::{Identity, Node};
 use crate::config::{Protocol, ServerConfig};
@@ -30,13 +32,45 @@ impl Server {
     ///
     /// # Errors
     /// Startup failed before any request was served.
-    pub fn start(mut config: ServerConfig) -> Result<RunningServer, StartError> {
+    pub fn start(config: ServerConfig) -> Result<RunningServer, StartError> {
+        let run = RunConfig::new(config.cpus.clone());
+        Self::start_with(config, run)
+    }
+
+    /// Like [`Server::start`], in a process that belongs to another program; see [`RunConfig::is_embedded`]. The shards
+    /// are pinned to `config.cpus` only if `is_pinned`.
+    ///
+    /// # Errors
+    /// Startup failed before any request was served.
+    pub fn start_embedded(
+        config: ServerConfig,
+        is_pinned: bool,
+    ) -> Result<RunningServer, StartError> {
+        let run = RunConfig {
+            is_embedded: true,
+            is_pinned,
+            ..RunConfig::new(config.cpus.clone())
+        };
+        Self::start_with(config, run)
+    }
+
+    fn start_with(
+        mut config: ServerConfig,
+        mut run: RunConfig,
+    ) -> Result<RunningServer, StartError> {
         staging_probe::disable_if_unavailable(&mut config);
-        let mut run = RunConfig::new(config.cpus.clone());
         run.engine = config.engine;
         run.poll = config.poll;
         let directories = Directories::make(&config)?;
-        run.probe_dirs = directories.all.clone();
+        run.tmpfs = config.in_memory_bytes.map(|bytes_max| TmpfsQuota {
+            dir: config.data_dir.clone(),
+            bytes_max,
+            reserved_dir: StorageConfig::new(&config.data_dir).wal_path(),
+            reserved_bytes: config.wal_bytes.saturating_mul(config.cpus.len() as u64),
+        });
+        if run.tmpfs.is_none() {
+            run.probe_dirs = directories.all.clone();
+        }
         let (context, started) = ServerContext::new(config)?;
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
@@ -176,6 +210,8 @@ pub struct StartInfo {
     pub poll: PollMode,
     /// The data directory.
     pub data_dir: PathBuf,
+    /// The size limit of the data directory, if it is on tmpfs.
+    pub in_memory_bytes: Option<u64>,
     /// The cluster ID in Kafka's 22-character format; `None` on a node that has not yet joined a cluster.
     pub cluster_id: Option<String>,
     /// The node's place in its cluster; `None` for a standalone broker.
@@ -223,6 +259,7 @@ impl StartInfo {
             cpus: config.cpus.clone(),
             poll: config.poll,
             data_dir: config.data_dir.clone(),
+            in_memory_bytes: config.in_memory_bytes,
             cluster_id: Some(identity.cluster_id.to_string()),
             cluster: None,
             staging: staging_probe::summary(config, staged),
@@ -291,6 +328,11 @@ impl RunningServer {
     /// Returns the status of a cluster node, or `None` for a standalone broker.
     pub fn node_status(&self) -> Option<Arc<NodeStatus>> {
         self.node_status.clone()
+    }
+
+    /// Returns the handle that reports a fatal error or a panic, if the server is embedded.
+    pub fn failure(&self) -> Option<Failure> {
+        self.running.failure()
     }
 
     /// Returns the shards' counters, which stay readable after shutdown.

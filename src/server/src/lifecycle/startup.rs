@@ -131,6 +131,7 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         wal_batch_bytes_max: config.wal_batch_bytes_max,
         wal_in_flight_max: config.wal_in_flight_max,
         disk_reserve_bytes: config.disk_reserve_bytes,
+        in_memory_bytes: config.in_memory_bytes,
         memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),
         retention_interval_ms: settings.retention_check_interval_ms,
         ..defaults

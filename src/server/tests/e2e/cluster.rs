@@ -34,6 +34,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         wal_batch_bytes_max: 512 << 10,
         wal_in_flight_max: 2,
         disk_reserve_bytes: 1 << 20,
+        in_memory_bytes: None,
         node_id: 1,
         cpus: (0..shards).collect(),
         poll: PollMode::Park,

@@ -145,7 +145,7 @@ impl Log {
         let shared = self.shared()?;
         self.inner.health.check_writable()?;
         if shared.is_full() {
-            return Err(disk_full());
+            return Err(disk_full(shared.config.in_memory_bytes));
         }
         if shared.wal.is_stopping() {
             return Err(StorageError::ShuttingDown);
@@ -160,7 +160,7 @@ impl Log {
         let len = batch.len() as u64;
         if !shared.disk_budget.take(len) {
             shared.set_full(true);
-            return Err(disk_full());
+            return Err(disk_full(shared.config.in_memory_bytes));
         }
         let span = self.assign_position(header, stamp, len, now_ms);
         let cached = match sync {
@@ -225,7 +225,10 @@ impl Log {
     }
 }
 
-fn disk_full() -> StorageError {
+fn disk_full(in_memory_bytes: Option<u64>) -> StorageError {
     tailwater_shards::count(tailwater_shards::Counter::RejectedDiskFull);
-    StorageError::DiskFull
+    match in_memory_bytes {
+        Some(limit_bytes) => StorageError::MemoryFull { limit_bytes },
+        None => StorageError::DiskFull,
+    }
 }

@@ -71,7 +71,9 @@ async fn write_segment(
         let small = next.from == 0 && next.upto < PREALLOCATE_BYTES / 16;
         let due = next.from == 0 || next.from / PREALLOCATE_BYTES != next.upto / PREALLOCATE_BYTES;
         let more = step.saturating_sub(next.upto);
-        if due && !small && shared.disk_budget.try_take_optional(more) {
+        // On tmpfs it would only use up memory.
+        let is_on_disk = shared.config.in_memory_bytes.is_none();
+        if due && !small && is_on_disk && shared.disk_budget.try_take_optional(more) {
             drop(file.preallocate(step).await);
         }
     }

@@ -85,6 +85,7 @@ impl Node {
             wal_batch_bytes_max: 64 << 10,
             wal_in_flight_max: 2,
             disk_reserve_bytes: 1 << 20,
+            in_memory_bytes: None,
             node_id,
             cpus: (0..usize::from(shards)).collect(),
             poll: PollMode::Park,

@@ -65,6 +65,7 @@ fn config() -> ServerConfig {
         wal_batch_bytes_max: 64 << 10,
         wal_in_flight_max: 2,
         disk_reserve_bytes: 1 << 20,
+        in_memory_bytes: None,
         node_id: 1,
         cpus: vec![0, 1],
         poll: PollMode::Park,

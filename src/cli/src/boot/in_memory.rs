@@ -1,0 +1,108 @@
+//! `--in-memory`: the ordinary storage engine in a private directory on tmpfs, with a size limit.
+
+use std::path::Path;
+
+use tailwater_shards::{MemoryDir, space_of};
+
+use super::required;
+use crate::settings::{Settings, SettingsError, size, words};
+
+const SIZE: &str = "in-memory-size";
+const SIZE_DEFAULT_BYTES: u64 = 1 << 30;
+
+/// The least space that the limit must leave for records, per shard.
+const RECORD_BYTES_MIN: u64 = 4 << 20;
+
+/// Defaults for a small store. Retention and compaction free only closed segments, so the segments are small too.
+const DEFAULTS: [(&str, &str); 7] = [
+    ("wal-size", "32MiB"),
+    ("disk-reserve", "4MiB"),
+    ("staging-dir", "none"),
+    ("log.segment.bytes", "8388608"),
+    ("offsets.topic.segment.bytes", "8388608"),
+    ("transaction.state.log.segment.bytes", "8388608"),
+    ("log.retention.check.interval.ms", "1000"),
+];
+
+/// Returns whether `in-memory` is set.
+pub(crate) fn is_enabled(settings: &Settings) -> Result<bool, SettingsError> {
+    required(settings, "in-memory", |text| {
+        words(text, &[("true", true), ("false", false)])
+    })
+}
+
+/// Applies the defaults of `in-memory`, and rejects the settings that contradict it.
+pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsError> {
+    if !is_enabled(settings)? {
+        return match settings.is_set(SIZE) {
+            true => Err(settings.reject(SIZE, "requires in-memory".to_owned())),
+            false => Ok(()),
+        };
+    }
+    for name in ["data-dir", "wal-dir", "staging-dir"] {
+        if settings.is_set(name) {
+            let reason = "conflicts with in-memory: set only one of them";
+            return Err(settings.reject(name, reason.to_owned()));
+        }
+    }
+    for (name, value) in DEFAULTS {
+        settings.put_default(name, value);
+    }
+    // Each shard's WAL counts against the limit.
+    if !settings.is_set("cpus") {
+        settings.put_default("shards", "1");
+    }
+    // `doctor` checks this file system. `create_dir` replaces the path before a broker starts.
+    settings.put_default("data-dir", MemoryDir::PARENT);
+    Ok(())
+}
+
+/// Creates the data directory of an in-memory broker and sets `data-dir` to it. Returns `None` for any other broker.
+pub(crate) fn create_dir(settings: &mut Settings) -> Result<Option<MemoryDir>, String> {
+    if !is_enabled(settings).map_err(|error| error.to_string())? {
+        return Ok(None);
+    }
+    let dir = MemoryDir::create().map_err(|error| {
+        let parent = MemoryDir::PARENT;
+        format!("cannot keep in-memory data in {parent}: {error}; mount a writable tmpfs there, or set data-dir instead")
+    })?;
+    settings.put_default("data-dir", &dir.path().display().to_string());
+    Ok(Some(dir))
+}
+
+/// Returns the size limit of an in-memory broker in bytes, or `None` for any other broker.
+pub(super) fn size_limit(
+    settings: &Settings,
+    wal_bytes: u64,
+    shards: usize,
+) -> Result<Option<u64>, SettingsError> {
+    if !is_enabled(settings)? {
+        return Ok(None);
+    }
+    let parent = MemoryDir::PARENT;
+    // A tmpfs without a size limit reports no space at all.
+    let space = space_of(Path::new(parent)).ok();
+    let space = space.filter(|space| space.total_bytes > 0);
+    let free = space.map_or(u64::MAX, |space| space.free_bytes);
+    let needed = wal_bytes
+        .saturating_add(RECORD_BYTES_MIN)
+        .saturating_mul(shards as u64)
+        .saturating_add(required(settings, "disk-reserve", size)?);
+    let limit = settings.parse(SIZE, size)?;
+    let limit = limit.unwrap_or(SIZE_DEFAULT_BYTES.min(free.max(needed)));
+    let reason = if limit < needed {
+        format!(
+            "the WALs and disk-reserve leave no room for records: set it to at least {}MiB, or lower shards or wal-size",
+            needed.div_ceil(1 << 20)
+        )
+    } else if limit > free {
+        format!(
+            "{} MiB are needed, but {parent} has only {} MiB free: free or enlarge it (docker run --shm-size)",
+            limit >> 20,
+            free >> 20
+        )
+    } else {
+        return Ok(Some(limit));
+    };
+    Err(settings.reject(SIZE, reason))
+}

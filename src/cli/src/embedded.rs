@@ -1,0 +1,96 @@
+//! Starts a broker in another program's process, for the `tailwater` library. It validates settings like `serve`, but
+//! reads no environment and sets up no logging, signal handlers or panic hook.
+
+use tailwater_admin::Admin;
+use tailwater_server::{RunningServer, Server};
+use tailwater_shards::MemoryDir;
+
+use crate::admin_views;
+use crate::boot::{self, KafkaKeys, in_memory};
+use crate::settings::{KEYS, Settings, SettingsError, Warning};
+use crate::version::version;
+
+/// Prefixes of the keys that only the `tailwater` binary applies.
+const BINARY_ONLY_PREFIXES: [&str; 4] = ["console", "log-format", "otlp-", "services"];
+
+/// An embedded server, with what must live as long as it does.
+#[derive(Debug)]
+pub struct EmbeddedServer {
+    /// The server.
+    pub running: RunningServer,
+    /// The admin API, if `admin` is set.
+    pub admin: Option<Admin>,
+    /// The data directory of an in-memory broker.
+    pub memory_dir: Option<MemoryDir>,
+}
+
+/// The reason why an embedded server did not start, as a message for the user.
+#[derive(Debug)]
+pub enum EmbeddedError {
+    /// A setting is unknown or invalid.
+    Settings(String),
+    /// The settings are valid, but startup failed.
+    Start(String),
+}
+
+impl From<SettingsError> for EmbeddedError {
+    fn from(error: SettingsError) -> Self {
+        Self::Settings(error.to_string())
+    }
+}
+
+/// Starts a server from keys and values. A later pair overrides an earlier one.
+///
+/// # Errors
+/// A setting is invalid or startup failed. Nothing is left running.
+pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError> {
+    let mut settings = settings(pairs)?;
+    let memory_dir = in_memory::create_dir(&mut settings).map_err(EmbeddedError::Start)?;
+    let config = boot::server_config(&settings)?;
+    let admin_address = boot::admin_address(&settings)?;
+    let guard = boot::admin_auth(&settings, &config).map_err(EmbeddedError::Settings)?;
+    for Warning { key, reason } in settings.warnings() {
+        tracing::warn!(?key, %reason, "configuration warning");
+    }
+    let admin = admin_address.map(|address| {
+        Admin::start(address, version(), guard)
+            .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
+    });
+    let admin = admin.transpose().map_err(EmbeddedError::Start)?;
+    let running = Server::start_embedded(config, settings.is_set("cpus"))
+        .map_err(|error| EmbeddedError::Start(error.to_string()))?;
+    if let Some(admin) = &admin {
+        admin.status().set_views(admin_views::views(&running));
+        admin.status().set_serving(running.metrics());
+    }
+    Ok(EmbeddedServer {
+        running,
+        admin,
+        memory_dir,
+    })
+}
+
+/// Loads the settings, with defaults that leave most of the host to the program.
+fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
+    let mut settings = Settings::load_embedded(pairs, &KafkaKeys)?;
+    let is_binary_only = |name: &str| {
+        let mut prefixes = BINARY_ONLY_PREFIXES.iter();
+        prefixes.any(|prefix| name.starts_with(prefix))
+    };
+    let mut names = KEYS.iter().map(|key| key.name);
+    if let Some(name) = names.find(|name| is_binary_only(name) && settings.is_set(name)) {
+        let reason = "not available in an embedded broker: remove it, or run `tailwater serve`";
+        return Err(settings.reject(name, reason.to_owned()));
+    }
+    settings.put_default("listen", "127.0.0.1:0");
+    settings.put_default("memory", "256MiB");
+    if !settings.is_set("cpus") {
+        settings.put_default("shards", "1");
+    }
+    let settings = boot::normalize(settings)?;
+    if !settings.is_set("data-dir") && !in_memory::is_enabled(&settings)? {
+        let reason = "an embedded broker needs either data-dir or in-memory";
+        return Err(Settings::missing("data-dir", reason.to_owned()));
+    }
+    Ok(settings)
+}
