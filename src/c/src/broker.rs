@@ -1,0 +1,133 @@
+//! An embedded broker with the clients that produce to it and fetch from it.
+
+use std::ffi::{CStr, CString};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tailwater::Broker;
+use tailwater::client::{
+    self, Client, Consumer, Producer, ProducerConfig, Record, Thread, block_on,
+};
+
+use crate::error::CallError;
+
+/// The time for which a request is retried.
+const RETRY_MAX: Duration = Duration::from_secs(10);
+
+/// The most idle clients of each kind. Further ones are closed after their call.
+const IDLE_MAX: usize = 8;
+
+/// A running broker. Any number of threads may use it at once.
+pub struct TailwaterBroker {
+    broker: Broker,
+    address: CString,
+    producers: Mutex<Vec<Producer<Thread>>>,
+    consumers: Mutex<Vec<Consumer<Thread>>>,
+}
+
+// C shares the handle between threads, which the compiler cannot see.
+const _: () = is_send_and_sync::<TailwaterBroker>();
+const fn is_send_and_sync<T: Send + Sync>() {}
+
+impl TailwaterBroker {
+    pub(crate) fn new(broker: Broker) -> Self {
+        Self {
+            address: CString::new(broker.address().to_string()).expect("an address has no NUL"),
+            broker,
+            producers: Mutex::default(),
+            consumers: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn address(&self) -> &CStr {
+        &self.address
+    }
+
+    pub(crate) fn health(&self) -> Result<(), CallError> {
+        Ok(self.broker.health()?)
+    }
+
+    /// Appends one record and returns its offset.
+    pub(crate) fn produce(
+        &self,
+        topic: &str,
+        partition: i32,
+        key: Option<Vec<u8>>,
+        value: Option<Vec<u8>>,
+    ) -> Result<i64, CallError> {
+        let record = Record {
+            timestamp: now_ms(),
+            key: key.map(Into::into),
+            value: value.map(Into::into),
+            ..Record::default()
+        };
+        let create = |client| Producer::new(client, ProducerConfig::default());
+        self.with_client(&self.producers, create, |producer| {
+            let mut delivered = block_on(producer.send(&topic.into(), Some(partition), &record))?;
+            delivered.extend(block_on(producer.flush())?);
+            let batch = delivered.last().expect("a flush delivers the record");
+            Ok(batch.base_offset)
+        })
+    }
+
+    /// Fetches once, and returns the records and the offset to fetch next.
+    pub(crate) fn fetch(
+        &self,
+        topic: &str,
+        partition: i32,
+        offset: i64,
+        wait: Duration,
+    ) -> Result<(Vec<Record>, i64), CallError> {
+        self.with_client(&self.consumers, Consumer::new, |consumer| {
+            // A poll would retry a missing topic until the timeout.
+            block_on(consumer.client().topic(topic))?;
+            consumer.clear();
+            consumer.assign(&topic.into(), partition, offset);
+            let fetched = block_on(consumer.poll(wait))?.pop();
+            Ok(fetched.map_or((Vec::new(), offset), |fetched| {
+                (fetched.records, fetched.next_offset)
+            }))
+        })
+    }
+
+    /// Runs `call` with a client from `idle`, or with a new one. A client is not reused after an error.
+    fn with_client<C, T>(
+        &self,
+        idle: &Mutex<Vec<C>>,
+        create: impl FnOnce(Client<Thread>) -> C,
+        call: impl FnOnce(&mut C) -> Result<T, client::Error>,
+    ) -> Result<T, CallError> {
+        self.health()?;
+        let lock = || idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let reused = lock().pop();
+        let client = reused.map_or_else(|| self.connect().map(create), Ok);
+        match client.and_then(|mut client| Ok((call(&mut client)?, client))) {
+            Ok((value, client)) => {
+                let mut idle = lock();
+                if idle.len() < IDLE_MAX {
+                    idle.push(client);
+                }
+                Ok(value)
+            }
+            // The broker's failure says more than the lost connection.
+            Err(error) => self.health().and(Err(error.into())),
+        }
+    }
+
+    fn connect(&self) -> Result<Client<Thread>, client::Error> {
+        let mut config = self.broker.client_config();
+        (config.timeout, config.request_timeout) = (RETRY_MAX, RETRY_MAX);
+        block_on(Client::connect(Thread::default(), config))
+    }
+
+    pub(crate) fn stop(self) -> Result<(), CallError> {
+        drop((self.producers, self.consumers));
+        Ok(self.broker.shutdown()?)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "runs outside the shards")]
+fn now_ms() -> i64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    i64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
+}
