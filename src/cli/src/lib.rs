@@ -11,6 +11,7 @@ mod broker_metrics;
 #[cfg(feature = "tools")]
 mod commands;
 mod doctor;
+pub mod embedded;
 mod escape;
 mod logging;
 mod machine;
@@ -59,7 +60,7 @@ pub fn run() -> ExitCode {
         Ok(action) => action,
         // Monitoring systems would read clap's exit status 2 as CRITICAL.
         #[cfg(feature = "tools")]
-        Err(error) if error.use_stderr() && std::env::args().nth(1).as_deref() == Some("check") => {
+        Err(error) if error.use_stderr() && arguments::is_check(std::env::args_os()) => {
             let _ = error.print();
             return ExitCode::from(commands::UNKNOWN);
         }
@@ -128,6 +129,7 @@ fn serve(
     #[cfg(feature = "tools")]
     playground_cluster::exit_with_parent();
     let mut settings = boot::settings(&line).map_err(to_message)?;
+    let _memory_dir = boot::in_memory::create_dir(&mut settings)?;
     let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
     let mut config = boot::server_config(&settings).map_err(to_message)?;
     boot::follow(&mut config, shadow);
