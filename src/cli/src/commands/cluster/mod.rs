@@ -77,7 +77,7 @@ impl Confirmation {
             notice!("dry run, nothing was changed: use --yes (-y) to apply");
             return Ok(false);
         }
-        eprint!("Apply this plan? [y/N] ");
+        std::io::stderr().write_all(b"Apply this plan? [y/N] ")?;
         let mut line = String::new();
         std::io::stdin().read_line(&mut line)?;
         let is_confirmed = matches!(&*line.trim().to_lowercase(), "y" | "yes");
