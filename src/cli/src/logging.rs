@@ -16,8 +16,10 @@ use crate::settings::{Settings, Warning, words};
 /// untrusted text.
 pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
 
-/// The log filter if `TAILWATER_LOG` is not set. It includes a cluster's elections and fencings.
-const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater_cluster=info";
+/// The log filter if `TAILWATER_LOG` is not set. It includes a cluster's elections and fencings, and the console's
+/// sign-ins and changes.
+const LOG_DEFAULT: &str =
+    "warn,tailwater::counters=info,tailwater_cluster=info,tailwater_console=info";
 
 /// The Raft library's log target, which is off unless the filter names it. It would log every failed heartbeat, 20 times
 /// a second for each stopped broker. Its fatal errors are reported by the broker.
