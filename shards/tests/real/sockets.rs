@@ -306,7 +306,7 @@ async fn write(stream: &Stream, bytes: &[u8]) -> std::io::Result<usize> {
 fn small_writes_that_fill_socket_are_delivered_without_flush() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
-        let mut sent = Vec::new();
+        let mut sent: Vec<u8> = Vec::new();
         loop {
             let next: Vec<u8> = (sent.len()..)
                 .take(1999)

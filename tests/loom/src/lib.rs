@@ -16,4 +16,4 @@
 mod mesh;
 mod shard;
 
-use shard::{Instant, PollMode, ShardId, Task, now, run_shard, shard, spawn, task};
+use shard::{Instant, PollMode, ShardId, Task, embedded, now, run_shard, shard, spawn, task};

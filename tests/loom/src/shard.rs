@@ -78,6 +78,12 @@ pub(crate) fn run_shard<T>(id: ShardId, main: impl Future<Output = T>) -> T {
     }))
 }
 
+pub(crate) mod embedded {
+    //! A stand-in for `tailwater_shards::embedded`. The models' shards are not embedded.
+
+    pub(crate) fn unwind_if_failed() {}
+}
+
 pub(crate) mod task {
     //! Stand-ins for the parts of `tailwater_shards::task` that the mesh uses.
 

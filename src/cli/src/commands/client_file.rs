@@ -28,7 +28,8 @@ pub(super) fn read(
     path: &Path,
     is_supported: fn(&str, &str) -> bool,
 ) -> anyhow::Result<ClientFile> {
-    let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
+    let bytes = std::fs::read(path)
+        .with_context(|| format!("cannot read the client properties file {}", path.display()))?;
     let file = parse(&bytes, is_supported);
     Ok(file.map_err(|error| Usage(format!("{}: {error}", path.display())))?)
 }

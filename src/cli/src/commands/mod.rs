@@ -237,7 +237,10 @@ pub(crate) fn run(command: &Command) -> u8 {
 fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const TOPIC_EXISTS: i16 = 36;
+    const SECURITY_DISABLED: i16 = 54;
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
+    const GROUP_UNKNOWN: i16 = 69;
+    const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
     const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it has joined the cluster, \
          which needs a majority of the voters, or all of them for a new cluster";
     // A broker that is running says more about the cause than one that is down.
@@ -272,6 +275,16 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
                 "check the credentials; the broker's log has the reason"
             }
             Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
+            Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",
+            Some(TRANSACTIONAL_ID_UNKNOWN) => {
+                "list the known IDs with `tailwater transactions list`"
+            }
+            Some(SECURITY_DISABLED) => {
+                "ACLs need an authorizer: start the broker with --secure, or set authorizer.class.name"
+            }
+            _ if error.is_unauthorized() => {
+                "an administrator can grant the permission with `tailwater acls allow`"
+            }
             _ => return None,
         },
     };

@@ -49,8 +49,8 @@ fn parse_offset(text: &str) -> Result<OffsetSpec, Usage> {
     };
     let count = |text: &str| text.parse::<u64>().map_err(|_| invalid());
     match text {
-        "start" | "beginning" | "earliest" => Ok(OffsetSpec::Start),
-        "end" | "latest" => Ok(OffsetSpec::End),
+        "start" | "beginning" | "earliest" | "oldest" => Ok(OffsetSpec::Start),
+        "end" | "latest" | "newest" => Ok(OffsetSpec::End),
         _ => match (text.strip_prefix('-'), text.strip_prefix('+')) {
             (Some(last), _) => Ok(OffsetSpec::BeforeEnd(count(last)?)),
             (_, Some(after)) => Ok(OffsetSpec::AfterStart(count(after)?)),

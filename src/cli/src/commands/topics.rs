@@ -66,6 +66,9 @@ pub(crate) struct Describe {
     /// Show the topic's configuration overrides instead of its partitions
     #[arg(short, long, alias = "print-configs")]
     configs: bool,
+    /// Show the partitions, which is the default
+    #[arg(short, long, hide = true, conflicts_with = "configs")]
+    print_partitions: bool,
     /// Include default values
     #[arg(long, requires = "configs")]
     all: bool,
@@ -299,7 +302,7 @@ fn listed(topic: &Topic) -> Row {
 impl Describe {
     fn run(&self) -> anyhow::Result<()> {
         let cluster_args = &self.cluster_args;
-        match self.configs {
+        match self.configs && !self.print_partitions {
             true => cluster_args.show(&CONFIGS, |client| self.configs(client)),
             false => cluster_args.show(&PARTITIONS, |client| self.partitions(client)),
         }

@@ -115,8 +115,12 @@ impl Source {
     }
 
     fn parse(&self) -> Result<Spec, Usage> {
-        let file =
-            file::parse(&self.text).map_err(|error| Usage(format!("{}: {error}", self.name)))?;
+        let file = file::parse(&self.text).map_err(|error| {
+            Usage(format!(
+                "{}: {error}; `tailwater apply export` shows the format",
+                self.name
+            ))
+        })?;
         Spec::new(file).map_err(|problems| Usage(self.describe(&problems)))
     }
 }

@@ -7,7 +7,7 @@ mod snapshot;
 mod status;
 mod throttle;
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use clap::{Args, Subcommand};
 

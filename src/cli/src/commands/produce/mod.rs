@@ -3,7 +3,6 @@
 mod input;
 mod template;
 
-use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -328,9 +327,6 @@ impl DeliverySummary {
     }
 
     fn print(&self, topic: &str) {
-        if !std::io::stderr().is_terminal() {
-            return;
-        }
         match &self.last {
             Some(last) if self.records == 1 && last.base_offset >= 0 => {
                 notice!(
