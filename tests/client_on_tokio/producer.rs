@@ -83,8 +83,11 @@ fn continues_after_a_rejected_batch() {
         let error = large.await.unwrap().await.unwrap_err();
         assert_eq!(error.error_code(), Some(ErrorCode::MessageTooLarge));
         producer.send(&topic, None, record(1)).await.unwrap();
-        assert_eq!(producer.flush().await.unwrap_err().code(), error.code());
-        producer.flush().await.unwrap();
+        for handle in [&producer.clone(), &producer] {
+            assert_eq!(handle.flush().await.unwrap_err().code(), error.code());
+            handle.flush().await.unwrap();
+        }
+        producer.clone().flush().await.unwrap();
 
         let config = ProducerConfig {
             acks: Acks::None,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::accumulator::Accumulator;
 use super::coordinator::TransactionSession;
 use super::request::ProduceParams;
-use super::shared::{Shared, State, Waiter, retry_shared};
+use super::shared::{FailedBatches, Shared, State, Waiter, retry_shared};
 use super::tasks::Control;
 use super::{Acks, ProducerConfig};
 use crate::on_tokio::wall_clock_ms;
@@ -78,8 +79,20 @@ impl Future for Delivery {
 ///
 /// Clones share the buffer and the connections. When the last is dropped, the tasks deliver what is buffered and end.
 /// Call [`BackgroundProducer::flush`] before the runtime shuts down. The [crate documentation](crate) has an example.
-#[derive(Clone)]
-pub struct BackgroundProducer(Arc<Handle>);
+pub struct BackgroundProducer {
+    handle: Arc<Handle>,
+    /// The number of failed batches that this clone no longer has to report.
+    failures_seen: AtomicU64,
+}
+
+impl Clone for BackgroundProducer {
+    fn clone(&self) -> Self {
+        Self {
+            handle: Arc::clone(&self.handle),
+            failures_seen: AtomicU64::new(self.shared().state().failed_batches.reported),
+        }
+    }
+}
 
 /// The reference to the shared state that closes the producer when it is dropped.
 struct Handle(Arc<Shared>);
@@ -146,17 +159,21 @@ impl BackgroundProducer {
                 accumulator: Accumulator::new(config, session.is_some()),
                 senders: BTreeSet::new(),
                 failure: None,
+                failed_batches: FailedBatches::default(),
                 session,
                 is_transaction_started: false,
                 is_closed: false,
             }),
         });
         tokio::spawn(Control::new(Arc::clone(&shared)).run());
-        Ok(Self(Arc::new(Handle(shared))))
+        Ok(Self {
+            handle: Arc::new(Handle(shared)),
+            failures_seen: AtomicU64::new(0),
+        })
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
-        &self.0.0
+        &self.handle.0
     }
 
     /// Buffers a record for the given partition, or else its key's partition, or else the sticky partition. A timestamp
@@ -230,10 +247,19 @@ impl BackgroundProducer {
     /// Sends the buffered records without lingering, and waits until each has been acknowledged or has failed.
     ///
     /// # Errors
-    /// Returns the first failure of any record since the previous flush, through this handle or a clone.
+    /// Returns the latest failure if a record of any clone has failed since this clone's previous flush, so every clone
+    /// learns of a failure. A new clone does not repeat failures that a flush reported before it was created.
     pub async fn flush(&self) -> Result<(), Error> {
+        // Read before waiting, so that concurrent flushes of one clone all report a failure.
+        let seen = self.failures_seen.load(Ordering::Relaxed);
         self.shared().flush().await;
-        let failure = self.shared().state().failure.take();
-        failure.map_or(Ok(()), Err)
+        let mut state = self.shared().state();
+        let failed = &mut state.failed_batches;
+        failed.reported = failed.count;
+        self.failures_seen.store(failed.count, Ordering::Relaxed);
+        match &failed.last_error {
+            Some(error) if failed.count > seen => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 }

@@ -52,12 +52,22 @@ pub(super) struct Shared {
     pub(super) state: Mutex<State>,
 }
 
+/// The failures that `flush` reports.
+#[derive(Default)]
+pub(super) struct FailedBatches {
+    pub(super) count: u64,
+    /// The value of `count` at the latest flush through any handle.
+    pub(super) reported: u64,
+    pub(super) last_error: Option<Error>,
+}
+
 pub(super) struct State {
     pub(super) accumulator: Accumulator<Waiter>,
     /// The brokers that have a sender task.
     pub(super) senders: BTreeSet<i32>,
-    /// The first failure since the last flush, or of the current transaction.
+    /// The first failure of the current transaction. Unused without a `session`.
     pub(super) failure: Option<Error>,
+    pub(super) failed_batches: FailedBatches,
     pub(super) session: Option<TransactionSession>,
     /// Whether the coordinator may know of the current transaction.
     pub(super) is_transaction_started: bool,
@@ -72,6 +82,8 @@ impl State {
         for completion in self.accumulator.completions.drain(..) {
             if let Err(error) = &completion.result {
                 self.failure.get_or_insert_with(|| error.clone());
+                self.failed_batches.count += 1;
+                self.failed_batches.last_error = Some(error.clone());
             }
             for (index, waiter) in (0..).zip(completion.waiters) {
                 let result = completion.result.clone().map(|base| RecordMetadata {
