@@ -84,6 +84,27 @@ fn consumer_leaves_after_the_max_poll_interval_and_then_rejoins() {
 }
 
 #[test]
+fn removed_member_reports_its_rejected_commits() {
+    run(async {
+        let fixture = Fixture::start();
+        let topics = [fixture.topic("removed", 1).await];
+        fixture.write(&topics[0], 0..3).await;
+        let joining = Member::join_with(fixture.client().await, config("removed"), &topics);
+        let mut member = joining.await.unwrap();
+        while member.poll(WAIT).await.unwrap().is_empty() {}
+        wait_until_empty(&fixture, "removed").await;
+        let mut polled = member.poll(WAIT).await.unwrap();
+        assert!(member.rejected_commit().unwrap().requires_rejoin());
+        while polled.is_empty() {
+            polled = member.poll(WAIT).await.unwrap();
+        }
+        wait_until_empty(&fixture, "removed").await;
+        assert!(member.commit().await.unwrap_err().requires_rejoin());
+        assert!(member.leave().await.unwrap_err().requires_rejoin());
+    });
+}
+
+#[test]
 fn cancelled_polls_lose_and_repeat_no_records() {
     run(async {
         let fixture = Fixture::start();

@@ -195,7 +195,7 @@ impl GroupConsumer {
     /// Leaves the group, after committing the current positions if [`GroupConfig::auto_commit`] is set.
     ///
     /// # Errors
-    /// Fails if the coordinator does not respond.
+    /// Fails if the coordinator does not respond or rejects the commit.
     pub async fn close(self) -> Result<(), Error> {
         match self.member.config().auto_commit {
             true => self.member.leave().await,

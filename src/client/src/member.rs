@@ -46,6 +46,8 @@ pub struct Member<R: Runtime> {
     last_heartbeat: Duration,
     /// The offsets known to be committed.
     committed: Committed,
+    /// The error with which the group rejected an automatic commit during the last poll.
+    rejected_commit: Option<Error>,
     /// The position of each partition when it was assigned.
     initial: Committed,
     /// On the group leader, each topic's partition count at the last assignment.
@@ -89,6 +91,7 @@ impl<R: Runtime> Member<R> {
             must_rejoin: true,
             last_heartbeat: Duration::ZERO,
             committed: Committed::new(),
+            rejected_commit: None,
             initial: Committed::new(),
             partition_counts: BTreeMap::new(),
             last_metadata_check: Duration::ZERO,
@@ -117,6 +120,12 @@ impl<R: Runtime> Member<R> {
         self.consumer.resets()
     }
 
+    /// Returns the error if the group rejected an automatic commit during the last poll, because it had rebalanced or
+    /// removed this member. The records since the previous commit are then consumed again.
+    pub fn rejected_commit(&self) -> Option<&Error> {
+        self.rejected_commit.as_ref()
+    }
+
     /// Waits up to `wait` for records. First sends a heartbeat, commits and rejoins, as far as these are due.
     ///
     /// # Errors
@@ -127,11 +136,15 @@ impl<R: Runtime> Member<R> {
     }
 
     pub(crate) async fn maintain_membership(&mut self) -> Result<(), Error> {
+        self.rejected_commit = None;
         if !self.must_rejoin && self.now() >= self.last_heartbeat + self.config.heartbeat_interval {
             let is_stable =
                 self.send_heartbeat().await? && !self.has_partition_count_changed().await?;
             if self.config.auto_commit {
-                self.commit().await?;
+                match self.commit().await {
+                    Err(error) if error.requires_rejoin() => self.rejected_commit = Some(error),
+                    committed => committed?,
+                }
             }
             self.must_rejoin |= !is_stable;
         }
@@ -187,15 +200,12 @@ impl<R: Runtime> Member<R> {
         offsets
     }
 
-    /// Commits the current positions. The commit is skipped if the group has rebalanced in the meantime.
+    /// Commits the current positions.
     ///
     /// # Errors
-    /// Fails if the coordinator does not respond.
+    /// Fails like [`Member::commit_offsets`].
     pub async fn commit(&mut self) -> Result<(), Error> {
-        match self.commit_offsets(&self.uncommitted()).await {
-            Err(error) if error.requires_rejoin() => Ok(()),
-            committed => committed,
-        }
+        self.commit_offsets(&self.uncommitted()).await
     }
 
     /// Commits the given offsets. Each is the next offset to consume.
@@ -227,10 +237,10 @@ impl<R: Runtime> Member<R> {
     /// Commits and leaves the group, which reassigns the partitions immediately.
     ///
     /// # Errors
-    /// Fails if the coordinator does not respond.
+    /// Fails like [`Member::commit_offsets`]. The member leaves even if the commit fails.
     pub async fn leave(mut self) -> Result<(), Error> {
-        self.commit().await?;
-        self.abandon().await
+        let committed = self.commit().await;
+        committed.and(self.abandon().await)
     }
 
     /// Leaves the group without committing, so other members read the uncommitted records again.

@@ -8,10 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use jiff::Zoned;
 use signal_hook::consts::SIGINT;
-use tailwater_client::{Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on};
+use tailwater_client::{
+    Error, Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on,
+};
 
 use super::offset_range::{RangeReader, WAIT, report_reset};
 use super::offsets::{OffsetSpec, Range};
@@ -119,10 +122,17 @@ struct Printer {
     printed: u64,
     /// Number of records on which the jq expression failed.
     failed: u64,
+    /// Whether to stop at such a record. A group member does, because it would otherwise commit past it.
+    stops_at_failure: bool,
 }
 
 impl Printer {
-    /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is reached.
+    fn has_stopped_at_failure(&self) -> bool {
+        self.stops_at_failure && self.failed > 0
+    }
+
+    /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is reached, or to stop at a
+    /// failure.
     fn print(&mut self, topic: &str, partition: i32, record: &Record) -> anyhow::Result<bool> {
         if self.left == Some(0) {
             return Ok(false);
@@ -130,11 +140,11 @@ impl Printer {
         let found = match self.filter.pass(topic, partition, record) {
             Ok(Some(found)) => found,
             Ok(None) => return Ok(true),
-            // Keep going, so that one bad record does not hide the rest.
+            // Without a group, keep going, so that one bad record does not hide the rest.
             Err(error) => {
                 notice!("{topic}-{partition} at offset {}: {error}", record.offset);
                 self.failed += 1;
-                return Ok(true);
+                return Ok(!self.stops_at_failure);
             }
         };
         let out = &mut self.out;
@@ -156,17 +166,24 @@ impl Printer {
         Ok(self.left != Some(0))
     }
 
-    /// Prints the fetched records below offset `below`. If the `--count` limit is reached, returns the offset after the
-    /// last record printed.
+    /// Prints the fetched records below offset `below`. If printing must stop, returns the first offset that was not
+    /// consumed.
     fn print_all(&mut self, fetched: &Fetched, below: i64) -> anyhow::Result<Option<i64>> {
         let records = fetched.records.iter();
         for record in records.take_while(|record| record.offset < below) {
             if !self.print(&fetched.topic, fetched.partition, record)? {
-                return Ok(Some(record.offset + 1));
+                let is_consumed = !self.has_stopped_at_failure();
+                return Ok(Some(record.offset + i64::from(is_consumed)));
             }
         }
         Ok(None)
     }
+}
+
+fn report_rejected_commit(error: &Error) {
+    notice!(
+        "warning: a commit was rejected, so some records will be consumed again: {error}. The group has rebalanced, or has removed this consumer because its output was blocked; if this repeats, write to a file or use a smaller --count"
+    );
 }
 
 impl Consume {
@@ -189,6 +206,7 @@ impl Consume {
             left: self.count,
             printed: 0,
             failed: 0,
+            stops_at_failure: self.group.is_some(),
         };
         let range = self.range()?;
         if self.follow && range.to.is_some() {
@@ -209,6 +227,11 @@ impl Consume {
             printer.out.write_all(end)?;
         }
         printer.out.flush()?;
+        if printer.has_stopped_at_failure() {
+            anyhow::bail!(
+                "stopped at the record on which the jq expression failed, without committing it: correct the expression, or skip such records with `try (EXPR)`"
+            );
+        }
         let is_end = printer.left != Some(0) && !self.follow;
         if is_end {
             notice!(
@@ -340,7 +363,12 @@ impl Consume {
             let _ = block_on(member.abandon());
             return Err(error);
         }
-        block_on(member.leave())?;
+        let committed = block_on(member.commit());
+        let left = block_on(member.abandon());
+        committed.with_context(|| {
+            format!("the final commit failed, so group {group} will consume the last records again")
+        })?;
+        left?;
         if interrupted.load(Ordering::Relaxed) {
             signal_hook::low_level::emulate_default_handler(SIGINT)?;
         }
@@ -356,7 +384,11 @@ impl Consume {
     ) -> anyhow::Result<()> {
         let (mut keep_going, mut committed) = (true, Instant::now());
         while keep_going && !interrupted.load(Ordering::Relaxed) {
-            for fetched in block_on(member.poll(WAIT))? {
+            let polled = block_on(member.poll(WAIT))?;
+            if let Some(error) = member.rejected_commit() {
+                report_rejected_commit(error);
+            }
+            for fetched in polled {
                 // Seek back over records that were not printed, so that they are not committed.
                 let unread = match keep_going {
                     true => printer.print_all(&fetched, i64::MAX)?,
@@ -370,7 +402,10 @@ impl Consume {
             member.resets().iter().for_each(report_reset);
             printer.out.flush()?;
             if committed.elapsed() > COMMIT_EVERY {
-                block_on(member.commit())?;
+                match block_on(member.commit()) {
+                    Err(error) if error.requires_rejoin() => report_rejected_commit(&error),
+                    result => result?,
+                }
                 committed = Instant::now();
             }
             let mut positions = member.positions().iter();
