@@ -17,16 +17,22 @@ pub(super) fn data_loss(
         topic_key,
         "retention.ms" | "retention.bytes" | "delete.retention.ms"
     );
+    let is_compaction_lag = topic_key == "min.compaction.lag.ms";
+    let is_lower = |new: &str| {
+        // The cluster's validation rejects a value that is not a number.
+        limit(new).is_some_and(|new| new < current_limit(entries, key).unwrap_or(i64::MAX))
+    };
     match new {
+        None if is_compaction_lag => {
+            Some("the default compaction lag may be lower, which deletes records")
+        }
         None if is_retention => Some("the default retention may be lower, which deletes records"),
         None if topic_key == "cleanup.policy" => {
             Some("the default cleanup policy may differ, which deletes records")
         }
-        // The cluster's validation rejects a value that is not a number.
-        Some(new)
-            if is_retention && limit(new)? < current_limit(entries, key).unwrap_or(i64::MAX) =>
-        {
-            Some("lower retention deletes records")
+        Some(new) if is_retention && is_lower(new) => Some("lower retention deletes records"),
+        Some(new) if is_compaction_lag && is_lower(new) => {
+            Some("a lower compaction lag deletes records")
         }
         Some(new)
             if topic_key == "cleanup.policy"
@@ -67,6 +73,27 @@ mod tests {
     use tailwater_client::{ConfigSource, DescribedConfig};
 
     use super::*;
+
+    fn entries(key: &str, value: &str) -> DescribedConfigs {
+        let entry = DescribedConfig {
+            value: Some(value.to_owned()),
+            source: ConfigSource::Default,
+            is_override: false,
+            override_value: None,
+            is_read_only: false,
+            is_sensitive: false,
+        };
+        DescribedConfigs::from([(key.to_owned(), entry)])
+    }
+
+    #[test]
+    fn a_lower_or_removed_compaction_lag_loses_data() {
+        for key in ["min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms"] {
+            let is_loss = |new| data_loss(&entries(key, "1000"), key, new).is_some();
+            assert!(is_loss(Some("999")) && is_loss(None), "{key}");
+            assert!(!is_loss(Some("1000")) && !is_loss(Some("1001")), "{key}");
+        }
+    }
 
     #[test]
     fn only_lower_retention_and_other_policies_lose_data() {
@@ -119,15 +146,7 @@ mod tests {
             ),
             ("segment.ms", "1000", "segment.ms", Some("1"), false),
         ] {
-            let entry = DescribedConfig {
-                value: Some(old.to_owned()),
-                source: ConfigSource::Default,
-                is_override: false,
-                override_value: None,
-                is_read_only: false,
-                is_sensitive: false,
-            };
-            let entries = DescribedConfigs::from([(old_key.to_owned(), entry)]);
+            let entries = entries(old_key, old);
             assert_eq!(
                 data_loss(&entries, key, new).is_some(),
                 is_loss,

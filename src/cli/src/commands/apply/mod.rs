@@ -58,7 +58,7 @@ pub(crate) struct Apply {
     /// Also remove what the file's sections do not list. Internal topics and secrets are never removed
     #[arg(long)]
     prune: bool,
-    /// Allow changes that delete topics or ACLs, lower retention or change a cleanup policy
+    /// Allow changes that delete topics or ACLs, lower retention or the minimum compaction lag, or change a cleanup policy
     #[arg(long)]
     allow_destructive: bool,
     /// Allow ACL changes that may take away your own permission to change ACLs
