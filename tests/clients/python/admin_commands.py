@@ -115,7 +115,7 @@ def call_until_accepted(connection, key, version, request, error=lambda response
     return wait_until(f"request {key} is accepted", attempt)
 
 
-def begin_transaction(cli, name, is_registered=True):
+def begin_transaction(cli, name, is_registered=True, age_ms=5000):
     """Writes one transactional record to txn-0. Without `is_registered`, the coordinator does not learn of it."""
     with contextlib.closing(Connection(cli.address, definitions())) as connection:
         call_until_accepted(connection, FIND_COORDINATOR, 1, {"key": name, "key_type": 1})
@@ -125,7 +125,7 @@ def begin_transaction(cli, name, is_registered=True):
             request = {f"v3_and_below_{key}": value for key, value in {"transactional_id": name, **producer, "topics": [{"name": "txn", "partitions": [0]}]}.items()}
             error = lambda response: response["results_by_topic_v3_and_below"][0]["results_by_partition"][0]["partition_error_code"]  # noqa: E731
             call_until_accepted(connection, ADD_PARTITIONS_TO_TXN, 1, request, error)
-        records = batch([name.encode()], int(time.time() * 1000) - 5000, attributes=0x10, producer=(*producer.values(), 0))
+        records = batch([name.encode()], int(time.time() * 1000) - age_ms, attributes=0x10, producer=(*producer.values(), 0))
         request = {"transactional_id": name, "acks": -1, "timeout_ms": 30_000, "topic_data": [{"name": "txn", "partition_data": [{"index": 0, "records": records}]}]}
         result = lambda response: response["responses"][0]["partition_responses"][0]  # noqa: E731
         return result(call_until_accepted(connection, PRODUCE, 7, request, lambda response: result(response)["error_code"]))["base_offset"]
@@ -160,10 +160,13 @@ def transactions(cli):
     if cli.name == "Kafka":
         cli.run("configs", "set", "transaction.partition.verification.enable=false")
         offset = begin_transaction(cli, "hanging", is_registered=False)
+        old = begin_transaction(cli, "old", is_registered=False, age_ms=3_600_000)
         cli.run("configs", "unset", "transaction.partition.verification.enable")
+        cli.run(*at(old), "-y", says="aborted the transaction")
         assert cli.rows("transactions", "find-hanging") == [], "it is too recent"
         [row] = cli.rows(*find, status=1, says=f"found 1 hanging transaction.*--start-offset {offset}")
-        unblocks("third", *at(row["start_offset"]), says="aborted the transaction")
+        cli.run(*at(offset), "-y", status=1, says="may not be hanging.*--force")
+        unblocks("third", *at(row["start_offset"]), "--force", says="aborted the transaction")
         assert cli.rows(*find) == []
     assert set(cli.text("consume", "txn").split()) <= {"first", "second", "third"}
 

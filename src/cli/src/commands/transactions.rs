@@ -10,7 +10,9 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
-use tailwater_client::{OpenTransaction, Position, TransactionDescription, block_on};
+use tailwater_client::{
+    Cluster, ErrorCode, OpenTransaction, Position, TransactionDescription, block_on,
+};
 
 use super::dry_run::Execute;
 use super::output::{ClusterArgs, Column, Row};
@@ -51,7 +53,7 @@ pub(crate) struct FindHanging {
     #[arg(long, add = completions::topics())]
     topic: Option<String>,
     /// Only consider producers that have not written for this long
-    #[arg(long, value_name = "TIME", default_value = "15m")]
+    #[arg(long, value_name = "TIME", default_value = TRANSACTION_TIMEOUT_MAX)]
     older_than: String,
     #[command(flatten)]
     cluster_args: ClusterArgs,
@@ -71,7 +73,7 @@ pub(crate) struct Abort {
     /// Offset of a hanging transaction's first record
     #[arg(long, value_name = "OFFSET")]
     start_offset: Option<i64>,
-    /// Do not check that the transaction is hanging. If it is not, it may still commit in its other partitions
+    /// Do not check that the transaction is hanging and has been idle for 15 minutes. If it is not hanging, it may still commit in its other partitions
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -79,6 +81,10 @@ pub(crate) struct Abort {
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
+
+/// The default of `transaction.max.timeout.ms`. A transaction with a more recent write may simply be ongoing.
+const TRANSACTION_TIMEOUT_MAX: &str = "15m";
+const STATE_TOPIC: &str = "__transaction_state";
 
 const ONGOING: &str = "Ongoing";
 const STATES: [&str; 7] = [
@@ -162,12 +168,42 @@ fn open_row(open: &OpenTransaction) -> Row {
     ]
 }
 
+/// Fails if the metadata shows that a coordinator is unavailable, because its transactions would look hanging.
+fn require_coordinators(cluster: &Cluster) -> anyhow::Result<()> {
+    let Some(topic) = cluster.topics.get(STATE_TOPIC) else {
+        return Ok(());
+    };
+    let problem = match ErrorCode::try_from_code(topic.error) {
+        // There are no coordinators, or the user may not see them.
+        Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::TopicAuthorizationFailed) => None,
+        Some(error) => Some(format!("{STATE_TOPIC} is unavailable ({error})")),
+        None => {
+            let is_online = |id: i32| cluster.brokers.contains_key(&id);
+            let mut partitions = topic.partitions.iter();
+            let offline = partitions.find(|it| !it.leader.is_some_and(is_online));
+            offline.map(|it| format!("{STATE_TOPIC}-{} has no leader", it.index))
+        }
+    };
+    match problem {
+        Some(problem) => bail!(
+            "cannot tell whether a transaction is hanging while {problem}: try again when the cluster has recovered"
+        ),
+        None => Ok(()),
+    }
+}
+
 /// Returns the transactional ID whose coordinator will end each of the transactions, or `None` for a hanging one.
 fn owners(
     client: &mut BlockingClient,
     open: &[OpenTransaction],
 ) -> anyhow::Result<Vec<Option<String>>> {
+    if open.is_empty() {
+        return Ok(Vec::new());
+    }
+    // A coordinator may become available or unavailable during the listing.
+    require_coordinators(&block_on(client.describe(Some(&[STATE_TOPIC])))?)?;
     let listed = block_on(client.list_transactions())?.into_iter();
+    require_coordinators(&block_on(client.describe(Some(&[STATE_TOPIC])))?)?;
     let ids: BTreeMap<i64, String> = listed.map(|it| (it.producer_id, it.id)).collect();
     let owner = |open: &OpenTransaction| {
         let Some(id) = ids.get(&open.producer_id) else {
@@ -351,6 +387,13 @@ impl Abort {
                 );
             }
             open = still_open(client, open)?;
+            // The listing omits the transactional IDs that the user may not describe.
+            let before_ms = times::time_before(TRANSACTION_TIMEOUT_MAX, &Zoned::now());
+            if open.iter().any(|it| Some(it.last_write_ms) > before_ms) {
+                bail!(
+                    "the transaction may not be hanging: its producer wrote less than {TRANSACTION_TIMEOUT_MAX} ago, and may have a transactional ID that you may not describe. Try again later, or pass --force"
+                );
+            }
         }
         open.pop().with_context(|| {
             format!("no open transaction starts at that offset of {topic}-{index}: see `tailwater transactions find-hanging`")
@@ -370,5 +413,50 @@ impl Abort {
             notice!("aborted the transaction that starts at offset {offset} of {topic}-{index}");
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_client::{Broker, Partition, Topic};
+
+    use super::*;
+
+    #[test]
+    fn requires_a_leader_for_every_visible_coordinator() {
+        for (error, leader, is_accepted) in [
+            (None, Some(1), true),
+            (None, None, false),
+            (None, Some(2), false),
+            (Some(ErrorCode::LeaderNotAvailable), Some(1), false),
+            (Some(ErrorCode::TopicAuthorizationFailed), None, true),
+            (Some(ErrorCode::UnknownTopicOrPartition), None, true),
+        ] {
+            let partition = |index, leader| Partition {
+                index,
+                leader,
+                leader_epoch: 0,
+                replicas: Vec::new(),
+                isr: Vec::new(),
+            };
+            let topic = Topic {
+                name: Arc::from(STATE_TOPIC),
+                id: uuid::Uuid::nil(),
+                is_internal: true,
+                error: error.map_or(0, |error| error.code()),
+                partitions: vec![partition(0, Some(1)), partition(1, leader)],
+            };
+            let addr = "localhost:9092".parse().unwrap();
+            let cluster = Cluster {
+                brokers: BTreeMap::from([(1, Broker { addr, rack: None })]),
+                topics: BTreeMap::from([(Arc::from(STATE_TOPIC), Arc::new(topic))]),
+                ..Cluster::default()
+            };
+            assert_eq!(
+                require_coordinators(&cluster).is_ok(),
+                is_accepted,
+                "{error:?}, {leader:?}"
+            );
+        }
     }
 }
