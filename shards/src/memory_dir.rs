@@ -10,8 +10,11 @@ use std::path::{Path, PathBuf};
 
 use crate::engine::host;
 
-/// Prefix of the directory names, which end with a random number.
+/// Prefix of the directory names, which end with a random number of 16 hexadecimal digits.
 const PREFIX: &str = "tailwater-in-memory-";
+
+/// Permissions of the directories.
+const MODE: u32 = 0o700;
 
 /// Attempts to create a directory. One fails if another process removes the directory before it is locked.
 const ATTEMPTS_MAX: usize = 8;
@@ -40,7 +43,7 @@ impl MemoryDir {
         remove_stale(parent);
         for _ in 0..ATTEMPTS_MAX {
             let path = parent.join(format!("{PREFIX}{:016x}", host::random_u64()));
-            DirBuilder::new().mode(0o700).create(&path)?;
+            DirBuilder::new().mode(MODE).create(&path)?;
             match try_lock(&path) {
                 Ok(Some(_lock)) if fs::exists(&path)? => return Ok(MemoryDir { path, _lock }),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -78,12 +81,23 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
+/// Returns whether `name` has the format that [`MemoryDir::create`] generates.
+fn is_generated_name(name: &str) -> bool {
+    let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    name.strip_prefix(PREFIX)
+        .is_some_and(|suffix| suffix.len() == 16 && suffix.bytes().all(is_digit))
+}
+
+/// Deletes the unlocked directories whose name, owner and permissions show that this user's brokers created them.
 fn remove_stale(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(PREFIX)
-            && let Ok(Some(_lock)) = try_lock(&entry.path())
+        if entry.file_name().to_str().is_some_and(is_generated_name)
+            && let Ok(Some(lock)) = try_lock(&entry.path())
+            && let Ok(found) = lock.metadata()
+            && found.uid() == rustix::process::geteuid().as_raw()
+            && found.mode() & 0o777 == MODE
         {
-            // Another user's directory cannot be deleted.
+            // The next start tries again.
             let _removed = fs::remove_dir_all(entry.path());
         }
     }
