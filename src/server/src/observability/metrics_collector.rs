@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::consumer_lag::{GroupLag, LOOKUP_TIME_MAX, LagReport};
 use super::request_errors::ErrorCounts;
-use super::series_limits::{SeriesLimits, TopicSelection, TopicSeries, limit_groups};
+use super::series_limits::{GroupSelection, SeriesLimits, TopicSelection, TopicSeries};
 use super::shard_query::ShardQuery;
 use super::shard_report::{DiskSpace, ShardReport};
 use crate::config::ServerConfig;
@@ -96,7 +96,8 @@ pub struct MetricsCollector {
     limits: SeriesLimits,
     memory_limit_bytes: u64,
     disk_reserve_bytes: u64,
-    selection: TopicSelection,
+    topic_selection: TopicSelection,
+    group_selection: GroupSelection,
     /// The last lag report, and the time until which it is reused.
     lag: Option<(Arc<LagReport>, Instant)>,
 }
@@ -109,7 +110,8 @@ impl MetricsCollector {
             limits: config.series_limits,
             memory_limit_bytes: config.memory_bytes,
             disk_reserve_bytes: config.disk_reserve_bytes,
-            selection: TopicSelection::default(),
+            topic_selection: TopicSelection::default(),
+            group_selection: GroupSelection::default(),
             lag: None,
         }
     }
@@ -163,8 +165,8 @@ impl MetricsCollector {
                 }
             }
         }
-        totals.topics = self.selection.update(&topics, self.limits.topics_max);
-        totals.topics_omitted = self.selection.omitted_count();
+        totals.topics = self.topic_selection.update(&topics, self.limits.topics_max);
+        totals.topics_omitted = self.topic_selection.omitted_count();
         let (partitions, partitions_max) = (&mut totals.partitions, self.limits.partitions_max);
         totals.partitions_omitted = partitions.len().saturating_sub(partitions_max);
         partitions.sort_unstable_by_key(|(_, log)| (Reverse(log.size_bytes), log.tp));
@@ -183,7 +185,9 @@ impl MetricsCollector {
             self.lag = Some((report, finished + reuse));
         }
         let (report, _) = self.lag.as_ref()?;
-        let (groups, omitted) = limit_groups(&report.groups, self.limits.groups_max);
+        let (groups, omitted) = self
+            .group_selection
+            .update(&report.groups, self.limits.groups_max);
         let without_age = report.groups.iter().filter(|lag| lag.age.is_none());
         Some(ConsumerLag {
             groups,

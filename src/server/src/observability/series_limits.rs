@@ -1,7 +1,7 @@
 //! Limits the number of series whose labels clients choose. What exceeds a limit is added up under [`OTHER`].
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_broker::metrics::Traffic;
@@ -107,26 +107,47 @@ impl TopicSelection {
     }
 }
 
-/// Returns the series of the `groups_max` largest known lags, and the number of known lags that went into [`OTHER`].
-pub(super) fn limit_groups(lags: &[GroupLag], groups_max: usize) -> (Vec<GroupLag>, usize) {
-    let mut known: Vec<_> = lags.iter().filter(|lag| lag.records.is_some()).collect();
-    known.sort_by_key(|&lag| (Reverse(lag.records), &lag.group, &lag.topic));
-    let (mut series, mut omitted) = (Vec::new(), 0);
-    let mut other = GroupLag::zero(OTHER.into(), OTHER.into());
-    for lag in known {
-        // The text format has no escape for most control characters.
-        let is_label =
-            lag.group.len() <= GROUP_LABEL_BYTES_MAX && !lag.group.contains(char::is_control);
-        if is_label && series.len() < groups_max {
-            series.push(lag.clone());
-            continue;
+/// Chooses the pairs of group and topic that have their own series.
+///
+/// A pair keeps its series while it exists, so that a client cannot displace other groups by committing old offsets.
+/// Free places go to the pairs with the most lag.
+#[derive(Clone, Debug, Default)]
+pub(super) struct GroupSelection {
+    selected: BTreeSet<(Arc<str>, Arc<str>)>,
+}
+
+impl GroupSelection {
+    /// Returns the series to export, and the number of known lags that went into [`OTHER`].
+    pub(super) fn update(
+        &mut self,
+        lags: &[GroupLag],
+        groups_max: usize,
+    ) -> (Vec<GroupLag>, usize) {
+        let pair = |lag: &GroupLag| (Arc::clone(&lag.group), Arc::clone(&lag.topic));
+        let existing = lags.iter().map(pair);
+        self.selected = existing.filter(|it| self.selected.contains(it)).collect();
+        let mut known: Vec<_> = lags.iter().filter(|lag| lag.records.is_some()).collect();
+        known.sort_by_key(|&lag| (Reverse(lag.records), &lag.group, &lag.topic));
+        let (mut series, mut omitted) = (Vec::new(), 0);
+        let mut other = GroupLag::zero(OTHER.into(), OTHER.into());
+        for lag in known {
+            // The text format has no escape for most control characters.
+            let is_label =
+                lag.group.len() <= GROUP_LABEL_BYTES_MAX && !lag.group.contains(char::is_control);
+            if is_label && self.selected.len() < groups_max {
+                self.selected.insert(pair(lag));
+            }
+            if self.selected.contains(&pair(lag)) {
+                series.push(lag.clone());
+                continue;
+            }
+            omitted += 1;
+            other.records = (other.records.zip(lag.records)).map(|(a, b)| a.saturating_add(b));
+            other.age = other.age.zip(lag.age).map(|(a, b)| a.max(b));
         }
-        omitted += 1;
-        other.records = (other.records.zip(lag.records)).map(|(a, b)| a.saturating_add(b));
-        other.age = other.age.zip(lag.age).map(|(a, b)| a.max(b));
+        series.extend((omitted > 0).then_some(other));
+        (series, omitted)
     }
-    series.extend((omitted > 0).then_some(other));
-    (series, omitted)
 }
 
 #[cfg(test)]
@@ -163,14 +184,27 @@ mod tests {
         assert_eq!(selection.omitted_count(), 0);
     }
 
-    #[test]
-    fn keeps_largest_lags_and_adds_up_the_rest() {
-        let lag = |group: &str, records: Option<u64>| GroupLag {
+    fn lag(group: &str, records: Option<u64>) -> GroupLag {
+        GroupLag {
             group: group.into(),
             topic: "t".into(),
             records,
             age: records.map(Duration::from_secs),
-        };
+        }
+    }
+
+    #[test]
+    fn group_keeps_its_series_while_it_exists() {
+        let mut selection = GroupSelection::default();
+        let mut first = |lags: &[GroupLag]| selection.update(lags, 1).0[0].group.to_string();
+        assert_eq!(first(&[lag("old", Some(1))]), "old");
+        assert_eq!(first(&[lag("old", None), lag("new", Some(9))]), OTHER);
+        assert_eq!(first(&[lag("old", Some(0)), lag("new", Some(9))]), "old");
+        assert_eq!(first(&[lag("new", Some(9))]), "new");
+    }
+
+    #[test]
+    fn keeps_largest_lags_and_adds_up_the_rest() {
         let lags = [
             lag("small", Some(1)),
             lag("large", Some(7)),
@@ -183,6 +217,9 @@ mod tests {
             age: Some(Duration::from_secs(20)),
             ..GroupLag::zero(OTHER.into(), OTHER.into())
         };
-        assert_eq!(limit_groups(&lags, 1), (vec![lags[1].clone(), other], 3));
+        assert_eq!(
+            GroupSelection::default().update(&lags, 1),
+            (vec![lags[1].clone(), other], 3)
+        );
     }
 }
