@@ -23,8 +23,7 @@ const OFFSET_OUT_OF_RANGE: i16 = 1;
 const FETCH_BYTES_MAX: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
 
-/// A poll stops decoding once its records take this much memory; the next poll fetches the rest
-/// again. Compression lets a small response hold gigabytes.
+/// The default of [`Consumer::poll_bytes_max`]. Compression lets a small response hold gigabytes.
 const POLL_BYTES_MAX: usize = 64 << 20;
 
 /// The position to reset to when the fetch offset is out of range.
@@ -66,6 +65,9 @@ pub struct Consumer<R: Runtime> {
     positions: BTreeMap<Position, i64>,
     /// The position to reset to when an offset is out of range. With `None`, that is an error.
     pub reset: Option<Start>,
+    /// A poll stops decoding once its records take this much memory; the next poll fetches the rest again. The last
+    /// record may exceed the limit, so every poll makes progress. The default is 64 MiB.
+    pub poll_bytes_max: usize,
     resets: Vec<OffsetReset>,
     /// A counter that rotates the partition order between fetches, for fairness.
     rotation: usize,
@@ -82,6 +84,7 @@ impl<R: Runtime> Consumer<R> {
             client,
             positions: BTreeMap::new(),
             reset: None,
+            poll_bytes_max: POLL_BYTES_MAX,
             resets: Vec::new(),
             rotation: 0,
             unserved_since: None,
@@ -108,6 +111,11 @@ impl<R: Runtime> Consumer<R> {
     /// Unassigns all partitions.
     pub fn clear(&mut self) {
         self.positions.clear();
+    }
+
+    /// Frees the decompression buffers, which are otherwise kept for the next poll.
+    pub fn release_buffers(&mut self) {
+        self.workspace = Workspace::new();
     }
 
     /// Returns the assigned partitions with the next offset of each.
@@ -150,7 +158,7 @@ impl<R: Runtime> Consumer<R> {
         };
         let mut all = Vec::new();
         let mut resets = Vec::new();
-        let mut bytes_left = POLL_BYTES_MAX;
+        let mut bytes_left = self.poll_bytes_max.max(1);
         for (topic, response) in partition_responses {
             let topic_partition = (topic, response.partition_index);
             if response.error_code == OFFSET_OUT_OF_RANGE
@@ -356,7 +364,7 @@ async fn group_by_leader<R: Runtime>(
 struct PartitionReader {
     records: Vec<Record>,
     next_offset: i64,
-    /// The number of bytes of [`POLL_BYTES_MAX`] that this poll has not used yet.
+    /// The number of bytes of [`Consumer::poll_bytes_max`] that this poll has not used yet.
     bytes_left: usize,
     aborted: Aborted,
 }
